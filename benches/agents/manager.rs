@@ -161,7 +161,7 @@ impl Bench {
             update: UpdateConfig::default(),
             min_available: MinAvailable::default(),
         };
-        let request = pb::CreateServiceRequest { spec: Some((&spec).into()) };
+        let request = pb::CreateServiceRequest { spec: Some((&spec).into()), ..Default::default() };
         ControlClient::new(self.manager.control()).create_service(request).await.context("create a service")?;
         Ok(())
     }

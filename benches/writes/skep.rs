@@ -30,7 +30,7 @@ impl Writer {
 
     pub(crate) async fn write(&mut self, key: String) -> anyhow::Result<()> {
         let spec = pb::ServiceSpec { name: key, ..self.spec.clone() };
-        self.control.create_service(pb::CreateServiceRequest { spec: Some(spec) }).await?;
+        self.control.create_service(pb::CreateServiceRequest { spec: Some(spec), ..Default::default() }).await?;
         Ok(())
     }
 }

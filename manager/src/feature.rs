@@ -24,10 +24,13 @@ use skep_proto::pb;
 pub const OLDEST: FeatureLevel = FeatureLevel(1);
 
 /// The newest level that this version supports.
-pub const NEWEST: FeatureLevel = OBJECTS;
+pub const NEWEST: FeatureLevel = WORKLOADS;
 
 /// The first level with configs and secrets.
 pub const OBJECTS: FeatureLevel = FeatureLevel(2);
+
+/// The first level with networks, stacks, jobs, rollbacks, and the full set of container options.
+pub const WORKLOADS: FeatureLevel = FeatureLevel(3);
 
 /// The feature levels of one manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

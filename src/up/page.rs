@@ -116,6 +116,7 @@ pub(super) fn hello_spec(published: u16) -> pb::ServiceSpec {
         target: 80,
         published: published.into(),
         mode: pb::PublishMode::Ingress.into(),
+        ..Default::default()
     };
     pb::ServiceSpec {
         name: SERVICE.to_owned(),

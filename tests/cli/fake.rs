@@ -266,7 +266,12 @@ impl Control for FakeService {
         &self,
         _: Request<pb::ListServicesRequest>,
     ) -> Result<Response<Self::ListServicesStream>, Status> {
-        let entry = |service: &pb::Service| pb::ServiceEntry { service: Some(service.clone()), running: 1, desired: 1 };
+        let entry = |service: &pb::Service| pb::ServiceEntry {
+            service: Some(service.clone()),
+            running: 1,
+            desired: 1,
+            ..Default::default()
+        };
         Ok(stream(self.state().services.values().map(entry).collect()))
     }
 

@@ -113,7 +113,7 @@ fn acknowledged_changes_survive_a_rolling_upgrade() {
     // A manager with the old version can no longer take part. Its error message must say why.
     replace(&mut swarm.machines[2], true);
     let reason = swarm.machines[2].skep(&["node", "ls"]).refused(1);
-    assert!(reason.contains("feature level 2") && reason.contains("install the newer version"), "{reason}");
+    assert!(reason.contains("feature level 3") && reason.contains("install the newer version"), "{reason}");
     replace(&mut swarm.machines[2], false);
     swarm.wait_until("all managers to vote", |lines| crate::support::swarm::voters(lines) == 3);
 }

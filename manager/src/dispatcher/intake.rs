@@ -163,6 +163,7 @@ mod tests {
             engine_version: huge(),
             engine_labels: labels.map(|(key, value)| (key.to_owned(), value)).into(),
             trouble: huge(),
+            ..Default::default()
         };
         let hello = pb::Hello {
             description: Some(said),
@@ -206,7 +207,10 @@ mod tests {
             "accept the report on task {task}: it has 4194304 bytes in its container id, and at most {NAME_BYTES_MAX} are allowed"
         );
         assert_eq!(refused.to_string(), expected);
-        let ports = vec![pb::PortConfig { protocol: 1, target: 80, published: 1, mode: 2 }; SERVICE_PORTS_MAX + 1];
+        let ports = vec![
+            pb::PortConfig { protocol: 1, target: 80, published: 1, mode: 2, ..Default::default() };
+            SERVICE_PORTS_MAX + 1
+        ];
         assert!(item(pb::TaskStatus { ports, ..Default::default() }).is_err());
     }
 }

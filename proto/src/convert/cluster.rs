@@ -74,6 +74,7 @@ impl From<&ClusterSpec> for pb::ClusterSpec {
             autolock: spec.autolock,
             raft_heartbeat_ms: span_ms(spec.raft.heartbeat),
             raft_election_ms: span_ms(spec.raft.election),
+            ..Default::default()
         }
     }
 }

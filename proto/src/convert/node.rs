@@ -113,6 +113,7 @@ impl From<&NodeDescription> for pb::NodeDescription {
             engine_version: part.engine_version.clone(),
             engine_labels: part.engine_labels.clone(),
             trouble: part.trouble.clone(),
+            ..Default::default()
         }
     }
 }

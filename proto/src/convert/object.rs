@@ -32,6 +32,7 @@ impl TryFrom<pb::ObjectSpec> for ObjectSpec {
         let content = match required(spec.content, "object", "content")? {
             Content::Config(file) => ObjectContent::Config(file_content(file, ObjectKind::Config)?),
             Content::Secret(file) => ObjectContent::Secret(file_content(file, ObjectKind::Secret)?),
+            Content::Network(_) => return Err(unknown("object", "content", 0)),
         };
         Ok(Self { name: spec.name, labels: spec.labels, content })
     }
@@ -71,7 +72,9 @@ pub fn object_kind(kind: i32) -> Result<ObjectKind, ConvertError> {
     match pb::ObjectKind::try_from(kind) {
         Ok(pb::ObjectKind::Config) => Ok(ObjectKind::Config),
         Ok(pb::ObjectKind::Secret) => Ok(ObjectKind::Secret),
-        Ok(pb::ObjectKind::Unspecified) | Err(_) => Err(unknown("request", "kind of object", kind)),
+        Ok(pb::ObjectKind::Unspecified | pb::ObjectKind::Network) | Err(_) => {
+            Err(unknown("request", "kind of object", kind))
+        }
     }
 }
 

@@ -47,6 +47,7 @@ impl From<&Service> for pb::Service {
             revisions: older(service).map(revision_out).collect(),
             removing: service.removing,
             update_status: service.update_status.as_ref().map(Into::into),
+            ..Default::default()
         }
     }
 }
@@ -77,9 +78,9 @@ impl TryFrom<pb::UpdateStatus> for UpdateStatus {
         let state = part.state();
         Ok(Self {
             state: match state {
-                pb::UpdateState::Updating => UpdateState::Updating,
-                pb::UpdateState::Paused => UpdateState::Paused,
-                pb::UpdateState::Completed => UpdateState::Completed,
+                pb::UpdateState::Updating | pb::UpdateState::RollbackStarted => UpdateState::Updating,
+                pb::UpdateState::Paused | pb::UpdateState::RollbackPaused => UpdateState::Paused,
+                pb::UpdateState::Completed | pb::UpdateState::RollbackCompleted => UpdateState::Completed,
                 pb::UpdateState::Unspecified if part.completed => UpdateState::Completed,
                 pb::UpdateState::Unspecified => UpdateState::Updating,
             },

@@ -42,6 +42,7 @@ impl From<&ServiceSpec> for pb::ServiceSpec {
             ports: spec.ports.iter().map(Into::into).collect(),
             update: Some((&spec.update).into()),
             min_available: Some(spec.min_available.into()),
+            ..Default::default()
         }
     }
 }
@@ -84,6 +85,9 @@ impl TryFrom<pb::service_spec::Mode> for Mode {
                 Ok(Self::Replicated { replicas })
             }
             pb::service_spec::Mode::Global(pb::Global {}) => Ok(Self::Global),
+            pb::service_spec::Mode::ReplicatedJob(_) | pb::service_spec::Mode::GlobalJob(_) => {
+                Err(unknown("service spec", "mode", 0))
+            }
         }
     }
 }
@@ -123,6 +127,7 @@ impl From<&TaskSpec> for pb::TaskSpec {
             placement: Some((&spec.placement).into()),
             force_update: spec.force_update,
             stop_after_ms: spec.on_disconnect.stops_after().map_or(0, span_ms),
+            ..Default::default()
         }
     }
 }
@@ -184,6 +189,7 @@ impl From<&ContainerSpec> for pb::ContainerSpec {
             cap_drop: spec.cap_drop,
             hosts: spec.hosts,
             dns: spec.dns,
+            ..Default::default()
         }
     }
 }
@@ -256,6 +262,7 @@ impl From<&Placement> for pb::Placement {
             constraints: part.constraints.iter().map(constraint).collect(),
             spread: part.spread.clone(),
             max_replicas_per_node: part.max_replicas_per_node.unwrap_or(0),
+            ..Default::default()
         }
     }
 }
@@ -267,7 +274,7 @@ impl TryFrom<pb::PortConfig> for PortConfig {
         let protocol = match part.protocol() {
             pb::Protocol::Tcp => Protocol::Tcp,
             pb::Protocol::Udp => Protocol::Udp,
-            pb::Protocol::Unspecified => return Err(unknown("port", "protocol", part.protocol)),
+            pb::Protocol::Sctp | pb::Protocol::Unspecified => return Err(unknown("port", "protocol", part.protocol)),
         };
         let mode = match part.mode() {
             pb::PublishMode::Ingress => PublishMode::Ingress,
@@ -294,6 +301,7 @@ impl From<&PortConfig> for pb::PortConfig {
             target: part.target.into(),
             published: part.published.into(),
             mode: mode.into(),
+            ..Default::default()
         }
     }
 }
@@ -316,6 +324,7 @@ impl From<&UpdateConfig> for pb::UpdateConfig {
             delay_ms: span_ms(part.delay),
             start_first: part.start_first,
             monitor_ms: span_ms(part.monitor),
+            ..Default::default()
         }
     }
 }

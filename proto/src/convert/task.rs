@@ -124,6 +124,7 @@ impl From<&Task> for pb::Task {
             start_after: moment_ms(task.start_after),
             replaces: task.replaces.map(TaskId::to_bytes).unwrap_or_default(),
             restarts: task.restarts.iter().map(|m| m.0).collect(),
+            ..Default::default()
         }
     }
 }

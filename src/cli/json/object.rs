@@ -12,7 +12,7 @@ pub(crate) fn object(object: &pb::Object) -> Value {
     let (meta, spec) = (object.meta.clone().unwrap_or_default(), object.spec.clone().unwrap_or_default());
     let file = match spec.content {
         Some(Content::Config(file) | Content::Secret(file)) => file,
-        None => pb::FileContent::default(),
+        Some(Content::Network(_)) | None => pb::FileContent::default(),
     };
     let template = &file.template_driver;
     json!({

@@ -29,6 +29,9 @@ fn update_status(status: &pb::UpdateStatus) -> Value {
         _ if !status.replaces => return Value::Null,
         pb::UpdateState::Paused => "paused",
         pb::UpdateState::Completed => "completed",
+        pb::UpdateState::RollbackStarted => "rollback_started",
+        pb::UpdateState::RollbackPaused => "rollback_paused",
+        pb::UpdateState::RollbackCompleted => "rollback_completed",
         pb::UpdateState::Updating | pb::UpdateState::Unspecified => "updating",
     };
     json!({

@@ -159,7 +159,7 @@ fn port(part: &PortConfig) -> Value {
 
 /// Returns the ports in a message. Skips ports that this version of skep cannot read.
 pub(crate) fn read_ports(ports: &[pb::PortConfig]) -> Vec<PortConfig> {
-    ports.iter().filter_map(|port| PortConfig::try_from(*port).ok()).collect()
+    ports.iter().filter_map(|port| PortConfig::try_from(port.clone()).ok()).collect()
 }
 
 /// Returns the ports that are published in this mode.

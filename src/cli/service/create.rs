@@ -193,7 +193,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &CreateFlags) -> anyhow::Result<
     })?;
     spec.task.container.image_digest = image_content(daemon, &spec.task.container.image, &flags.registry).await?;
     let spec = pb::ServiceSpec::from(&spec);
-    let request = pb::CreateServiceRequest { spec: Some(spec.clone()) };
+    let request = pb::CreateServiceRequest { spec: Some(spec.clone()), ..Default::default() };
     let reply = daemon.control().create_service(request).await?.into_inner();
     for warning in &reply.warnings {
         print_to_stderr(&format!("WARNING: {warning}"))?;

@@ -115,10 +115,10 @@ mod tests {
             ..Default::default()
         };
         let meta = pb::Meta { id: vec![0; 16], ..Default::default() };
-        let port = pb::PortConfig { protocol: 1, target: 80, published: 8080, mode: 1 };
-        let host = pb::PortConfig { mode: 2, published: 9090, ..port };
+        let port = pb::PortConfig { protocol: 1, target: 80, published: 8080, mode: 1, ..Default::default() };
+        let host = pb::PortConfig { mode: 2, published: 9090, ..port.clone() };
         let service = pb::Service { meta: Some(meta), spec: Some(spec), ports: vec![port, host], ..Default::default() };
-        pb::ServiceEntry { service: Some(service), running: 2, desired: 3 }
+        pb::ServiceEntry { service: Some(service), running: 2, desired: 3, ..Default::default() }
     }
 
     fn entries() -> Vec<pb::ServiceEntry> {

@@ -312,6 +312,7 @@ mod tests {
             target: 80,
             published,
             mode: mode.into(),
+            ..Default::default()
         };
         for (state, shown_ports) in
             [(pb::TaskState::Running, "*:443->80/tcp, *:40000->80/tcp\n"), (pb::TaskState::Failed, "\n")]

@@ -155,7 +155,12 @@ pub(super) async fn change(
                 "update service {name}: another user has changed its {field} at the same time; check the new value and try again"
             );
         }
-        let request = pb::UpdateServiceRequest { r#ref: service::id(&current), version, spec: Some((&spec).into()) };
+        let request = pb::UpdateServiceRequest {
+            r#ref: service::id(&current),
+            version,
+            spec: Some((&spec).into()),
+            ..Default::default()
+        };
         match daemon.control().update_service(request).await {
             Ok(reply) => return accepted(reply.into_inner()),
             Err(status) if status.code() == Code::Aborted && tries < TRIES_MAX => tries += 1,

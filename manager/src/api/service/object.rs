@@ -103,7 +103,7 @@ fn reply(object: &Object, with_data: bool) -> pb::ObjectReply {
     match object.spec.as_mut().and_then(|spec| spec.content.as_mut()) {
         Some(Content::Config(_)) if with_data => {}
         Some(Content::Config(file) | Content::Secret(file)) => zeroize::Zeroize::zeroize(&mut file.data),
-        None => {}
+        Some(Content::Network(_)) | None => {}
     }
     pb::ObjectReply { object: Some(object), bytes }
 }

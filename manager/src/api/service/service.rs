@@ -122,6 +122,7 @@ fn entry(state: &State, _: &LeaderState, id: ServiceId) -> Option<pb::ServiceEnt
         service: Some(without_old_revisions(service)),
         running: count.running,
         desired: count.desired,
+        ..Default::default()
     })
 }
 

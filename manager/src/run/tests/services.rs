@@ -32,7 +32,10 @@ pub(super) async fn create(world: &World, spec: pb::ServiceSpec) -> pb::CreateSe
 }
 
 async fn try_create(world: &World, spec: pb::ServiceSpec) -> Result<pb::CreateServiceReply, Status> {
-    let reply = control_client(world).await.create_service(pb::CreateServiceRequest { spec: Some(spec) }).await?;
+    let reply = control_client(world)
+        .await
+        .create_service(pb::CreateServiceRequest { spec: Some(spec), ..Default::default() })
+        .await?;
     Ok(reply.into_inner())
 }
 
@@ -82,7 +85,7 @@ async fn service_can_be_created_and_scaled_and_removed() {
         let current = control_client.get_service(pb::RefRequest { r#ref: "web".into() }).await.unwrap().into_inner();
         let version = current.service.unwrap().meta.unwrap().version;
         let spec = Some(replicated("web", 1));
-        let update = pb::UpdateServiceRequest { r#ref: "web".into(), version, spec };
+        let update = pb::UpdateServiceRequest { r#ref: "web".into(), version, spec, ..Default::default() };
         control_client.update_service(update).await.unwrap();
         let progress = wait_for_convergence(&world, "web").await;
         assert_eq!((progress.running, progress.leftover), (1, 0), "{progress:?}");
@@ -116,7 +119,12 @@ async fn rejected_request_returns_an_error_code_and_a_reason() {
     assert_eq!(invalid.code(), Code::InvalidArgument);
     assert!(invalid.message().starts_with("failed to use \"No Such\" as an image"), "{invalid}");
     let mut control_client = control_client(&world).await;
-    let update = |version| pb::UpdateServiceRequest { r#ref: "web".into(), version, spec: Some(replicated("web", 1)) };
+    let update = |version| pb::UpdateServiceRequest {
+        r#ref: "web".into(),
+        version,
+        spec: Some(replicated("web", 1)),
+        ..Default::default()
+    };
     assert_eq!(control_client.update_service(update(0)).await.unwrap_err().code(), Code::InvalidArgument);
     assert_eq!(control_client.update_service(update(1)).await.unwrap_err().code(), Code::Aborted);
     let none = control_client.get_service(pb::RefRequest { r#ref: "nope".into() }).await.unwrap_err();

@@ -31,7 +31,10 @@ async fn services_can_be_created_and_listed_through_any_manager() {
     let group = TestGroup::new(3).await;
     for (at, name) in [(1, "one"), (2, "two"), (3, "three")] {
         let spec = Some(replicated(name, 0));
-        ControlClient::new(group.local(at)).create_service(pb::CreateServiceRequest { spec }).await.unwrap();
+        ControlClient::new(group.local(at))
+            .create_service(pb::CreateServiceRequest { spec, ..Default::default() })
+            .await
+            .unwrap();
     }
     for at in [1, 2, 3] {
         let mut control = ControlClient::new(group.local(at));
@@ -41,7 +44,9 @@ async fn services_can_be_created_and_listed_through_any_manager() {
             count += 1;
         }
         assert_eq!(count, 3, "at manager {at}");
-        let taken = control.create_service(pb::CreateServiceRequest { spec: Some(replicated("one", 0)) }).await;
+        let taken = control
+            .create_service(pb::CreateServiceRequest { spec: Some(replicated("one", 0)), ..Default::default() })
+            .await;
         assert_eq!(taken.unwrap_err().code(), Code::AlreadyExists);
     }
 }
@@ -110,7 +115,10 @@ async fn logs_can_be_read_through_a_manager_that_does_not_lead() {
     let session = super::super::client::open_session(channel.clone(), &worker).await;
     super::super::client::wait_for_node(&group.cluster.store, worker.id, NodeState::Ready).await;
     let mut control = ControlClient::new(group.local(2));
-    control.create_service(pb::CreateServiceRequest { spec: Some(replicated("web", 1)) }).await.unwrap();
+    control
+        .create_service(pb::CreateServiceRequest { spec: Some(replicated("web", 1)), ..Default::default() })
+        .await
+        .unwrap();
     let agent = tokio::spawn(super::super::services::run_agent(session));
     let watch = pb::WatchServiceRequest { r#ref: "web".into(), until_removed: false };
     let mut progress = control.watch_service(watch).await.unwrap().into_inner();
