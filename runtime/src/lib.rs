@@ -21,6 +21,7 @@
 pub mod cgroup;
 pub mod container;
 pub mod disk;
+pub mod dns;
 pub mod files;
 pub mod image;
 pub mod logs;

@@ -86,6 +86,7 @@ mod link;
 mod net;
 mod netlink;
 mod nftables;
+mod port_alias;
 mod ports;
 mod run;
 mod sys;
@@ -93,5 +94,5 @@ mod veth;
 
 pub use address::Lease;
 pub use error::NetworkError;
-pub(crate) use net::switch_on_loopback;
+pub(crate) use net::{add_port_alias, switch_on_loopback};
 pub use run::{Network, NetworkConfig};

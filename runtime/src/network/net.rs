@@ -120,6 +120,16 @@ pub(crate) fn switch_on_loopback() -> io::Result<()> {
     Socket::open(Family::Route)?.request(&link::switch_on(veth::LOOPBACK))
 }
 
+/// Makes `port` on a loopback address of the thread's network namespace answer as `alias`, too. Does
+/// nothing if the namespace already has an alias.
+pub(crate) fn add_port_alias(address: std::net::Ipv4Addr, alias: u16, port: u16) -> io::Result<()> {
+    let messages: Vec<_> = super::port_alias::messages(address, alias, port).into_iter().enumerate().collect();
+    match Socket::open(Family::Netfilter)?.batch(&messages) {
+        Err((_, error)) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        _ => Ok(()),
+    }
+}
+
 /// Returns whether the error means that an interface, table or set does not exist. The kernel has
 /// two codes for this.
 pub(super) fn is_missing(error: &io::Error) -> bool {

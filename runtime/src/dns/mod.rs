@@ -1,0 +1,32 @@
+//! The name server that containers reach at 127.0.0.11.
+//!
+//! **State.** The server owns the names of each network, in memory (`records.rs`). Each name has an
+//! owner, such as a container, and a caller replaces all records of one owner at once. The next
+//! query sees the change.
+//!
+//! **Input and output.** [`NameServer::serve`] opens a UDP and a TCP socket inside the network
+//! namespace of a container. So the socket identifies the container, and no packet can claim to
+//! come from another one. `answer.rs` answers a query from the networks of this container. All
+//! other queries go unchanged to the upstream servers (`run/upstream.rs`).
+//!
+//! **Invariants**
+//! - A container gets only the names of its own networks.
+//! - A query for a known name never leaves the machine, even if the name has no address of the
+//!   requested type.
+//! - Each container has its own limits for connections and forwarded queries. So a slow or dead
+//!   upstream server delays neither known names nor other containers.
+//! - A container can use port 53 itself. The sockets have another port, and two firewall rules in
+//!   the namespace translate it (`network/port_alias.rs`).
+//!
+//! **Crash and restart.** Containers cannot resolve names while the daemon does not run. The next
+//! daemon opens the sockets again, and the owners set their records again.
+//!
+//! **Why not `/etc/hosts`?** A change of one name would have to write a file in every container of
+//! the network, and many programs read this file only once.
+
+mod answer;
+mod records;
+mod run;
+
+pub use records::{DnsNetwork, NameRecord};
+pub use run::{DNS_ADDRESS, DnsError, DnsListener, DnsView, NameServer, Upstreams};

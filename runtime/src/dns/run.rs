@@ -1,0 +1,221 @@
+//! Receives the queries of containers, and sends the answers.
+
+mod upstream;
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use self::upstream::{in_namespace, read_message, write_message};
+use super::answer::{ErrorCode, Resolution, Transport, UDP_BYTES_MAX, error_answer, resolve};
+use super::records::{DnsNetwork, NameRecord, Records};
+use crate::network::add_port_alias;
+
+/// The address of the name server in each container, as in Docker.
+pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+
+/// The port of name servers.
+const DNS_PORT: u16 = 53;
+
+/// The port to which the sockets are really bound. It is above the ports that the kernel chooses for
+/// connections.
+const SOCKET_PORT: u16 = 61_053;
+
+/// Maximum number of UDP queries of one container that wait for an upstream server. Further queries
+/// for unknown names fail at once.
+const FORWARDED_MAX: usize = 256;
+
+/// Maximum number of TCP connections of one container. Further connections are closed at once.
+const CONNECTIONS_MAX: usize = 32;
+
+/// Time after which the server closes a TCP connection that sends or receives nothing.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Delay after an error of a socket, so that a lasting error does not keep a processor busy.
+const ERROR_DELAY: Duration = Duration::from_millis(100);
+
+/// The names that one container can resolve.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DnsView {
+    /// The networks of the container. The first network that knows a name answers.
+    pub networks: Vec<DnsNetwork>,
+    /// The servers for all other names.
+    pub upstreams: Upstreams,
+}
+
+/// The servers that get the queries for unknown names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Upstreams {
+    /// The servers in `/etc/resolv.conf` of the machine. The daemon asks them from its own network
+    /// namespace, so a server on a loopback address works, too.
+    Machine,
+    /// These servers. The daemon asks them from the network namespace of the container.
+    Servers(Vec<IpAddr>),
+    /// No servers. Queries for unknown names fail.
+    None,
+}
+
+/// The name server of a container cannot be started.
+#[derive(Debug, thiserror::Error)]
+#[error("start the name server at {DNS_ADDRESS} in the container")]
+pub struct DnsError(#[from] io::Error);
+
+/// The name server for all containers of a machine. Clones share the records.
+#[derive(Clone, Debug, Default)]
+pub struct NameServer {
+    records: Arc<RwLock<Records>>,
+}
+
+/// The sockets of one container. They are closed when this value is dropped.
+#[derive(Debug)]
+pub struct DnsListener {
+    resolver: Arc<Resolver>,
+    _tasks: JoinSet<()>,
+}
+
+/// Answers the queries of one container.
+#[derive(Debug)]
+struct Resolver {
+    records: Arc<RwLock<Records>>,
+    view: RwLock<DnsView>,
+    namespace: Arc<OwnedFd>,
+}
+
+impl NameServer {
+    /// Creates a server without records.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Replaces all records of one owner on one network. An empty list removes them.
+    pub fn set_records(&self, network_id: &str, owner: &str, records: Vec<NameRecord>) {
+        self.records.write().set(network_id, owner, records);
+    }
+
+    /// Removes all records of a network.
+    pub fn remove_network(&self, network_id: &str) {
+        self.records.write().remove_network(network_id);
+    }
+
+    /// Starts to answer queries at [`DNS_ADDRESS`] in a network namespace, whose loopback interface
+    /// must be up.
+    ///
+    /// # Errors
+    /// If the sockets or their firewall rules cannot be created.
+    ///
+    /// # Panics
+    /// If it is called outside a tokio runtime.
+    pub fn serve(&self, net_namespace: BorrowedFd<'_>, view: DnsView) -> Result<DnsListener, DnsError> {
+        let namespace = Arc::new(net_namespace.try_clone_to_owned()?);
+        let (udp, tcp) = in_namespace(namespace.as_fd(), open_sockets)?;
+        let (udp, tcp) = (UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?);
+        let resolver = Arc::new(Resolver { records: Arc::clone(&self.records), view: RwLock::new(view), namespace });
+        let mut tasks = JoinSet::new();
+        tasks.spawn(serve_udp(Arc::clone(&resolver), Arc::new(udp)));
+        tasks.spawn(serve_tcp(Arc::clone(&resolver), tcp));
+        Ok(DnsListener { resolver, _tasks: tasks })
+    }
+}
+
+impl DnsListener {
+    /// Changes the names that the container can resolve.
+    pub fn set_view(&self, view: DnsView) {
+        *self.resolver.view.write() = view;
+    }
+}
+
+impl Resolver {
+    fn resolve(&self, query: &[u8], transport: Transport) -> Resolution {
+        // Clients often send a fixed number of queries for each name. A plain counter would then
+        // always select the same addresses, so the counter is mixed.
+        static QUERIES: AtomicUsize = AtomicUsize::new(0);
+        let rotation = QUERIES.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9) >> 13;
+        resolve(query, transport, &self.records.read(), &self.view.read().networks, rotation)
+    }
+
+    async fn forward(&self, query: &[u8], transport: Transport) -> Vec<u8> {
+        let upstreams = self.view.read().upstreams.clone();
+        upstream::forward(query, transport, upstreams, &self.namespace).await
+    }
+}
+
+/// Opens the sockets in the thread's network namespace.
+fn open_sockets() -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
+    let address = SocketAddr::from((DNS_ADDRESS, SOCKET_PORT));
+    let (udp, tcp) = (std::net::UdpSocket::bind(address)?, std::net::TcpListener::bind(address)?);
+    udp.set_nonblocking(true)?;
+    tcp.set_nonblocking(true)?;
+    add_port_alias(DNS_ADDRESS, DNS_PORT, SOCKET_PORT)?;
+    Ok((udp, tcp))
+}
+
+/// Answers UDP queries. Errors of sending are ignored, because the client repeats its query.
+async fn serve_udp(resolver: Arc<Resolver>, socket: Arc<UdpSocket>) {
+    let mut forwarded = JoinSet::new();
+    loop {
+        let Ok((query, client)) = receive(&socket).await else {
+            sleep(ERROR_DELAY).await;
+            continue;
+        };
+        while forwarded.try_join_next().is_some() {}
+        let answer = match resolver.resolve(&query, Transport::Udp) {
+            Resolution::Answer(answer) => answer,
+            Resolution::Ignore => continue,
+            Resolution::Forward if forwarded.len() >= FORWARDED_MAX => error_answer(&query, ErrorCode::ServerFailure),
+            Resolution::Forward => {
+                let (resolver, socket) = (Arc::clone(&resolver), Arc::clone(&socket));
+                forwarded.spawn(async move {
+                    drop(socket.send_to(&resolver.forward(&query, Transport::Udp).await, client).await);
+                });
+                continue;
+            }
+        };
+        drop(socket.send_to(&answer, client).await);
+    }
+}
+
+/// Waits for a datagram. The buffer is allocated only then, so an idle container needs none.
+async fn receive(socket: &UdpSocket) -> io::Result<(Vec<u8>, SocketAddr)> {
+    socket.peek_sender().await?;
+    let mut message = Vec::with_capacity(UDP_BYTES_MAX.into());
+    let (_, sender) = socket.recv_buf_from(&mut message).await?;
+    Ok((message, sender))
+}
+
+async fn serve_tcp(resolver: Arc<Resolver>, listener: TcpListener) {
+    let mut connections = JoinSet::new();
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(ERROR_DELAY).await;
+            continue;
+        };
+        while connections.try_join_next().is_some() {}
+        if connections.len() < CONNECTIONS_MAX {
+            connections.spawn(serve_connection(Arc::clone(&resolver), stream));
+        }
+    }
+}
+
+async fn serve_connection(resolver: Arc<Resolver>, mut stream: TcpStream) -> io::Result<()> {
+    loop {
+        let query = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
+        let answer = match resolver.resolve(&query, Transport::Tcp) {
+            Resolution::Answer(answer) => answer,
+            Resolution::Forward => resolver.forward(&query, Transport::Tcp).await,
+            Resolution::Ignore => return Ok(()),
+        };
+        timeout(IDLE_TIMEOUT, write_message(&mut stream, &answer)).await??;
+    }
+}
+
+#[cfg(test)]
+mod tests;

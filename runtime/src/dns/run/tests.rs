@@ -1,0 +1,85 @@
+//! Tests the name server with real sockets in a new network namespace. These tests need root.
+#![expect(clippy::disallowed_methods, reason = "a test: opens its network namespace")]
+
+use std::fs::File;
+use std::process::{Command, Stdio};
+
+use simple_dns::TYPE;
+use tokio::net::TcpSocket;
+
+use super::super::answer::is_server_failure;
+use super::super::answer::tests::{query, texts};
+use super::super::records::tests::{network, record};
+use super::*;
+
+const SERVER: (Ipv4Addr, u16) = (DNS_ADDRESS, DNS_PORT);
+
+/// Upper bound for each wait.
+const BOUND: Duration = Duration::from_secs(60);
+
+/// Creates a network namespace whose loopback interface is up.
+fn new_namespace() -> File {
+    let mut command = Command::new("unshare");
+    command.args(["--net", "sh", "-c", "echo && exec cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).expect("this test needs root");
+    let namespace = File::open(format!("/proc/{}/ns/net", child.id())).unwrap();
+    child.wait().unwrap();
+    in_namespace(namespace.as_fd(), crate::network::switch_on_loopback).unwrap();
+    namespace
+}
+
+fn udp_socket(namespace: &File, address: &'static str) -> UdpSocket {
+    let socket = in_namespace(namespace.as_fd(), || std::net::UdpSocket::bind(address)).unwrap();
+    socket.set_nonblocking(true).unwrap();
+    UdpSocket::from_std(socket).unwrap()
+}
+
+async fn next_datagram(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
+    timeout(BOUND, receive(socket)).await.unwrap().unwrap()
+}
+
+fn serve(namespace: &File, upstreams: Upstreams) -> DnsListener {
+    let server = NameServer::new();
+    server.set_records("front", "a", vec![record("web", &["10.0.0.2"])]);
+    server.serve(namespace.as_fd(), DnsView { networks: vec![network("front")], upstreams }).unwrap()
+}
+
+#[tokio::test]
+async fn server_answers_on_port_53_although_the_container_uses_this_port_itself() {
+    let namespace = new_namespace();
+    let _listener = serve(&namespace, Upstreams::None);
+    let _own_udp = udp_socket(&namespace, "0.0.0.0:53");
+    let _own_tcp = in_namespace(namespace.as_fd(), || std::net::TcpListener::bind("0.0.0.0:53")).unwrap();
+
+    let client = udp_socket(&namespace, "0.0.0.0:0");
+    client.send_to(&query("web", TYPE::A), SERVER).await.unwrap();
+    let (answer, sender) = next_datagram(&client).await;
+    assert_eq!((texts(&answer), sender), (vec!["10.0.0.2".to_owned()], SERVER.into()));
+
+    let socket = in_namespace(namespace.as_fd(), TcpSocket::new_v4).unwrap();
+    let mut stream = timeout(BOUND, socket.connect(SERVER.into())).await.unwrap().unwrap();
+    write_message(&mut stream, &query("web", TYPE::A)).await.unwrap();
+    assert_eq!(texts(&timeout(BOUND, read_message(&mut stream)).await.unwrap().unwrap()), ["10.0.0.2"]);
+    write_message(&mut stream, &query("example.com", TYPE::A)).await.unwrap();
+    assert!(is_server_failure(&timeout(BOUND, read_message(&mut stream)).await.unwrap().unwrap()));
+}
+
+#[tokio::test]
+async fn dead_or_slow_upstream_server_delays_no_known_name_and_forged_answers_are_dropped() {
+    let namespace = new_namespace();
+    let (dead, slow) = ("127.0.0.2".parse().unwrap(), "127.0.0.3".parse().unwrap());
+    let _listener = serve(&namespace, Upstreams::Servers(vec![DNS_ADDRESS.into(), dead, slow]));
+    let (upstream, client) = (udp_socket(&namespace, "127.0.0.3:53"), udp_socket(&namespace, "0.0.0.0:0"));
+
+    client.send_to(&query("example.com", TYPE::A), SERVER).await.unwrap();
+    let (mut message, sender) = next_datagram(&upstream).await;
+    assert_eq!(message, query("example.com", TYPE::A));
+    client.send_to(&query("web", TYPE::A), SERVER).await.unwrap();
+    assert_eq!(texts(&next_datagram(&client).await.0), ["10.0.0.2"]);
+
+    message[2] |= 0x80;
+    upstream.send_to(&[&[9, 9], &message[2..]].concat(), sender).await.unwrap();
+    upstream.send_to(&message, sender).await.unwrap();
+    assert_eq!(next_datagram(&client).await.0, message);
+}

@@ -1,0 +1,73 @@
+//! Computes the nftables table that gives a port on a loopback address a second number.
+//!
+//! The name server of a container uses it. A socket on 127.0.0.11:53 would prevent the container
+//! from listening on port 53 of all its addresses. The rules change the port in each packet, so the
+//! container's namespace needs no connection tracking:
+//! ```text
+//! table ip skep-alias {
+//!   chain output { hook output: ip daddr 127.0.0.11 th dport 53    th dport set 61053
+//!                               ip saddr 127.0.0.11 th sport 61053 th sport set 53 }
+//! }
+//! ```
+//! The checksum stays unchanged, because the loopback interface never checks it.
+
+use std::net::Ipv4Addr;
+
+use super::netlink::wire::{NLM_F_CREATE, NLM_F_EXCL};
+use super::netlink::{Attributes, Message};
+use super::nftables::wire::{
+    NF_INET_LOCAL_OUT, NFT_MSG_NEWCHAIN, NFT_MSG_NEWRULE, NFT_MSG_NEWTABLE, NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME,
+    NFTA_CHAIN_TABLE, NFTA_CHAIN_TYPE, NFTA_HOOK_HOOKNUM, NFTA_HOOK_PRIORITY, NFTA_LIST_ELEM, NFTA_RULE_CHAIN,
+    NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE, NFTA_TABLE_NAME, message, value,
+};
+
+const TABLE: &str = "skep-alias";
+const CHAIN: &str = "output";
+
+/// Priority of the chain. It runs after the rules of a firewall in the container.
+const LAST: u32 = 500;
+
+/// A field of a packet: the header (1 for IP, 2 for TCP and UDP) and the offset in bytes.
+type Field = (u32, u32);
+const PROTOCOL: Field = (1, 9);
+const SOURCE: (Field, Field) = ((1, 12), (2, 0));
+const DESTINATION: (Field, Field) = ((1, 16), (2, 2));
+
+/// Returns the messages that create the table. The kernel refuses them if the table exists.
+pub(super) fn messages(address: Ipv4Addr, alias: u16, port: u16) -> Vec<Message> {
+    let table = message(NFT_MSG_NEWTABLE, NLM_F_CREATE | NLM_F_EXCL, &Attributes::new().text(NFTA_TABLE_NAME, TABLE));
+    let hook = Attributes::new().be32(NFTA_HOOK_HOOKNUM, NF_INET_LOCAL_OUT).be32(NFTA_HOOK_PRIORITY, LAST);
+    let chain = Attributes::new().text(NFTA_CHAIN_TABLE, TABLE).text(NFTA_CHAIN_NAME, CHAIN);
+    let chain = chain.nest(NFTA_CHAIN_HOOK, &hook).text(NFTA_CHAIN_TYPE, "filter");
+    let (tcp, udp) = (6, 17);
+    let rules = [tcp, udp].into_iter().flat_map(|protocol| {
+        [rule(protocol, DESTINATION, address, (alias, port)), rule(protocol, SOURCE, address, (port, alias))]
+    });
+    [table, message(NFT_MSG_NEWCHAIN, NLM_F_CREATE, &chain)].into_iter().chain(rules).collect()
+}
+
+/// Returns the rule that changes the port from `old` to `new` on one side of a packet. The numbers
+/// are the attributes of the expressions in `linux/netfilter/nf_tables.h`.
+fn rule(
+    protocol: u8,
+    (address_field, port_field): (Field, Field),
+    address: Ipv4Addr,
+    (old, new): (u16, u16),
+) -> Message {
+    const REGISTER: u32 = 1;
+    let add = |list: Attributes, name: &str, data: Attributes| {
+        list.nest(NFTA_LIST_ELEM, &Attributes::new().text(1, name).nest(2, &data))
+    };
+    let place = |(header, offset): Field, length| Attributes::new().be32(2, header).be32(3, offset).be32(4, length);
+    let require = |list, field, length, bytes: &[u8]| {
+        let loaded = add(list, "payload", place(field, length).be32(1, REGISTER));
+        add(loaded, "cmp", Attributes::new().be32(1, REGISTER).be32(2, 0).nest(3, &value(bytes)))
+    };
+    let list = require(Attributes::new(), address_field, 4, &address.octets());
+    let list = require(list, PROTOCOL, 1, &[protocol]);
+    let list = require(list, port_field, 2, &old.to_be_bytes());
+    let list = add(list, "immediate", Attributes::new().be32(1, REGISTER).nest(2, &value(&new.to_be_bytes())));
+    let list = add(list, "payload", place(port_field, 2).be32(5, REGISTER));
+    let rule = Attributes::new().text(NFTA_RULE_TABLE, TABLE).text(NFTA_RULE_CHAIN, CHAIN);
+    message(NFT_MSG_NEWRULE, NLM_F_CREATE, &rule.nest(NFTA_RULE_EXPRESSIONS, &list))
+}
