@@ -4,17 +4,20 @@
 mod container;
 mod invalid;
 mod length;
+mod mounts;
+mod options;
 mod resources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use prost::Message;
 use skep_proto::model::moment::millis;
 use skep_proto::model::{
-    Constraint, ContainerSpec, MinAvailable, Mode, NodeSpec, Placement, PortConfig, PublishMode, RestartPolicy,
-    ServiceSpec, TaskSpec,
+    Constraint, MinAvailable, Mode, NodeSpec, Placement, PortConfig, PublishMode, RestartPolicy, ServiceSpec, TaskSpec,
 };
+use skep_proto::pb;
 
 pub use invalid::Invalid;
 pub use length::hostnames;
@@ -60,6 +63,8 @@ fn labels<'a>(mut keys: impl Iterator<Item = &'a String>) -> Result<(), Invalid>
 
 fn task(spec: &TaskSpec) -> Result<(), Invalid> {
     container(&spec.container)?;
+    mounts::mounts(&spec.container)?;
+    options::options(spec)?;
     resources(&spec.limits)?;
     resources(&spec.reservations)?;
     within(&spec.reservations, &spec.limits)?;
@@ -160,16 +165,15 @@ fn host_ports(spec: &ServiceSpec) -> Result<(), Invalid> {
     }
 }
 
-/// Checks the total size of all texts. Each text counts as one byte longer than it is, so that a
+/// Checks the total size of all texts. Each text counts as a little longer than it is, so that a
 /// million empty texts also exceed the limit.
 fn size(spec: &ServiceSpec) -> Result<(), Invalid> {
     let (container, placement) = (&spec.task.container, &spec.task.placement);
-    let ContainerSpec { command, args, env, cap_add, cap_drop, hosts, dns, .. } = container;
-    let lists = [command, args, env, cap_add, cap_drop, hosts, dns, &placement.spread].into_iter().flatten();
-    let ContainerSpec { image, dir, user, hostname, stop_signal, .. } = container;
-    let texts = lists.chain([image, dir, user, hostname, stop_signal]).map(|text| text.len() + 1);
+    let texts = placement.spread.iter().map(|text| text.len() + 1);
     let constraints = placement.constraints.iter().map(|part| part.key.len() + part.value.len());
-    let count = texts.chain(constraints).sum::<usize>() + bytes(&spec.labels) + bytes(&container.labels);
+    let count = texts.chain(constraints).sum::<usize>()
+        + bytes(&spec.labels)
+        + pb::ContainerSpec::from(container).encoded_len();
     at_most("bytes of text in one service", count, SERVICE_TEXT_BYTES_MAX)
 }
 

@@ -7,8 +7,10 @@
 //! back is equal to the original.
 
 mod cluster;
+mod container;
 mod error;
 mod fields;
+mod mount;
 mod node;
 mod object;
 mod service;

@@ -7,8 +7,8 @@ use super::fields::{each, in_range, port, required, span, span_ms, unknown};
 use crate::model::disconnect::{STOP_AFTER_MAX, STOP_AFTER_MIN};
 use crate::model::spec::MONITOR_DEFAULT;
 use crate::model::{
-    Constraint, ContainerSpec, MinAvailable, Mode, OnDisconnect, Placement, PortConfig, Protocol, PublishMode,
-    Resources, RestartCondition, RestartPolicy, ServiceName, ServiceSpec, TaskSpec, UpdateConfig,
+    Constraint, MinAvailable, Mode, OnDisconnect, Placement, PortConfig, Protocol, PublishMode, Resources,
+    RestartCondition, RestartPolicy, ServiceName, ServiceSpec, TaskSpec, UpdateConfig,
 };
 use crate::pb;
 
@@ -139,59 +139,6 @@ fn on_disconnect(stop_after_ms: u64) -> Result<OnDisconnect, ConvertError> {
     let (min, max) = (span_ms(STOP_AFTER_MIN), span_ms(STOP_AFTER_MAX));
     in_range(stop_after_ms, "the milliseconds after which a cut-off node stops the task", min, max)?;
     Ok(OnDisconnect::StopAfter(Duration::from_millis(stop_after_ms)))
-}
-
-impl TryFrom<pb::ContainerSpec> for ContainerSpec {
-    type Error = ConvertError;
-
-    fn try_from(spec: pb::ContainerSpec) -> Result<Self, ConvertError> {
-        if spec.image.is_empty() {
-            return Err(ConvertError::Missing { message: "service", field: "the image" });
-        }
-        Ok(Self {
-            stop_grace: span(spec.stop_grace_ms, "the stop grace period")?,
-            image: spec.image,
-            image_digest: spec.image_digest,
-            command: spec.command,
-            args: spec.args,
-            env: spec.env,
-            labels: spec.labels,
-            dir: spec.dir,
-            user: spec.user,
-            hostname: spec.hostname,
-            read_only: spec.read_only,
-            stop_signal: spec.stop_signal,
-            cap_add: spec.cap_add,
-            cap_drop: spec.cap_drop,
-            hosts: spec.hosts,
-            dns: spec.dns,
-        })
-    }
-}
-
-impl From<&ContainerSpec> for pb::ContainerSpec {
-    fn from(spec: &ContainerSpec) -> Self {
-        let spec = spec.clone();
-        Self {
-            stop_grace_ms: span_ms(spec.stop_grace),
-            image: spec.image,
-            image_digest: spec.image_digest,
-            command: spec.command,
-            args: spec.args,
-            env: spec.env,
-            labels: spec.labels,
-            dir: spec.dir,
-            user: spec.user,
-            hostname: spec.hostname,
-            read_only: spec.read_only,
-            stop_signal: spec.stop_signal,
-            cap_add: spec.cap_add,
-            cap_drop: spec.cap_drop,
-            hosts: spec.hosts,
-            dns: spec.dns,
-            ..Default::default()
-        }
-    }
 }
 
 impl From<pb::Resources> for Resources {

@@ -7,6 +7,8 @@
 //! - [`spec`]: what a user requests. [`service`]: the service object that contains it.
 //! - [`task`]: one run of one container on one node. [`disconnect`]: what happens to a task when
 //!   its node loses contact to the managers.
+//! - [`container`]: the container of a task. [`mount`]: its mounts. [`mod@file`]: its secrets and
+//!   configs.
 //! - [`template`]: placeholders in container settings, which have a different value for each task.
 //! - [`node`], [`cluster`]: the machines, and their common settings. [`constraint`]: which nodes a
 //!   task may run on.
@@ -19,11 +21,14 @@
 pub mod attempt;
 pub mod cluster;
 pub mod constraint;
+pub mod container;
 pub mod disconnect;
+pub mod file;
 pub mod grant;
 pub mod id;
 pub mod lock;
 pub mod moment;
+pub mod mount;
 pub mod name;
 pub mod node;
 pub mod object;
@@ -38,11 +43,14 @@ pub mod token;
 pub use attempt::{ATTEMPT_LEN, JoinAttempt};
 pub use cluster::{BACKDATE, Cluster, ClusterEpoch, ClusterSpec, FeatureLevel, PAST_ROOTS_MAX, RaftTiming, Rotation};
 pub use constraint::label_of;
+pub use container::{HealthCheck, HealthTest, Hook};
 pub use disconnect::OnDisconnect;
+pub use file::{FileReference, OnChange};
 pub use grant::{Grant, GrantError};
 pub use id::{ClusterId, NodeId, ObjectId, ParseIdError, ServiceId, SessionId, TaskId};
 pub use lock::{Autolock, KeyId, KeyIdError, UnlockKey, UnlockKeyError};
 pub use moment::{Moment, Seed};
+pub use mount::{Mount, MountKind};
 pub use name::{NameError, ServiceName};
 pub use node::{
     Availability, KeyFingerprint, ManagerStatus, NODE_LEFT, Node, NodeDescription, NodeRole, NodeSpec, NodeState,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+pub use super::container::{ContainerSpec, STOP_GRACE_DEFAULT};
 use super::disconnect::OnDisconnect;
 use super::name::ServiceName;
 
@@ -104,72 +105,6 @@ impl TaskSpec {
     #[must_use]
     pub fn fence(&self) -> Option<Duration> {
         self.on_disconnect.fence(self.container.stop_grace)
-    }
-}
-
-/// Specification of a container. If a field is empty, the value in the image is used.
-#[derive(Clone, Debug, PartialEq)]
-pub struct ContainerSpec {
-    /// Image reference.
-    pub image: String,
-    /// The content of the image when the spec was created: `NAME@DIGEST` if it is from a registry,
-    /// or the id of a loaded image. Empty if unknown. All nodes run this content, even if the image
-    /// name later refers to other content. If a node can neither find nor pull this content, it
-    /// uses the image name.
-    pub image_digest: String,
-    /// Command that replaces the image's entrypoint.
-    pub command: Vec<String>,
-    /// Arguments that replace the image's command.
-    pub args: Vec<String>,
-    /// Environment variables, as `NAME=value`.
-    pub env: Vec<String>,
-    /// Labels of the container.
-    pub labels: BTreeMap<String, String>,
-    /// Working directory.
-    pub dir: String,
-    /// User and group of the process, as `user[:group]`.
-    pub user: String,
-    /// Hostname. It can contain placeholders such as `{{.Task.Slot}}`.
-    pub hostname: String,
-    /// Whether the root file system is read-only.
-    pub read_only: bool,
-    /// Signal that tells the container to stop.
-    pub stop_signal: String,
-    /// Time between the stop signal and SIGKILL.
-    pub stop_grace: Duration,
-    /// Capabilities in addition to the default set.
-    pub cap_add: Vec<String>,
-    /// Capabilities that are removed from the default set.
-    pub cap_drop: Vec<String>,
-    /// Lines for `/etc/hosts`, as `IP name`.
-    pub hosts: Vec<String>,
-    /// Name servers.
-    pub dns: Vec<String>,
-}
-
-/// Docker's default stop grace period.
-pub const STOP_GRACE_DEFAULT: Duration = Duration::from_secs(10);
-
-impl Default for ContainerSpec {
-    fn default() -> Self {
-        Self {
-            image: String::new(),
-            image_digest: String::new(),
-            command: Vec::new(),
-            args: Vec::new(),
-            env: Vec::new(),
-            labels: BTreeMap::new(),
-            dir: String::new(),
-            user: String::new(),
-            hostname: String::new(),
-            read_only: false,
-            stop_signal: String::new(),
-            stop_grace: STOP_GRACE_DEFAULT,
-            cap_add: Vec::new(),
-            cap_drop: Vec::new(),
-            hosts: Vec::new(),
-            dns: Vec::new(),
-        }
     }
 }
 

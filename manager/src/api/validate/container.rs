@@ -52,11 +52,11 @@ fn image(image: &str) -> Result<(), Invalid> {
     ImageReference::parse(image).map(drop).map_err(refuse)
 }
 
-fn refuse(field: &'static str, text: &str, rule: &'static str) -> Result<(), Invalid> {
+pub(super) fn refuse(field: &'static str, text: &str, rule: &'static str) -> Result<(), Invalid> {
     Err(Invalid::Text { field, text: text.to_owned(), rule })
 }
 
-fn no_zero(field: &'static str, text: &str) -> Result<(), Invalid> {
+pub(super) fn no_zero(field: &'static str, text: &str) -> Result<(), Invalid> {
     if text.contains('\0') { Err(Invalid::ZeroByte { field, text: text.to_owned() }) } else { Ok(()) }
 }
 
@@ -84,7 +84,7 @@ fn hostname(text: &str) -> Result<(), Invalid> {
 
 /// Checks the user and group of the program. A number must be in the valid range. A name is not
 /// checked, because only the image defines which names exist.
-fn user(text: &str) -> Result<(), Invalid> {
+pub(super) fn user(text: &str) -> Result<(), Invalid> {
     let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
     let fits = |part: &str| part.parse::<u32>().is_ok_and(|number| number <= UID_MAX);
     let fine = text.split(':').all(|part| !is_number(part) || fits(part));
@@ -103,7 +103,7 @@ fn stop(spec: &ContainerSpec) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn is_signal(text: &str) -> bool {
+pub(super) fn is_signal(text: &str) -> bool {
     if let Ok(number) = text.parse::<u32>() {
         return (1..=SIGNAL_MAX).contains(&number);
     }
@@ -128,9 +128,10 @@ fn capability(name: &str) -> Result<(), Invalid> {
     if known { Ok(()) } else { refuse("a capability", name, "give a name such as NET_ADMIN or CAP_NET_ADMIN, or ALL") }
 }
 
-/// Checks an entry for `/etc/hosts`, which must be a single line.
+/// Checks an entry for `/etc/hosts`, which must be a single line. The address `host-gateway` means
+/// the node of the task.
 fn host(line: &str) -> Result<(), Invalid> {
-    let pair = line.split_once(' ').filter(|(ip, _)| ip.parse::<IpAddr>().is_ok());
+    let pair = line.split_once(' ').filter(|(ip, _)| *ip == "host-gateway" || ip.parse::<IpAddr>().is_ok());
     let fine =
         pair.is_some_and(|(_, name)| !name.is_empty() && !name.contains(|c: char| c.is_whitespace() || c == '#'));
     if fine { Ok(()) } else { refuse("a host entry", line, "it is an IP address and a name without blanks") }

@@ -1,0 +1,202 @@
+//! Checks the options of a container that concern the kernel, the log and the hooks. The node checks
+//! them again, together with the facts that only it knows, such as its devices.
+
+use skep_proto::model::container::{CgroupSettings, Device, Hook, LogDriver, Privileges, UNCONFINED, Ulimit};
+use skep_proto::model::{ContainerSpec, HealthTest, TaskSpec};
+
+use super::at_most;
+use super::container::{no_zero, refuse, user};
+use super::invalid::Invalid;
+
+/// Maximum number of hooks of one container. They run one after the other.
+const HOOKS_MAX: usize = 32;
+
+/// Names of the limits of a process. *Source:* getrlimit(2).
+const ULIMITS: &str =
+    "as core cpu data fsize locks memlock msgqueue nice nofile nproc rss rtprio rttime sigpending stack";
+
+/// Kernel parameters of the IPC namespace. *Source:* ipc_namespaces(7).
+const IPC_SYSCTLS: &str = "msgmax msgmnb msgmni sem shm_rmid_forced shmall shmmax shmmni";
+
+pub(super) fn options(task: &TaskSpec) -> Result<(), Invalid> {
+    let spec = &task.container;
+    let mut words = spec.groups.iter().chain(&spec.dns_search).chain(&spec.dns_options);
+    if let Some(text) = words.find(|text| text.is_empty() || text.contains(|c: char| c.is_whitespace() || c == '\0')) {
+        return refuse("a group, search domain or DNS option", text, "it must be one word");
+    }
+    if spec.domainname.len() > 64 || !spec.domainname.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
+    {
+        return refuse("the domain name", &spec.domainname, "use at most 64 letters, digits, '-', '.' and '_'");
+    }
+    if !(-1_000..=1_000).contains(&spec.oom_score_adj) {
+        let value = spec.oom_score_adj.to_string();
+        return Err(Invalid::Number { field: "the OOM score", value, rule: "between -1000 and 1000" });
+    }
+    match &spec.health.test {
+        HealthTest::Command(words) => words.iter().try_for_each(|word| no_zero("the health check", word))?,
+        HealthTest::Shell(line) => no_zero("the health check", line)?,
+        HealthTest::Inherit | HealthTest::None => {}
+    }
+    spec.sysctls.keys().try_for_each(|name| sysctl(name, &spec.privileges))?;
+    spec.ulimits.iter().try_for_each(ulimit)?;
+    privileges(spec)?;
+    cgroup(&spec.cgroup, task.limits.memory_bytes)?;
+    log_driver(&spec.log_driver)?;
+    at_most("hooks", spec.post_start.len() + spec.pre_stop.len(), HOOKS_MAX)?;
+    spec.post_start.iter().chain(&spec.pre_stop).try_for_each(hook)
+}
+
+fn sysctl(name: &str, privileges: &Privileges) -> Result<(), Invalid> {
+    let dotted = name.replace('/', ".");
+    let is_ipc = dotted.starts_with("fs.mqueue.")
+        || dotted.strip_prefix("kernel.").is_some_and(|rest| IPC_SYSCTLS.split(' ').any(|known| known == rest));
+    let is_own = dotted.starts_with("net.")
+        || (is_ipc && !privileges.host_ipc)
+        || (dotted == "kernel.domainname" && !privileges.host_uts);
+    if is_own && !dotted.contains("..") {
+        return Ok(());
+    }
+    refuse("a sysctl", name, "it belongs to no namespace of the container; set it on the nodes instead")
+}
+
+fn ulimit(limit: &Ulimit) -> Result<(), Invalid> {
+    let Ulimit { name, soft, hard } = limit;
+    let rule = match () {
+        () if !ULIMITS.split(' ').any(|known| known == name) => {
+            "the kernel has no such limit; use a name such as nofile"
+        }
+        () if *soft < -1 || *hard < -1 => "only -1, which means unlimited, may be negative",
+        () if soft.cast_unsigned() > hard.cast_unsigned() => "the soft limit is higher than the hard limit",
+        () => return Ok(()),
+    };
+    refuse("a ulimit", &format!("{name}={soft}:{hard}"), rule)
+}
+
+fn privileges(spec: &ContainerSpec) -> Result<(), Invalid> {
+    let Privileges { seccomp, apparmor, devices, device_rules, host_uts, .. } = &spec.privileges;
+    if !matches!(apparmor.as_str(), "" | UNCONFINED) {
+        return refuse("the AppArmor profile", apparmor, "this version of Skep supports no AppArmor profiles");
+    }
+    if !matches!(seccomp.as_str(), "" | UNCONFINED) && !seccomp.trim_start().starts_with('{') {
+        return refuse("the seccomp profile", seccomp, "give unconfined, or a profile in Docker's JSON format");
+    }
+    if *host_uts && !spec.hostname.is_empty() {
+        return refuse("the hostname", &spec.hostname, "the container uses the UTS namespace of the node");
+    }
+    devices.iter().try_for_each(device)?;
+    match device_rules.iter().find(|rule| !is_device_rule(rule)) {
+        Some(rule) => refuse("a device rule", rule, "write the type, the numbers and the access, as in c 10:200 rwm"),
+        None => Ok(()),
+    }
+}
+
+fn device(Device { host_path, path, access }: &Device) -> Result<(), Invalid> {
+    let is_path = |path: &str| path.starts_with('/') && !path.contains('\0');
+    if is_path(host_path) && is_path(path) && is_access(access) {
+        return Ok(());
+    }
+    refuse("a device", &format!("{host_path}:{path}:{access}"), "write /dev/NAME or /dev/NAME:/dev/OTHER:rwm")
+}
+
+fn is_access(text: &str) -> bool {
+    (1..=3).contains(&text.len()) && text.chars().all(|letter| "rwm".contains(letter))
+}
+
+fn is_device_rule(text: &str) -> bool {
+    let is_number = |text: &str| text == "*" || text.parse::<u32>().is_ok();
+    let ["a" | "b" | "c", numbers, access] = text.split(' ').collect::<Vec<_>>()[..] else { return false };
+    is_access(access) && numbers.split_once(':').is_some_and(|(major, minor)| is_number(major) && is_number(minor))
+}
+
+fn cgroup(settings: &CgroupSettings, memory_bytes: u64) -> Result<(), Invalid> {
+    let is_range = |part: &str| part.splitn(2, '-').all(|number| number.parse::<u16>().is_ok());
+    for set in [&settings.cpuset_cpus, &settings.cpuset_mems] {
+        if !set.is_empty() && !set.split(',').all(is_range) {
+            return refuse("a cpuset", set, "give numbers and ranges, as in 0-2,5");
+        }
+    }
+    let swap = settings.memory_swap_bytes;
+    if swap < -1 || (swap > 0 && !(1..=swap.cast_unsigned()).contains(&memory_bytes)) {
+        let rule = "-1, or at least the memory limit, which must be set too";
+        return Err(Invalid::Number { field: "the limit for memory and swap", value: swap.to_string(), rule });
+    }
+    Ok(())
+}
+
+fn log_driver(driver: &LogDriver) -> Result<(), Invalid> {
+    let (known, rule) = match driver.name.as_str() {
+        "" | "json-file" | "local" => (
+            "max-size max-file compress mode max-buffer-size labels env tag",
+            "this driver has the options max-size, max-file, labels and env",
+        ),
+        "syslog" => (
+            "syslog-address syslog-facility syslog-format tag labels env",
+            "this driver has the options syslog-address, syslog-facility, syslog-format, tag, labels and env",
+        ),
+        "journald" => ("tag labels env", "this driver has the options tag, labels and env"),
+        "none" => return Ok(()),
+        name => return refuse("the log driver", name, "write json-file, local, syslog, journald or none"),
+    };
+    match driver.options.keys().find(|key| !known.split(' ').any(|known| known == *key)) {
+        Some(key) => refuse("a log option", key, rule),
+        None => Ok(()),
+    }
+}
+
+fn hook(hook: &Hook) -> Result<(), Invalid> {
+    if hook.command.first().is_none_or(String::is_empty) {
+        return Err(Invalid::Empty { what: "command in a hook" });
+    }
+    let mut texts = hook.command.iter().chain(&hook.env).chain([&hook.user, &hook.dir]);
+    texts.try_for_each(|text| no_zero("a hook", text))?;
+    if !hook.dir.is_empty() && !hook.dir.starts_with('/') {
+        return refuse("the working directory of a hook", &hook.dir, "it must be an absolute path, as in /srv");
+    }
+    user(&hook.user)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    type Edit = fn(&mut ContainerSpec);
+
+    fn with(edit: Edit) -> Result<(), Invalid> {
+        let mut task = TaskSpec::default();
+        edit(&mut task.container);
+        options(&task)
+    }
+
+    #[test]
+    fn usual_options_are_accepted() {
+        let usual: Edit = |spec| {
+            spec.sysctls = [("net.core.somaxconn".into(), "1".into()), ("kernel.shmmax".into(), "1".into())].into();
+            spec.ulimits = vec![Ulimit { name: "memlock".into(), soft: 5, hard: -1 }];
+            spec.privileges.device_rules = vec!["c 10:* rw".into()];
+            spec.cgroup = CgroupSettings { cpuset_cpus: "0-2,5".into(), memory_swap_bytes: -1, ..Default::default() };
+            spec.log_driver.options = [("max-size".into(), "1m".into())].into();
+        };
+        assert_eq!(with(usual), Ok(()));
+    }
+
+    #[test]
+    fn option_that_no_node_could_apply_is_refused() {
+        let cases: [(Edit, &str); 11] = [
+            (|spec| spec.sysctls = [("vm.max_map_count".into(), "1".into())].into(), "set it on the nodes"),
+            (|spec| spec.ulimits = vec![Ulimit { name: "nofile".into(), soft: -1, hard: 5 }], "soft limit"),
+            (|spec| spec.ulimits = vec![Ulimit { name: "files".into(), soft: 1, hard: 1 }], "no such limit"),
+            (|spec| spec.dns_search = vec!["a\nnameserver 10.0.0.1".into()], "one word"),
+            (|spec| spec.privileges.apparmor = "strict".into(), "AppArmor"),
+            (|spec| spec.privileges.seccomp = "profile.json".into(), "JSON"),
+            (|spec| spec.privileges.device_rules = vec!["c 10 rwm".into()], "device rule"),
+            (|spec| spec.cgroup.memory_swap_bytes = 1 << 30, "memory limit"),
+            (|spec| spec.log_driver.name = "fluentd".into(), "log driver"),
+            (|spec| spec.log_driver.options = [("colour".into(), String::new())].into(), "log option"),
+            (|spec| spec.pre_stop = vec![Hook::default()], "empty command"),
+        ];
+        for (edit, reason) in cases {
+            let error = with(edit).unwrap_err().to_string();
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+}

@@ -1,0 +1,305 @@
+//! Converts the container of a task between messages and validated values. A part with its default
+//! value is absent in the message, so a spec without it has the same bytes as in older versions.
+
+use super::error::ConvertError;
+use super::fields::{each, in_range, span, span_ms};
+use crate::model::ContainerSpec;
+use crate::model::container::{CgroupSettings, Device, HealthCheck, HealthTest, Hook, LogDriver, Privileges, Ulimit};
+use crate::pb;
+
+impl TryFrom<pb::ContainerSpec> for ContainerSpec {
+    type Error = ConvertError;
+
+    fn try_from(spec: pb::ContainerSpec) -> Result<Self, ConvertError> {
+        if spec.image.is_empty() {
+            return Err(ConvertError::Missing { message: "service", field: "the image" });
+        }
+        let ulimit = |pb::Ulimit { name, soft, hard }| Ulimit { name, soft, hard };
+        let pb::LogDriver { name, options } = spec.log_driver.unwrap_or_default();
+        Ok(Self {
+            stop_grace: span(spec.stop_grace_ms, "the stop grace period")?,
+            image: spec.image,
+            image_digest: spec.image_digest,
+            command: spec.command,
+            args: spec.args,
+            env: spec.env,
+            labels: spec.labels,
+            dir: spec.dir,
+            user: spec.user,
+            hostname: spec.hostname,
+            read_only: spec.read_only,
+            stop_signal: spec.stop_signal,
+            cap_add: spec.cap_add,
+            cap_drop: spec.cap_drop,
+            hosts: spec.hosts,
+            dns: spec.dns,
+            mounts: each(spec.mounts)?,
+            secrets: each(spec.secrets)?,
+            configs: each(spec.configs)?,
+            health: spec.health.unwrap_or_default().try_into()?,
+            groups: spec.groups,
+            tty: spec.tty,
+            open_stdin: spec.open_stdin,
+            init: spec.init,
+            dns_search: spec.dns_search,
+            dns_options: spec.dns_options,
+            sysctls: spec.sysctls,
+            ulimits: spec.ulimits.into_iter().map(ulimit).collect(),
+            oom_score_adj: spec.oom_score_adj,
+            privileges: spec.privileges.unwrap_or_default().into(),
+            shm_bytes: spec.shm_bytes,
+            domainname: spec.domainname,
+            cgroup: spec.cgroup.unwrap_or_default().try_into()?,
+            log_driver: LogDriver { name, options },
+            post_start: spec.post_start.into_iter().map(Into::into).collect(),
+            pre_stop: spec.pre_stop.into_iter().map(Into::into).collect(),
+        })
+    }
+}
+
+impl From<&ContainerSpec> for pb::ContainerSpec {
+    fn from(spec: &ContainerSpec) -> Self {
+        let spec = spec.clone();
+        let ulimit = |Ulimit { name, soft, hard }| pb::Ulimit { name, soft, hard };
+        let LogDriver { name, options } = spec.log_driver;
+        Self {
+            stop_grace_ms: span_ms(spec.stop_grace),
+            image: spec.image,
+            image_digest: spec.image_digest,
+            command: spec.command,
+            args: spec.args,
+            env: spec.env,
+            labels: spec.labels,
+            dir: spec.dir,
+            user: spec.user,
+            hostname: spec.hostname,
+            read_only: spec.read_only,
+            stop_signal: spec.stop_signal,
+            cap_add: spec.cap_add,
+            cap_drop: spec.cap_drop,
+            hosts: spec.hosts,
+            dns: spec.dns,
+            mounts: spec.mounts.into_iter().map(Into::into).collect(),
+            secrets: spec.secrets.into_iter().map(Into::into).collect(),
+            configs: spec.configs.into_iter().map(Into::into).collect(),
+            health: unless_default(spec.health.into()),
+            groups: spec.groups,
+            tty: spec.tty,
+            open_stdin: spec.open_stdin,
+            init: spec.init,
+            dns_search: spec.dns_search,
+            dns_options: spec.dns_options,
+            sysctls: spec.sysctls,
+            ulimits: spec.ulimits.into_iter().map(ulimit).collect(),
+            oom_score_adj: spec.oom_score_adj,
+            privileges: unless_default(spec.privileges.into()),
+            shm_bytes: spec.shm_bytes,
+            domainname: spec.domainname,
+            cgroup: unless_default(spec.cgroup.into()),
+            log_driver: unless_default(pb::LogDriver { name, options }),
+            post_start: spec.post_start.into_iter().map(Into::into).collect(),
+            pre_stop: spec.pre_stop.into_iter().map(Into::into).collect(),
+        }
+    }
+}
+
+/// Returns `None` for a message in which no field is set.
+pub(super) fn unless_default<T: Default + PartialEq>(part: T) -> Option<T> {
+    (part != T::default()).then_some(part)
+}
+
+impl TryFrom<pb::HealthCheck> for HealthCheck {
+    type Error = ConvertError;
+
+    fn try_from(part: pb::HealthCheck) -> Result<Self, ConvertError> {
+        let test = match part.test.split_first().map(|(kind, words)| (kind.as_str(), words)) {
+            None => HealthTest::Inherit,
+            Some(("NONE", [])) => HealthTest::None,
+            Some(("CMD", words @ [_, ..])) => HealthTest::Command(words.to_vec()),
+            Some(("CMD-SHELL", words @ [_, ..])) => HealthTest::Shell(words.join(" ")),
+            Some(_) => {
+                let rule = "write NONE, or CMD with a program and its arguments, or CMD-SHELL with a command line";
+                return Err(ConvertError::Form { field: "the health check", value: part.test.join(" "), rule });
+            }
+        };
+        Ok(Self {
+            test,
+            interval: span(part.interval_ms, "the interval of the health check")?,
+            timeout: span(part.timeout_ms, "the timeout of the health check")?,
+            retries: part.retries,
+            start_period: span(part.start_period_ms, "the start period of the health check")?,
+            start_interval: span(part.start_interval_ms, "the start interval of the health check")?,
+        })
+    }
+}
+
+impl From<HealthCheck> for pb::HealthCheck {
+    fn from(part: HealthCheck) -> Self {
+        let test = match part.test {
+            HealthTest::Inherit => Vec::new(),
+            HealthTest::None => vec!["NONE".to_owned()],
+            HealthTest::Command(words) => ["CMD".to_owned()].into_iter().chain(words).collect(),
+            HealthTest::Shell(line) => vec!["CMD-SHELL".to_owned(), line],
+        };
+        Self {
+            test,
+            interval_ms: span_ms(part.interval),
+            timeout_ms: span_ms(part.timeout),
+            retries: part.retries,
+            start_period_ms: span_ms(part.start_period),
+            start_interval_ms: span_ms(part.start_interval),
+        }
+    }
+}
+
+impl From<pb::Privileges> for Privileges {
+    fn from(part: pb::Privileges) -> Self {
+        let device = |pb::Device { host_path, path, access }| Device {
+            path: if path.is_empty() { host_path.clone() } else { path },
+            access: if access.is_empty() { "rwm".to_owned() } else { access },
+            host_path,
+        };
+        Self {
+            privileged: part.privileged,
+            no_new_privileges: part.no_new_privileges,
+            seccomp: part.seccomp,
+            apparmor: part.apparmor,
+            devices: part.devices.into_iter().map(device).collect(),
+            device_rules: part.device_rules,
+            host_pid: part.host_pid,
+            host_ipc: part.host_ipc,
+            host_uts: part.host_uts,
+            host_cgroup: part.host_cgroup,
+        }
+    }
+}
+
+impl From<Privileges> for pb::Privileges {
+    fn from(part: Privileges) -> Self {
+        let device = |Device { host_path, path, access }| pb::Device { host_path, path, access };
+        Self {
+            privileged: part.privileged,
+            no_new_privileges: part.no_new_privileges,
+            seccomp: part.seccomp,
+            apparmor: part.apparmor,
+            devices: part.devices.into_iter().map(device).collect(),
+            device_rules: part.device_rules,
+            host_pid: part.host_pid,
+            host_ipc: part.host_ipc,
+            host_uts: part.host_uts,
+            host_cgroup: part.host_cgroup,
+        }
+    }
+}
+
+impl TryFrom<pb::CgroupSettings> for CgroupSettings {
+    type Error = ConvertError;
+
+    fn try_from(part: pb::CgroupSettings) -> Result<Self, ConvertError> {
+        if part.blkio_weight != 0 {
+            in_range(part.blkio_weight.into(), "the weight for block I/O", 10, 1_000)?;
+        }
+        in_range(part.memory_swappiness.unwrap_or(0).into(), "the memory swappiness", 0, 100)?;
+        Ok(Self {
+            cpu_shares: part.cpu_shares,
+            cpuset_cpus: part.cpuset_cpus,
+            cpuset_mems: part.cpuset_mems,
+            memory_swap_bytes: part.memory_swap_bytes,
+            memory_swappiness: part.memory_swappiness,
+            blkio_weight: u16::try_from(part.blkio_weight).expect("the weight is at most 1,000"),
+            oom_kill_disable: part.oom_kill_disable,
+        })
+    }
+}
+
+impl From<CgroupSettings> for pb::CgroupSettings {
+    fn from(part: CgroupSettings) -> Self {
+        Self {
+            cpu_shares: part.cpu_shares,
+            cpuset_cpus: part.cpuset_cpus,
+            cpuset_mems: part.cpuset_mems,
+            memory_swap_bytes: part.memory_swap_bytes,
+            memory_swappiness: part.memory_swappiness,
+            blkio_weight: part.blkio_weight.into(),
+            oom_kill_disable: part.oom_kill_disable,
+        }
+    }
+}
+
+impl From<pb::Hook> for Hook {
+    fn from(pb::Hook { command, user, dir, env, privileged }: pb::Hook) -> Self {
+        Self { command, user, dir, env, privileged }
+    }
+}
+
+impl From<Hook> for pb::Hook {
+    fn from(Hook { command, user, dir, env, privileged }: Hook) -> Self {
+        Self { command, user, dir, env, privileged }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use prost::Message;
+
+    use super::*;
+    use crate::model::mount::{BindOptions, TmpfsOptions, VolumeOptions};
+    use crate::model::{FileReference, Mount, MountKind, ObjectId, OnChange};
+
+    fn texts(texts: &[&str]) -> Vec<String> {
+        texts.iter().map(|text| (*text).to_owned()).collect()
+    }
+
+    #[test]
+    fn container_with_all_options_is_unchanged_after_conversion_to_a_message_and_back() {
+        let mount = |kind| Mount { kind, source: "s".into(), target: "/t".into(), read_only: true, ..Mount::default() };
+        let hook =
+            Hook { command: texts(&["a"]), user: "u".into(), dir: "/d".into(), env: texts(&["A=1"]), privileged: true };
+        let file =
+            FileReference { id: Some(ObjectId::new(3)), uid: 7, gid: 8, mode: 0o400, ..FileReference::named("a") };
+        let device = Device { host_path: "/dev/a".into(), path: "/dev/b".into(), access: "r".into() };
+        let spec = ContainerSpec {
+            image: "web".into(),
+            mounts: vec![
+                mount(MountKind::Volume(VolumeOptions { no_copy: true, ..VolumeOptions::default() })),
+                mount(MountKind::Bind(BindOptions { create_source: true, ..BindOptions::default() })),
+                mount(MountKind::Tmpfs(TmpfsOptions { size_bytes: 9, mode: 0o700, options: texts(&["exec"]) })),
+                Mount { subpath: "bin".into(), ..mount(MountKind::Image) },
+            ],
+            secrets: vec![FileReference { on_change: OnChange::Signal("HUP".into()), ..file.clone() }],
+            configs: vec![FileReference { version: Some(2), on_change: OnChange::Roll, ..file }],
+            health: HealthCheck {
+                test: HealthTest::Command(texts(&["a", "b"])),
+                interval: Duration::from_secs(1),
+                timeout: Duration::from_secs(2),
+                retries: 3,
+                start_period: Duration::from_secs(4),
+                start_interval: Duration::from_secs(5),
+            },
+            ulimits: vec![Ulimit { name: "nofile".into(), soft: 1, hard: -1 }],
+            privileges: Privileges { host_pid: true, devices: vec![device], ..Privileges::default() },
+            cgroup: CgroupSettings { memory_swappiness: Some(0), blkio_weight: 10, ..CgroupSettings::default() },
+            log_driver: LogDriver { name: "none".into(), ..LogDriver::default() },
+            post_start: vec![hook.clone()],
+            pre_stop: vec![hook, Hook::default()],
+            ..ContainerSpec::default()
+        };
+        assert_eq!(ContainerSpec::try_from(pb::ContainerSpec::from(&spec)), Ok(spec));
+    }
+
+    #[test]
+    fn options_with_default_values_are_absent_in_the_message() {
+        let spec = ContainerSpec { image: "a".into(), stop_grace: Duration::ZERO, ..ContainerSpec::default() };
+        assert_eq!(pb::ContainerSpec::from(&spec).encode_to_vec(), b"\x0a\x01a");
+    }
+
+    #[test]
+    fn health_check_without_a_known_kind_or_a_command_is_refused() {
+        for test in [&["curl", "x"][..], &["CMD"], &["CMD-SHELL"], &["NONE", "x"]] {
+            let check = pb::HealthCheck { test: texts(test), ..pb::HealthCheck::default() };
+            assert!(HealthCheck::try_from(check).is_err(), "{test:?}");
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! The container of a task: its program, its files, and its separation from the node.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::file::FileReference;
+use super::mount::Mount;
+use super::object::ObjectKind;
+
+/// Specification of a container. If a field is empty, the value in the image is used.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ContainerSpec {
+    /// Image reference.
+    pub image: String,
+    /// The content of the image when the spec was created: `NAME@DIGEST` if it is from a registry,
+    /// or the id of a loaded image. Empty if unknown. All nodes run this content, even if the image
+    /// name later refers to other content. If a node can neither find nor pull this content, it
+    /// uses the image name.
+    pub image_digest: String,
+    /// Command that replaces the image's entrypoint. One empty text removes the entrypoint.
+    pub command: Vec<String>,
+    /// Arguments that replace the image's command.
+    pub args: Vec<String>,
+    /// Environment variables, as `NAME=value`.
+    pub env: Vec<String>,
+    /// Labels of the container.
+    pub labels: BTreeMap<String, String>,
+    /// Working directory.
+    pub dir: String,
+    /// User and group of the process, as `user[:group]`.
+    pub user: String,
+    /// Hostname. It can contain placeholders such as `{{.Task.Slot}}`.
+    pub hostname: String,
+    /// Whether the root file system is read-only.
+    pub read_only: bool,
+    /// Signal that tells the container to stop.
+    pub stop_signal: String,
+    /// Time between the stop signal and SIGKILL.
+    pub stop_grace: Duration,
+    /// Capabilities in addition to the default set.
+    pub cap_add: Vec<String>,
+    /// Capabilities that are removed from the default set.
+    pub cap_drop: Vec<String>,
+    /// Lines for `/etc/hosts`, as `IP name`.
+    pub hosts: Vec<String>,
+    /// Name servers.
+    pub dns: Vec<String>,
+    /// Volumes and other mounts.
+    pub mounts: Vec<Mount>,
+    /// Secrets that appear as files.
+    pub secrets: Vec<FileReference>,
+    /// Configs that appear as files.
+    pub configs: Vec<FileReference>,
+    /// The health check. The default value means the health check of the image.
+    pub health: HealthCheck,
+    /// Names or numbers of additional groups of the user.
+    pub groups: Vec<String>,
+    /// Whether the program runs in a terminal.
+    pub tty: bool,
+    /// Whether the program has a standard input to which a client can attach.
+    pub open_stdin: bool,
+    /// Whether a small init process runs the program, forwards signals and reaps orphans.
+    pub init: bool,
+    /// Search domains.
+    pub dns_search: Vec<String>,
+    /// Options for `/etc/resolv.conf`.
+    pub dns_options: Vec<String>,
+    /// Kernel parameters of the container's own namespaces.
+    pub sysctls: BTreeMap<String, String>,
+    /// Limits for each process.
+    pub ulimits: Vec<Ulimit>,
+    /// A number from -1000 to 1000. If the node has no more memory, the kernel first kills
+    /// processes with a high number.
+    pub oom_score_adj: i32,
+    /// Settings that change how the container is separated from its node.
+    pub privileges: Privileges,
+    /// Size of `/dev/shm` in bytes. Zero: 64 MiB.
+    pub shm_bytes: u64,
+    /// Domain name.
+    pub domainname: String,
+    /// Cgroup settings that the scheduler does not use.
+    pub cgroup: CgroupSettings,
+    /// The place to which the output is written.
+    pub log_driver: LogDriver,
+    /// Commands that run after the program has started. The task fails if one of them fails.
+    pub post_start: Vec<Hook>,
+    /// Commands that run before the stop signal, within the stop grace period.
+    pub pre_stop: Vec<Hook>,
+}
+
+/// Docker's default stop grace period.
+pub const STOP_GRACE_DEFAULT: Duration = Duration::from_secs(10);
+
+impl Default for ContainerSpec {
+    fn default() -> Self {
+        Self {
+            image: String::new(),
+            image_digest: String::new(),
+            command: Vec::new(),
+            args: Vec::new(),
+            env: Vec::new(),
+            labels: BTreeMap::new(),
+            dir: String::new(),
+            user: String::new(),
+            hostname: String::new(),
+            read_only: false,
+            stop_signal: String::new(),
+            stop_grace: STOP_GRACE_DEFAULT,
+            cap_add: Vec::new(),
+            cap_drop: Vec::new(),
+            hosts: Vec::new(),
+            dns: Vec::new(),
+            mounts: Vec::new(),
+            secrets: Vec::new(),
+            configs: Vec::new(),
+            health: HealthCheck::default(),
+            groups: Vec::new(),
+            tty: false,
+            open_stdin: false,
+            init: false,
+            dns_search: Vec::new(),
+            dns_options: Vec::new(),
+            sysctls: BTreeMap::new(),
+            ulimits: Vec::new(),
+            oom_score_adj: 0,
+            privileges: Privileges::default(),
+            shm_bytes: 0,
+            domainname: String::new(),
+            cgroup: CgroupSettings::default(),
+            log_driver: LogDriver::default(),
+            post_start: Vec::new(),
+            pre_stop: Vec::new(),
+        }
+    }
+}
+
+impl ContainerSpec {
+    /// Returns the references to all secrets and configs, each with the kind of its object.
+    pub fn files(&self) -> impl Iterator<Item = (ObjectKind, &FileReference)> {
+        let secrets = self.secrets.iter().map(|file| (ObjectKind::Secret, file));
+        secrets.chain(self.configs.iter().map(|file| (ObjectKind::Config, file)))
+    }
+
+    /// Does the same as [`ContainerSpec::files`], but the caller can change the references.
+    pub fn files_mut(&mut self) -> impl Iterator<Item = (ObjectKind, &mut FileReference)> {
+        let secrets = self.secrets.iter_mut().map(|file| (ObjectKind::Secret, file));
+        secrets.chain(self.configs.iter_mut().map(|file| (ObjectKind::Config, file)))
+    }
+}
+
+/// A command that regularly checks a container. A field that is zero has the image's value, or else
+/// Docker's default.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HealthCheck {
+    /// The command.
+    pub test: HealthTest,
+    /// Time between two checks.
+    pub interval: Duration,
+    /// Time after which a check has failed.
+    pub timeout: Duration,
+    /// Number of failures in a row after which the container is unhealthy.
+    pub retries: u32,
+    /// Time after the start in which failures do not count.
+    pub start_period: Duration,
+    /// Time between two checks during the start period.
+    pub start_interval: Duration,
+}
+
+/// The command of a health check.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum HealthTest {
+    /// The command of the image.
+    #[default]
+    Inherit,
+    /// No check, even if the image has one.
+    None,
+    /// A program with its arguments.
+    Command(Vec<String>),
+    /// A command line for the shell of the image.
+    Shell(String),
+}
+
+/// A limit for each process of a container. -1 means unlimited.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ulimit {
+    /// Name of the limit, for example `nofile`.
+    pub name: String,
+    /// The limit that the kernel enforces.
+    pub soft: i64,
+    /// The value up to which a process can raise its limit.
+    pub hard: i64,
+}
+
+/// The value of `seccomp` and `apparmor` that turns the protection off.
+pub const UNCONFINED: &str = "unconfined";
+
+/// Settings that change how a container is separated from its node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Privileges {
+    /// Whether the container has all capabilities and devices, and no system call filter.
+    pub privileged: bool,
+    /// Whether the kernel prevents that programs gain privileges, for example from setuid files.
+    pub no_new_privileges: bool,
+    /// A profile in Docker's JSON format, or [`UNCONFINED`]. Empty for the default profile.
+    pub seccomp: String,
+    /// Empty or [`UNCONFINED`].
+    pub apparmor: String,
+    /// Devices of the node that the container can use.
+    pub devices: Vec<Device>,
+    /// Rules that allow access to devices, for example `c 10:200 rwm`.
+    pub device_rules: Vec<String>,
+    /// Whether the container uses the pid namespace of the node.
+    pub host_pid: bool,
+    /// Whether the container uses the IPC namespace of the node.
+    pub host_ipc: bool,
+    /// Whether the container uses the UTS namespace of the node.
+    pub host_uts: bool,
+    /// Whether the container uses the cgroup namespace of the node.
+    pub host_cgroup: bool,
+}
+
+/// A device of the node that a container can use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Device {
+    /// Path on the node.
+    pub host_path: String,
+    /// Path in the container.
+    pub path: String,
+    /// Allowed kinds of access: `r` for reading, `w` for writing and `m` for `mknod`.
+    pub access: String,
+}
+
+/// Cgroup settings that the scheduler does not use. Zero or empty: the kernel's default.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CgroupSettings {
+    /// Weight of the container when all CPUs are busy. The normal weight is 1024.
+    pub cpu_shares: u64,
+    /// CPUs that the container can use, for example `0-2,5`.
+    pub cpuset_cpus: String,
+    /// Memory nodes that the container can use.
+    pub cpuset_mems: String,
+    /// Limit in bytes for memory and swap together. -1: no limit.
+    pub memory_swap_bytes: i64,
+    /// Tendency of the kernel to swap out the container's memory, from 0 to 100.
+    pub memory_swappiness: Option<u32>,
+    /// Weight of the container, from 10 to 1000, when the disk is busy.
+    pub blkio_weight: u16,
+    /// Whether the kernel suspends processes at the memory limit instead of killing one.
+    pub oom_kill_disable: bool,
+}
+
+/// The place to which a container's output is written. Names and options are the same as in Docker.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LogDriver {
+    /// Name of the driver. Empty for `json-file`.
+    pub name: String,
+    /// Options of the driver.
+    pub options: BTreeMap<String, String>,
+}
+
+/// A command that runs in a container at a certain point of its life.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Hook {
+    /// The program and its arguments.
+    pub command: Vec<String>,
+    /// User and group, as `user[:group]`. Empty for the user of the container.
+    pub user: String,
+    /// Working directory. Empty for the working directory of the container.
+    pub dir: String,
+    /// Additional environment variables, as `NAME=value`.
+    pub env: Vec<String>,
+    /// Whether the program has all capabilities.
+    pub privileged: bool,
+}

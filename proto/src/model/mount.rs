@@ -1,0 +1,109 @@
+//! Volumes, paths of the node, filesystems in memory and images that are mounted into the container
+//! of a task.
+
+use std::collections::BTreeMap;
+
+/// One mount of a container.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Mount {
+    /// The kind of the source, with the options for this kind.
+    pub kind: MountKind,
+    /// Name of the volume or image, or path on the node. It can contain placeholders. Empty for a
+    /// tmpfs or an anonymous volume.
+    pub source: String,
+    /// Absolute path in the container. It can contain placeholders.
+    pub target: String,
+    /// Whether the container cannot write to the mount.
+    pub read_only: bool,
+    /// The part of a volume or image that is mounted. Empty for the whole source.
+    pub subpath: String,
+}
+
+/// The kind of a mount's source.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MountKind {
+    /// A volume of the node. The node creates a missing volume.
+    Volume(VolumeOptions),
+    /// A file or directory of the node.
+    Bind(BindOptions),
+    /// An empty filesystem in memory.
+    Tmpfs(TmpfsOptions),
+    /// The root filesystem of an image, which is always read-only.
+    Image,
+}
+
+impl Default for MountKind {
+    fn default() -> Self {
+        Self::Volume(VolumeOptions::default())
+    }
+}
+
+impl MountKind {
+    /// Returns Docker's name of the kind.
+    #[must_use]
+    pub fn word(&self) -> &'static str {
+        match self {
+            Self::Volume(_) => "volume",
+            Self::Bind(_) => "bind",
+            Self::Tmpfs(_) => "tmpfs",
+            Self::Image => "image",
+        }
+    }
+}
+
+/// Options of a volume. The labels and the driver apply only when the node creates the volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VolumeOptions {
+    /// Whether an empty volume stays empty. Otherwise, it is filled from the image.
+    pub no_copy: bool,
+    /// Labels of the volume. Their values can contain placeholders.
+    pub labels: BTreeMap<String, String>,
+    /// Name of the driver. Empty for `local`.
+    pub driver: String,
+    /// Options of the driver. Their values can contain placeholders.
+    pub driver_options: BTreeMap<String, String>,
+}
+
+/// Options of a mount of a path of the node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BindOptions {
+    /// One of [`PROPAGATIONS`]. Empty for `rprivate`.
+    pub propagation: String,
+    /// Whether the mounts below the source are left out.
+    pub non_recursive: bool,
+    /// Whether the node creates a missing source directory. Otherwise, it rejects the task.
+    pub create_source: bool,
+    /// Whether the mounts below a read-only source stay writable.
+    pub read_only_non_recursive: bool,
+    /// Whether the task fails if the kernel cannot make the mounts below the source read-only.
+    pub read_only_force_recursive: bool,
+}
+
+/// The kinds of mount propagation. *Source:* mount(8).
+pub const PROPAGATIONS: [&str; 6] = ["rprivate", "private", "rshared", "shared", "rslave", "slave"];
+
+/// Options of a filesystem in memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TmpfsOptions {
+    /// Maximum size in bytes. Zero: the kernel's default.
+    pub size_bytes: u64,
+    /// Permissions of the root directory. Zero: 01777.
+    pub mode: u32,
+    /// Further mount options, such as `exec` or `uid=1000`.
+    pub options: Vec<String>,
+}
+
+/// Returns the path in absolute form, without empty parts, `.` and `..`. So two texts for the same
+/// place in a container are equal.
+#[must_use]
+pub fn clean_path(path: &str) -> String {
+    let mut parts: Vec<&str> = Vec::new();
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => drop(parts.pop()),
+            _ => parts.push(part),
+        }
+    }
+    format!("/{}", parts.join("/"))
+}
