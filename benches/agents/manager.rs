@@ -157,6 +157,7 @@ impl Bench {
             labels: std::collections::BTreeMap::new(),
             task,
             mode: Mode::Replicated { replicas: u32::try_from(replicas)? },
+            job: skep_proto::model::JobSettings::default(),
             ports: Vec::new(),
             update: UpdateConfig::default(),
             min_available: MinAvailable::default(),

@@ -181,7 +181,7 @@ fn node(number: u32) -> Change {
 }
 
 fn service(id: ServiceId, scenario: &Scenario, number: u32) -> Change {
-    let constraint = |key: &str, equal, value: &str| Constraint { key: key.to_owned(), equal, value: value.to_owned() };
+    let constraint = |key: &str, equal, value: &str| Constraint::new(key, equal, value);
     let reservations = Resources { nano_cpus: 10_000_000, memory_bytes: 64 << 20, pids: 0 };
     let mut task = TaskSpec { reservations, ..TaskSpec::default() };
     if scenario.constrained {
@@ -196,6 +196,7 @@ fn service(id: ServiceId, scenario: &Scenario, number: u32) -> Change {
         labels: BTreeMap::new(),
         task,
         mode: Mode::Replicated { replicas: TASKS / scenario.services },
+        job: skep_proto::model::JobSettings::default(),
         ports: Vec::new(),
         update: UpdateConfig::default(),
         min_available: MinAvailable::default(),

@@ -1,4 +1,4 @@
-//! Ends the process when an essential part of it panics.
+//! Ends the process when an essential part of it panics. Also reads the time zone database.
 //!
 //! A thread or task that panics ends alone, and the rest of the process continues. A manager
 //! without its Raft thread, for example, still accepts calls but can never decide anything. So the
@@ -11,6 +11,25 @@ use std::io::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::task::Poll;
+
+use crate::model::{ScheduleError, Zone};
+
+/// Looks up a time zone such as `Europe/Berlin` in the database of this machine. The variable
+/// `TZDIR` can name the directory of the database.
+///
+/// # Errors
+/// If the database has no such zone, or if the zone has no regular rule.
+#[expect(clippy::disallowed_methods, reason = "driver: reads the time zone database")]
+pub fn time_zone(name: &str) -> Result<Zone, ScheduleError> {
+    if name.eq_ignore_ascii_case("UTC") {
+        return Ok(Zone::default());
+    }
+    let directory = std::env::var("TZDIR").unwrap_or_else(|_| "/usr/share/zoneinfo".to_owned());
+    let file = std::fs::read(format!("{directory}/{name}")).ok().filter(|file| file.starts_with(b"TZif"));
+    let rule = || format!("{directory} has no such zone; give a name such as Europe/Berlin, or install tzdata");
+    let file = file.ok_or_else(|| ScheduleError::new("a time zone", name, rule()))?;
+    Zone::from_database_file(name, &file, jiff::Timestamp::now())
+}
 
 /// Runs an essential task. If it panics, the process ends.
 pub async fn essential<F: Future>(part: &'static str, task: F) -> F::Output {

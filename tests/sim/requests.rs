@@ -280,5 +280,5 @@ pub(crate) fn port(published: u16, mode: PublishMode) -> PortConfig {
 
 pub(crate) fn zone_constraint(value: Option<&str>) -> Option<Constraint> {
     let value = value?.to_owned();
-    Some(Constraint { key: "node.labels.zone".into(), equal: true, value })
+    Some(Constraint::new("node.labels.zone", true, &value))
 }

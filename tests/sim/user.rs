@@ -253,5 +253,14 @@ fn random_spec(rng: &mut SimRng, number: u64) -> ServiceSpec {
     let (labels, min_available) = (BTreeMap::new(), min_available.unwrap_or_default());
     let mut update = random_rollout(rng);
     update.start_first &= !task.is_single_writer();
-    ServiceSpec { name, labels, task, mode, ports, update, min_available }
+    ServiceSpec {
+        name,
+        labels,
+        task,
+        mode,
+        job: skep_proto::model::JobSettings::default(),
+        ports,
+        update,
+        min_available,
+    }
 }

@@ -71,7 +71,7 @@ pub fn service_progress(state: &State, leader_state: &LeaderState, id: ServiceId
 #[must_use]
 pub fn warnings(state: &State, service: &Service) -> Vec<String> {
     let (name, nodes) = (&service.spec.name, state.nodes().filter(|node| node.accepts_tasks()).count());
-    let idle = service.spec.mode == Mode::Global && desired(state, service) == 0;
+    let idle = service.spec.mode.is_global() && desired(state, service) == 0;
     let why = match nodes {
         0 => "no node takes tasks at the moment".to_owned(),
         1 => "the only node that takes tasks does not satisfy its constraints".to_owned(),
@@ -85,8 +85,8 @@ pub fn warnings(state: &State, service: &Service) -> Vec<String> {
 fn desired(state: &State, service: &Service) -> u32 {
     match (service.removing, service.spec.mode) {
         (true, _) => 0,
-        (false, Mode::Replicated { replicas }) => replicas,
-        (false, Mode::Global) => {
+        (false, Mode::Replicated { replicas } | Mode::ReplicatedJob { total_completions: replicas, .. }) => replicas,
+        (false, Mode::Global | Mode::GlobalJob) => {
             let placement = &service.spec.task.placement;
             to_u32(state.nodes().filter(|node| node.accepts_tasks() && placement.allows(node)).count())
         }

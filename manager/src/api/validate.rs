@@ -6,17 +6,15 @@ mod invalid;
 mod length;
 mod mounts;
 mod options;
+mod placement;
 mod resources;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::time::Duration;
 
 use prost::Message;
 use skep_proto::model::moment::millis;
-use skep_proto::model::{
-    Constraint, MinAvailable, Mode, NodeSpec, Placement, PortConfig, PublishMode, RestartPolicy, ServiceSpec, TaskSpec,
-};
+use skep_proto::model::{MinAvailable, Mode, NodeSpec, PortConfig, PublishMode, RestartPolicy, ServiceSpec, TaskSpec};
 use skep_proto::pb;
 
 pub use invalid::Invalid;
@@ -25,9 +23,7 @@ pub use length::hostnames;
 use container::container;
 use resources::{resources, within};
 
-use crate::limits::{
-    NODE_LABELS_BYTES_MAX, PLACEMENT_MAX, RESTART_ATTEMPTS_MAX, SERVICE_PORTS_MAX, SERVICE_TEXT_BYTES_MAX,
-};
+use crate::limits::{NODE_LABELS_BYTES_MAX, RESTART_ATTEMPTS_MAX, SERVICE_PORTS_MAX, SERVICE_TEXT_BYTES_MAX};
 
 /// Checks a service spec.
 ///
@@ -36,6 +32,7 @@ use crate::limits::{
 pub fn service(spec: &ServiceSpec) -> Result<(), Invalid> {
     labels(spec.labels.keys())?;
     task(&spec.task)?;
+    placement::check(spec)?;
     ports(&spec.ports)?;
     if spec.mode == Mode::Global && spec.min_available != MinAvailable::default() {
         return Err(Invalid::GlobalMinimum);
@@ -68,8 +65,7 @@ fn task(spec: &TaskSpec) -> Result<(), Invalid> {
     resources(&spec.limits)?;
     resources(&spec.reservations)?;
     within(&spec.reservations, &spec.limits)?;
-    restart(&spec.restart)?;
-    placement(&spec.placement)
+    restart(&spec.restart)
 }
 
 /// Checks that a task can reach its restart limit. Only restarts within the window count for the
@@ -96,49 +92,6 @@ fn restart(policy: &RestartPolicy) -> Result<(), Invalid> {
 
 fn ms(span: Duration) -> u64 {
     millis(span)
-}
-
-fn placement(part: &Placement) -> Result<(), Invalid> {
-    at_most("constraints and preferences", part.constraints.len() + part.spread.len(), PLACEMENT_MAX)?;
-    part.constraints.iter().try_for_each(constraint)?;
-    part.spread.iter().try_for_each(|key| spread(key))
-}
-
-fn constraint(part: &Constraint) -> Result<(), Invalid> {
-    let operator = if part.equal { "==" } else { "!=" };
-    let text = || format!("{}{operator}{}", part.key, part.value);
-    let refuse = |rule| Err(Invalid::Constraint { text: text(), rule });
-    if !part.is_known() {
-        return refuse(
-            "the key must be node.id, node.hostname, node.ip, node.role, node.platform.os, node.platform.arch, \
-             node.labels.<name> or engine.labels.<name>",
-        );
-    }
-    let value = part.value.trim();
-    match part.key.as_str() {
-        _ if value.is_empty() => refuse("it needs a value"),
-        "node.role" if !["worker", "manager"].iter().any(|role| value.eq_ignore_ascii_case(role)) => {
-            refuse("the role of a node is worker or manager")
-        }
-        "node.ip" if !is_address_or_network(value) => refuse("give an IP address or a network, as in 10.0.0.0/24"),
-        _ => Ok(()),
-    }
-}
-
-fn is_address_or_network(text: &str) -> bool {
-    let (address, prefix) = text.split_once('/').map_or((text, None), |(address, prefix)| (address, Some(prefix)));
-    let Ok(address) = address.parse::<IpAddr>() else { return false };
-    let most = if address.is_ipv4() { 32 } else { 128 };
-    prefix.is_none_or(|bits| bits.parse::<u8>().is_ok_and(|bits| bits <= most))
-}
-
-fn spread(key: &str) -> Result<(), Invalid> {
-    let label = key.strip_prefix("node.labels.").or_else(|| key.strip_prefix("engine.labels."));
-    if label.is_some_and(|name| !name.is_empty()) {
-        return Ok(());
-    }
-    let rule = "tasks are spread over node.labels.<name> or engine.labels.<name>";
-    Err(Invalid::Preference { text: format!("spread={key}"), rule })
 }
 
 fn ports(ports: &[PortConfig]) -> Result<(), Invalid> {
@@ -170,7 +123,7 @@ fn host_ports(spec: &ServiceSpec) -> Result<(), Invalid> {
 fn size(spec: &ServiceSpec) -> Result<(), Invalid> {
     let (container, placement) = (&spec.task.container, &spec.task.placement);
     let texts = placement.spread.iter().map(|text| text.len() + 1);
-    let constraints = placement.constraints.iter().map(|part| part.key.len() + part.value.len());
+    let constraints = placement.constraints.iter().chain(&placement.preferred).map(|part| part.to_string().len());
     let count = texts.chain(constraints).sum::<usize>()
         + bytes(&spec.labels)
         + pb::ContainerSpec::from(container).encoded_len();

@@ -156,6 +156,9 @@ impl PlanDraft {
             service: service.id,
             slot,
             spec_version: from.spec_version.unwrap_or(service.spec_version),
+            job_iteration: 0,
+            is_move: false,
+            is_preempted: false,
             node: match slot {
                 Slot::Replica(_) => None,
                 Slot::Node(node) => Some(node),

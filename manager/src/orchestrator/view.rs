@@ -82,7 +82,7 @@ impl<'a> SlotTasks<'a> {
 
 impl<'a> PlannerView<'a> {
     pub(super) fn new(state: &'a State, service: &'a Service, now: Moment, led_since: Moment) -> Self {
-        let constrained = |revision: &Arc<Revision>| !revision.task.placement.constraints.is_empty();
+        let constrained = |revision: &Arc<Revision>| revision.task.placement.is_constrained();
         let is_constrained = service.revisions.values().any(constrained);
         let (rooms, freshness) = (RefCell::default(), service.freshness());
         Self { state, service, now, led_since, is_constrained, rooms, freshness }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::model::{Mode, Moment, ServiceId};
+use skep_proto::model::{Moment, ServiceId};
 
 use crate::store::{ChangedObjects, State};
 
@@ -51,7 +51,7 @@ impl WorkQueue {
         }
         if !touched.nodes.is_empty() {
             self.nodes_at = Some(now);
-            let global = state.services().filter(|service| service.spec.mode == Mode::Global);
+            let global = state.services().filter(|service| service.spec.mode.is_global());
             self.now.extend(global.map(|service| service.id));
         }
     }

@@ -100,9 +100,7 @@ impl<'a> TaskRequirements<'a> {
             Rejection::Memory => {
                 format!("{name} has {} MiB free, {} needed", mib(candidate.memory_free), mib(self.memory_bytes))
             }
-            Rejection::Constraint(Constraint { key, equal, value }) => {
-                format!("{name} does not satisfy {key}{}{value}", if *equal { "==" } else { "!=" })
-            }
+            Rejection::Constraint(constraint) => format!("{name} does not satisfy {constraint}"),
             Rejection::Port => format!("{name} has another task with this port"),
             Rejection::Replicas(max) => format!("{name} has {max} already"),
         }

@@ -130,6 +130,9 @@ impl<'a> ApplyContext<'a> {
             Change::SetUpdateStatus { service, if_version, status } => {
                 self.set_update_status(service, if_version, status)
             }
+            Change::SetJobStatus { service, if_version, status } => self.set_job_status(service, if_version, *status),
+            Change::SetMoveStatus { service, if_version, status } => self.set_move_status(service, if_version, status),
+            Change::PreemptTask { task, if_version } => self.preempt_task(task, if_version),
             Change::CreateTask(task) => self.create_task(*task),
             Change::SetDesired { task, if_version, desired } => self.set_desired(task, if_version, desired),
             Change::Assign(placed) => {

@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 
 use skep_proto::model::{
-    Cluster, DesiredState, FeatureLevel, Mode, Moment, Node, NodeDescription, NodeId, NodeSpec, NodeStatus, ObjectId,
-    ObjectSpec, PortConfig, ServiceId, ServiceSpec, Task, TaskId, TaskStatus, TokenText, UpdateStatus,
+    Cluster, DesiredState, FeatureLevel, JobStatus, Mode, Moment, MoveStatus, Node, NodeDescription, NodeId, NodeSpec,
+    NodeStatus, ObjectId, ObjectSpec, PortConfig, ServiceId, ServiceSpec, Task, TaskId, TaskStatus, TokenText,
+    UpdateStatus,
 };
 
 use super::State;
@@ -49,6 +50,7 @@ impl Change {
             Self::CreateTask(_) => !self.adds_task(),
             // A placement is always allowed, because a task that leaves its node needs another one.
             Self::Assign(_) => true,
+            Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => true,
             Self::SetNodeStatus { .. }
             | Self::RemoveNode { .. }
             | Self::RemoveService { .. }
@@ -162,6 +164,31 @@ pub enum Change {
         /// The progress, or `None` if there is no update.
         status: Option<UpdateStatus>,
     },
+    /// Sets the runs of a job.
+    SetJobStatus {
+        /// The service.
+        service: ServiceId,
+        /// Version of the service from which the change was computed.
+        if_version: u64,
+        /// The runs.
+        status: Box<JobStatus>,
+    },
+    /// Records that a move of a task has begun or failed.
+    SetMoveStatus {
+        /// The service.
+        service: ServiceId,
+        /// Version of the service from which the change was computed.
+        if_version: u64,
+        /// The move.
+        status: MoveStatus,
+    },
+    /// Stops a task to make room for a task with a higher priority.
+    PreemptTask {
+        /// The task.
+        task: TaskId,
+        /// Version of the task from which the change was computed.
+        if_version: u64,
+    },
     /// Creates a task of an existing service.
     CreateTask(Box<Task>),
     /// Sets the desired state of a task. Refused if the new state is earlier than the current one.
@@ -222,6 +249,7 @@ impl Change {
     pub fn first_level(&self) -> FeatureLevel {
         match self {
             Self::CreateObject { .. } | Self::SetObjectLabels { .. } | Self::RemoveObject { .. } => feature::OBJECTS,
+            Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => feature::WORKLOADS,
             Self::PutCluster(_)
             | Self::UseToken(_)
             | Self::PutNode(_)

@@ -96,6 +96,15 @@ impl From<&Change> for Wire {
                 r#ref: some_ref(service.to_bytes(), *if_version),
                 status: status.as_ref().map(Into::into),
             }),
+            Change::SetJobStatus { service, if_version, status } => Self::SetJobStatus(pb::ServiceJobStatus {
+                r#ref: some_ref(service.to_bytes(), *if_version),
+                status: Some((&**status).into()),
+            }),
+            Change::SetMoveStatus { service, if_version, status } => Self::SetMoveStatus(pb::ServiceMoveStatus {
+                r#ref: some_ref(service.to_bytes(), *if_version),
+                status: Some(status.into()),
+            }),
+            Change::PreemptTask { task, if_version } => Self::PreemptTask(new_ref(task.to_bytes(), *if_version)),
             Change::CreateTask(task) => Self::CreateTask((&**task).into()),
             Change::SetDesired { task, if_version, desired } => Self::SetDesired(pb::DesiredStateChange {
                 r#ref: some_ref(task.to_bytes(), *if_version),
@@ -139,6 +148,9 @@ impl TryFrom<Wire> for Change {
             }
             Wire::SetServicePorts(ports) => set_service_ports(ports)?,
             Wire::SetUpdateStatus(status) => set_update_status(status)?,
+            Wire::SetJobStatus(status) => set_job_status(status)?,
+            Wire::SetMoveStatus(status) => set_move_status(status)?,
+            Wire::PreemptTask(it) => Self::PreemptTask { task: TaskId::from_bytes(&it.id)?, if_version: it.if_version },
             Wire::CreateTask(task) => Self::CreateTask(Box::new(task.try_into()?)),
             Wire::SetDesired(desire) => set_desired(desire)?,
             Wire::Assign(assign) => Self::Assign(each(assign.placed, placed)?),
@@ -229,6 +241,18 @@ fn set_update_status(wire: pb::ServiceUpdateStatus) -> Result<Change, ConvertErr
 fn set_object_labels(wire: pb::ObjectLabels) -> Result<Change, ConvertError> {
     let (id, if_version) = read_ref(wire.r#ref)?;
     Ok(Change::SetObjectLabels { id: ObjectId::from_bytes(&id)?, if_version, labels: wire.labels })
+}
+
+fn set_job_status(wire: pb::ServiceJobStatus) -> Result<Change, ConvertError> {
+    let (id, if_version) = read_ref(wire.r#ref)?;
+    let status = Box::new(required(wire.status, "job change", "status")?.try_into()?);
+    Ok(Change::SetJobStatus { service: ServiceId::from_bytes(&id)?, if_version, status })
+}
+
+fn set_move_status(wire: pb::ServiceMoveStatus) -> Result<Change, ConvertError> {
+    let (id, if_version) = read_ref(wire.r#ref)?;
+    let status = required(wire.status, "move", "status")?.into();
+    Ok(Change::SetMoveStatus { service: ServiceId::from_bytes(&id)?, if_version, status })
 }
 
 fn set_desired(wire: pb::DesiredStateChange) -> Result<Change, ConvertError> {

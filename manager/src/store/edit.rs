@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use skep_proto::model::{Cluster, Mode, Node, NodeId, Service, ServiceId, Task};
+use skep_proto::model::{Cluster, Node, NodeId, Service, ServiceId, Task};
 
 use super::index::{Footprint, NodeEntry, ServiceEntry, count_down};
 use super::port::{fixed_host_ports, ingress_ports};
@@ -60,7 +60,7 @@ impl State {
         let id = service.id;
         self.ports.extend(ingress_ports(&service).into_iter().map(|port| (port, id)));
         self.host_ports.extend(fixed_host_ports(&service).into_iter().map(|(protocol, port)| (protocol, port, id)));
-        if service.spec.mode == Mode::Global {
+        if service.spec.mode.is_global() {
             self.globals.insert(id);
         }
         if !service.removing {

@@ -53,6 +53,7 @@ pub(crate) fn spec(name: &str, mode: Mode) -> ServiceSpec {
         labels: BTreeMap::new(),
         task,
         mode,
+        job: skep_proto::model::JobSettings::default(),
         ports: vec![],
         update,
         min_available: MinAvailable::default(),
@@ -72,6 +73,8 @@ pub(crate) fn service(number: u128, name: &str) -> Service {
         ports: vec![],
         revisions: BTreeMap::from([(1, Arc::new(revision))]),
         removing: false,
+        job_status: None,
+        placement_status: skep_proto::model::PlacementStatus::default(),
         update_status: None,
     }
 }
@@ -89,6 +92,9 @@ pub(crate) fn task(number: u128, service: u128, slot: u32) -> Task {
         service: service_id(service),
         slot: Slot::Replica(slot),
         spec_version: 1,
+        job_iteration: 0,
+        is_move: false,
+        is_preempted: false,
         node: None,
         desired: DesiredState::Running,
         status: TaskStatus::new(TaskState::Pending, Moment(0), "pending"),

@@ -1,7 +1,7 @@
 //! Errors of messages that are not valid.
 
 use super::fields::span_text;
-use crate::model::{NameError, ObjectError, ParseIdError};
+use crate::model::{NameError, ObjectError, ParseIdError, ScheduleError};
 
 /// The reason why a message is refused. The text tells the user what to change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -64,6 +64,9 @@ pub enum ConvertError {
     /// The bytes are not an id.
     #[error(transparent)]
     Id(#[from] ParseIdError),
+    /// The schedule is not valid.
+    #[error(transparent)]
+    Schedule(#[from] ScheduleError),
     /// The name is not valid.
     #[error(transparent)]
     Name(#[from] NameError),

@@ -96,6 +96,7 @@ impl From<pb::NodeDescription> for NodeDescription {
             hostname: part.hostname,
             platform: Platform { os: platform.os, architecture: platform.architecture },
             resources: part.resources.unwrap_or_default().into(),
+            generic_resources: part.generic_resources.into_iter().map(Into::into).collect(),
             engine_version: part.engine_version,
             engine_labels: part.engine_labels,
             trouble: part.trouble,
@@ -113,7 +114,7 @@ impl From<&NodeDescription> for pb::NodeDescription {
             engine_version: part.engine_version.clone(),
             engine_labels: part.engine_labels.clone(),
             trouble: part.trouble.clone(),
-            ..Default::default()
+            generic_resources: part.generic_resources.iter().map(Into::into).collect(),
         }
     }
 }

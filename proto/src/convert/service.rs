@@ -31,6 +31,8 @@ impl TryFrom<pb::Service> for Service {
             ports,
             revisions,
             removing: service.removing,
+            job_status: service.job_status.map(TryInto::try_into).transpose()?,
+            placement_status: service.placement_status.unwrap_or_default().try_into()?,
             update_status: service.update_status.map(UpdateStatus::try_from).transpose()?,
         })
     }
@@ -46,6 +48,9 @@ impl From<&Service> for pb::Service {
             ports: service.ports.iter().map(Into::into).collect(),
             revisions: older(service).map(revision_out).collect(),
             removing: service.removing,
+            job_status: service.job_status.as_ref().map(Into::into),
+            placement_status: Some((&service.placement_status).into())
+                .filter(|it| *it != pb::PlacementStatus::default()),
             update_status: service.update_status.as_ref().map(Into::into),
             ..Default::default()
         }
@@ -165,6 +170,7 @@ mod tests {
             labels: BTreeMap::from([("a".into(), "b".into())]),
             task: task.clone(),
             mode: Mode::Replicated { replicas: 3 },
+            job: crate::model::JobSettings::default(),
             ports: vec![port],
             update: UpdateConfig::default(),
             min_available: MinAvailable::Percent(50),
@@ -178,6 +184,8 @@ mod tests {
             ports: vec![port],
             revisions: BTreeMap::from([(2, Arc::new(Revision { task, ports: vec![port] }))]),
             removing: false,
+            job_status: None,
+            placement_status: crate::model::PlacementStatus::default(),
             update_status: None,
         }
     }

@@ -7,8 +7,8 @@ use super::fields::{each, in_range, port, required, span, span_ms, unknown};
 use crate::model::disconnect::{STOP_AFTER_MAX, STOP_AFTER_MIN};
 use crate::model::spec::MONITOR_DEFAULT;
 use crate::model::{
-    Constraint, MinAvailable, Mode, OnDisconnect, Placement, PortConfig, Protocol, PublishMode, Resources,
-    RestartCondition, RestartPolicy, ServiceName, ServiceSpec, TaskSpec, UpdateConfig,
+    JobSettings, MinAvailable, Mode, OnDisconnect, PortConfig, Protocol, PublishMode, Resources, RestartCondition,
+    RestartPolicy, ServiceName, ServiceSpec, TaskSpec, UpdateConfig,
 };
 use crate::pb;
 
@@ -25,6 +25,7 @@ impl TryFrom<pb::ServiceSpec> for ServiceSpec {
             labels: spec.labels,
             task: required(spec.task, "service spec", "task")?.try_into()?,
             mode: required(spec.mode, "service spec", "mode")?.try_into()?,
+            job: spec.job.unwrap_or_default().try_into()?,
             ports: each(spec.ports)?,
             update: spec.update.map(UpdateConfig::try_from).transpose()?.unwrap_or_default(),
             min_available: spec.min_available.unwrap_or_default().try_into()?,
@@ -39,6 +40,7 @@ impl From<&ServiceSpec> for pb::ServiceSpec {
             labels: spec.labels.clone(),
             task: Some((&spec.task).into()),
             mode: Some(spec.mode.into()),
+            job: (spec.job != JobSettings::default()).then(|| (&spec.job).into()),
             ports: spec.ports.iter().map(Into::into).collect(),
             update: Some((&spec.update).into()),
             min_available: Some(spec.min_available.into()),
@@ -85,9 +87,11 @@ impl TryFrom<pb::service_spec::Mode> for Mode {
                 Ok(Self::Replicated { replicas })
             }
             pb::service_spec::Mode::Global(pb::Global {}) => Ok(Self::Global),
-            pb::service_spec::Mode::ReplicatedJob(_) | pb::service_spec::Mode::GlobalJob(_) => {
-                Err(unknown("service spec", "mode", 0))
+            pb::service_spec::Mode::ReplicatedJob(pb::ReplicatedJob { max_concurrent, total_completions }) => {
+                in_range(total_completions.into(), "the number of completions", 0, REPLICAS_MAX)?;
+                Ok(Self::ReplicatedJob { max_concurrent, total_completions })
             }
+            pb::service_spec::Mode::GlobalJob(pb::GlobalJob {}) => Ok(Self::GlobalJob),
         }
     }
 }
@@ -97,6 +101,10 @@ impl From<Mode> for pb::service_spec::Mode {
         match mode {
             Mode::Replicated { replicas } => Self::Replicated(pb::Replicated { replicas }),
             Mode::Global => Self::Global(pb::Global {}),
+            Mode::ReplicatedJob { max_concurrent, total_completions } => {
+                Self::ReplicatedJob(pb::ReplicatedJob { max_concurrent, total_completions })
+            }
+            Mode::GlobalJob => Self::GlobalJob(pb::GlobalJob {}),
         }
     }
 }
@@ -109,8 +117,9 @@ impl TryFrom<pb::TaskSpec> for TaskSpec {
             container: required(spec.container, "task spec", "container")?.try_into()?,
             limits: spec.limits.unwrap_or_default().into(),
             reservations: spec.reservations.unwrap_or_default().into(),
+            generic_reservations: spec.generic_reservations.into_iter().map(Into::into).collect(),
             restart: spec.restart.map(RestartPolicy::try_from).transpose()?.unwrap_or_default(),
-            placement: spec.placement.unwrap_or_default().into(),
+            placement: spec.placement.unwrap_or_default().try_into()?,
             force_update: spec.force_update,
             on_disconnect: on_disconnect(spec.stop_after_ms)?,
         })
@@ -123,6 +132,7 @@ impl From<&TaskSpec> for pb::TaskSpec {
             container: Some((&spec.container).into()),
             limits: Some(spec.limits.into()),
             reservations: Some(spec.reservations.into()),
+            generic_reservations: spec.generic_reservations.iter().map(Into::into).collect(),
             restart: Some((&spec.restart).into()),
             placement: Some((&spec.placement).into()),
             force_update: spec.force_update,
@@ -187,29 +197,6 @@ impl From<&RestartPolicy> for pb::RestartPolicy {
             delay_ms: span_ms(policy.delay),
             max_attempts: policy.max_attempts.unwrap_or(0),
             window_ms: policy.window.map_or(0, span_ms),
-        }
-    }
-}
-
-impl From<pb::Placement> for Placement {
-    fn from(part: pb::Placement) -> Self {
-        let constraint = |c: pb::Constraint| Constraint { key: c.key, equal: c.equal, value: c.value };
-        Self {
-            constraints: part.constraints.into_iter().map(constraint).collect(),
-            spread: part.spread,
-            max_replicas_per_node: (part.max_replicas_per_node != 0).then_some(part.max_replicas_per_node),
-        }
-    }
-}
-
-impl From<&Placement> for pb::Placement {
-    fn from(part: &Placement) -> Self {
-        let constraint = |c: &Constraint| pb::Constraint { key: c.key.clone(), equal: c.equal, value: c.value.clone() };
-        Self {
-            constraints: part.constraints.iter().map(constraint).collect(),
-            spread: part.spread.clone(),
-            max_replicas_per_node: part.max_replicas_per_node.unwrap_or(0),
-            ..Default::default()
         }
     }
 }

@@ -1,12 +1,44 @@
-//! Checks placement constraints against nodes. The scheduler, the orchestrator and the API use the
-//! same check.
+//! Reads placement constraints and checks them against nodes. The command line, Compose files and
+//! Docker's API use the same parser. The scheduler, the orchestrator and the API use the same check.
 
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
 
 use ipnet::IpNet;
 
 use super::node::{Node, NodeRole};
-use super::spec::{Constraint, Placement};
+
+/// A condition for one property of a node. Comparisons of values ignore case.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Constraint {
+    /// Property of the node, such as `node.labels.zone`, `node.hostname`, `node.role` or
+    /// `node.platform.os`.
+    pub key: String,
+    /// Whether the property must match the operand (`==`, `in`, `exists`), or must not match it.
+    pub equal: bool,
+    /// The values with which the property is compared.
+    pub operand: Operand,
+}
+
+/// The right side of a constraint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Operand {
+    /// One value, after `==` or `!=`. It can be empty.
+    Value(String),
+    /// At least one value, after `in` or `not in`.
+    List(Vec<String>),
+    /// Any value of a label, after `exists` or `not exists`.
+    Exists,
+}
+
+/// The text is not a constraint.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "use {0:?} as a constraint: write KEY==VALUE or KEY!=VALUE, as in node.role==worker, or KEY [not] in (A, B), or KEY \
+     [not] exists"
+)]
+pub struct ConstraintError(String);
 
 /// The property of a node that a constraint checks. The key of the constraint names this property.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,26 +53,117 @@ enum Attribute<'a> {
     EngineLabel(&'a str),
 }
 
-impl Placement {
-    /// Returns whether the node satisfies all constraints.
+impl Constraint {
+    /// Returns the constraint `key==value` or `key!=value`.
     #[must_use]
-    pub fn allows(&self, node: &Node) -> bool {
-        self.constraints.iter().all(|constraint| constraint.holds(node))
+    pub fn new(key: &str, equal: bool, value: &str) -> Self {
+        Self { key: key.to_owned(), equal, operand: Operand::Value(value.to_owned()) }
+    }
+
+    /// Returns the values with which the property is compared.
+    #[must_use]
+    pub fn values(&self) -> &[String] {
+        match &self.operand {
+            Operand::Value(value) => std::slice::from_ref(value),
+            Operand::List(values) => values,
+            Operand::Exists => &[],
+        }
+    }
+
+    /// Checks that a node can have the property and the values.
+    ///
+    /// # Errors
+    /// The rule that the constraint violates.
+    pub fn check(&self) -> Result<(), &'static str> {
+        let any = |is_wrong: fn(&str) -> bool| self.values().iter().any(|value| is_wrong(value.trim()));
+        match attribute(&self.key) {
+            None | Some(Attribute::Label("") | Attribute::EngineLabel("")) => Err(
+                "the key must be node.id, node.hostname, node.ip, node.role, node.platform.os, node.platform.arch, \
+                 node.labels.<name> or engine.labels.<name>",
+            ),
+            Some(Attribute::Label(_) | Attribute::EngineLabel(_)) => Ok(()),
+            _ if self.operand == Operand::Exists => Err("every node has this property; only a label can be missing"),
+            _ if any(str::is_empty) => Err("it needs a value"),
+            Some(Attribute::Role) if any(|value| !["worker", "manager"].contains(&&*value.to_ascii_lowercase())) => {
+                Err("the role of a node is worker or manager")
+            }
+            Some(Attribute::Ip) if any(|value| value.parse::<IpNet>().is_err() && value.parse::<IpAddr>().is_err()) => {
+                Err("give an IP address or a network, as in 10.0.0.0/24")
+            }
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// Returns whether this constraint allows only values that `other` forbids. Addresses and
+    /// architectures are not compared, because different texts can match the same node.
+    #[must_use]
+    pub fn excludes(&self, other: &Self) -> bool {
+        if !self.equal || self.key != other.key || matches!(attribute(&self.key), Some(Attribute::Ip | Attribute::Arch))
+        {
+            return false;
+        }
+        let is_listed = |value: &String| other.values().iter().any(|listed| listed.eq_ignore_ascii_case(value));
+        match (&self.operand, &other.operand) {
+            (_, Operand::Exists) => !other.equal && !self.values().iter().any(String::is_empty),
+            (Operand::Exists, _) => false,
+            _ => self.values().iter().all(|value| is_listed(value) != other.equal),
+        }
+    }
+
+    /// Returns whether the node satisfies the constraint. In a comparison, a missing label counts
+    /// as an empty text. So a node without the label `zone` satisfies `node.labels.zone != a`. No
+    /// node satisfies a constraint with an invalid key.
+    #[must_use]
+    pub fn holds(&self, node: &Node) -> bool {
+        let Some(attribute) = attribute(&self.key) else { return false };
+        let is_match = match (&self.operand, attribute) {
+            (Operand::Value(value), _) => matches(attribute, value, node),
+            (Operand::List(values), _) => values.iter().any(|value| matches(attribute, value, node)),
+            (Operand::Exists, Attribute::Label(name)) => node.spec.labels.contains_key(name),
+            (Operand::Exists, Attribute::EngineLabel(name)) => node.description.engine_labels.contains_key(name),
+            (Operand::Exists, _) => true,
+        };
+        is_match == self.equal
     }
 }
 
-impl Constraint {
-    /// Returns whether the key is valid. No node satisfies a constraint with an invalid key.
-    #[must_use]
-    pub fn is_known(&self) -> bool {
-        attribute(&self.key).is_some()
-    }
+impl FromStr for Constraint {
+    type Err = ConstraintError;
 
-    /// Returns whether the node satisfies the constraint. A missing label counts as an empty text.
-    /// So a node without the label `zone` satisfies `node.labels.zone != a`.
-    #[must_use]
-    pub fn holds(&self, node: &Node) -> bool {
-        attribute(&self.key).is_some_and(|attribute| matches(attribute, &self.value, node) == self.equal)
+    fn from_str(text: &str) -> Result<Self, ConstraintError> {
+        let trimmed = text.trim();
+        let end = trimmed.find(|c: char| c.is_whitespace() || c == '=' || c == '!').unwrap_or(trimmed.len());
+        let (key, rest) = trimmed.split_at(end);
+        let condition = read_condition(rest.trim_start()).filter(|_| !key.is_empty());
+        let (equal, operand) = condition.ok_or_else(|| ConstraintError(text.to_owned()))?;
+        Ok(Self { key: key.to_owned(), equal, operand })
+    }
+}
+
+/// Reads the part of a constraint after the key.
+fn read_condition(text: &str) -> Option<(bool, Operand)> {
+    for (operator, equal) in [("==", true), ("!=", false)] {
+        if let Some(value) = text.strip_prefix(operator) {
+            return Some((equal, Operand::Value(value.trim().to_owned())));
+        }
+    }
+    let (equal, text) = text.strip_prefix("not ").map_or((true, text), |rest| (false, rest.trim_start()));
+    if text == "exists" {
+        return Some((equal, Operand::Exists));
+    }
+    let list = text.strip_prefix("in")?.trim_start().strip_prefix('(')?.strip_suffix(')')?;
+    let values: Vec<String> = list.split(',').map(|value| value.trim().to_owned()).collect();
+    (!values.iter().any(String::is_empty)).then_some((equal, Operand::List(values)))
+}
+
+impl fmt::Display for Constraint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (key, not) = (&self.key, if self.equal { "" } else { "not " });
+        match &self.operand {
+            Operand::Value(value) => write!(f, "{key}{}{value}", if self.equal { "==" } else { "!=" }),
+            Operand::List(values) => write!(f, "{key} {not}in ({})", values.join(", ")),
+            Operand::Exists => write!(f, "{key} {not}exists"),
+        }
     }
 }
 
@@ -99,8 +222,8 @@ fn role_name(role: NodeRole) -> &'static str {
 
 /// Returns the kernel's name of an architecture, such as `x86_64` for `amd64`. Images use names
 /// such as `amd64`.
-fn architecture(name: &str) -> &str {
-    let known = [("amd64", "x86_64"), ("arm64", "aarch64")];
+pub(super) fn architecture(name: &str) -> &str {
+    let known = [("amd64", "x86_64"), ("arm64", "aarch64"), ("386", "x86"), ("ppc64le", "powerpc64")];
     known.iter().find(|(alias, _)| alias.eq_ignore_ascii_case(name)).map_or(name, |&(_, canonical)| canonical)
 }
 
@@ -148,7 +271,7 @@ mod tests {
     }
 
     fn holds(key: &str, equal: bool, value: &str) -> bool {
-        Constraint { key: key.to_owned(), equal, value: value.to_owned() }.holds(&node())
+        Constraint::new(key, equal, value).holds(&node())
     }
 
     #[test]
@@ -187,6 +310,37 @@ mod tests {
         ];
         for (block, expected) in table {
             assert_eq!(holds("node.ip", true, block), expected, "{block}");
+        }
+    }
+
+    /// Weakness S2 of Docker Swarm.
+    #[test]
+    fn constraint_is_read_checked_and_written_with_every_operator() {
+        let table = [
+            ("node.labels.zone==east", true),
+            ("node.labels.zone!=a b", true),
+            ("node.labels.zone==a!=b", false),
+            ("node.labels.zone==", false),
+            ("node.labels.rack==", true),
+            ("node.labels.zone!=", true),
+            ("node.labels.zone in (west, EAST)", true),
+            ("node.labels.zone not in (west, east)", false),
+            ("node.labels.rack not in (r1)", true),
+            ("node.ip in (10.9.0.0/16, 10.1.0.0/16)", true),
+            ("engine.labels.disk exists", true),
+            ("node.labels.disk exists", false),
+            ("node.labels.disk not exists", true),
+        ];
+        for (text, expected) in table {
+            let read: Constraint = text.parse().unwrap();
+            assert_eq!((read.to_string().as_str(), read.check(), read.holds(&node())), (text, Ok(()), expected));
+        }
+        assert_eq!(" node.role  == worker ".parse(), Ok(Constraint::new("node.role", true, "worker")));
+        for bad in ["", "a", "a=b", "==b", "a<b", "a in ()", "a in (b,)", "a in b", "a not", "a exists b"] {
+            assert!(bad.parse::<Constraint>().is_err(), "{bad}");
+        }
+        for never in ["node.role exists", "node.hostname==", "node.role in (worker, boss)", "node.labels.==a"] {
+            assert!(never.parse::<Constraint>().unwrap().check().is_err(), "{never}");
         }
     }
 

@@ -11,7 +11,8 @@
 //!   configs.
 //! - [`template`]: placeholders in container settings, which have a different value for each task.
 //! - [`node`], [`cluster`]: the machines, and their common settings. [`constraint`]: which nodes a
-//!   task may run on.
+//!   task may run on. [`placement`]: all rules for the choice of nodes.
+//! - [`job`]: services that run to completion. [`schedule`]: the times at which they start.
 //! - [`object`]: configs and secrets, which differ only in their content.
 //! - [`text`]: length limits for the texts of agents.
 //! - [`token`]: join tokens. [`grant`]: limits of join tokens. [`attempt`]: identifies a join that
@@ -26,12 +27,15 @@ pub mod disconnect;
 pub mod file;
 pub mod grant;
 pub mod id;
+pub mod job;
 pub mod lock;
 pub mod moment;
 pub mod mount;
 pub mod name;
 pub mod node;
 pub mod object;
+pub mod placement;
+pub mod schedule;
 pub mod service;
 pub mod spec;
 pub mod task;
@@ -42,12 +46,13 @@ pub mod token;
 
 pub use attempt::{ATTEMPT_LEN, JoinAttempt};
 pub use cluster::{BACKDATE, Cluster, ClusterEpoch, ClusterSpec, FeatureLevel, PAST_ROOTS_MAX, RaftTiming, Rotation};
-pub use constraint::label_of;
+pub use constraint::{Constraint, ConstraintError, Operand, label_of};
 pub use container::{HealthCheck, HealthTest, Hook};
 pub use disconnect::OnDisconnect;
 pub use file::{FileReference, OnChange};
 pub use grant::{Grant, GrantError};
 pub use id::{ClusterId, NodeId, ObjectId, ParseIdError, ServiceId, SessionId, TaskId};
+pub use job::{ConcurrencyPolicy, JobRun, JobSettings, JobStatus, RunCause, RunState};
 pub use lock::{Autolock, KeyId, KeyIdError, UnlockKey, UnlockKeyError};
 pub use moment::{Moment, Seed};
 pub use mount::{Mount, MountKind};
@@ -57,10 +62,12 @@ pub use node::{
     NodeStatus, Platform,
 };
 pub use object::{FileContent, Object, ObjectContent, ObjectError, ObjectKind, ObjectSpec};
+pub use placement::{Affinity, GenericResource, MoveStatus, Placement, PlacementStatus, Strategy, VolumeNode};
+pub use schedule::{Cron, MissedRuns, Schedule, ScheduleError, Zone};
 pub use service::{Freshness, Revision, Service, TaskFailure, UpdateState, UpdateStatus};
 pub use spec::{
-    Constraint, ContainerSpec, MinAvailable, Mode, Placement, PortConfig, Protocol, PublishMode, Resources,
-    RestartCondition, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig,
+    ContainerSpec, MinAvailable, Mode, PortConfig, Protocol, PublishMode, Resources, RestartCondition, RestartPolicy,
+    ServiceSpec, TaskSpec, UpdateConfig,
 };
 pub use task::{DesiredState, Slot, Task, TaskState, TaskStatus};
 pub use time::SteadyTime;

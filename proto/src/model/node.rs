@@ -9,6 +9,7 @@ use sha2::{Digest, Sha256};
 use super::Meta;
 use super::id::NodeId;
 use super::moment::Moment;
+use super::placement::GenericResource;
 use super::spec::Resources;
 
 /// A node and its state in the cluster.
@@ -121,6 +122,8 @@ pub struct NodeDescription {
     pub platform: Platform,
     /// Resources of the machine.
     pub resources: Resources,
+    /// Countable resources of the machine, such as GPUs.
+    pub generic_resources: Vec<GenericResource>,
     /// Version of the daemon.
     pub engine_version: String,
     /// Labels from the options of the daemon.

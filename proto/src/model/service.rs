@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use super::Meta;
 use super::id::{NodeId, ServiceId, TaskId};
+use super::job::JobStatus;
 use super::moment::Moment;
 use super::node::Node;
+use super::placement::PlacementStatus;
 use super::spec::{PortConfig, ServiceSpec, TaskSpec};
 use super::task::{Slot, Task};
 
@@ -31,6 +33,10 @@ pub struct Service {
     pub revisions: BTreeMap<u64, Arc<Revision>>,
     /// Whether the user has deleted the service. The object stays until its last task is gone.
     pub removing: bool,
+    /// The runs of a job. `None` for other services.
+    pub job_status: Option<JobStatus>,
+    /// The nodes that have the volumes of the slots, and the last move.
+    pub placement_status: PlacementStatus,
     /// Progress of the update to the newest spec. `None` until the orchestrator has checked this
     /// spec.
     pub update_status: Option<UpdateStatus>,
@@ -191,9 +197,9 @@ fn compare(revision: &Arc<Revision>, newest: &Arc<Revision>) -> Difference {
 
 #[cfg(test)]
 mod tests {
-    use super::super::spec::{Constraint, MinAvailable, Mode, UpdateConfig};
+    use super::super::spec::{MinAvailable, Mode, UpdateConfig};
     use super::*;
-    use crate::model::ServiceName;
+    use crate::model::{Constraint, ServiceName};
 
     #[test]
     fn revision_is_not_outdated_if_only_the_placement_differs() {
@@ -202,7 +208,7 @@ mod tests {
             change(&mut revision);
             Arc::new(revision)
         };
-        let zone = Constraint { key: "node.labels.zone".into(), equal: true, value: "a".into() };
+        let zone = Constraint::new("node.labels.zone", true, "a");
         let newest = revision(&|_| {});
         let revisions = BTreeMap::from([
             (1, revision(&|it| it.task.container.image = "web:1".into())),
@@ -215,6 +221,7 @@ mod tests {
             labels: BTreeMap::new(),
             task: newest.task.clone(),
             mode: Mode::Global,
+            job: crate::model::JobSettings::default(),
             ports: Vec::new(),
             update: UpdateConfig::default(),
             min_available: MinAvailable::default(),
@@ -228,6 +235,8 @@ mod tests {
             ports: Vec::new(),
             revisions,
             removing: false,
+            job_status: None,
+            placement_status: PlacementStatus::default(),
             update_status: None,
         };
         let differences: Vec<Difference> = service.freshness().by_spec_version.into_values().collect();

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 pub use super::container::{ContainerSpec, STOP_GRACE_DEFAULT};
 use super::disconnect::OnDisconnect;
+use super::job::JobSettings;
 use super::name::ServiceName;
+use super::placement::{GenericResource, Placement};
 
 /// All settings of a service that a user can change.
 #[derive(Clone, Debug, PartialEq)]
@@ -17,9 +19,10 @@ pub struct ServiceSpec {
     pub labels: BTreeMap<String, String>,
     /// Specification of the service's tasks.
     pub task: TaskSpec,
-    /// Number of tasks of the service. A replicated service can never become global, and a global
-    /// service can never become replicated.
+    /// Number of tasks of the service. An update can change the numbers, but not the kind of mode.
     pub mode: Mode,
+    /// Limits and schedule of a job. Other services have the default.
+    pub job: JobSettings,
     /// Published ports.
     pub ports: Vec<PortConfig>,
     /// Settings for the replacement of tasks after a change of the spec.
@@ -69,6 +72,15 @@ pub enum Mode {
     },
     /// One task on each suitable node.
     Global,
+    /// A fixed number of tasks, each of which runs until it succeeds.
+    ReplicatedJob {
+        /// Maximum number of tasks of one run at the same time. Zero: no limit.
+        max_concurrent: u32,
+        /// Number of tasks that must succeed.
+        total_completions: u32,
+    },
+    /// One task on each suitable node, which runs until it succeeds.
+    GlobalJob,
 }
 
 /// Specification of a task: its container, its placement, and what follows when it ends. Tasks
@@ -81,6 +93,8 @@ pub struct TaskSpec {
     pub limits: Resources,
     /// Resources that the scheduler reserves for the task.
     pub reservations: Resources,
+    /// Countable resources that the scheduler reserves for the task, such as GPUs.
+    pub generic_reservations: Vec<GenericResource>,
     /// Whether and when an ended task is replaced.
     pub restart: RestartPolicy,
     /// Nodes on which the task may run.
@@ -152,31 +166,6 @@ pub enum RestartCondition {
     OnFailure,
     /// Restart after every exit, also with code 0.
     Any,
-}
-
-/// Rules for the choice of nodes.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Placement {
-    /// Constraints that a node must satisfy.
-    pub constraints: Vec<Constraint>,
-    /// Node labels over whose values the tasks are spread, such as `node.labels.zone`. Tasks are
-    /// first spread over the values of the first label, and then within each value over the next
-    /// label.
-    pub spread: Vec<String>,
-    /// Maximum number of tasks of the service on one node. `None`: no limit.
-    pub max_replicas_per_node: Option<u32>,
-}
-
-/// A condition `key == value` or `key != value`. The comparison ignores case.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Constraint {
-    /// Property of the node, such as `node.labels.zone`, `node.hostname`, `node.role` or
-    /// `node.platform.os`.
-    pub key: String,
-    /// Whether the values must be equal (`==`) or different (`!=`).
-    pub equal: bool,
-    /// The value with which the property is compared.
-    pub value: String,
 }
 
 /// A published port of a service.

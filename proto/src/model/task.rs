@@ -164,6 +164,13 @@ pub struct Task {
     pub slot: Slot,
     /// The revision of the service that the task runs.
     pub spec_version: u64,
+    /// The run of the job to which the task belongs. Zero for other services.
+    pub job_iteration: u64,
+    /// Whether the task replaces a running task to even out the service. Such a task is created for
+    /// one node.
+    pub is_move: bool,
+    /// Whether the scheduler has stopped the task to make room for a task with a higher priority.
+    pub is_preempted: bool,
     /// The node of the task. `None` until the task is assigned. A task of a global service always
     /// has a node.
     pub node: Option<NodeId>,

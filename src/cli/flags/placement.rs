@@ -9,31 +9,12 @@ use crate::cli::error::usage;
 /// Beginning of every placement preference. Docker has no other kind of preference.
 const SPREAD: &str = "spread=";
 
-/// Reads a constraint of the form `key==value` or `key!=value`.
+/// Reads a constraint, such as `node.role==worker`.
 ///
 /// # Errors
 /// If the text is not a constraint.
 pub(crate) fn constraint(text: &str) -> anyhow::Result<Constraint> {
-    let equal = text.split_once("==").map(|(key, value)| (key, true, value));
-    let unequal = text.split_once("!=").map(|(key, value)| (key, false, value));
-    // The text is split at its first operator. A second operator belongs to the value.
-    let (key, equal, value) = [equal, unequal]
-        .into_iter()
-        .flatten()
-        .min_by_key(|(key, ..)| key.len())
-        .filter(|(key, _, value)| !key.trim().is_empty() && !value.trim().is_empty())
-        .ok_or_else(|| {
-            usage(format!(
-                "failed to use {text:?} as a constraint: write KEY==VALUE or KEY!=VALUE, as in node.role==worker"
-            ))
-        })?;
-    Ok(Constraint { key: key.trim().to_owned(), equal, value: value.trim().to_owned() })
-}
-
-/// Returns the text of a constraint.
-pub(crate) fn constraint_text(constraint: &Constraint) -> String {
-    let operator = if constraint.equal { "==" } else { "!=" };
-    format!("{}{operator}{}", constraint.key, constraint.value)
+    text.parse().map_err(|error| usage(format!("failed to {error}")))
 }
 
 /// Reads a preference such as `spread=node.labels.zone` and returns the label.
@@ -79,23 +60,6 @@ pub(crate) fn capability(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn constraint_is_unchanged_after_conversion_to_text_and_back() {
-        let cases = [
-            ("node.role==manager", "node.role", true, "manager"),
-            ("node.labels.zone != a b", "node.labels.zone", false, "a b"),
-            ("node.labels.x==a!=b", "node.labels.x", true, "a!=b"),
-        ];
-        for (text, key, equal, value) in cases {
-            let read = constraint(text).unwrap();
-            assert_eq!((read.key.as_str(), read.equal, read.value.as_str()), (key, equal, value));
-            assert_eq!(constraint(&constraint_text(&read)).unwrap(), read);
-        }
-        for bad in ["", "a", "a=b", "==b", "a== ", "a<b"] {
-            assert!(constraint(bad).is_err(), "{bad}");
-        }
-    }
 
     #[test]
     fn placement_preference_must_begin_with_spread() {

@@ -60,7 +60,7 @@ mod tests {
         task.container.env = vec!["A=b".into()];
         task.container.stop_grace = Duration::from_secs(1);
         task.limits = Resources { memory_bytes: 67_108_864, ..Resources::default() };
-        let role = Constraint { key: "node.role".into(), equal: true, value: "manager".into() };
+        let role = Constraint::new("node.role", true, "manager");
         task.placement = Placement { constraints: vec![role], ..Placement::default() };
         let port = PortConfig { protocol: Protocol::Tcp, target: 80, published: 8080, mode: PublishMode::Ingress };
         ServiceSpec {
@@ -68,6 +68,7 @@ mod tests {
             labels: [("l".to_owned(), "m".to_owned())].into(),
             task,
             mode: Mode::Replicated { replicas: 1 },
+            job: skep_proto::model::JobSettings::default(),
             ports: vec![port],
             update: UpdateConfig::default(),
             min_available: MinAvailable::default(),

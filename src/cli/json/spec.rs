@@ -10,7 +10,6 @@ use skep_proto::model::{
 use skep_proto::pb;
 
 use super::{number_or_null, or_null, text_or_null};
-use crate::cli::flags::placement::constraint_text;
 use crate::cli::flags::ports::{mode_word, protocol_word};
 
 /// Converts the spec in a message. Returns null if this version of skep cannot read the spec.
@@ -100,7 +99,7 @@ pub(crate) fn condition_word(condition: RestartCondition) -> &'static str {
 fn placement(part: &Placement) -> Value {
     let preference = |label: &String| json!({"Spread": {"SpreadDescriptor": label}});
     json!({
-        "Constraints": or_null(part.constraints.iter().map(constraint_text).collect::<Vec<_>>()),
+        "Constraints": or_null(part.constraints.iter().map(ToString::to_string).collect::<Vec<_>>()),
         "Preferences": or_null(part.spread.iter().map(preference).collect::<Vec<_>>()),
         "MaxReplicas": number_or_null(part.max_replicas_per_node.unwrap_or(0).into()),
     })
@@ -110,6 +109,10 @@ fn mode(mode: Mode) -> Value {
     match mode {
         Mode::Replicated { replicas } => json!({"Replicated": {"Replicas": replicas}, "Global": null}),
         Mode::Global => json!({"Replicated": null, "Global": {}}),
+        Mode::ReplicatedJob { max_concurrent, total_completions } => {
+            json!({"ReplicatedJob": {"MaxConcurrent": max_concurrent, "TotalCompletions": total_completions}})
+        }
+        Mode::GlobalJob => json!({"GlobalJob": {}}),
     }
 }
 

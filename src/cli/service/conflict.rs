@@ -68,6 +68,7 @@ mod tests {
             labels: BTreeMap::new(),
             task: TaskSpec::default(),
             mode: Mode::Replicated { replicas: 1 },
+            job: skep_proto::model::JobSettings::default(),
             ports: Vec::new(),
             update: UpdateConfig::default(),
             min_available: MinAvailable::default(),

@@ -6,7 +6,7 @@ use std::fs;
 use anyhow::Context;
 use clap::{Args, ValueEnum};
 use skep_image_reference::ImageReference;
-use skep_proto::model::{MinAvailable, Mode, ServiceName, ServiceSpec, TaskSpec, UpdateConfig};
+use skep_proto::model::{JobSettings, MinAvailable, Mode, ServiceName, ServiceSpec, TaskSpec, UpdateConfig};
 use skep_proto::pb;
 use tonic::Response;
 use uuid::Uuid;
@@ -147,6 +147,7 @@ impl CreateFlags {
                 ModeArg::Global => Mode::Global,
             },
             ports: self.publish.iter().map(|text| ports(text)).collect::<anyhow::Result<Vec<_>>>()?.concat(),
+            job: JobSettings::default(),
             update: UpdateConfig::default(),
             min_available: MinAvailable::default(),
         };

@@ -162,6 +162,7 @@ mod tests {
             labels: [("a".to_owned(), "1".to_owned())].into(),
             task,
             mode: Mode::Replicated { replicas: 2 },
+            job: skep_proto::model::JobSettings::default(),
             ports: ports("8080:80").unwrap(),
             update: UpdateConfig::default(),
             min_available: MinAvailable::default(),

@@ -142,7 +142,7 @@ impl ServiceSettings {
             set_replicas(spec, wanted)?;
         }
         if let Some(most) = self.replicas_max_per_node {
-            if most != 0 && spec.mode == Mode::Global {
+            if most != 0 && spec.mode.is_global() {
                 let name = &spec.name;
                 return Err(usage(format!(
                     "failed to limit the replicas of {name} per node: it is a global service, and only replicated services have replicas"
@@ -191,7 +191,8 @@ fn parse_on_disconnect(text: &str) -> Result<OnDisconnect, String> {
 pub(crate) fn set_replicas(spec: &mut ServiceSpec, wanted: u32) -> anyhow::Result<()> {
     match &mut spec.mode {
         Mode::Replicated { replicas } => *replicas = wanted,
-        Mode::Global => {
+        Mode::ReplicatedJob { total_completions, .. } => *total_completions = wanted,
+        Mode::Global | Mode::GlobalJob => {
             let name = &spec.name;
             return Err(usage(format!(
                 "failed to set the replicas of {name}: it is a global service, and only replicated services have replicas"

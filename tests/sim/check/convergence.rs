@@ -93,6 +93,7 @@ fn invariant_services_match_their_specs(state: &State) -> Verdict {
                     return violated(NAME, format!("node {} must not run a task of {}", node.id, service.id));
                 }
             }
+            Mode::ReplicatedJob { .. } | Mode::GlobalJob => {}
         }
     }
     Ok(())

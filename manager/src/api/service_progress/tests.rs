@@ -61,7 +61,7 @@ fn global_service_without_a_suitable_node_causes_a_warning() {
     let fits = world.create(global.clone());
     global.name = skep_proto::model::ServiceName::new("other").unwrap();
     let key = "node.platform.os".to_owned();
-    global.task.placement.constraints = vec![Constraint { key, equal: true, value: "notreal".into() }];
+    global.task.placement.constraints = vec![Constraint::new(&key, true, "notreal")];
     let idle = world.create(global);
     assert!(warnings(&world.state, world.service(fits)).is_empty());
     let warning = warnings(&world.state, world.service(idle)).concat();
@@ -141,7 +141,7 @@ fn global_service_converges_when_each_suitable_node_runs_a_task() {
     world.set_availability(3, Availability::Pause);
     let mut global = spec(Mode::Global);
     let key = "node.hostname".to_owned();
-    global.task.placement.constraints = vec![Constraint { key, equal: false, value: "n2".into() }];
+    global.task.placement.constraints = vec![Constraint::new(&key, false, "n2")];
     let service = world.create(global);
     let before = progress_of(&world, service);
     assert_eq!((before.desired, before.converged), (1, false));

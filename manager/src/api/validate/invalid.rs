@@ -101,6 +101,14 @@ pub enum Invalid {
         /// The reason why it is invalid.
         rule: &'static str,
     },
+    /// A setting does not fit the rest of the spec.
+    #[error("use {setting}: {rule}")]
+    Setting {
+        /// Description of the setting for the user.
+        setting: &'static str,
+        /// The reason why it is invalid.
+        rule: &'static str,
+    },
     /// A placement preference is malformed.
     #[error("use the placement preference {text:?}: {rule}")]
     Preference {

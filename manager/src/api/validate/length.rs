@@ -76,8 +76,10 @@ fn within(field: &'static str, text: &str, length: usize, max: usize) -> Result<
 /// hostname has `hostname_len` bytes.
 fn longest(text: &str, spec: &ServiceSpec, hostname_len: usize) -> Result<usize, Invalid> {
     let slot = match spec.mode {
-        Mode::Replicated { replicas } => replicas.to_string().len(),
-        Mode::Global => ID_LEN,
+        Mode::Replicated { replicas } | Mode::ReplicatedJob { total_completions: replicas, .. } => {
+            replicas.to_string().len()
+        }
+        Mode::Global | Mode::GlobalJob => ID_LEN,
     };
     let name = spec.name.as_str().len();
     let length = |piece: Piece| match piece {

@@ -13,6 +13,7 @@ fn spec() -> ServiceSpec {
             ..TaskSpec::default()
         },
         mode: Mode::Replicated { replicas: 3 },
+        job: skep_proto::model::JobSettings::default(),
         ports: Vec::new(),
         update: UpdateConfig::default(),
         min_available: MinAvailable::default(),
@@ -73,7 +74,7 @@ fn duplicate_published_port_is_refused() {
 #[test]
 fn constraints_that_no_node_can_satisfy_are_refused() {
     let check = |key: &str, value: &str| {
-        let constraint = Constraint { key: key.into(), equal: true, value: value.into() };
+        let constraint = Constraint::new(key, true, value);
         with(|spec| spec.task.placement.constraints = vec![constraint])
     };
     assert_eq!(check("node.labels.zone", "a"), Ok(()));
@@ -84,7 +85,7 @@ fn constraints_that_no_node_can_satisfy_are_refused() {
     {
         assert!(check(key, value).is_err(), "{key}=={value}");
     }
-    assert!(check("node.labels.zone", " ").is_err());
+    assert!(check("node.hostname", " ").is_err());
     assert!(with(|spec| spec.task.placement.spread = vec!["zone".into()]).is_err());
     assert!(with(|spec| spec.task.placement.spread = vec!["node.labels.zone".into()]).is_ok());
 }
@@ -99,7 +100,7 @@ fn spec_with_too_much_text_is_refused() {
         |spec, text| spec.task.container.labels = BTreeMap::from([("a".into(), text)]),
         |spec, text| spec.labels = BTreeMap::from([(text, String::new())]),
         |spec, value| {
-            spec.task.placement.constraints = vec![Constraint { key: "node.labels.a".into(), equal: true, value }];
+            spec.task.placement.constraints = vec![Constraint::new("node.labels.a", true, &value)];
         },
     ];
     for (number, change) in changes.into_iter().enumerate() {
@@ -208,7 +209,7 @@ fn hostname_template_is_refused_if_the_hostname_would_be_too_long_on_a_suitable_
     assert_eq!(check(&wanted), Ok(()));
     wanted.task.container.hostname = "{{.Node.Hostname}}-webs".into();
     assert!(matches!(check(&wanted), Err(Invalid::HostnameOnNode { length: 65, .. })));
-    wanted.task.placement.constraints = vec![Constraint { key: "node.hostname".into(), equal: false, value: long }];
+    wanted.task.placement.constraints = vec![Constraint::new("node.hostname", false, &long)];
     assert_eq!(check(&wanted), Ok(()));
 }
 

@@ -13,8 +13,7 @@ fn nodes(world: &World, service: ServiceId) -> Vec<NodeId> {
 #[test]
 fn global_service_has_one_task_on_every_eligible_node() {
     let mut spec = spec(Mode::Global);
-    spec.task.placement.constraints =
-        vec![Constraint { key: "node.hostname".to_owned(), equal: false, value: "n2".to_owned() }];
+    spec.task.placement.constraints = vec![Constraint::new("node.hostname", false, "n2")];
     let (mut world, service) = World::up(4, spec);
     assert_eq!(nodes(&world, service), [1, 3, 4].map(node_id));
     assert!(world.plan_once(service).transactions.is_empty());

@@ -141,8 +141,7 @@ fn tasks_are_marked_as_orphaned_after_their_node_was_down_for_a_day() {
 #[test]
 fn task_is_replaced_if_its_node_no_longer_satisfies_the_constraints() {
     let mut spec = never_restarted();
-    spec.task.placement.constraints =
-        vec![Constraint { key: "node.labels.off".to_owned(), equal: false, value: "yes".to_owned() }];
+    spec.task.placement.constraints = vec![Constraint::new("node.labels.off", false, "yes")];
     let (mut world, service) = World::up(2, spec);
     world.edit_node(1, |node| drop(node.spec.labels.insert("off".to_owned(), "yes".to_owned())));
     world.settle(service);

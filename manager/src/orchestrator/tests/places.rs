@@ -76,7 +76,7 @@ fn new_task_keeps_its_place_if_its_node_is_lost_before_it_starts() {
     let (mut world, service) =
         World::up(3, ServiceSpec { mode: Mode::Replicated { replicas: 2 }, ..one_on_each_node(1) });
     let free = (1..=3).find(|node| world.state.tasks_on(node_id(*node)).next().is_none()).unwrap();
-    let only_there = Constraint { key: "node.hostname".to_owned(), equal: true, value: format!("n{free}") };
+    let only_there = Constraint::new("node.hostname", true, &format!("n{free}"));
     world.update(service, |spec| spec.task.placement.constraints.push(only_there));
     world.plan_all(service);
     world.place();
@@ -93,7 +93,7 @@ fn slots_that_start_during_an_update_count_towards_its_parallelism() {
     world.place();
     let tasks = [1, 2, 3, 4].map(|slot| world.head(service, slot).id);
     tasks[..2].iter().for_each(|task| world.report(*task, TaskState::Running));
-    let nowhere = Constraint { key: "node.hostname".to_owned(), equal: true, value: "nowhere".to_owned() };
+    let nowhere = Constraint::new("node.hostname", true, "nowhere");
     world.update(service, |spec| spec.task.placement.constraints.push(nowhere));
     // The other two tasks start before the plan is committed, so their slots keep the old spec.
     let seed = world.seed();

@@ -190,7 +190,7 @@ proptest! {
         recover(&mut world, service);
         let asked = match world.service(service).spec.mode {
             Mode::Replicated { replicas } => usize::try_from(replicas).unwrap(),
-            Mode::Global => 3,
+            _ => 3,
         };
         let current = world.service(service).spec_version;
         let right = |task: &&&Task| task.spec_version == current && task.desired == DesiredState::Running;

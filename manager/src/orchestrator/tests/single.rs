@@ -137,7 +137,7 @@ fn single_writer_stays_on_a_drained_node_if_min_available_requires_it() {
 #[test]
 fn single_writer_moves_if_its_node_no_longer_satisfies_the_constraints() {
     let mut spec = single_writer(1);
-    let constraint = Constraint { key: "node.labels.off".to_owned(), equal: false, value: "yes".to_owned() };
+    let constraint = Constraint::new("node.labels.off", false, "yes");
     spec.task.placement.constraints = vec![constraint];
     let (mut world, service) = World::up(2, spec);
     world.edit_node(1, |node| drop(node.spec.labels.insert("off".to_owned(), "yes".to_owned())));
@@ -230,7 +230,7 @@ proptest! {
     #[test]
     fn two_single_writers_never_run_at_the_same_time_in_a_slot(events in prop::collection::vec(event(), 1..120)) {
         let mut spec = single_writer(2);
-        let constraint = Constraint { key: "node.labels.off".to_owned(), equal: false, value: "yes".to_owned() };
+        let constraint = Constraint::new("node.labels.off", false, "yes");
         spec.task.placement.constraints = vec![constraint];
         let mut world = World::new(3);
         let service = world.create(spec);

@@ -399,7 +399,7 @@ fn update_continues_after_a_node_is_lost() {
 
 #[test]
 fn impossible_update_stops_at_most_one_task_even_if_a_node_is_lost() {
-    let nowhere = Constraint { key: "node.hostname".to_owned(), equal: true, value: "nowhere".to_owned() };
+    let nowhere = Constraint::new("node.hostname", true, "nowhere");
     for too_large in [false, true] {
         for lose in LOSSES {
             let (mut world, service) = one_on_each_of_four();

@@ -30,7 +30,7 @@ fn updated_slots(world: &World, service: ServiceId) -> usize {
 fn update_keeps_tasks_that_the_change_does_not_affect() {
     let label = |spec: &mut ServiceSpec| drop(spec.labels.insert("a".to_owned(), "b".to_owned()));
     let hostname = |value: &str| {
-        let constraint = Constraint { key: "node.hostname".to_owned(), equal: false, value: value.to_owned() };
+        let constraint = Constraint::new("node.hostname", false, value);
         move |spec: &mut ServiceSpec| spec.task.placement.constraints.push(constraint)
     };
     let table: [(&str, Edit, usize); 6] = [

@@ -129,7 +129,8 @@ async fn new_leader_does_not_write_log_entries_for_waiting_tasks() {
     let mut host = new_cluster().await;
     for number in 0..300 {
         let mut spec = replicated(&format!("s{number}"), 2);
-        let nowhere = pb::Constraint { key: "node.hostname".into(), equal: true, value: "nowhere".into() };
+        let nowhere =
+            pb::Constraint { key: "node.hostname".into(), equal: true, value: "nowhere".into(), ..Default::default() };
         let placement = pb::Placement { constraints: vec![nowhere], ..Default::default() };
         spec.task.as_mut().unwrap().placement = Some(placement);
         let mut control = ControlClient::new(host.manager().control());

@@ -12,7 +12,7 @@ fn cpus(count: u64) -> ServiceSpec {
 
 fn constrained(key: &str, value: &str) -> ServiceSpec {
     let mut spec = replicated(1);
-    spec.task.placement.constraints = vec![Constraint { key: key.to_owned(), equal: true, value: value.to_owned() }];
+    spec.task.placement.constraints = vec![Constraint::new(key, true, value)];
     spec
 }
 

@@ -36,7 +36,7 @@ fn spec_of(index: usize, case: &ServiceCase) -> ServiceSpec {
     spec.name = ServiceName::new(format!("s{index}")).unwrap();
     spec.task.reservations.nano_cpus = case.cpus * 1_000_000_000;
     spec.task.placement.max_replicas_per_node = case.max_per_node;
-    let constraint = |equal| Constraint { key: "node.labels.zone".to_owned(), equal, value: "east".to_owned() };
+    let constraint = |equal| Constraint::new("node.labels.zone", equal, "east");
     spec.task.placement.constraints = case.zone.map(constraint).into_iter().collect();
     if case.spread {
         spec.task.placement.spread = vec!["node.labels.zone".to_owned()];

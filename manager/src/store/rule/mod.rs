@@ -3,6 +3,7 @@
 
 mod node;
 mod object;
+mod placement;
 mod service;
 mod task;
 

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_proto::model::{
-    Mode, PortConfig, Protocol, Revision, Service, ServiceId, ServiceSpec, UpdateState, UpdateStatus,
+    JobStatus, PlacementStatus, PortConfig, Protocol, Revision, Service, ServiceId, ServiceSpec, UpdateState,
+    UpdateStatus,
 };
 
 use super::super::apply::ApplyContext;
@@ -22,6 +23,8 @@ impl ApplyContext<'_> {
         let service = Service {
             id,
             meta: self.new_meta(None),
+            job_status: JobStatus::of_new_service(&spec, self.at),
+            placement_status: PlacementStatus::default(),
             spec,
             spec_version: 1,
             previous_spec: None,
@@ -49,6 +52,10 @@ impl ApplyContext<'_> {
         let revision = Revision { task: spec.task.clone(), ports: ports.clone() };
         let mut after = Service {
             meta: self.new_meta(Some(&before.meta)),
+            job_status: before
+                .job_status
+                .as_ref()
+                .map(|job| job.after_update(&before.spec, (&spec, spec_version), self.at)),
             spec,
             spec_version,
             previous_spec: Some(Box::new(before.spec.clone())),
@@ -133,7 +140,7 @@ impl ApplyContext<'_> {
     }
 
     /// Returns a service. Fails if the service is being removed or does not have the version `was`.
-    fn service(&self, id: ServiceId, was: u64) -> Result<Arc<Service>, Refusal> {
+    pub(super) fn service(&self, id: ServiceId, was: u64) -> Result<Arc<Service>, Refusal> {
         let service = self.state.service(id).filter(|service| !service.removing).ok_or(Refusal::NoService(id))?;
         check_version("service", &id, service.meta.version, was)?;
         Ok(Arc::clone(service))
@@ -166,10 +173,9 @@ impl ApplyContext<'_> {
 
 fn check_immutable_fields(before: &ServiceSpec, after: &ServiceSpec) -> Result<(), Refusal> {
     let refuse = |field| Err(Refusal::Immutable { name: before.name.to_string(), field });
-    let is_global = |spec: &ServiceSpec| spec.mode == Mode::Global;
     match () {
         () if before.name != after.name => refuse("name"),
-        () if is_global(before) != is_global(after) => refuse("mode"),
+        () if before.mode.name() != after.mode.name() => refuse("mode"),
         () => Ok(()),
     }
 }

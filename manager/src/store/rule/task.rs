@@ -65,7 +65,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    fn task(&self, id: TaskId, was: u64) -> Result<Handle, Refusal> {
+    pub(super) fn task(&self, id: TaskId, was: u64) -> Result<Handle, Refusal> {
         let handle = self.state.tasks.find(id).ok_or(Refusal::NoTask(id))?;
         check_version("task", &id, self.state.tasks.get(handle).meta.version, was)?;
         Ok(handle)

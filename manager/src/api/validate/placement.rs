@@ -1,0 +1,177 @@
+//! Checks the placement rules, the generic resources and the job settings of a spec.
+
+use skep_proto::model::{
+    ConcurrencyPolicy, Constraint, GenericResource, JobSettings, MinAvailable, Mode, Placement, ServiceName,
+    ServiceSpec, Strategy,
+};
+
+use super::{Invalid, at_most};
+use crate::limits::{NAME_BYTES_MAX, PLACEMENT_MAX};
+
+/// Maximum number of values in the list of one constraint. The scheduler compares each of them for
+/// each node.
+const LIST_MAX: usize = 1_000;
+
+/// Checks all settings that decide where and when the tasks of a service run.
+pub(super) fn check(spec: &ServiceSpec) -> Result<(), Invalid> {
+    rules(&spec.task.placement)?;
+    generic_reservations(&spec.task.generic_reservations)?;
+    contradiction(spec).map_or(Ok(()), |(setting, rule)| Err(Invalid::Setting { setting, rule }))
+}
+
+fn rules(part: &Placement) -> Result<(), Invalid> {
+    let count = part.constraints.len() + part.spread.len() + part.preferred.len() + part.affinities.len();
+    at_most("constraints and preferences", count, PLACEMENT_MAX)?;
+    at_most("platforms", part.platforms.len(), PLACEMENT_MAX)?;
+    let longest = part.platforms.iter().map(|it| it.os.len() + it.architecture.len()).max();
+    at_most("bytes in the name of a platform", longest.unwrap_or(0), NAME_BYTES_MAX)?;
+    part.constraints.iter().chain(&part.preferred).try_for_each(constraint)?;
+    for (index, later) in part.constraints.iter().enumerate() {
+        if part.constraints[..index].iter().any(|earlier| earlier.excludes(later) || later.excludes(earlier)) {
+            let rule = "it contradicts another constraint, and a node must satisfy all of them; to allow several \
+                        values, write KEY in (A, B)";
+            return Err(Invalid::Constraint { text: later.to_string(), rule });
+        }
+    }
+    part.spread.iter().try_for_each(|key| spread(key))
+}
+
+fn constraint(part: &Constraint) -> Result<(), Invalid> {
+    at_most("values in one constraint", part.values().len(), LIST_MAX)?;
+    part.check().map_err(|rule| Invalid::Constraint { text: part.to_string(), rule })
+}
+
+fn spread(key: &str) -> Result<(), Invalid> {
+    let label = key.strip_prefix("node.labels.").or_else(|| key.strip_prefix("engine.labels."));
+    if label.is_some_and(|name| !name.is_empty()) {
+        return Ok(());
+    }
+    let rule = "tasks are spread over node.labels.<name> or engine.labels.<name>";
+    Err(Invalid::Preference { text: format!("spread={key}"), rule })
+}
+
+fn generic_reservations(all: &[GenericResource]) -> Result<(), Invalid> {
+    at_most("generic resources", all.len(), PLACEMENT_MAX)?;
+    for (index, part) in all.iter().enumerate() {
+        at_most("bytes in the kind of a generic resource", part.kind.len(), NAME_BYTES_MAX)?;
+        let is_word = part.kind.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c));
+        let rule = match () {
+            () if part.kind.is_empty() || !is_word => "of a kind that consists of letters, digits and -_./",
+            () if part.count == 0 || !part.names.is_empty() => "a number of units from 1; the node chooses the units",
+            () if all[..index].iter().any(|other| other.is_kind(&part.kind)) => "the only reservation of its kind",
+            () => continue,
+        };
+        let value = format!("{}={}", part.kind, part.count);
+        return Err(Invalid::Number { field: "a generic resource", value, rule });
+    }
+    Ok(())
+}
+
+/// Returns a setting that does not fit the rest of the spec, with the reason.
+fn contradiction(spec: &ServiceSpec) -> Option<(&'static str, &'static str)> {
+    let (placement, job, mode) = (&spec.task.placement, &spec.job, spec.mode);
+    let rules = &placement.affinities;
+    let names_itself = rules.iter().any(|rule| rule.service.eq_ignore_ascii_case(spec.name.as_str()));
+    let is_repeated =
+        |index: usize| rules[..index].iter().any(|rule| rule.service.eq_ignore_ascii_case(&rules[index].service));
+    let (rebalances, is_binpack) = (placement.rebalance_every.is_some(), placement.strategy == Strategy::Binpack);
+    let table = [
+        (
+            !mode.is_job() && *job != JobSettings::default(),
+            "a schedule or another setting of jobs",
+            "the service is not a job; use the mode replicated-job or global-job",
+        ),
+        (
+            job.schedule.is_some() && job.remove_after.is_some(),
+            "a time after which the job is removed",
+            "a job with a schedule never ends; limit its history instead",
+        ),
+        (
+            job.concurrency == ConcurrencyPolicy::Allow && spec.task.is_single_writer(),
+            "the concurrency policy allow",
+            "the tasks of a slot must never run at the same time; use forbid or replace",
+        ),
+        (
+            mode.is_job() && (spec.min_available != MinAvailable::default() || spec.update.start_first),
+            "a minimum of available tasks or start-first",
+            "a job never runs a task beside its replacement",
+        ),
+        (
+            rules.iter().any(|rule| ServiceName::new(rule.service.as_str()).is_err()),
+            "the affinity",
+            "it must contain the name of a service",
+        ),
+        (names_itself, "an affinity to the service itself", "limit its replicas per node, or use the strategy binpack"),
+        ((0..rules.len()).any(is_repeated), "two affinities to the same service", "keep one of them"),
+        (
+            mode.is_global()
+                && (is_binpack || !placement.preferred.is_empty() || rules.iter().any(|rule| rule.is_soft)),
+            "binpack or a soft placement rule",
+            "a global service has a task on every suitable node, so there is nothing to choose",
+        ),
+        (
+            rebalances && (!matches!(mode, Mode::Replicated { .. }) || is_binpack || spec.task.is_single_writer()),
+            "automatic rebalancing",
+            "it needs a replicated service that spreads its tasks and may run a task beside its replacement",
+        ),
+    ];
+    table.into_iter().find(|(applies, ..)| *applies).map(|(_, setting, rule)| (setting, rule))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use skep_proto::model::Affinity;
+
+    use super::*;
+    use crate::fixture::{replicated, spec};
+
+    fn refusal(mut spec: ServiceSpec, edit: impl FnOnce(&mut ServiceSpec)) -> String {
+        edit(&mut spec);
+        check(&spec).err().map(|error| error.to_string()).unwrap_or_default()
+    }
+
+    #[test]
+    fn constraints_that_contradict_each_other_are_refused() {
+        let table = [
+            (["node.labels.a==x", "node.labels.a==y"], true),
+            (["node.labels.a==x", "node.labels.a!=X"], true),
+            (["node.labels.a not in (x, y)", "node.labels.a in (y, x)"], true),
+            (["node.labels.a not exists", "node.labels.a==x"], true),
+            (["node.labels.a not exists", "node.labels.a exists"], true),
+            (["node.labels.a not exists", "node.labels.a=="], false),
+            (["node.labels.a in (x, y)", "node.labels.a!=x"], false),
+            (["node.labels.a==x", "node.labels.b==y"], false),
+            (["node.ip==10.0.0.0/8", "node.ip==10.1.0.0/16"], false),
+            (["node.platform.arch==amd64", "node.platform.arch==x86_64"], false),
+        ];
+        for (texts, is_refused) in table {
+            let constraints = texts.map(|text| text.parse().unwrap()).to_vec();
+            let text = refusal(replicated(1), |spec| spec.task.placement.constraints = constraints);
+            assert_eq!(text.contains("contradicts another constraint"), is_refused, "{texts:?}: {text}");
+        }
+    }
+
+    /// Weakness S8 of Docker Swarm.
+    #[test]
+    fn invalid_generic_reservations_are_refused() {
+        let gpu = |count| GenericResource::counted("gpu", count);
+        let check = |all| refusal(replicated(1), |spec| spec.task.generic_reservations = all);
+        assert_eq!(check(vec![gpu(2)]), "");
+        assert!(check(vec![gpu(0)]).starts_with("use gpu=0 as a generic resource"));
+        assert!(check(vec![gpu(1), GenericResource::counted("GPU", 1)]).ends_with("the only reservation of its kind"));
+        assert_ne!(check(vec![GenericResource::counted("a b", 1)]), "");
+    }
+
+    #[test]
+    fn settings_that_do_not_fit_the_mode_are_refused() {
+        let minute = Some(Duration::from_secs(60));
+        assert!(refusal(replicated(1), |spec| spec.job.time_limit = minute).contains("not a job"));
+        assert_eq!(refusal(spec(Mode::GlobalJob), |spec| spec.job.time_limit = minute), "");
+        assert!(refusal(spec(Mode::GlobalJob), |spec| spec.update.start_first = true).contains("a job never"));
+        assert!(refusal(spec(Mode::Global), |spec| spec.task.placement.rebalance_every = minute).contains("rebalanc"));
+        let itself = vec![Affinity { service: "WEB".into(), is_anti: true, is_soft: false }];
+        assert!(refusal(replicated(1), |spec| spec.task.placement.affinities = itself).contains("itself"));
+    }
+}

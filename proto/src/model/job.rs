@@ -1,0 +1,241 @@
+//! Jobs: services whose tasks run to completion. Each execution of a job is a *run*.
+
+use std::str::FromStr;
+use std::time::Duration;
+
+use super::moment::Moment;
+use super::schedule::{Schedule, ScheduleError};
+use super::spec::{Mode, ServiceSpec};
+
+/// Number of runs that a job keeps, unless its settings name another number.
+pub const JOB_HISTORY_DEFAULT: u32 = 5;
+
+/// Maximum number of runs of one job at the same time. A further run is refused or skipped, so
+/// that runs that never end cannot fill the cluster.
+pub const ACTIVE_RUNS_MAX: usize = 10;
+
+/// The settings that only jobs have.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct JobSettings {
+    /// A run fails if more than this number of its tasks fail. `None`: no limit.
+    pub backoff_limit: Option<u32>,
+    /// A run fails if it takes longer than this. `None`: no limit.
+    pub time_limit: Option<Duration>,
+    /// The service is removed this long after the end of its last run. `None`: it stays.
+    pub remove_after: Option<Duration>,
+    /// Number of runs that are kept with their tasks. `None`: [`JOB_HISTORY_DEFAULT`].
+    pub history: Option<u32>,
+    /// What happens if a run should start while another one has not ended.
+    pub concurrency: ConcurrencyPolicy,
+    /// The times at which runs start. `None`: each change of the spec starts a run.
+    pub schedule: Option<Schedule>,
+}
+
+/// What happens if a run should start while another one has not ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ConcurrencyPolicy {
+    /// The new run does not start.
+    #[default]
+    Forbid,
+    /// The old run stops.
+    Replace,
+    /// Both continue.
+    Allow,
+}
+
+/// The runs of a job.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct JobStatus {
+    /// The newest runs, oldest first. The list contains every run that has not ended.
+    pub runs: Vec<JobRun>,
+    /// Time of the next scheduled run. `None` until the orchestrator has checked the schedule.
+    pub next_run_at: Option<Moment>,
+    /// How often a scheduled run did not start. The runs of one outage count once.
+    pub skipped: u64,
+    /// Scheduled time and reason of the last run that did not start.
+    pub last_skip: Option<(Moment, String)>,
+}
+
+/// One execution of a job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobRun {
+    /// Number of the run, from 1.
+    pub iteration: u64,
+    /// Spec version of the service when the run started.
+    pub spec_version: u64,
+    /// Why the run started.
+    pub cause: RunCause,
+    /// State of the run.
+    pub state: RunState,
+    /// Time of the start.
+    pub started_at: Moment,
+    /// Time at which the run fails if it has not ended.
+    pub deadline: Option<Moment>,
+    /// Time of the end.
+    pub ended_at: Option<Moment>,
+    /// Number of tasks that must succeed. For a global job, it is set when the run ends.
+    pub total: u32,
+    /// Number of tasks that have succeeded. It is set when the run ends.
+    pub completed: u32,
+    /// Number of tasks that have failed.
+    pub failures: u32,
+    /// The reason for the state in one sentence. Empty if there is nothing to explain.
+    pub message: String,
+}
+
+/// Why a run started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RunCause {
+    /// The job was created or updated.
+    Change,
+    /// A time of the schedule was reached.
+    Schedule,
+    /// A user has requested the run.
+    User,
+}
+
+/// State of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RunState {
+    /// The run has not ended.
+    Running,
+    /// All tasks have succeeded.
+    Complete,
+    /// The run has reached a limit.
+    Failed,
+    /// A newer run has stopped this one.
+    Replaced,
+}
+
+impl Mode {
+    /// Returns whether the tasks run to completion.
+    #[must_use]
+    pub fn is_job(self) -> bool {
+        matches!(self, Self::ReplicatedJob { .. } | Self::GlobalJob)
+    }
+
+    /// Returns whether each slot belongs to a node.
+    #[must_use]
+    pub fn is_global(self) -> bool {
+        matches!(self, Self::Global | Self::GlobalJob)
+    }
+
+    /// Returns the name of the mode on Docker's command line.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Replicated { .. } => "replicated",
+            Self::Global => "global",
+            Self::ReplicatedJob { .. } => "replicated-job",
+            Self::GlobalJob => "global-job",
+        }
+    }
+}
+
+impl FromStr for ConcurrencyPolicy {
+    type Err = ScheduleError;
+
+    fn from_str(text: &str) -> Result<Self, ScheduleError> {
+        match text.to_ascii_lowercase().as_str() {
+            "forbid" => Ok(Self::Forbid),
+            "replace" => Ok(Self::Replace),
+            "allow" => Ok(Self::Allow),
+            _ => Err(ScheduleError::new("a concurrency policy", text, "write forbid, replace or allow")),
+        }
+    }
+}
+
+impl JobRun {
+    /// Returns whether the run has not ended.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.state == RunState::Running
+    }
+
+    /// Ends the run.
+    pub fn end(&mut self, state: RunState, message: String, now: Moment) {
+        (self.state, self.message, self.ended_at) = (state, message, Some(now));
+    }
+}
+
+impl JobStatus {
+    /// Returns the status of a new service, or `None` if it is not a job.
+    #[must_use]
+    pub fn of_new_service(spec: &ServiceSpec, now: Moment) -> Option<Self> {
+        let mut status = spec.mode.is_job().then(Self::default)?;
+        if spec.job.schedule.is_none() {
+            status.begin_run((spec, 1), RunCause::Change, now);
+        }
+        Some(status)
+    }
+
+    /// Returns the status after a change of the spec. The change starts a new run, unless the job
+    /// has or had a schedule.
+    #[must_use]
+    pub fn after_update(&self, before: &ServiceSpec, (after, version): (&ServiceSpec, u64), now: Moment) -> Self {
+        let mut status = self.clone();
+        if before.job.schedule != after.job.schedule {
+            status.next_run_at = None;
+        } else if after.job.schedule.is_none() {
+            status.begin_run((after, version), RunCause::Change, now);
+        }
+        status.forget_old_runs(&after.job);
+        status
+    }
+
+    /// Returns the run with this number, if the history still contains it.
+    #[must_use]
+    pub fn run(&self, iteration: u64) -> Option<&JobRun> {
+        self.runs.binary_search_by_key(&iteration, |run| run.iteration).ok().map(|index| &self.runs[index])
+    }
+
+    /// Returns why no further run may start now, or `None` if one may start.
+    #[must_use]
+    pub fn obstacle(&self, policy: ConcurrencyPolicy) -> Option<String> {
+        let active: Vec<&JobRun> = self.runs.iter().filter(|run| run.is_active()).collect();
+        match policy {
+            ConcurrencyPolicy::Forbid => active.last().map(|run| format!("run {} has not ended", run.iteration)),
+            ConcurrencyPolicy::Replace => None,
+            ConcurrencyPolicy::Allow => {
+                (active.len() >= ACTIVE_RUNS_MAX).then(|| format!("{} earlier runs have not ended", active.len()))
+            }
+        }
+    }
+
+    /// Starts a run with this spec and spec version. The caller must check [`JobStatus::obstacle`]
+    /// first, unless the spec has changed.
+    pub fn begin_run(&mut self, (spec, spec_version): (&ServiceSpec, u64), cause: RunCause, now: Moment) {
+        let iteration = self.runs.last().map_or(0, |run| run.iteration) + 1;
+        if cause == RunCause::Change || spec.job.concurrency == ConcurrencyPolicy::Replace {
+            for run in self.runs.iter_mut().filter(|run| run.is_active()) {
+                run.end(RunState::Replaced, format!("run {iteration} has replaced it"), now);
+            }
+        }
+        self.runs.push(JobRun {
+            iteration,
+            spec_version,
+            cause,
+            state: RunState::Running,
+            started_at: now,
+            deadline: spec.job.time_limit.map(|limit| now + limit),
+            ended_at: None,
+            total: if let Mode::ReplicatedJob { total_completions, .. } = spec.mode { total_completions } else { 0 },
+            completed: 0,
+            failures: 0,
+            message: String::new(),
+        });
+        self.forget_old_runs(&spec.job);
+    }
+
+    /// Removes the oldest ended runs above the history limit. The newest run always stays, because
+    /// its number determines the next one.
+    fn forget_old_runs(&mut self, settings: &JobSettings) {
+        let limit = usize::try_from(settings.history.unwrap_or(JOB_HISTORY_DEFAULT)).unwrap_or(usize::MAX);
+        let (mut surplus, newest) = (self.runs.len().saturating_sub(limit), self.runs.last().map(|run| run.iteration));
+        self.runs.retain(|run| {
+            let goes = surplus > 0 && !run.is_active() && Some(run.iteration) != newest;
+            surplus -= usize::from(goes);
+            !goes
+        });
+    }
+}

@@ -1,0 +1,213 @@
+//! The rules for the choice of nodes, and the countable resources of nodes, such as GPUs.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use super::constraint::{Constraint, architecture};
+use super::id::{NodeId, TaskId};
+use super::moment::Moment;
+use super::node::{Node, NodeDescription, Platform};
+
+/// Rules for the choice of nodes.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Placement {
+    /// Constraints that a node must satisfy.
+    pub constraints: Vec<Constraint>,
+    /// Node labels over whose values the tasks are spread, such as `node.labels.zone`. Tasks are
+    /// first spread over the values of the first label, and then within each value over the next
+    /// label.
+    pub spread: Vec<String>,
+    /// Maximum number of tasks of the service on one node. `None`: no limit.
+    pub max_replicas_per_node: Option<u32>,
+    /// The node must have one of these platforms. Empty: any platform.
+    pub platforms: Vec<Platform>,
+    /// Soft constraints. A node that satisfies more of them is preferred.
+    pub preferred: Vec<Constraint>,
+    /// Services whose tasks must or must not run on the same node.
+    pub affinities: Vec<Affinity>,
+    /// Whether the tasks go to empty nodes or to full nodes.
+    pub strategy: Strategy,
+    /// A task that fits on no node stops tasks with a lower priority.
+    pub priority: u32,
+    /// Time after which a slot gives up its volumes on a node that is away, and starts with empty
+    /// volumes on another node. `None`: the slot waits for the node.
+    pub volume_move_after: Option<Duration>,
+    /// Minimum time between two automatic moves that even out the tasks. `None`: tasks are not
+    /// moved automatically.
+    pub rebalance_every: Option<Duration>,
+}
+
+/// A relation between the tasks of two services. The scheduler checks it when it places a task.
+/// It does not move running tasks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Affinity {
+    /// Name of the other service.
+    pub service: String,
+    /// `false`: the node must have a task of the other service. `true`: it must have none.
+    pub is_anti: bool,
+    /// Whether the rule is only a preference.
+    pub is_soft: bool,
+}
+
+/// The order in which the scheduler fills the nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Strategy {
+    /// The emptiest node comes first.
+    #[default]
+    Spread,
+    /// The fullest node with room comes first.
+    Binpack,
+}
+
+/// A countable resource other than CPU and memory. A node has it, and a task reserves it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GenericResource {
+    /// Kind of the resource, such as `gpu`. Comparisons ignore case.
+    pub kind: String,
+    /// Number of units.
+    pub count: u64,
+    /// The name of each unit, if the node knows them. Empty in a reservation.
+    pub names: Vec<String>,
+}
+
+/// The placement decisions that a service keeps after the tasks that caused them are deleted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PlacementStatus {
+    /// The node that has the volumes of each slot, by slot number.
+    pub volume_nodes: BTreeMap<u32, VolumeNode>,
+    /// The last move that should even out the tasks.
+    pub last_move: Option<MoveStatus>,
+}
+
+/// The node that has the volumes of a slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VolumeNode {
+    /// The node.
+    pub node: NodeId,
+    /// The first task of the slot on this node. If the node has rejected it, there is no data yet.
+    pub first_task: TaskId,
+}
+
+/// A move that should even out the tasks of a service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MoveStatus {
+    /// Time when the move began or failed.
+    pub at: Moment,
+    /// The reason why the move failed. Empty if it has not failed.
+    pub error: String,
+}
+
+/// The text is not a platform.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("use {0:?} as a platform: write OS/ARCHITECTURE, as in linux/amd64")]
+pub struct PlatformError(String);
+
+impl Placement {
+    /// Returns whether the node satisfies all constraints and has one of the platforms.
+    #[must_use]
+    pub fn allows(&self, node: &Node) -> bool {
+        self.constraints.iter().all(|constraint| constraint.holds(node)) && self.allows_platform(node)
+    }
+
+    /// Returns whether the node has one of the platforms.
+    #[must_use]
+    pub fn allows_platform(&self, node: &Node) -> bool {
+        self.platforms.is_empty() || self.platforms.iter().any(|wanted| wanted.includes(&node.description.platform))
+    }
+
+    /// Returns whether [`Placement::allows`] can refuse a node.
+    #[must_use]
+    pub fn is_constrained(&self) -> bool {
+        !self.constraints.is_empty() || !self.platforms.is_empty()
+    }
+
+    /// Returns the names of the services whose tasks must never share a node with these tasks.
+    pub fn avoided_services(&self) -> impl Iterator<Item = &str> {
+        self.affinities.iter().filter(|rule| rule.is_anti && !rule.is_soft).map(|rule| rule.service.as_str())
+    }
+}
+
+impl Platform {
+    /// Returns whether `other` is this platform. An empty part of this platform matches everything.
+    fn includes(&self, other: &Self) -> bool {
+        let same = |wanted: &str, is: &str| wanted.is_empty() || wanted.eq_ignore_ascii_case(is);
+        same(&self.os, &other.os) && same(architecture(&self.architecture), architecture(&other.architecture))
+    }
+}
+
+impl FromStr for Platform {
+    type Err = PlatformError;
+
+    /// Reads `OS`, `OS/ARCHITECTURE` or `OS/ARCHITECTURE/VARIANT`. Nodes do not report a variant,
+    /// so it is dropped.
+    fn from_str(text: &str) -> Result<Self, PlatformError> {
+        let parts: Vec<&str> = text.split('/').collect();
+        let is_word = |part: &&str| !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+        match parts[..] {
+            _ if !parts.iter().all(is_word) => Err(PlatformError(text.to_owned())),
+            [os] => Ok(Self { os: os.to_owned(), architecture: String::new() }),
+            [os, name] | [os, name, _] => Ok(Self { os: os.to_owned(), architecture: name.to_owned() }),
+            _ => Err(PlatformError(text.to_owned())),
+        }
+    }
+}
+
+impl fmt::Display for Platform {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.architecture.is_empty() {
+            f.write_str(&self.os)
+        } else {
+            write!(f, "{}/{}", self.os, self.architecture)
+        }
+    }
+}
+
+impl GenericResource {
+    /// Returns a number of units without names.
+    #[must_use]
+    pub fn counted(kind: &str, count: u64) -> Self {
+        Self { kind: kind.to_owned(), count, names: Vec::new() }
+    }
+
+    /// Returns whether the resource is of this kind.
+    #[must_use]
+    pub fn is_kind(&self, kind: &str) -> bool {
+        self.kind.eq_ignore_ascii_case(kind)
+    }
+}
+
+impl NodeDescription {
+    /// Returns how many units of a generic resource the node has.
+    #[must_use]
+    pub fn units(&self, kind: &str) -> u64 {
+        self.generic_resources.iter().find(|resource| resource.is_kind(kind)).map_or(0, |resource| resource.count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Rule 51 of Docker Swarm.
+    #[test]
+    fn platform_matches_the_names_of_images_and_of_the_kernel() {
+        let node = Platform { os: "linux".into(), architecture: "x86_64".into() };
+        let table = [
+            ("linux", true),
+            ("linux/amd64", true),
+            ("Linux/X86_64", true),
+            ("linux/amd64/v3", true),
+            ("linux/arm64", false),
+            ("windows/amd64", false),
+            ("unknown/unknown", false),
+        ];
+        for (text, expected) in table {
+            assert_eq!(text.parse::<Platform>().unwrap().includes(&node), expected, "{text}");
+        }
+        for bad in ["", "/amd64", "linux/", "a/b/c/d", "linux amd64"] {
+            assert!(bad.parse::<Platform>().is_err(), "{bad}");
+        }
+    }
+}
