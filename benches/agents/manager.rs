@@ -160,6 +160,8 @@ impl Bench {
             job: skep_proto::model::JobSettings::default(),
             ports: Vec::new(),
             update: UpdateConfig::default(),
+            rollback: UpdateConfig::default(),
+            autoscale: None,
             min_available: MinAvailable::default(),
         };
         let request = pb::CreateServiceRequest { spec: Some((&spec).into()), ..Default::default() };

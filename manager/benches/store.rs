@@ -95,6 +95,8 @@ fn service(id: ServiceId) -> Change {
         job: skep_proto::model::JobSettings::default(),
         ports: vec![],
         update: UpdateConfig::default(),
+        rollback: UpdateConfig::default(),
+        autoscale: None,
         min_available: MinAvailable::default(),
     };
     Change::CreateService { service: id, spec: Box::new(spec) }
@@ -116,6 +118,7 @@ fn task(id: TaskId, service: ServiceId, slot: u32) -> Task {
         start_after: None,
         replaces: None,
         restarts: vec![],
+        failures: Default::default(),
     }
 }
 

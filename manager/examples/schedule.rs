@@ -199,6 +199,8 @@ fn service(id: ServiceId, scenario: &Scenario, number: u32) -> Change {
         job: skep_proto::model::JobSettings::default(),
         ports: Vec::new(),
         update: UpdateConfig::default(),
+        rollback: UpdateConfig::default(),
+        autoscale: None,
         min_available: MinAvailable::default(),
     };
     Change::CreateService { service: id, spec: Box::new(spec) }

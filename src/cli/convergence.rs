@@ -10,7 +10,7 @@ use skep_proto::pb;
 use super::format::progress::{Overall, ProgressSnapshot, SlotLine, SlotState, WaitPhase, node_label, slot_label};
 use super::json::id_text;
 use super::json::task::state_word;
-use super::service;
+use super::{outcome, service};
 
 /// Maximum number of slots in a snapshot. More slots are not needed, because the display shows only
 /// totals for such a large service.
@@ -40,7 +40,10 @@ impl ConvergenceTarget {
         let spec = service.spec.as_ref();
         let global = spec.is_some_and(|spec| matches!(spec.mode, Some(pb::service_spec::Mode::Global(_))));
         let name = service::name(service).to_owned();
-        let update = spec.and_then(|spec| spec.update).map(|update| UpdateConfig::try_from(update).unwrap_or_default());
+        let is_rollback = service.update_status.as_ref().is_some_and(|status| status.rollback.is_some());
+        let update = spec
+            .and_then(|spec| if is_rollback { spec.rollback } else { spec.update })
+            .map(|update| UpdateConfig::try_from(update).unwrap_or_default());
         let monitor = update.unwrap_or_default().monitor;
         Self { id: service::id(service), name, spec_version: service.spec_version, global, monitor }
     }
@@ -55,6 +58,10 @@ impl ConvergenceTarget {
 pub(crate) fn phase(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> WaitPhase {
     let is_current = progress.spec_version >= target.spec_version;
     match target.monitor.checked_sub(Duration::from_secs(1)) {
+        _ if progress.removed => WaitPhase::Working,
+        _ if outcome::is_undone(progress, target.spec_version) => {
+            WaitPhase::RollingBack(outcome::rollback_reason(progress, &target.name))
+        }
         _ if target.is_met(progress) => WaitPhase::Converged(target.id.clone()),
         _ if is_current && progress.failure.is_some() => WaitPhase::TaskFailed,
         Some(left) if all_run(progress, target) => WaitPhase::Verifying(left),
@@ -73,12 +80,12 @@ pub(crate) fn all_run(progress: &pb::ServiceProgress, target: &ConvergenceTarget
 /// The text continues the words "failed to".
 pub(crate) fn failure_message(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> Option<String> {
     let failure = progress.failure.as_ref().filter(|_| progress.spec_version >= target.spec_version)?;
-    let (name, at) = (&target.name, if failure.node_name.is_empty() { "" } else { " on node " });
-    let task = if failure.slot == 0 { name.clone() } else { format!("{name}.{}", failure.slot) };
-    let what = format!("task {task}{at}{} did not keep running: {}", failure.node_name, failure.error);
+    let (name, what) = (&target.name, outcome::failed_task(&target.name, failure));
     let logs = format!("see `skep service logs {name}` and `skep service ps {name}`, then update the service again");
     Some(if progress.update() == pb::UpdateState::Paused {
-        format!("update service {name}: {what}; the update is paused and replaces no more tasks: {logs}")
+        format!(
+            "update service {name}: {what}; the update is paused and replaces no more tasks: {logs}, or use --resume or --abort"
+        )
     } else {
         format!("start service {name}: {what}; the service still exists: {logs}, or remove it")
     })
@@ -100,7 +107,12 @@ pub(crate) fn warning(progress: &pb::ServiceProgress, target: &ConvergenceTarget
 /// run has ended and is not restarted, and at least one of these tasks has failed.
 pub(crate) fn cannot_converge(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> bool {
     let (current, ended) = (progress.spec_version >= target.spec_version, progress.ended);
-    !progress.converged && current && ended > progress.done && progress.running + ended == progress.desired
+    let is_rolling_back = progress.update() == pb::UpdateState::RollbackStarted;
+    !progress.converged
+        && !is_rolling_back
+        && current
+        && ended > progress.done
+        && progress.running + ended == progress.desired
 }
 
 /// Returns why the service cannot converge. The text continues the words "failed to".

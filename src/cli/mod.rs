@@ -43,6 +43,7 @@ pub(crate) mod misuse;
 pub(crate) mod names;
 pub(crate) mod node;
 pub(crate) mod object;
+mod outcome;
 pub(crate) mod output;
 pub(crate) mod prune;
 pub(crate) mod secret;

@@ -3,7 +3,8 @@
 //! The wait succeeds when the daemon reports that the service version of this command has
 //! converged. The managers watch each new task for the monitor time of the service. If a task does
 //! not keep running during this time, the command exits with code 1. If no node is suitable for a
-//! task, the command shows this and waits, until `--timeout` or Ctrl-C.
+//! task, the command shows this and waits, until the deadline of the task, `--timeout` or Ctrl-C. If
+//! the update is rolled back, the command waits for the end of the rollback and exits with code 3.
 //!
 //! After Ctrl-C, the command prints the same text as Docker, but exits with code 1. Docker exits
 //! with code 0, although the service has not converged.
@@ -22,7 +23,7 @@ use super::error::timed_out;
 use super::format::progress::{Screen, WaitPhase, lines};
 use super::format::units::{go_duration, parse_duration};
 use super::output::{print, print_to_stderr, progress_output};
-use super::service;
+use super::{outcome, service};
 use crate::exit::Exit;
 
 /// Maximum number of consecutive attempts to reach the leader again after its answer was lost. With
@@ -83,10 +84,14 @@ pub(crate) async fn converge_until(
     let mut wait = ServiceWait::new(service, flags.quiet);
     let id = service::id(service);
     tokio::select! {
-        done = follow(daemon, &id, &mut wait) => done.map(|()| Exit::Done),
-        () = sleep_until(deadline) => Err(timed_out(wait.timeout_message(flags))),
-        _ = tokio::signal::ctrl_c() => interrupted(&id),
+        done = follow(daemon, &id, &mut wait) => done?,
+        () = sleep_until(deadline) => return Err(timed_out(wait.timeout_message(flags))),
+        _ = tokio::signal::ctrl_c() => return interrupted(&id),
     }
+    if wait.last.is_some_and(|last| last.spec_version > service.spec_version) {
+        outcome::check_not_overwritten(service, &service::get(daemon, &id).await?)?;
+    }
+    Ok(Exit::Done)
 }
 
 /// Waits until every task of the service runs. Does not wait until the tasks have run for the
@@ -137,6 +142,8 @@ struct ServiceWait {
     quiet: bool,
     screen: Screen,
     target: ConvergenceTarget,
+    /// The service as the command has stored it.
+    asked: pb::Service,
     last: Option<pb::ServiceProgress>,
     /// Whether to wait until the tasks have run for the monitor time.
     watches: bool,
@@ -145,7 +152,7 @@ struct ServiceWait {
 impl ServiceWait {
     fn new(service: &pb::Service, quiet: bool) -> Self {
         let (screen, target) = (Screen::new(progress_output()), ConvergenceTarget::new(service));
-        Self { quiet, screen, target, last: None, watches: true }
+        Self { quiet, screen, target, asked: service.clone(), last: None, watches: true }
     }
 
     /// Handles a progress message. Returns whether the wait is over.
@@ -156,6 +163,9 @@ impl ServiceWait {
         if !self.quiet {
             let drawn = self.screen.draw(&lines(&convergence::snapshot(&progress, &self.target, phase)));
             print(&drawn)?;
+        }
+        if let Some(error) = outcome::error(&progress, &self.asked) {
+            return Err(error);
         }
         if let Some(why) = convergence::failure_message(&progress, &self.target).filter(|_| !done) {
             bail!(why);

@@ -252,6 +252,24 @@ impl Control for FakeService {
         Ok(reply(found))
     }
 
+    async fn rollback_service(
+        &self,
+        _: Request<pb::RollbackServiceRequest>,
+    ) -> Result<Response<pb::ServiceReply>, Status> {
+        not_implemented()
+    }
+
+    async fn control_update(&self, _: Request<pb::ControlUpdateRequest>) -> Result<Response<pb::ServiceReply>, Status> {
+        not_implemented()
+    }
+
+    async fn get_service_history(
+        &self,
+        _: Request<pb::RefRequest>,
+    ) -> Result<Response<pb::ServiceHistoryReply>, Status> {
+        not_implemented()
+    }
+
     async fn remove_service(&self, request: Request<pb::RefRequest>) -> Result<Response<pb::Empty>, Status> {
         let found = self.find(&request.into_inner().r#ref)?;
         self.state().services.remove(&name(&found));

@@ -207,6 +207,7 @@ fn random_rollout(rng: &mut SimRng) -> UpdateConfig {
         delay: Duration::from_millis(rng.below(3) * 300),
         monitor: Duration::from_millis(rng.between(1, 9_000)),
         start_first: rng.chance(400),
+        ..UpdateConfig::default()
     }
 }
 
@@ -217,6 +218,7 @@ fn random_restart_policy(rng: &mut SimRng) -> RestartPolicy {
         delay: Duration::from_millis(rng.below(5) * 700),
         max_attempts: rng.pick(&[None, None, None, Some(2)]).flatten(),
         window: rng.pick(&[None, None, Some(Duration::from_secs(10))]).flatten(),
+        ..RestartPolicy::default()
     }
 }
 
@@ -261,6 +263,8 @@ fn random_spec(rng: &mut SimRng, number: u64) -> ServiceSpec {
         job: skep_proto::model::JobSettings::default(),
         ports,
         update,
+        rollback: UpdateConfig::default(),
+        autoscale: None,
         min_available,
     }
 }

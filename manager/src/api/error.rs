@@ -33,6 +33,9 @@ pub enum ApiError {
         /// Kind and name of the object.
         what: String,
     },
+    /// The request does not fit the state of the service's update.
+    #[error(transparent)]
+    Rollout(#[from] super::rollout::RolloutError),
     /// The name in the new spec differs from the name of the service.
     #[error("rename service {from} to {to}: services cannot be renamed; create a new one")]
     Rename {

@@ -21,6 +21,7 @@
 pub mod error;
 pub mod lookup;
 pub mod node_progress;
+pub mod rollout;
 pub mod service;
 pub mod service_progress;
 pub mod single_writer;

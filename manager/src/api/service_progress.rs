@@ -55,12 +55,18 @@ pub fn service_progress(state: &State, leader_state: &LeaderState, id: ServiceId
         progress.desired = desired(state, service);
         let served = progress.running + progress.done;
         let update = service.update_status.as_ref();
-        let stays_up = update.is_some_and(|update| update.state == UpdateState::Completed);
+        let stays_up = update.is_some_and(|update| update.state == UpdateState::Completed && update.failure.is_none());
         progress.converged = stays_up && served == progress.desired && progress.leftover == 0;
-        progress.failure =
-            update.and_then(|update| update.failure.as_ref()).map(|failure| builder.failure_progress(failure));
+        let goes_on = update.is_some_and(|update| update.replaces && update.state == UpdateState::Updating);
+        let failure = update.and_then(|update| update.failure.as_ref()).filter(|_| !goes_on);
+        progress.failure = failure.map(|failure| builder.failure_progress(failure));
+        if let Some(rollback) = service.rollback() {
+            progress.rollback = Some(pb::Rollback { from: rollback.from, to: rollback.to, cause: None });
+            progress.rollback_cause = rollback.cause.as_ref().map(|cause| builder.failure_progress(cause));
+        }
         if let Some(update) = update.filter(|update| update.replaces) {
-            progress.update = pb::UpdateState::from(update.state).into();
+            progress.update = pb::UpdateState::from(update).into();
+            progress.update_message.clone_from(&update.message);
             progress.stopped_first = update.stopped_first;
         }
     }

@@ -8,6 +8,7 @@ mod mounts;
 mod options;
 mod placement;
 mod resources;
+mod rollout;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,9 +38,10 @@ pub fn service(spec: &ServiceSpec) -> Result<(), Invalid> {
     if spec.mode == Mode::Global && spec.min_available != MinAvailable::default() {
         return Err(Invalid::GlobalMinimum);
     }
-    if spec.task.is_single_writer() && spec.update.start_first {
+    if spec.task.is_single_writer() && (spec.update.start_first || spec.rollback.start_first) {
         return Err(Invalid::StartFirst);
     }
+    rollout::check(spec)?;
     host_ports(spec)?;
     size(spec)?;
     length::lengths(spec)

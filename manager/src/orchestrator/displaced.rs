@@ -11,20 +11,20 @@
 //! Without these rules, an update to a spec that fits on no node could stop more running tasks than
 //! it has places.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::{Moment, NodeId, Slot, Task, TaskState};
 
 use super::room;
 use super::view::{NodeFit, PlannerView, SlotTasks};
 
-/// Counts the displaced slots among these slots. The newest task of each slot has found no node.
-pub(super) fn count(view: &PlannerView<'_>, unplaced: &[&SlotTasks<'_>]) -> usize {
+/// Returns the displaced slots among these slots. The newest task of each slot has found no node.
+pub(super) fn among(view: &PlannerView<'_>, unplaced: &[&SlotTasks<'_>]) -> BTreeSet<Slot> {
     if unplaced.is_empty() {
-        return 0;
+        return BTreeSet::new();
     }
     let arrivals = Arrivals::of_service(view);
-    unplaced.iter().filter(|tasks| is_displaced(view, tasks, &arrivals)).count()
+    unplaced.iter().filter(|tasks| is_displaced(view, tasks, &arrivals)).map(|tasks| tasks.slot).collect()
 }
 
 fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arrivals<'_>) -> bool {

@@ -106,6 +106,7 @@ fn successor_options(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task)
         replaces: Some(head.id),
         start_after,
         restarts,
+        failures: restart::carried_failures(view, head),
         spec_version,
         last_created_at: tasks.last_created_at(),
     }

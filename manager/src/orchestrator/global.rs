@@ -7,7 +7,7 @@ use skep_proto::model::{Availability, DesiredState, Node, NodeId, Slot};
 use super::plan::{PlanDraft, stop_task};
 use super::slot::{self, SlotPhase};
 use super::view::{PlannerView, SlotTasks};
-use super::{reaper, trial, update};
+use super::{failure, reaper, update};
 use crate::store::Change;
 
 /// Whether a global service must have a task on a node.
@@ -26,7 +26,7 @@ enum Eligibility {
 pub(super) fn plan(view: &PlannerView<'_>, draft: &mut PlanDraft) {
     let slots: Vec<SlotTasks<'_>> =
         view.state.slots(view.service.id).map(|(slot, all)| SlotTasks { slot, all }).collect();
-    if trial::record_failure(view, slots.iter(), draft) {
+    if failure::react(view, &slots, draft) {
         return;
     }
     let mut rollout = update::Rollout::default();

@@ -11,7 +11,8 @@
 //! - **Policies.** [`slot`] reconciles one slot. [`restart`] applies the restart policy. [`drain`]
 //!   moves tasks away from drained nodes. [`update`] selects the slots that get a new spec next,
 //!   [`displaced`] finds the slots for which no node has room, and [`trial`] decides whether the
-//!   new tasks keep running. [`reaper`] deletes old tasks.
+//!   new tasks keep running. [`failure`] pauses or rolls back an update if they do not. [`reaper`]
+//!   deletes old tasks.
 //!
 //! **Invariants.**
 //! - A slot has at most one task with the desired state RUNNING. It can have two during an update
@@ -38,6 +39,7 @@
 
 mod displaced;
 mod drain;
+mod failure;
 mod global;
 mod plan;
 mod planner;

@@ -67,6 +67,7 @@ pub(super) struct SuccessorOptions {
     pub(super) replaces: Option<TaskId>,
     pub(super) start_after: Option<Moment>,
     pub(super) restarts: Vec<Moment>,
+    pub(super) failures: skep_proto::model::SlotFailures,
     /// Spec version of the new task. `None` means the newest version.
     pub(super) spec_version: Option<u64>,
     /// When the newest task of the slot was created. The new task gets a later creation time.
@@ -168,6 +169,7 @@ impl PlanDraft {
             start_after: from.start_after,
             replaces: from.replaces,
             restarts: from.restarts,
+            failures: from.failures,
         }))
     }
 

@@ -7,7 +7,7 @@ use skep_proto::model::{Mode, NodeId, Slot, Task, TaskState, TaskStatus};
 use super::plan::PlanDraft;
 use super::slot::{self, SlotPhase};
 use super::view::{NodeFit, PlannerView, SlotTasks};
-use super::{drain, reaper, trial, update};
+use super::{drain, failure, reaper, update};
 use crate::store::{Change, ObservedStatus};
 
 /// Plans a replicated service. Returns `None` if the service is not replicated.
@@ -15,7 +15,7 @@ pub(super) fn plan(view: &PlannerView<'_>, draft: &mut PlanDraft) -> Option<()> 
     let Mode::Replicated { replicas } = view.service.spec.mode else { return None };
     let slots: Vec<SlotTasks<'_>> =
         view.state.slots(view.service.id).map(|(slot, all)| SlotTasks { slot, all }).collect();
-    if trial::record_failure(view, slots.iter(), draft) {
+    if failure::react(view, &slots, draft) {
         return Some(());
     }
     let phases: Vec<SlotPhase> = slots.iter().map(|tasks| slot::phase(view, tasks)).collect();

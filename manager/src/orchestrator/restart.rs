@@ -2,11 +2,18 @@
 //!
 //! The times of earlier restarts are stored in the newest task of the slot ([`Task::restarts`]). So
 //! a new leader knows them, and they are not lost when old tasks are deleted.
+//!
+//! **Back-off.** The delay doubles with each task that fails after a short run. A task that runs for
+//! [`BACKOFF_RESET_AFTER`] or ends with code 0 resets the delay, and so does a new spec. The time
+//! that the back-off adds does not count towards the restart window. Otherwise growing delays would
+//! push restarts out of the window, and the slot would never reach its restart limit.
 
-use skep_proto::model::{Moment, RestartCondition, RestartPolicy, Task, TaskState};
+use skep_proto::model::rollout::BACKOFF_RESET_AFTER;
+use skep_proto::model::{Moment, RestartCondition, RestartPolicy, SlotFailures, Task, TaskState};
 
 use super::plan::SuccessorOptions;
 use super::view::PlannerView;
+use crate::feature;
 
 /// The decision about a task that ended.
 #[derive(Debug)]
@@ -34,8 +41,34 @@ pub(super) fn decide(view: &PlannerView<'_>, task: &Task) -> RestartDecision {
     if denies_restart(policy, task, restarts.len()) {
         return RestartDecision::Finished;
     }
-    record_restart(policy, &mut restarts, view.now + policy.delay);
-    RestartDecision::Restart(successor_options(view, task, start_after, restarts))
+    let failures = failures_after(view, task);
+    let delay = policy.delay_after(failures.in_a_row);
+    restarts.iter_mut().for_each(|at| *at = *at + delay.saturating_sub(policy.delay));
+    record_restart(policy, &mut restarts, view.now + delay);
+    // The spec that a rollback restores has not failed, so its task need not wait.
+    let is_rolled_back = view.service.rollback().is_some() && view.is_outdated(task) && !view.is_paused();
+    let start_after = (!is_rolled_back).then_some(view.now + delay);
+    RestartDecision::Restart(SuccessorOptions { failures, ..successor_options(view, task, start_after, restarts) })
+}
+
+/// Returns the failures of a slot after this task has ended by itself.
+fn failures_after(view: &PlannerView<'_>, task: &Task) -> SlotFailures {
+    let earlier = carried_failures(view, task);
+    let counts = task.status.state != TaskState::Complete && view.state.feature_level() >= feature::WORKLOADS;
+    SlotFailures { in_a_row: if counts { earlier.in_a_row.saturating_add(1) } else { 0 }, ..earlier }
+}
+
+/// Returns the failures that a task passes on to its successor, without a failure of its own.
+pub(super) fn carried_failures(view: &PlannerView<'_>, task: &Task) -> SlotFailures {
+    let ran = match task.status.running_since {
+        Some(since) if task.status.state == TaskState::Running => view.now.since(since),
+        _ => task.status.run_time(),
+    };
+    match task.spec_version == view.next_version(task) {
+        true if ran >= BACKOFF_RESET_AFTER => SlotFailures { in_a_row: 0, ..task.failures },
+        true => task.failures,
+        false => SlotFailures::default(),
+    }
 }
 
 fn successor_options(
@@ -45,7 +78,15 @@ fn successor_options(
     restarts: Vec<Moment>,
 ) -> SuccessorOptions {
     let spec_version = Some(view.next_version(task));
-    SuccessorOptions { replaces: Some(task.id), start_after, restarts, spec_version, ..SuccessorOptions::default() }
+    let failures = carried_failures(view, task);
+    SuccessorOptions {
+        replaces: Some(task.id),
+        start_after,
+        restarts,
+        failures,
+        spec_version,
+        ..SuccessorOptions::default()
+    }
 }
 
 /// Returns whether this task has ended and the restart policy forbids a successor. The task must be

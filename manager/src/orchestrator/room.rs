@@ -40,8 +40,9 @@ pub(super) fn make_room(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: &Tas
 /// Records in the update status that an old task was stopped before the new one started.
 fn record_stopped_first(view: &PlannerView<'_>) -> Option<Change> {
     let status = view.service.update_status.as_ref().filter(|status| !status.stopped_first)?;
-    let message = "update in progress; an old task stops first if it is the only obstacle for the new one";
-    let status = UpdateStatus { stopped_first: true, message: message.to_owned(), ..status.clone() };
+    let what = super::failure::name(status);
+    let message = format!("{what} in progress; an old task stops first if it is the only obstacle for the new one");
+    let status = UpdateStatus { stopped_first: true, message, ..status.clone() };
     let (service, if_version) = (view.service.id, view.service.meta.version);
     Some(Change::SetUpdateStatus { service, if_version, status: Some(status) })
 }

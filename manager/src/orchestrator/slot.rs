@@ -25,6 +25,7 @@ use skep_proto::model::{DesiredState, Moment, Slot, Task, TaskState};
 
 use super::plan::{PlanDraft, SuccessorOptions, stop_task};
 use super::restart::{self, RestartDecision};
+use super::update::under_way;
 use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{drain, room, trial};
 use crate::store::Change;
@@ -85,10 +86,16 @@ pub(super) fn phase(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> SlotPhase 
         return SlotPhase::Converging;
     }
     let newest = tasks.newest().filter(|newest| !newest.desired.is_live() && !view.is_outdated(newest));
-    if newest.is_some_and(|newest| restart::is_finished(view, newest)) {
+    if newest.is_some_and(|newest| restart::is_finished(view, newest) && !is_from_earlier_attempt(view, newest)) {
         return SlotPhase::Stuck;
     }
     SlotPhase::Outdated { running: tasks.wanted().any(|task| task.status.state == TaskState::Running) }
+}
+
+/// Returns whether the task is older than the running update. The update was resumed or replaced
+/// since, so it tries the slot again.
+fn is_from_earlier_attempt(view: &PlannerView<'_>, task: &Task) -> bool {
+    under_way(view).is_some_and(|status| task.meta.created_at < status.started_at && status.started_at <= view.now)
 }
 
 fn phase_without_wanted(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> SlotPhase {
@@ -110,12 +117,13 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
             draft.wake_at(until);
             return false;
         }
-        return keep_only(tasks, keeper, draft);
+        return keep_only(view, tasks, keeper, draft);
     }
     if head.status.state.is_terminal() {
         return replace_when_due(view, tasks, head, draft);
     }
     stop_superseded(view, tasks, head, draft)
+        || (view.is_paused() && trial::is_overdue(view, head) && roll_back(view, tasks, head, draft))
         || drain::stop_without_replacement(view, tasks, head, draft)
         || room::make_room(view, tasks, head, draft)
         || unblock(view, tasks, head, draft)
@@ -125,12 +133,16 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
 
 /// Stops all tasks of the slot except `keeper`. Older tasks stay in the history, because `keeper`
 /// has replaced them. Newer tasks are deleted. They should have replaced `keeper` when its node was
-/// lost or drained, but the node is suitable again.
-fn keep_only(tasks: &SlotTasks<'_>, keeper: &Task, draft: &mut PlanDraft) -> bool {
+/// lost or drained, but the node is suitable again. A newer task with a spec that was rolled back
+/// also stays, because its logs show why it has failed.
+fn keep_only(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, keeper: &Task, draft: &mut PlanDraft) -> bool {
     let place = tasks.all.iter().position(|task| task.id == keeper.id).unwrap_or(0);
-    let end = |index: usize| if index < place { DesiredState::Shutdown } else { DesiredState::Remove };
+    let has_failed = |task: &Task| task.status.state.has_ended_by_itself() && view.is_outdated(task);
+    let end = |index: usize, task: &Task| {
+        if index < place || has_failed(task) { DesiredState::Shutdown } else { DesiredState::Remove }
+    };
     let others = tasks.all.iter().enumerate().filter(|(index, task)| *index != place && task.desired.is_live());
-    let changes: Vec<Change> = others.filter_map(|(index, task)| stop_task(task, end(index))).collect();
+    let changes: Vec<Change> = others.filter_map(|(index, task)| stop_task(task, end(index, task))).collect();
     let acts = !changes.is_empty();
     draft.add_atomic(changes, || format!("{:?} needs no task besides {}", tasks.slot, keeper.id));
     acts
@@ -159,7 +171,10 @@ fn replace_ended(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, dra
     }
     match restart::decide(view, head) {
         RestartDecision::Restart(from) => {
-            let from = SuccessorOptions { last_created_at: tasks.last_created_at(), ..from };
+            let mut from = SuccessorOptions { last_created_at: tasks.last_created_at(), ..from };
+            if let Some(status) = under_way(view).filter(|_| trial::fails_the_update(view, tasks, head)) {
+                from.failures.in_update = status.started_at;
+            }
             changes.push(draft.new_task(view.service, tasks.slot, DesiredState::Ready, from));
             draft.add_atomic(changes, || format!("{:?}: task {} ended and gets a successor", tasks.slot, head.id));
         }
@@ -238,7 +253,14 @@ fn replace_lost(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draf
     let restarts = restart::carried_restarts(view, head);
     let (start_after, last_created_at) = (head.start_after, tasks.last_created_at());
     let spec_version = Some(view.next_version(head));
-    let from = SuccessorOptions { replaces: Some(head.id), start_after, restarts, spec_version, last_created_at };
+    let from = SuccessorOptions {
+        replaces: Some(head.id),
+        start_after,
+        restarts,
+        failures: restart::carried_failures(view, head),
+        spec_version,
+        last_created_at,
+    };
     let outlasts = head.status.state == TaskState::Running;
     let stop = if outlasts { None } else { stop_task(head, DesiredState::Shutdown) };
     let waits = blockers(view, tasks).next().is_some();
@@ -298,7 +320,7 @@ fn start_at(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task) -> Momen
 /// longer than the restart policy allows, a leader with a fast clock has set the start time. The
 /// delay then counts as over, so that the task does not wait for a time in the distant future.
 fn delay_end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
-    let longest = view.now + view.service.current().task.restart.delay;
+    let longest = view.now + view.service.current().task.restart.delay_after(task.failures.in_a_row);
     task.start_after.filter(|due| *due > view.now && *due <= longest)
 }
 

@@ -9,21 +9,22 @@
 //! later and is not restarted. There are three exceptions: a job that ends with code 0, a task that
 //! was moved, and a task that one node rejected while another node may accept it.
 //!
-//! **After a failure.** The orchestrator first records the failure in its own transaction, so that
-//! every later leader knows it. If the update has replaced tasks, it is then paused: it replaces no
-//! more tasks, and a slot whose new task failed returns to its previous spec ([`fallback`]).
+//! **Deadline.** A new task that should run but does not start within the deadline of the update
+//! has failed, too. It may have no node, its image may not arrive, or it may never become healthy.
+//! Like the monitor time, the deadline starts again with a new leader.
+//!
+//! [`super::failure`] decides how the update reacts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skep_proto::model::{
-    DesiredState, Moment, NodeId, RestartCondition, Task, TaskFailure, TaskState, UpdateState, UpdateStatus,
+    DesiredState, Moment, Node, NodeId, RestartCondition, Task, TaskFailure, TaskState, UpdateState,
 };
 
-use super::plan::PlanDraft;
 use super::restart;
+use super::update::under_way;
 use super::view::{NodeFit, PlannerView, SlotTasks};
-use crate::store::Change;
 
 /// Maximum number of nodes on which a task is tried if each node rejects it. Then the task has
 /// failed. The number is above two, because an image can be missing on two nodes and exist on a
@@ -36,7 +37,7 @@ pub(super) fn end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     // If the start time is in the future, a leader with a fast clock has written it. The monitor
     // time then starts with the term of the current leader.
     let since = if since > view.now { view.led_since } else { since.max(view.led_since) };
-    let end = since + view.service.spec.update.monitor;
+    let end = since + view.service.rollout().monitor;
     (end > view.now).then_some(end)
 }
 
@@ -44,7 +45,7 @@ pub(super) fn end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
 /// old task until then. Returns `None` if the old task may stop now.
 pub(super) fn old_task_stop_time(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: &Task) -> Option<Moment> {
     let is_newest = tasks.head().is_some_and(|head| head.id == new.id);
-    if !view.service.spec.update.start_first || !is_newest {
+    if !view.service.rollout().start_first || !is_newest {
         return None;
     }
     old_beside(view, tasks, new).filter(|old| !view.service.is_single_writer(old)).and_then(|_| end(view, new))
@@ -56,34 +57,55 @@ pub(super) fn old_beside<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>, new:
     tasks.wanted().filter(serves).find(|task| task.id != new.id && view.is_outdated(task))
 }
 
-/// Records the first failure of a task with the newest spec. Returns whether it recorded one.
-pub(super) fn record_failure<'a>(
-    view: &PlannerView<'_>,
-    mut slots: impl Iterator<Item = &'a SlotTasks<'a>>,
-    draft: &mut PlanDraft,
-) -> bool {
-    let status = view.service.update_status.as_ref();
-    if status.is_some_and(|status| status.state != UpdateState::Updating || status.failure.is_some()) {
-        return false;
-    }
-    let Some(failure) = slots.find_map(|tasks| failure_in(view, tasks)) else { return false };
-    let begun = status.cloned().unwrap_or_else(|| UpdateStatus::begun(false, 0, view.now));
-    let (state, message) = if begun.replaces {
-        (UpdateState::Paused, format!("update paused due to failure or early termination of task {}", failure.task))
-    } else {
-        (UpdateState::Updating, format!("task {} did not stay up", failure.task))
-    };
-    let reason = format!("task {} did not stay up: {}", failure.task, failure.reason);
-    let status = UpdateStatus { state, message, failure: Some(failure), ..begun };
-    let (service, if_version) = (view.service.id, view.service.meta.version);
-    draft.add_atomic(vec![Change::SetUpdateStatus { service, if_version, status: Some(status) }], || reason);
-    true
+/// Returns the failure of the slot's newest task, if that task has ended and still needs a reaction.
+pub(super) fn failure_in(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> Option<TaskFailure> {
+    let head = tasks.head().filter(|head| head.status.state.is_terminal())?;
+    fails_the_update(view, tasks, head).then(|| failure_of(head, reason(head)))
 }
 
-fn failure_in(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> Option<TaskFailure> {
-    let head = tasks.head().filter(|head| head.status.state.is_terminal())?;
-    let fails = has_failed(view, head) && !another_node_may_accept(view, tasks, head);
-    fails.then(|| TaskFailure { task: head.id, slot: head.slot, node: head.node, reason: reason(head) })
+/// Returns whether the end of this task shows that the newest spec does not work.
+pub(super) fn fails_the_update(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
+    has_failed(view, task) && !another_node_may_accept(view, tasks, task)
+}
+
+fn failure_of(task: &Task, reason: String) -> TaskFailure {
+    TaskFailure { task: task.id, slot: task.slot, node: task.node, reason }
+}
+
+/// Returns when a new task must run at the latest. Returns `None` if the task already runs, must
+/// not start yet, or cannot start because of its node.
+pub(super) fn deadline(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
+    if task.status.state >= TaskState::Running || task.desired != DesiredState::Running || view.is_outdated(task) {
+        return None;
+    }
+    if task.node.is_some() && !view.node_of(task).is_some_and(Node::accepts_tasks) {
+        return None;
+    }
+    // A time in the future was written by a leader with a fast clock, and is ignored.
+    let resumed_at = under_way(view).map(|status| status.started_at);
+    let starts = resumed_at.into_iter().chain([task.meta.updated_at]).filter(|at| *at <= view.now);
+    Some(starts.fold(view.led_since, Moment::max) + view.service.rollout().deadline)
+}
+
+/// Returns whether a new task has missed its deadline.
+pub(super) fn is_overdue(view: &PlannerView<'_>, task: &Task) -> bool {
+    deadline(view, task).is_some_and(|deadline| deadline <= view.now)
+}
+
+/// Returns the failure of a task that has missed its deadline.
+pub(super) fn missed_deadline(view: &PlannerView<'_>, task: &Task) -> TaskFailure {
+    let what = if task.status.state == TaskState::Pending { "found no suitable node" } else { "did not start" };
+    failure_of(task, format!("it {what} within {}", seconds(view.service.rollout().deadline)))
+}
+
+/// Returns the failure of a slot that has failed in this update.
+pub(super) fn last_failure(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> Option<TaskFailure> {
+    if let Some(head) = tasks.head().filter(|head| is_overdue(view, head)) {
+        return Some(missed_deadline(view, head));
+    }
+    let ended = tasks.all.iter().rfind(|task| task.status.state.is_terminal() && has_failed(view, task));
+    let deleted = || tasks.newest().map(|task| failure_of(task, "an earlier task of its slot has failed".to_owned()));
+    ended.map(|task| failure_of(task, reason(task))).or_else(deleted)
 }
 
 /// Returns whether this is a task with the newest spec that has failed.
@@ -91,7 +113,7 @@ pub(super) fn has_failed(view: &PlannerView<'_>, task: &Task) -> bool {
     if view.is_outdated(task) || restart::was_moved(view, task) {
         return false;
     }
-    let is_early = task.status.running_since.is_none() || task.status.run_time() < view.service.spec.update.monitor;
+    let is_early = task.status.running_since.is_none() || task.status.run_time() < view.service.rollout().monitor;
     match task.status.state {
         TaskState::Complete => is_early && view.service.current().task.restart.condition == RestartCondition::Any,
         state => state.is_failure() && (is_early || restart::is_finished(view, task)),

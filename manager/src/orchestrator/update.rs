@@ -15,13 +15,16 @@
 //! **Slots without a running task** get the new spec immediately. This stops no running task, and
 //! shows early whether the new spec works. Each of these slots takes a place while its new task
 //! starts.
+//!
+//! **Failed slots** take no place if the update goes on ([`failure`]). The update then completes
+//! with a failure in its status. The failure is removed when all new tasks keep running.
 
-use skep_proto::model::{DesiredState, Moment, Task, TaskState, UpdateState, UpdateStatus};
+use skep_proto::model::{DesiredState, Moment, Task, TaskFailure, TaskState, UpdateState, UpdateStatus};
 
 use super::plan::{PlanDraft, SuccessorOptions, stop_task};
 use super::slot::{SlotPhase, blockers};
 use super::view::{NodeFit, PlannerView, SlotTasks};
-use super::{displaced, drain, room, trial};
+use super::{displaced, drain, failure, room, trial};
 use crate::store::Change;
 
 /// The slots of a service, grouped for the update.
@@ -53,6 +56,13 @@ pub(super) struct Rollout<'a> {
     tried_until: Option<Moment>,
     /// Number of slots whose newest task does not run yet.
     open: usize,
+    /// Number of slots that have failed in this update, and whose newest task has not run for the
+    /// monitor time yet. They count as running, so that they do not hold up the update.
+    failed: usize,
+    /// The failure of the first of these slots.
+    failure: Option<TaskFailure>,
+    /// When a new task reaches its deadline next, or a failed slot may have recovered.
+    recheck_at: Option<Moment>,
 }
 
 impl<'a> Rollout<'a> {
@@ -60,6 +70,7 @@ impl<'a> Rollout<'a> {
     pub(super) fn add(&mut self, view: &PlannerView<'_>, tasks: &'a SlotTasks<'a>, phase: SlotPhase) {
         self.slots += 1;
         match phase {
+            _ if has_failed(view, tasks, phase) => self.add_failed(view, tasks, phase),
             SlotPhase::Settled { since } => {
                 self.running += 1;
                 self.add_settled(view, tasks, since);
@@ -91,6 +102,19 @@ impl<'a> Rollout<'a> {
         }
     }
 
+    fn add_failed(&mut self, view: &PlannerView<'_>, tasks: &SlotTasks<'_>, phase: SlotPhase) {
+        self.running += 1;
+        self.failed += 1;
+        self.failure = self.failure.take().or_else(|| trial::last_failure(view, tasks));
+        if let (SlotPhase::Settled { .. }, Some(head)) = (phase, tasks.head()) {
+            self.recheck_by(trial::end(view, head));
+        }
+    }
+
+    fn recheck_by(&mut self, at: Option<Moment>) {
+        self.recheck_at = self.recheck_at.into_iter().chain(at).min();
+    }
+
     fn add_placed(&mut self, tasks: &SlotTasks<'_>) {
         self.placed += usize::from(tasks.head().is_some_and(Task::holds_resources));
     }
@@ -105,6 +129,7 @@ impl<'a> Rollout<'a> {
     fn add_open(&mut self, view: &PlannerView<'_>, tasks: &'a SlotTasks<'a>) {
         self.open += 1;
         let head = tasks.head();
+        self.recheck_by(head.and_then(|head| trial::deadline(view, head)));
         if drain::is_available(view, tasks) {
             self.running += 1;
             self.taken_places += usize::from(head.is_some_and(|head| trial::old_beside(view, tasks, head).is_some()));
@@ -131,7 +156,7 @@ impl<'a> Rollout<'a> {
         let before = self.unplaced.len();
         self.unplaced.retain(|tasks| !waits(tasks));
         self.starting += before - self.unplaced.len();
-        self.displaced = displaced::count(view, &self.unplaced);
+        self.displaced = displaced::among(view, &self.unplaced).len();
     }
 
     fn wake_by(&mut self, at: Option<Moment>) {
@@ -153,13 +178,23 @@ impl<'a> Rollout<'a> {
         if draft.changes_update_status() {
             return draft.wake_at(view.now);
         }
+        let status = view.service.update_status.as_ref();
+        let is_over = status.is_some_and(|status| status.state == UpdateState::Completed && status.failure.is_none());
+        if let Some(at) = self.recheck_at.filter(|_| !is_over && !view.is_paused()) {
+            draft.wake_at(at);
+        }
         if self.outdated.is_empty() && self.idle.is_empty() {
-            return self.complete(view, draft);
+            if !is_over {
+                self.complete(view, draft);
+            }
+            return;
         }
         // A failure pauses only an update that has replaced tasks. Otherwise the new tasks are
         // restarted. An old task can appear meanwhile, because its node has returned. It is
         // replaced as soon as the new tasks keep running.
-        let has_failed = view.service.update_status.as_ref().is_some_and(|status| status.failure.is_some());
+        let has_failed = status.is_some_and(|status| {
+            status.state == UpdateState::Updating && !status.replaces && status.failure.is_some()
+        });
         if view.is_paused() || (has_failed && !self.is_proven(draft)) {
             return;
         }
@@ -177,7 +212,7 @@ impl<'a> Rollout<'a> {
 
     /// Returns how many slots with a running task may be updated now.
     fn free(&self, view: &PlannerView<'_>) -> usize {
-        let places = match usize::try_from(view.service.spec.update.parallelism) {
+        let places = match usize::try_from(view.service.rollout().parallelism) {
             Ok(0) | Err(_) => return usize::MAX,
             Ok(places) => places,
         };
@@ -218,27 +253,44 @@ impl<'a> Rollout<'a> {
         self.open == 0 && self.tried_until.is_none()
     }
 
-    /// Completes the update if every slot has a new task and all new tasks have run for the monitor
-    /// time.
+    /// Completes the update if every slot has a new task, and each new task has failed or has run
+    /// for the monitor time. A paused update completes only if no slot has failed.
     fn complete(&self, view: &PlannerView<'_>, draft: &mut PlanDraft) {
         let status = view.service.update_status.as_ref();
-        if status.is_some_and(|status| status.state == UpdateState::Completed) || !self.is_proven(draft) {
+        let is_updating = status.is_none_or(|status| status.state == UpdateState::Updating);
+        if !self.is_proven(draft) || (self.failed > 0 && !is_updating) {
             return;
         }
         let begun = status.cloned().unwrap_or_else(|| UpdateStatus::begun(false, 0, view.now));
-        let how = if begun.stopped_first {
-            "; some old tasks stopped first, because they were the only obstacle"
-        } else {
-            ""
+        let how = match self.failed {
+            0 if begun.stopped_first => {
+                "; some old tasks stopped first, because they were the only obstacle".to_owned()
+            }
+            0 => String::new(),
+            failed => format!(", but new tasks have failed in {failed} of {} slots", self.slots),
         };
         let done = UpdateStatus {
             state: UpdateState::Completed,
             completed_at: Some(view.now),
-            message: format!("update completed{how}"),
-            failure: None,
+            message: format!("{} completed{how}", failure::name(&begun)),
+            failure: self.failure.clone(),
             ..begun
         };
-        draft.add_atomic(vec![set_status(view, done)], || "every slot runs the new spec".to_owned());
+        draft.add_atomic(vec![set_status(view, done)], || "every slot has the new spec".to_owned());
+    }
+}
+
+/// Returns whether the slot has failed in this update and has not recovered since.
+fn has_failed(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, phase: SlotPhase) -> bool {
+    let head = tasks.head();
+    match phase {
+        SlotPhase::Settled { .. } => {
+            head.is_some_and(|head| trial::end(view, head).is_some()) && failure::has_failed_task(view, tasks)
+        }
+        SlotPhase::Converging | SlotPhase::Stuck | SlotPhase::Finished { outdated: false, .. } => {
+            head.is_some_and(|head| trial::is_overdue(view, head)) || failure::has_failed_task(view, tasks)
+        }
+        SlotPhase::Vacant | SlotPhase::Outdated { .. } | SlotPhase::Finished { .. } => false,
     }
 }
 
@@ -246,17 +298,19 @@ impl<'a> Rollout<'a> {
 /// that is older than the update causes no delay.
 fn delay_end(view: &PlannerView<'_>, task: &Task, since: Moment) -> Option<Moment> {
     let status = under_way(view)?;
-    let until = since + view.service.spec.update.delay;
+    let until = since + view.service.rollout().delay;
     // If the start time is in the future, a leader with a fast clock has written it. The delay is
     // then ignored.
     (task.meta.created_at >= status.started_at && since <= view.now && until > view.now).then_some(until)
 }
 
-fn under_way<'a>(view: &PlannerView<'a>) -> Option<&'a UpdateStatus> {
+/// Returns the status of the update if it replaces tasks and is neither paused nor completed.
+pub(super) fn under_way<'a>(view: &PlannerView<'a>) -> Option<&'a UpdateStatus> {
     view.service.update_status.as_ref().filter(|status| status.replaces && status.state == UpdateState::Updating)
 }
 
-fn set_status(view: &PlannerView<'_>, status: UpdateStatus) -> Change {
+/// Returns the change that sets the update status of the service.
+pub(super) fn set_status(view: &PlannerView<'_>, status: UpdateStatus) -> Change {
     let (service, if_version) = (view.service.id, view.service.meta.version);
     Change::SetUpdateStatus { service, if_version, status: Some(status) }
 }
@@ -267,7 +321,7 @@ fn set_status(view: &PlannerView<'_>, status: UpdateStatus) -> Change {
 fn replace(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> Vec<Change> {
     let runs = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let stays = tasks.wanted().find(runs);
-    let stays = stays.filter(|task| view.service.spec.update.start_first && !view.service.is_single_writer(task));
+    let stays = stays.filter(|task| view.service.rollout().start_first && !view.service.is_single_writer(task));
     let goes: Vec<&Task> = tasks.wanted().filter(|task| stays.is_none_or(|stays| stays.id != task.id)).collect();
     let waits =
         stays.is_none() && (goes.iter().any(|task| task.holds_resources()) || blockers(view, tasks).next().is_some());

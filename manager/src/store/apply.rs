@@ -123,6 +123,12 @@ impl<'a> ApplyContext<'a> {
             Change::RemoveNode { node, if_version } => self.remove_node(node, if_version),
             Change::CreateService { service, spec } => self.create_service(service, *spec),
             Change::UpdateService { service, if_version, spec } => self.update_service(service, if_version, *spec),
+            Change::RollbackService { service, if_version, to, cause } => {
+                self.rollback_service(service, if_version, to, cause)
+            }
+            Change::ScaleService { service, if_version, replicas, reason } => {
+                self.scale_service(service, if_version, replicas, reason)
+            }
             Change::RemoveService { service, if_version } => self.remove_service(service, if_version),
             Change::SetServicePorts { service, if_version, ports } => {
                 self.set_service_ports(service, if_version, ports)

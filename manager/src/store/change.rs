@@ -41,12 +41,15 @@ impl Change {
             | Self::PutNode(_)
             | Self::CreateService { .. }
             | Self::SetServicePorts { .. }
+            | Self::ScaleService { .. }
             | Self::CreateObject { .. }
             | Self::SetObjectLabels { .. } => false,
             Self::UpdateService { service, spec, .. } => {
                 state.service(*service).is_some_and(|service| is_scaled_down(&service.spec, spec))
             }
             Self::SetNodeSpec { node, spec, .. } => state.node(*node).is_some_and(|node| is_given_up(&node.spec, spec)),
+            // A failed update must not keep its slots down until an operator frees disk space.
+            Self::RollbackService { cause, .. } => cause.is_some(),
             Self::CreateTask(_) => !self.adds_task(),
             // A placement is always allowed, because a task that leaves its node needs another one.
             Self::Assign(_) => true,
@@ -137,6 +140,30 @@ pub enum Change {
         if_version: u64,
         /// The new spec.
         spec: Box<ServiceSpec>,
+    },
+    /// Sets an earlier spec as a new version, like [`Change::UpdateService`], and starts a rollback.
+    /// If the spec cannot be used any more, a rollback with a `cause` pauses the update instead.
+    RollbackService {
+        /// The service.
+        service: ServiceId,
+        /// Version of the service from which the change was computed.
+        if_version: u64,
+        /// The spec version to copy.
+        to: u64,
+        /// The failure that caused the rollback. `None` if a user asked for it.
+        cause: Option<skep_proto::model::TaskFailure>,
+    },
+    /// Sets the number of replicas for the autoscaler. The spec version stays the same, so the
+    /// history, the restart counters and a paused update are not affected.
+    ScaleService {
+        /// The service.
+        service: ServiceId,
+        /// Version of the service from which the change was computed.
+        if_version: u64,
+        /// The new number of replicas.
+        replicas: u32,
+        /// The measurement that caused the change.
+        reason: String,
     },
     /// Marks a service as `removing` and frees its name and ports immediately. The service object
     /// is removed together with its last task.
@@ -250,6 +277,7 @@ impl Change {
         match self {
             Self::CreateObject { .. } | Self::SetObjectLabels { .. } | Self::RemoveObject { .. } => feature::OBJECTS,
             Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => feature::WORKLOADS,
+            Self::RollbackService { .. } | Self::ScaleService { .. } => feature::WORKLOADS,
             Self::PutCluster(_)
             | Self::UseToken(_)
             | Self::PutNode(_)

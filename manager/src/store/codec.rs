@@ -85,6 +85,16 @@ impl From<&Change> for Wire {
                 r#ref: some_ref(service.to_bytes(), *if_version),
                 spec: Some((&**spec).into()),
             }),
+            Change::RollbackService { service, if_version, to, cause } => Self::RollbackService(pb::ServiceRollback {
+                r#ref: some_ref(service.to_bytes(), *if_version),
+                to: *to,
+                cause: cause.as_ref().map(Into::into),
+            }),
+            Change::ScaleService { service, if_version, replicas, reason } => Self::ScaleService(pb::ServiceScale {
+                r#ref: some_ref(service.to_bytes(), *if_version),
+                replicas: *replicas,
+                reason: reason.clone(),
+            }),
             Change::RemoveService { service, if_version } => {
                 Self::RemoveService(new_ref(service.to_bytes(), *if_version))
             }
@@ -143,6 +153,8 @@ impl TryFrom<Wire> for Change {
             }
             Wire::CreateService(service) => read_new_service(service)?,
             Wire::UpdateService(update) => update_service(update)?,
+            Wire::RollbackService(rollback) => rollback_service(rollback)?,
+            Wire::ScaleService(scale) => scale_service(scale)?,
             Wire::RemoveService(service) => {
                 Self::RemoveService { service: ServiceId::from_bytes(&service.id)?, if_version: service.if_version }
             }
@@ -224,6 +236,18 @@ fn update_service(wire: pb::ServiceUpdate) -> Result<Change, ConvertError> {
     let (id, if_version) = read_ref(wire.r#ref)?;
     let spec = Box::new(required(wire.spec, "service change", "spec")?.try_into()?);
     Ok(Change::UpdateService { service: ServiceId::from_bytes(&id)?, if_version, spec })
+}
+
+fn rollback_service(wire: pb::ServiceRollback) -> Result<Change, ConvertError> {
+    let (id, if_version) = read_ref(wire.r#ref)?;
+    let cause = wire.cause.map(TryInto::try_into).transpose()?;
+    Ok(Change::RollbackService { service: ServiceId::from_bytes(&id)?, if_version, to: wire.to, cause })
+}
+
+fn scale_service(wire: pb::ServiceScale) -> Result<Change, ConvertError> {
+    let (id, if_version) = read_ref(wire.r#ref)?;
+    let service = ServiceId::from_bytes(&id)?;
+    Ok(Change::ScaleService { service, if_version, replicas: wire.replicas, reason: wire.reason })
 }
 
 fn set_service_ports(wire: pb::ServicePorts) -> Result<Change, ConvertError> {

@@ -31,6 +31,16 @@ pub enum Refusal {
     /// The service does not exist.
     #[error("find service {0}")]
     NoService(ServiceId),
+    /// The service does not keep this version of its spec.
+    #[error(
+        "roll back service {name} to version {version}: it has no such earlier version; see `skep service history {name}`"
+    )]
+    NoSpec {
+        /// Name of the service.
+        name: String,
+        /// The spec version.
+        version: u64,
+    },
     /// The task does not exist.
     #[error("find task {0}")]
     NoTask(TaskId),

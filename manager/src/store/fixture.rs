@@ -56,6 +56,8 @@ pub(crate) fn spec(name: &str, mode: Mode) -> ServiceSpec {
         job: skep_proto::model::JobSettings::default(),
         ports: vec![],
         update,
+        rollback: UpdateConfig::default(),
+        autoscale: None,
         min_available: MinAvailable::default(),
     }
 }
@@ -70,6 +72,8 @@ pub(crate) fn service(number: u128, name: &str) -> Service {
         spec,
         spec_version: 1,
         previous_spec: None,
+        history: Default::default(),
+        last_scale: None,
         ports: vec![],
         revisions: BTreeMap::from([(1, Arc::new(revision))]),
         removing: false,
@@ -101,6 +105,7 @@ pub(crate) fn task(number: u128, service: u128, slot: u32) -> Task {
         start_after: None,
         replaces: None,
         restarts: vec![],
+        failures: Default::default(),
     }
 }
 

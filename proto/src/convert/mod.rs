@@ -15,6 +15,7 @@ mod mount;
 mod node;
 mod object;
 mod placement;
+mod rollout;
 mod service;
 mod spec;
 mod task;

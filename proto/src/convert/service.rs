@@ -28,6 +28,8 @@ impl TryFrom<pb::Service> for Service {
             spec,
             spec_version: service.spec_version,
             previous_spec: previous.map(Box::new),
+            history: service.history.unwrap_or_default().try_into()?,
+            last_scale: service.last_scale.map(Into::into),
             ports,
             revisions,
             removing: service.removing,
@@ -45,6 +47,8 @@ impl From<&Service> for pb::Service {
             spec: Some((&service.spec).into()),
             spec_version: service.spec_version,
             previous_spec: service.previous_spec.as_deref().map(Into::into),
+            history: service.history.changed_at.map(|_| (&service.history).into()),
+            last_scale: service.last_scale.as_ref().map(Into::into),
             ports: service.ports.iter().map(Into::into).collect(),
             revisions: older(service).map(revision_out).collect(),
             removing: service.removing,
@@ -98,6 +102,7 @@ impl TryFrom<pb::UpdateStatus> for UpdateStatus {
             running: part.running,
             failure: part.failure.map(TaskFailure::try_from).transpose()?,
             stopped_first: part.stopped_first,
+            rollback: part.rollback.map(TryInto::try_into).transpose()?,
         })
     }
 }
@@ -109,21 +114,25 @@ impl From<&UpdateStatus> for pb::UpdateStatus {
             started_at: part.started_at.0,
             completed_at: moment_ms(part.completed_at),
             message: part.message.clone(),
-            state: pb::UpdateState::from(part.state).into(),
+            state: pb::UpdateState::from(part).into(),
             replaces: part.replaces,
             running: part.running,
             failure: part.failure.as_ref().map(Into::into),
             stopped_first: part.stopped_first,
+            rollback: part.rollback.as_ref().map(Into::into),
         }
     }
 }
 
-impl From<UpdateState> for pb::UpdateState {
-    fn from(state: UpdateState) -> Self {
-        match state {
-            UpdateState::Updating => Self::Updating,
-            UpdateState::Paused => Self::Paused,
-            UpdateState::Completed => Self::Completed,
+impl From<&UpdateStatus> for pb::UpdateState {
+    fn from(status: &UpdateStatus) -> Self {
+        match (status.state, status.rollback.is_some()) {
+            (UpdateState::Updating, false) => Self::Updating,
+            (UpdateState::Paused, false) => Self::Paused,
+            (UpdateState::Completed, false) => Self::Completed,
+            (UpdateState::Updating, true) => Self::RollbackStarted,
+            (UpdateState::Paused, true) => Self::RollbackPaused,
+            (UpdateState::Completed, true) => Self::RollbackCompleted,
         }
     }
 }
@@ -173,12 +182,16 @@ mod tests {
             job: crate::model::JobSettings::default(),
             ports: vec![port],
             update: UpdateConfig::default(),
+            rollback: UpdateConfig::default(),
+            autoscale: None,
             min_available: MinAvailable::Percent(50),
         };
         Service {
             id: ServiceId::new(5),
             meta: crate::model::Meta { version: 3, created_at: Moment(1), updated_at: Moment(2) },
             previous_spec: Some(Box::new(spec.clone())),
+            history: crate::model::SpecHistory::default(),
+            last_scale: None,
             spec,
             spec_version: 2,
             ports: vec![port],
@@ -203,6 +216,7 @@ mod tests {
             let status = UpdateStatus {
                 state: if failure.is_some() { UpdateState::Paused } else { UpdateState::Completed },
                 completed_at: Some(Moment(9)),
+                rollback: failure.clone().map(|cause| crate::model::Rollback { from: 3, to: 2, cause: Some(cause) }),
                 failure,
                 ..UpdateStatus::begun(true, 3, Moment(8))
             };

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use super::error::ConvertError;
 use super::fields::{each, in_range, port, required, span, span_ms, unknown};
+use super::rollout::{span_ms_unless, span_or};
 use crate::model::disconnect::{STOP_AFTER_MAX, STOP_AFTER_MIN};
-use crate::model::spec::MONITOR_DEFAULT;
+use crate::model::rollout::RESTART_MAX_DELAY_DEFAULT;
 use crate::model::{
     JobSettings, MinAvailable, Mode, OnDisconnect, PortConfig, Protocol, PublishMode, Resources, RestartCondition,
     RestartPolicy, ServiceName, ServiceSpec, TaskSpec, UpdateConfig,
@@ -28,6 +29,8 @@ impl TryFrom<pb::ServiceSpec> for ServiceSpec {
             job: spec.job.unwrap_or_default().try_into()?,
             ports: each(spec.ports)?,
             update: spec.update.map(UpdateConfig::try_from).transpose()?.unwrap_or_default(),
+            rollback: spec.rollback.map(UpdateConfig::try_from).transpose()?.unwrap_or_default(),
+            autoscale: spec.autoscale.map(TryInto::try_into).transpose()?,
             min_available: spec.min_available.unwrap_or_default().try_into()?,
         })
     }
@@ -43,6 +46,8 @@ impl From<&ServiceSpec> for pb::ServiceSpec {
             job: (spec.job != JobSettings::default()).then(|| (&spec.job).into()),
             ports: spec.ports.iter().map(Into::into).collect(),
             update: Some((&spec.update).into()),
+            rollback: (spec.rollback != UpdateConfig::default()).then(|| (&spec.rollback).into()),
+            autoscale: spec.autoscale.as_ref().map(Into::into),
             min_available: Some(spec.min_available.into()),
             ..Default::default()
         }
@@ -179,6 +184,7 @@ impl TryFrom<pb::RestartPolicy> for RestartPolicy {
         Ok(Self {
             condition,
             delay: span(policy.delay_ms, "the restart delay")?,
+            max_delay: span_or(policy.max_delay_ms, "the longest restart delay", RESTART_MAX_DELAY_DEFAULT)?,
             max_attempts: (policy.max_attempts != 0).then_some(policy.max_attempts),
             window: (!window.is_zero()).then_some(window),
         })
@@ -195,6 +201,7 @@ impl From<&RestartPolicy> for pb::RestartPolicy {
         Self {
             condition: condition.into(),
             delay_ms: span_ms(policy.delay),
+            max_delay_ms: span_ms_unless(policy.max_delay, RESTART_MAX_DELAY_DEFAULT),
             max_attempts: policy.max_attempts.unwrap_or(0),
             window_ms: policy.window.map_or(0, span_ms),
         }
@@ -235,29 +242,6 @@ impl From<&PortConfig> for pb::PortConfig {
             target: part.target.into(),
             published: part.published.into(),
             mode: mode.into(),
-            ..Default::default()
-        }
-    }
-}
-
-impl TryFrom<pb::UpdateConfig> for UpdateConfig {
-    type Error = ConvertError;
-
-    fn try_from(part: pb::UpdateConfig) -> Result<Self, ConvertError> {
-        let delay = span(part.delay_ms, "the update delay")?;
-        let monitor = span(part.monitor_ms, "the monitor time of updates")?;
-        let monitor = if monitor.is_zero() { MONITOR_DEFAULT } else { monitor };
-        Ok(Self { parallelism: part.parallelism, delay, monitor, start_first: part.start_first })
-    }
-}
-
-impl From<&UpdateConfig> for pb::UpdateConfig {
-    fn from(part: &UpdateConfig) -> Self {
-        Self {
-            parallelism: part.parallelism,
-            delay_ms: span_ms(part.delay),
-            start_first: part.start_first,
-            monitor_ms: span_ms(part.monitor),
             ..Default::default()
         }
     }

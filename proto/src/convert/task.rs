@@ -2,7 +2,7 @@
 
 use super::error::ConvertError;
 use super::fields::{each, meta, meta_out, moment, moment_ms, required, unknown};
-use crate::model::{DesiredState, Moment, NodeId, ServiceId, Slot, Task, TaskId, TaskState, TaskStatus};
+use crate::model::{DesiredState, Moment, NodeId, ServiceId, Slot, SlotFailures, Task, TaskId, TaskState, TaskStatus};
 use crate::pb;
 
 impl TryFrom<pb::TaskState> for TaskState {
@@ -105,6 +105,7 @@ impl TryFrom<pb::Task> for Task {
             start_after: moment(task.start_after),
             replaces: optional(&task.replaces, TaskId::from_bytes)?,
             restarts: task.restarts.into_iter().map(Moment).collect(),
+            failures: SlotFailures { in_a_row: task.failures_in_a_row, in_update: Moment(task.failed_in_update) },
         })
     }
 }
@@ -130,6 +131,8 @@ impl From<&Task> for pb::Task {
             start_after: moment_ms(task.start_after),
             replaces: task.replaces.map(TaskId::to_bytes).unwrap_or_default(),
             restarts: task.restarts.iter().map(|m| m.0).collect(),
+            failures_in_a_row: task.failures.in_a_row,
+            failed_in_update: task.failures.in_update.0,
             ..Default::default()
         }
     }
@@ -178,6 +181,7 @@ mod tests {
             start_after: Some(Moment(6)),
             replaces: Some(TaskId::new(7)),
             restarts: vec![Moment(8)],
+            failures: SlotFailures { in_a_row: 2, in_update: Moment(3) },
         };
         assert_eq!(Task::try_from(pb::Task::from(&task)), Ok(task));
     }
@@ -199,6 +203,7 @@ mod tests {
             start_after: None,
             replaces: None,
             restarts: Vec::new(),
+            failures: SlotFailures::default(),
         });
         wire.slot = 0;
         assert!(Task::try_from(wire).is_err());

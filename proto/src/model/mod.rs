@@ -5,6 +5,8 @@
 //! - [`id`]: one id type for each kind of object, so that the compiler finds mixed-up ids.
 //! - [`moment`]: time and random seeds as values. [`time`]: a clock that never goes back.
 //! - [`spec`]: what a user requests. [`service`]: the service object that contains it.
+//! - [`rollout`]: failed updates, rollbacks and earlier specs. [`autoscale`]: replicas that follow
+//!   the load.
 //! - [`task`]: one run of one container on one node. [`disconnect`]: what happens to a task when
 //!   its node loses contact to the managers.
 //! - [`container`]: the container of a task. [`mount`]: its mounts. [`mod@file`]: its secrets and
@@ -20,6 +22,7 @@
 //! - [`lock`]: the keys that unlock managers after a restart.
 
 pub mod attempt;
+pub mod autoscale;
 pub mod cluster;
 pub mod constraint;
 pub mod container;
@@ -36,6 +39,7 @@ pub mod node;
 pub mod object;
 pub mod placement;
 pub mod schedule;
+pub mod rollout;
 pub mod service;
 pub mod spec;
 pub mod task;
@@ -45,6 +49,7 @@ pub mod time;
 pub mod token;
 
 pub use attempt::{ATTEMPT_LEN, JoinAttempt};
+pub use autoscale::{Autoscale, MetricTarget, ScaleEvent};
 pub use cluster::{BACKDATE, Cluster, ClusterEpoch, ClusterSpec, FeatureLevel, PAST_ROOTS_MAX, RaftTiming, Rotation};
 pub use constraint::{Constraint, ConstraintError, Operand, label_of};
 pub use container::{HealthCheck, HealthTest, Hook};
@@ -64,6 +69,7 @@ pub use node::{
 pub use object::{FileContent, Object, ObjectContent, ObjectError, ObjectKind, ObjectSpec};
 pub use placement::{Affinity, GenericResource, MoveStatus, Placement, PlacementStatus, Strategy, VolumeNode};
 pub use schedule::{Cron, MissedRuns, Schedule, ScheduleError, Zone};
+pub use rollout::{FailureAction, FailureRatio, Rollback, SlotFailures, SpecHistory, SpecOutcome, SpecRecord};
 pub use service::{Freshness, Revision, Service, TaskFailure, UpdateState, UpdateStatus};
 pub use spec::{
     ContainerSpec, MinAvailable, Mode, PortConfig, Protocol, PublishMode, Resources, RestartCondition, RestartPolicy,

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Meta;
+use super::autoscale::ScaleEvent;
 use super::id::{NodeId, ServiceId, TaskId};
 use super::job::JobStatus;
 use super::moment::Moment;
 use super::node::Node;
 use super::placement::PlacementStatus;
+use super::rollout::{Rollback, SpecHistory};
 use super::spec::{PortConfig, ServiceSpec, TaskSpec};
 use super::task::{Slot, Task};
 
@@ -25,6 +27,10 @@ pub struct Service {
     pub spec_version: u64,
     /// The spec before the last update.
     pub previous_spec: Option<Box<ServiceSpec>>,
+    /// Earlier specs, for rollbacks.
+    pub history: SpecHistory,
+    /// The last change of the replicas by the autoscaler.
+    pub last_scale: Option<ScaleEvent>,
     /// The ports of the spec with the port numbers that the allocator has chosen. Empty until the
     /// allocator has chosen all port numbers.
     pub ports: Vec<PortConfig>,
@@ -92,6 +98,8 @@ pub struct UpdateStatus {
     /// Whether the update stopped an old task before it started the new one, although the spec says
     /// `start-first`. This happens if the new task cannot start while the old one runs.
     pub stopped_first: bool,
+    /// Set if the update is a rollback.
+    pub rollback: Option<Rollback>,
 }
 
 /// State of an update.
@@ -99,9 +107,11 @@ pub struct UpdateStatus {
 pub enum UpdateState {
     /// New tasks are starting, or have not run for the monitor time yet.
     Updating,
-    /// A new task did not keep running. No further task is replaced until the spec changes.
+    /// New tasks have failed, or a user has paused the update. No further task is replaced until a
+    /// user resumes the update or changes the spec.
     Paused,
-    /// Every task has run for the monitor time.
+    /// Every slot has a task with the newest spec. Each of these tasks has run for the monitor
+    /// time, unless the status has a failure.
     Completed,
 }
 
@@ -131,6 +141,7 @@ impl UpdateStatus {
             running,
             failure: None,
             stopped_first: false,
+            rollback: None,
         }
     }
 }
@@ -224,6 +235,8 @@ mod tests {
             job: crate::model::JobSettings::default(),
             ports: Vec::new(),
             update: UpdateConfig::default(),
+            rollback: UpdateConfig::default(),
+            autoscale: None,
             min_available: MinAvailable::default(),
         };
         let service = Service {
@@ -232,6 +245,8 @@ mod tests {
             spec,
             spec_version: 4,
             previous_spec: None,
+            history: SpecHistory::default(),
+            last_scale: None,
             ports: Vec::new(),
             revisions,
             removing: false,

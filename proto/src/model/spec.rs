@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use super::autoscale::Autoscale;
 pub use super::container::{ContainerSpec, STOP_GRACE_DEFAULT};
 use super::disconnect::OnDisconnect;
 use super::job::JobSettings;
 use super::name::ServiceName;
 use super::placement::{GenericResource, Placement};
+use super::rollout::{DEADLINE_DEFAULT, FailureAction, FailureRatio, RESTART_MAX_DELAY_DEFAULT};
 
 /// All settings of a service that a user can change.
 #[derive(Clone, Debug, PartialEq)]
@@ -27,6 +29,10 @@ pub struct ServiceSpec {
     pub ports: Vec<PortConfig>,
     /// Settings for the replacement of tasks after a change of the spec.
     pub update: UpdateConfig,
+    /// Settings for the replacement of tasks when the service returns to this spec.
+    pub rollback: UpdateConfig,
+    /// Settings with which the managers choose the number of replicas.
+    pub autoscale: Option<Autoscale>,
     /// Minimum number of running tasks while tasks are moved on purpose.
     pub min_available: MinAvailable,
 }
@@ -139,8 +145,10 @@ pub struct Resources {
 pub struct RestartPolicy {
     /// Decides after which results a task is restarted.
     pub condition: RestartCondition,
-    /// Delay before the replacement starts.
+    /// Delay before the replacement starts. It doubles with each failure in a row.
     pub delay: Duration,
+    /// Limit for the doubled delay.
+    pub max_delay: Duration,
     /// Maximum number of restarts of a slot under one spec version. `None`: no limit.
     pub max_attempts: Option<u32>,
     /// Time after which a restart no longer counts towards `max_attempts`. `None`: all restarts
@@ -153,7 +161,13 @@ pub const RESTART_DELAY_DEFAULT: Duration = Duration::from_secs(5);
 
 impl Default for RestartPolicy {
     fn default() -> Self {
-        Self { condition: RestartCondition::Any, delay: RESTART_DELAY_DEFAULT, max_attempts: None, window: None }
+        Self {
+            condition: RestartCondition::Any,
+            delay: RESTART_DELAY_DEFAULT,
+            max_delay: RESTART_MAX_DELAY_DEFAULT,
+            max_attempts: None,
+            window: None,
+        }
     }
 }
 
@@ -220,6 +234,12 @@ pub struct UpdateConfig {
     pub monitor: Duration,
     /// Whether the new task starts before the old one stops.
     pub start_first: bool,
+    /// The reaction when new tasks fail in more slots than `max_failure_ratio` allows.
+    pub failure_action: FailureAction,
+    /// The share of the slots in which new tasks may fail.
+    pub max_failure_ratio: FailureRatio,
+    /// Time after which a new task that does not run counts as failed.
+    pub deadline: Duration,
 }
 
 /// Docker's default monitor time.
@@ -227,7 +247,15 @@ pub const MONITOR_DEFAULT: Duration = Duration::from_secs(5);
 
 impl Default for UpdateConfig {
     fn default() -> Self {
-        Self { parallelism: 1, delay: Duration::ZERO, monitor: MONITOR_DEFAULT, start_first: false }
+        Self {
+            parallelism: 1,
+            delay: Duration::ZERO,
+            monitor: MONITOR_DEFAULT,
+            start_first: false,
+            failure_action: FailureAction::Pause,
+            max_failure_ratio: FailureRatio::default(),
+            deadline: DEADLINE_DEFAULT,
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::Meta;
 use super::id::{NodeId, ServiceId, TaskId};
 use super::moment::Moment;
+use super::rollout::SlotFailures;
 use super::spec::PortConfig;
 
 /// The state of a task. The variants are in the order of a task's life. An observed state never
@@ -186,6 +187,8 @@ pub struct Task {
     /// Times of the slot's restarts under this spec version, oldest first. Only restarts within the
     /// window of the restart policy are kept.
     pub restarts: Vec<Moment>,
+    /// The failures of the slot's earlier tasks under this spec version.
+    pub failures: SlotFailures,
 }
 
 /// Status of a task's run.

@@ -71,6 +71,8 @@ mod tests {
             job: skep_proto::model::JobSettings::default(),
             ports: vec![port],
             update: UpdateConfig::default(),
+            rollback: UpdateConfig::default(),
+            autoscale: None,
             min_available: MinAvailable::default(),
         }
     }

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use skep_proto::model::autoscale::millis_text;
 use skep_proto::model::{
-    ContainerSpec, MinAvailable, Mode, Placement, PortConfig, PublishMode, Resources, RestartCondition, RestartPolicy,
-    ServiceSpec, TaskSpec, UpdateConfig,
+    Autoscale, ContainerSpec, FailureAction, MetricTarget, MinAvailable, Mode, Placement, PortConfig, PublishMode,
+    Resources, RestartCondition, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig,
 };
 use skep_proto::pb;
 
@@ -25,6 +26,8 @@ pub(crate) fn service_spec(spec: &ServiceSpec) -> Value {
         "TaskTemplate": task_spec(&spec.task),
         "Mode": mode(spec.mode),
         "UpdateConfig": update(&spec.update),
+        "RollbackConfig": update(&spec.rollback),
+        "Autoscale": spec.autoscale.as_ref().map_or(Value::Null, autoscale),
         "EndpointSpec": endpoint(&spec.ports),
         "MinAvailable": min_available(spec.min_available),
     })
@@ -82,6 +85,7 @@ fn restart(policy: &RestartPolicy) -> Value {
     json!({
         "Condition": condition_word(policy.condition),
         "Delay": nanos(policy.delay),
+        "MaxDelay": nanos(policy.max_delay),
         "MaxAttempts": policy.max_attempts.unwrap_or(0),
         "Window": policy.window.map_or(Value::Null, nanos),
     })
@@ -116,13 +120,31 @@ fn mode(mode: Mode) -> Value {
     }
 }
 
+fn autoscale(part: &Autoscale) -> Value {
+    let metric = |it: &MetricTarget| format!("{}{}={}", it.port, it.path, millis_text(it.target_millis));
+    json!({
+        "MinReplicas": part.min_replicas,
+        "MaxReplicas": part.max_replicas,
+        "CPUPercent": part.cpu_percent,
+        "MemoryPercent": part.memory_percent,
+        "Metric": part.metric.as_ref().map(metric),
+        "QuietPeriod": nanos(part.quiet),
+    })
+}
+
 fn update(part: &UpdateConfig) -> Value {
+    let share = part.max_failure_ratio.share();
     json!({
         "Parallelism": part.parallelism,
         "Delay": nanos(part.delay),
-        "FailureAction": "pause",
+        "FailureAction": match part.failure_action {
+            FailureAction::Pause => "pause",
+            FailureAction::Continue => "continue",
+            FailureAction::Rollback => "rollback",
+        },
         "Monitor": nanos(part.monitor),
-        "MaxFailureRatio": 0,
+        "MaxFailureRatio": if share == 0.0 { json!(0) } else { json!(share) },
+        "Deadline": nanos(part.deadline),
         "Order": order_word(part),
     })
 }

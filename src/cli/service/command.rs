@@ -20,6 +20,10 @@ use crate::exit::Exit;
 pub(crate) enum ServiceCommand {
     /// Create a new service
     Create(Box<create::CreateFlags>),
+    /// Show the differences between two versions of a service
+    Diff(super::history::ServiceDiffFlags),
+    /// List the versions of a service
+    History(super::history::ServiceHistoryFlags),
     /// Display detailed information on one or more services
     Inspect(ServiceInspectFlags),
     /// Fetch the logs of services or tasks
@@ -32,6 +36,8 @@ pub(crate) enum ServiceCommand {
     /// Remove one or more services
     #[command(visible_alias = "remove")]
     Rm(ServiceRemoveFlags),
+    /// Return a service to an earlier version
+    Rollback(super::rollback::RollbackFlags),
     /// Scale one or multiple replicated services
     Scale(scale::ScaleFlags),
     /// Update a service
@@ -65,11 +71,14 @@ pub(crate) struct ServiceRemoveFlags {
 pub(crate) async fn run(daemon: &Daemon, command: ServiceCommand) -> anyhow::Result<Exit> {
     match command {
         ServiceCommand::Create(flags) => create::run(daemon, &flags).await,
+        ServiceCommand::Diff(flags) => super::history::run_diff(daemon, &flags).await,
+        ServiceCommand::History(flags) => super::history::run_history(daemon, &flags).await,
         ServiceCommand::Inspect(flags) => inspect(daemon, &flags).await,
         ServiceCommand::Logs(flags) => logs::run(daemon, &flags).await,
         ServiceCommand::Ls(flags) => list::run(daemon, &flags).await,
         ServiceCommand::Ps(flags) => tasks::run_for_services(daemon, flags).await,
         ServiceCommand::Rm(flags) => remove(daemon, &flags).await,
+        ServiceCommand::Rollback(flags) => super::rollback::run(daemon, &flags).await,
         ServiceCommand::Scale(flags) => scale::run(daemon, &flags).await,
         ServiceCommand::Update(flags) => update::run(daemon, &flags).await,
     }

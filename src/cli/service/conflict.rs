@@ -1,4 +1,5 @@
-//! Finds conflicts between two simultaneous changes of one service. This file does no I/O.
+//! Finds the differences between two specs, and conflicts between two simultaneous changes of one
+//! service. This file does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +21,47 @@ pub(super) fn conflicting_field(before: &ServiceSpec, mine: &ServiceSpec, theirs
         own != old && other != old && own != other
     };
     all.into_iter().find(is_contested).map(|path| path.rsplit('/').next().unwrap_or_default().to_owned())
+}
+
+/// Returns the name of a field that `mine` has changed and that has another value in `current`. A
+/// later forced update does not count, because it replaces the tasks too.
+pub(crate) fn overwritten_field(before: &ServiceSpec, mine: &ServiceSpec, current: &ServiceSpec) -> Option<String> {
+    let current = fields(current);
+    let is_lost =
+        |change: &FieldChange| current.get(&change.path) != change.new.as_ref() && change.name() != "ForceUpdate";
+    changes(before, mine).into_iter().find(is_lost).map(|change| change.name().to_owned())
+}
+
+/// A field that differs between two specs.
+#[derive(Debug)]
+pub(super) struct FieldChange {
+    path: String,
+    pub(super) old: Option<Value>,
+    pub(super) new: Option<Value>,
+}
+
+impl FieldChange {
+    /// Returns the path of the field without the key of a list element, such as `Mode.Replicated.Replicas`.
+    pub(super) fn field(&self) -> String {
+        self.path.split(' ').next().unwrap_or_default().trim_start_matches('/').replace('/', ".")
+    }
+
+    /// Returns a short name for the field, such as `Image` or `UpdateConfig`.
+    pub(super) fn name(&self) -> &str {
+        let path = self.path.split(' ').next().unwrap_or_default();
+        let is_group =
+            |part: &&str| ["", "TaskTemplate", "ContainerSpec", "Mode", "Replicated", "EndpointSpec"].contains(part);
+        path.split('/').find(|part| !is_group(part)).unwrap_or("Mode")
+    }
+}
+
+/// Returns the fields in which two specs differ.
+pub(super) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<FieldChange> {
+    let (old, new) = (fields(old), fields(new));
+    let paths: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+    let change =
+        |path: &String| FieldChange { path: path.clone(), old: old.get(path).cloned(), new: new.get(path).cloned() };
+    paths.into_iter().filter(|path| old.get(*path) != new.get(*path)).map(change).collect()
 }
 
 /// Returns every field of a spec by its path. Each element of a list in [`SETS`] is a separate
@@ -71,6 +113,8 @@ mod tests {
             job: skep_proto::model::JobSettings::default(),
             ports: Vec::new(),
             update: UpdateConfig::default(),
+            rollback: UpdateConfig::default(),
+            autoscale: None,
             min_available: MinAvailable::default(),
         };
         spec.task.container.env = vec!["A=1".into()];
@@ -88,6 +132,17 @@ mod tests {
         assert_eq!(conflicting_field(&before, &env("V1=1"), &env("V2=1")), None);
         assert_eq!(conflicting_field(&before, &env("V1=1"), &scaled), None);
         assert_eq!(conflicting_field(&before, &scaled, &scaled), None, "both changes are the same");
+    }
+
+    #[test]
+    fn change_is_overwritten_only_if_its_own_field_has_another_value() {
+        let (before, mine) = (spec(|_| {}), env("V=1"));
+        let with_more = spec(|spec| spec.task.container.env.extend(["V=1".into(), "W=1".into()]));
+        assert_eq!(overwritten_field(&before, &mine, &with_more), None);
+        assert_eq!(overwritten_field(&before, &mine, &env("V=2")).as_deref(), Some("Env"));
+        assert_eq!(overwritten_field(&before, &mine, &before).as_deref(), Some("Env"));
+        let forced = |count| spec(|spec| spec.task.force_update = count);
+        assert_eq!(overwritten_field(&before, &forced(1), &forced(2)), None);
     }
 
     #[test]

@@ -149,6 +149,8 @@ impl CreateFlags {
             ports: self.publish.iter().map(|text| ports(text)).collect::<anyhow::Result<Vec<_>>>()?.concat(),
             job: JobSettings::default(),
             update: UpdateConfig::default(),
+            rollback: UpdateConfig::default(),
+            autoscale: None,
             min_available: MinAvailable::default(),
         };
         let mut words = self.words.iter().cloned();

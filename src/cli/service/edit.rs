@@ -165,6 +165,8 @@ mod tests {
             job: skep_proto::model::JobSettings::default(),
             ports: ports("8080:80").unwrap(),
             update: UpdateConfig::default(),
+            rollback: UpdateConfig::default(),
+            autoscale: None,
             min_available: MinAvailable::default(),
         }
     }

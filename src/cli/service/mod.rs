@@ -10,15 +10,19 @@
 //! *Where to read next*: [`ServiceCommand`], [`create`], then [`edit`] for the changes of an
 //! update, then [`crate::cli::wait`].
 
+mod autoscale_flags;
 mod command;
-mod conflict;
+pub(crate) mod conflict;
 pub(crate) mod create;
 pub(crate) mod edit;
+mod history;
 pub(crate) mod list;
 pub(crate) mod logs;
 pub(crate) mod prefix;
 pub(crate) mod pretty;
 mod resume;
+mod rollback;
+mod rollout_flags;
 pub(crate) mod scale;
 pub(crate) mod settings;
 pub(crate) mod tasks;

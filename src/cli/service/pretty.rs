@@ -15,7 +15,8 @@ pub(super) fn pretty(service: &Value) -> String {
     mode(&mut lines, &spec["Mode"]);
     update_status(&mut lines, &service["UpdateStatus"]);
     placement(&mut lines, &task["Placement"]);
-    update(&mut lines, &spec["UpdateConfig"]);
+    update(&mut lines, "Update", &spec["UpdateConfig"]);
+    update(&mut lines, "Rollback", &spec["RollbackConfig"]);
     if !spec["MinAvailable"].is_null() {
         lines.push(format!("Min Available:\t{}", word(&spec["MinAvailable"])));
     }
@@ -77,8 +78,11 @@ fn placement(lines: &mut Vec<String>, part: &Value) {
     }
 }
 
-fn update(lines: &mut Vec<String>, part: &Value) {
-    lines.push("UpdateConfig:".to_owned());
+fn update(lines: &mut Vec<String>, kind: &str, part: &Value) {
+    if part.is_null() {
+        return;
+    }
+    lines.push(format!("{kind}Config:"));
     lines.push(format!(" Parallelism:\t{}", word(&part["Parallelism"])));
     if part["Delay"] != 0 {
         lines.push(format!(" Delay:\t\t{}", span(&part["Delay"])));
@@ -86,7 +90,7 @@ fn update(lines: &mut Vec<String>, part: &Value) {
     lines.push(format!(" On failure:\t{}", word(&part["FailureAction"])));
     lines.push(format!(" Monitoring Period: {}", span(&part["Monitor"])));
     lines.push(format!(" Max failure ratio: {}", word(&part["MaxFailureRatio"])));
-    lines.push(format!(" Update order:\t{}", word(&part["Order"])));
+    lines.push(format!(" {kind} order:\t{}", word(&part["Order"])));
 }
 
 fn container(lines: &mut Vec<String>, spec: &Value) {

@@ -6,10 +6,8 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use skep_proto::model::disconnect::{STOP_AFTER_MAX, STOP_AFTER_MIN};
-use skep_proto::model::spec::MONITOR_DEFAULT;
 use skep_proto::model::{
     ContainerSpec, MinAvailable, Mode, OnDisconnect, Resources, RestartCondition, RestartPolicy, ServiceSpec,
-    UpdateConfig,
 };
 
 use crate::cli::error::usage;
@@ -32,7 +30,9 @@ pub(crate) struct ServiceSettings {
     #[command(flatten)]
     restart: RestartSettings,
     #[command(flatten)]
-    update: UpdateSettings,
+    rollout: super::rollout_flags::RolloutSettings,
+    #[command(flatten)]
+    autoscale: super::autoscale_flags::AutoscaleSettings,
     /// Minimum number or percentage of tasks that keep running while a node is drained, such as 2
     /// or 50% (default: 0)
     #[arg(long, value_name = "NUMBER|PERCENT%", value_parser = parse_min_available)]
@@ -92,9 +92,12 @@ struct RestartSettings {
     /// Restart when the condition is met (default: any)
     #[arg(long, value_enum, value_name = "CONDITION")]
     restart_condition: Option<ConditionArg>,
-    /// Delay between restart attempts (default: 5s)
+    /// Delay before a restart; it doubles with each failure in a row (default: 5s)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     restart_delay: Option<Duration>,
+    /// Limit for the doubled restart delay; 0 turns the doubling off (default: 1m)
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    restart_max_delay: Option<Duration>,
     /// Maximum number of restarts before giving up (0: no limit)
     #[arg(long, value_name = "NUMBER")]
     restart_max_attempts: Option<u32>,
@@ -103,33 +106,11 @@ struct RestartSettings {
     restart_window: Option<Duration>,
 }
 
-#[derive(Args, Clone, Debug, Default)]
-struct UpdateSettings {
-    /// Maximum number of tasks updated at once, 0 for all (default: 1)
-    #[arg(long, value_name = "NUMBER")]
-    update_parallelism: Option<u32>,
-    /// Delay between updates (default: 0s)
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    update_delay: Option<Duration>,
-    /// Time that a new task must run before it counts as updated (default: 5s)
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    update_monitor: Option<Duration>,
-    /// Whether to stop the old task or to start the new task first (default: stop-first)
-    #[arg(long, value_enum, value_name = "ORDER")]
-    update_order: Option<OrderArg>,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
 enum ConditionArg {
     None,
     OnFailure,
     Any,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
-enum OrderArg {
-    StartFirst,
-    StopFirst,
 }
 
 impl ServiceSettings {
@@ -153,7 +134,8 @@ impl ServiceSettings {
         self.container.apply(&mut spec.task.container)?;
         self.resources.apply(&mut spec.task.limits, &mut spec.task.reservations);
         self.restart.apply(&mut spec.task.restart);
-        self.update.apply(&mut spec.update);
+        self.rollout.apply(spec);
+        self.autoscale.apply(spec, self.replicas.is_some())?;
         set(&mut spec.min_available, self.min_available.as_ref());
         set(&mut spec.task.on_disconnect, self.on_disconnect.as_ref());
         Ok(())
@@ -236,23 +218,13 @@ impl RestartSettings {
         });
         set(&mut policy.condition, condition.as_ref());
         set(&mut policy.delay, self.restart_delay.as_ref());
+        set(&mut policy.max_delay, self.restart_max_delay.map(|limit| limit.max(Duration::from_millis(1))).as_ref());
         if let Some(most) = self.restart_max_attempts {
             policy.max_attempts = (most != 0).then_some(most);
         }
         if let Some(window) = self.restart_window {
             policy.window = (!window.is_zero()).then_some(window);
         }
-    }
-}
-
-impl UpdateSettings {
-    fn apply(&self, config: &mut UpdateConfig) {
-        set(&mut config.parallelism, self.update_parallelism.as_ref());
-        set(&mut config.delay, self.update_delay.as_ref());
-        if let Some(monitor) = self.update_monitor {
-            config.monitor = if monitor.is_zero() { MONITOR_DEFAULT } else { monitor.max(Duration::from_millis(1)) };
-        }
-        set(&mut config.start_first, self.update_order.map(|word| word == OrderArg::StartFirst).as_ref());
     }
 }
 

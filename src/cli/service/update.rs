@@ -31,6 +31,8 @@ pub(crate) struct ServiceUpdateFlags {
     #[arg(long)]
     pub(super) force: bool,
     #[command(flatten)]
+    action: super::rollback::UpdateActionFlags,
+    #[command(flatten)]
     pub(super) settings: ServiceSettings,
     #[command(flatten)]
     pub(super) lists: ListEdits,
@@ -107,6 +109,9 @@ pub(crate) struct ListEdits {
 /// # Errors
 /// If the change is rejected, or if the service does not converge in time.
 pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::Result<Exit> {
+    if flags.action.is_given() {
+        return run_action(daemon, flags).await;
+    }
     let named = match &flags.image {
         Some(image) => Some(image_content(daemon, image, &flags.registry).await?),
         None => None,
@@ -126,6 +131,20 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::
         .try_for_each(|what| print_to_stderr(&format!("WARNING: service {} has {what}", flags.service)))?;
     print(&format!("{}\n", flags.service))?;
     converge(daemon, &updated, &flags.wait).await
+}
+
+/// Rolls back, pauses, resumes or aborts an update. The other flags must not change the spec.
+async fn run_action(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::Result<Exit> {
+    let before = ServiceSpec::try_from(get(daemon, &flags.service).await?.spec.unwrap_or_default())?;
+    let mut spec = before.clone();
+    flags.edit(&mut spec, &client_variable)?;
+    if spec != before || flags.image.is_some() {
+        return Err(crate::cli::error::usage(format!(
+            "failed to update service {}: --rollback, --pause, --resume and --abort cannot be used together with flags that change the service",
+            flags.service
+        )));
+    }
+    flags.action.run(daemon, &flags.service, &flags.wait).await
 }
 
 /// Reads the service, changes its spec and writes it back. If another user has changed the service

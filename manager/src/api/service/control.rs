@@ -161,6 +161,18 @@ impl Control for ControlService {
         Ok(Response::new(self.update(self.authorize(request)?).await?))
     }
 
+    async fn rollback_service(&self, request: Request<pb::RollbackServiceRequest>) -> RpcResult<pb::ServiceReply> {
+        Ok(Response::new(self.rollback(self.authorize(request)?).await?))
+    }
+
+    async fn control_update(&self, request: Request<pb::ControlUpdateRequest>) -> RpcResult<pb::ServiceReply> {
+        Ok(Response::new(self.steer_update(self.authorize(request)?).await?))
+    }
+
+    async fn get_service_history(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::ServiceHistoryReply> {
+        Ok(Response::new(self.history(&self.authorize(request)?.r#ref)?))
+    }
+
     async fn remove_service(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::Empty> {
         self.remove(&self.authorize(request)?.r#ref).await?;
         Ok(Response::new(pb::Empty {}))

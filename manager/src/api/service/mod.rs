@@ -12,6 +12,7 @@ mod lock;
 mod node;
 mod object;
 #[expect(clippy::module_inception, reason = "the folder of the RPCs and the object have the same name")]
+mod rollout;
 mod service;
 mod task;
 

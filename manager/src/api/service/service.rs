@@ -108,7 +108,7 @@ impl ControlService {
         Ok(spec)
     }
 
-    fn reply(&self, id: ServiceId) -> Result<pb::ServiceReply, ApiError> {
+    pub(super) fn reply(&self, id: ServiceId) -> Result<pb::ServiceReply, ApiError> {
         let state = self.store.read();
         let service = state.service(id).ok_or_else(|| lookup::not_found("service", &id))?;
         Ok(pb::ServiceReply { service: Some(without_old_revisions(service)), warnings: Vec::new() })
@@ -129,7 +129,7 @@ fn entry(state: &State, _: &LeaderState, id: ServiceId) -> Option<pb::ServiceEnt
 /// Returns the service without its older revisions, which some old tasks still use. With these
 /// revisions, the reply could be larger than the messages that a client accepts.
 fn without_old_revisions(service: &Service) -> pb::Service {
-    pb::Service { revisions: Vec::new(), ..service.into() }
+    pb::Service { revisions: Vec::new(), history: None, ..service.into() }
 }
 
 /// Returns a stream with the items of `receiver`. The stream also runs `producer`, the future that

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use super::control::{ControlService, LogSelection, PAGE_MAX, ReplyStream, stream_entries};
 use crate::api::single_writer::wait_reason;
-use crate::api::{ApiError, lookup};
+use crate::api::{ApiError, lookup, rollout};
 use crate::store::{LeaderState, State};
 
 impl ControlService {
@@ -79,6 +79,7 @@ fn entry(state: &State, leader_state: &LeaderState, id: TaskId) -> Option<pb::Ta
         node_name: node.map(|node| node.description.hostname.clone()).unwrap_or_default(),
         image: revision.map(|revision| revision.task.container.image.clone()).unwrap_or_default(),
         ports: revision.iter().flat_map(|revision| &revision.ports).map(Into::into).collect(),
+        next_step: rollout::next_step(state, task, crate::sys::now()).unwrap_or_default(),
         node_down: lost.is_some(),
         node_down_since: lost.map_or(0, |status| status.since.0),
         node_down_reason: lost.map(|status| status.message.clone()).unwrap_or_default(),

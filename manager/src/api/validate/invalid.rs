@@ -26,6 +26,12 @@ pub enum Invalid {
         /// The valid range.
         rule: &'static str,
     },
+    /// The settings of the autoscaler cannot work.
+    #[error("scale the service automatically: {rule}")]
+    Autoscale {
+        /// The reason.
+        rule: &'static str,
+    },
     /// A reservation exceeds the limit.
     #[error("reserve {reserved} with a limit of {limit}: a reservation cannot exceed the limit")]
     OverLimit {

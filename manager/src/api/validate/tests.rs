@@ -16,6 +16,8 @@ fn spec() -> ServiceSpec {
         job: skep_proto::model::JobSettings::default(),
         ports: Vec::new(),
         update: UpdateConfig::default(),
+        rollback: UpdateConfig::default(),
+        autoscale: None,
         min_available: MinAvailable::default(),
     }
 }

@@ -10,7 +10,7 @@ const DELAY: Duration = Duration::from_secs(5);
 
 fn restarting(condition: RestartCondition, max_attempts: Option<u32>, window: Option<Duration>) -> ServiceSpec {
     let mut spec = replicated(1);
-    spec.task.restart = RestartPolicy { condition, delay: DELAY, max_attempts, window };
+    spec.task.restart = RestartPolicy { condition, delay: DELAY, max_attempts, window, ..RestartPolicy::default() };
     spec
 }
 
@@ -130,7 +130,9 @@ fn task_history_limit_includes_the_running_task() {
     for (limit, expected) in [(0, 1), (1, 1), (3, 3), (-1, 8)] {
         let mut world = World::new(1);
         world.create_cluster(limit);
-        let service = world.create(restarting(RestartCondition::Any, None, None));
+        let mut spec = restarting(RestartCondition::Any, None, None);
+        spec.task.restart.max_delay = DELAY;
+        let service = world.create(spec);
         world.settle(service);
         for _ in 0..7 {
             assert!(runs_again(&mut world, service, TaskState::Failed));

@@ -4,6 +4,7 @@
 mod node;
 mod object;
 mod placement;
+mod rollback;
 mod service;
 mod task;
 

@@ -28,6 +28,8 @@ impl ApplyContext<'_> {
             spec,
             spec_version: 1,
             previous_spec: None,
+            history: Default::default(),
+            last_scale: None,
             ports,
             revisions: BTreeMap::from([(1, Arc::new(revision))]),
             removing: false,
@@ -59,6 +61,7 @@ impl ApplyContext<'_> {
             spec,
             spec_version,
             previous_spec: Some(Box::new(before.spec.clone())),
+            history: self.history_after(&before),
             ports,
             update_status: before.update_status.as_ref().and_then(|status| self.replaced_update(status)),
             ..Service::clone(&before)

@@ -61,7 +61,7 @@ pub(crate) enum Overall {
 }
 
 /// Phase of the wait for a service.
-#[cfg_attr(not(test), expect(dead_code, reason = "the daemon does not report rollbacks and jobs yet"))]
+#[cfg_attr(not(test), expect(dead_code, reason = "the daemon does not report jobs yet"))]
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum WaitPhase {
     /// Tasks are starting.

@@ -69,6 +69,7 @@ fn flags_with_one_value_set_their_fields_in_the_spec() {
             delay: Duration::from_secs(3),
             monitor: Duration::from_secs(9),
             start_first: true,
+            ..UpdateConfig::default()
         }
     );
 }
@@ -134,4 +135,43 @@ fn registry_auth_flag_is_rejected_with_a_reason() {
     assert_eq!(crate::cli::error::exit(&error), Exit::Usage);
     assert!(error.to_string().starts_with("failed to use --with-registry-auth: nodes pull"), "{error}");
     assert!(spec(&["--no-resolve-image", "x"]).is_ok());
+}
+
+#[test]
+fn rollback_flags_do_not_change_the_update_settings() {
+    use skep_proto::model::{FailureAction, FailureRatio};
+    let line = "--update-failure-action rollback --update-max-failure-ratio .25 --update-deadline 1m \
+                --rollback-parallelism 3 --rollback-delay 1s --rollback-monitor 2s --rollback-order start-first \
+                --rollback-failure-action continue --rollback-max-failure-ratio 1 --rollback-deadline 3s x";
+    let made = spec(&line.split_whitespace().collect::<Vec<_>>()).unwrap();
+    let (seconds, ratio) = (Duration::from_secs, |share| FailureRatio::new(share).unwrap());
+    let (failure_action, max_failure_ratio) = (FailureAction::Rollback, ratio(0.25));
+    assert_eq!(
+        made.update,
+        UpdateConfig { failure_action, max_failure_ratio, deadline: seconds(60), ..UpdateConfig::default() }
+    );
+    let rollback = UpdateConfig {
+        parallelism: 3,
+        delay: seconds(1),
+        monitor: seconds(2),
+        start_first: true,
+        failure_action: FailureAction::Continue,
+        max_failure_ratio: ratio(1.0),
+        deadline: seconds(3),
+    };
+    assert_eq!(made.rollback, rollback);
+}
+
+#[test]
+fn autoscaled_service_starts_with_its_minimum_number_of_replicas() {
+    let made =
+        spec(&["--replicas-min=2", "--replicas-max=5", "--scale-cpu=70%", "--scale-metric=80/q?a=b=2.5", "x"]).unwrap();
+    let settings = made.autoscale.unwrap();
+    assert_eq!(
+        (made.mode, settings.max_replicas, settings.cpu_percent),
+        (Mode::Replicated { replicas: 2 }, 5, Some(70))
+    );
+    let metric = settings.metric.unwrap();
+    assert_eq!((metric.port, metric.path.as_str(), metric.target_millis), (80, "/q?a=b", 2_500));
+    assert!(spec(&["--scale-cpu=70%", "x"]).unwrap_err().to_string().contains("add --replicas-max"));
 }

@@ -1,0 +1,141 @@
+//! The requests of users about an update: rollback, pause, resume and abort. Also tells users what
+//! the restart policy does next.
+
+use std::sync::Arc;
+
+use skep_proto::model::{DesiredState, Moment, Service, Task, TaskState, UpdateState, UpdateStatus};
+use skep_proto::pb;
+
+use crate::store::{Change, State};
+
+/// The reason why a request does not fit the state of a service.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RolloutError {
+    /// The service was never updated, or its last update was rolled back automatically.
+    #[error(
+        "roll back service {0}: it does not have a previous spec; to return to an older version, see `skep service \
+         history {0}`"
+    )]
+    NoPreviousSpec(String),
+    /// No update is replacing tasks.
+    #[error("{verb} the update of service {name}: no update is in progress; see `skep service history {name}`")]
+    NoUpdate {
+        /// The request, such as "pause".
+        verb: &'static str,
+        /// Name of the service.
+        name: String,
+    },
+    /// The update cannot be resumed.
+    #[error("resume the update of service {0}: it is not paused; see `skep service history {0}`")]
+    NotPaused(String),
+    /// A rollback cannot be aborted.
+    #[error(
+        "abort the update of service {0}: it is already being rolled back; to choose another version, use `skep \
+         service rollback --to VERSION {0}`"
+    )]
+    RollingBack(String),
+}
+
+/// Returns the change that rolls a service back to this spec version, or to its previous spec.
+///
+/// # Errors
+/// If the service has no previous spec.
+pub fn rollback(service: &Service, to: Option<u64>) -> Result<Change, RolloutError> {
+    let previous = service.previous_spec.as_ref().map(|_| service.spec_version - 1);
+    let to = to.or(previous).ok_or_else(|| RolloutError::NoPreviousSpec(service.spec.name.to_string()))?;
+    Ok(Change::RollbackService { service: service.id, if_version: service.meta.version, to, cause: None })
+}
+
+/// Returns the change that pauses an update. Slots that already have a new task keep it.
+///
+/// # Errors
+/// If no update is in progress.
+pub fn pause(state: &State, service: &Service, now: Moment) -> Result<Change, RolloutError> {
+    let status = match unfinished(state, service, now, "pause")? {
+        status if status.state == UpdateState::Paused => status,
+        status => {
+            let message = "paused on request".to_owned();
+            UpdateStatus { state: UpdateState::Paused, message, failure: None, ..status }
+        }
+    };
+    Ok(set_status(service, status))
+}
+
+/// Returns the change that resumes a paused update. Earlier failures no longer count.
+///
+/// # Errors
+/// If the update is not paused.
+pub fn resume(service: &Service, now: Moment) -> Result<Change, RolloutError> {
+    let paused = service.update_status.as_ref().filter(|status| status.state == UpdateState::Paused);
+    let paused = paused.ok_or_else(|| RolloutError::NotPaused(service.spec.name.to_string()))?;
+    let begun = UpdateStatus::begun(true, paused.running, now);
+    Ok(set_status(
+        service,
+        UpdateStatus { message: "resumed on request".to_owned(), rollback: paused.rollback.clone(), ..begun },
+    ))
+}
+
+/// Returns the change that ends an unfinished update, and returns to the last spec that worked.
+///
+/// # Errors
+/// If no update is in progress, or if the update is a rollback.
+pub fn abort(state: &State, service: &Service, now: Moment) -> Result<Change, RolloutError> {
+    if unfinished(state, service, now, "abort")?.rollback.is_some() {
+        return Err(RolloutError::RollingBack(service.spec.name.to_string()));
+    }
+    rollback(service, service.last_good_version())
+}
+
+/// Returns the status of the update if it must still replace or monitor tasks. Right after a change
+/// of the spec, the orchestrator has not stored a status yet.
+fn unfinished(state: &State, service: &Service, now: Moment, verb: &'static str) -> Result<UpdateStatus, RolloutError> {
+    let freshness = service.freshness();
+    let node_of = |task: &Task| task.node.and_then(|node| state.node(node)).map(Arc::as_ref);
+    let is_outdated = |task: &Task| task.is_live() && !freshness.is_current(task, || node_of(task));
+    match &service.update_status {
+        Some(status) if status.replaces && status.state != UpdateState::Completed => Ok(status.clone()),
+        None if state.slots(service.id).flat_map(|(_, tasks)| tasks).any(is_outdated) => {
+            Ok(UpdateStatus::begun(true, 0, now))
+        }
+        _ => Err(RolloutError::NoUpdate { verb, name: service.spec.name.to_string() }),
+    }
+}
+
+fn set_status(service: &Service, status: UpdateStatus) -> Change {
+    Change::SetUpdateStatus { service: service.id, if_version: service.meta.version, status: Some(status) }
+}
+
+/// Returns the specs that a service keeps, oldest first. The last one is the current spec.
+#[must_use]
+pub fn history(service: &Service) -> Vec<pb::SpecRecord> {
+    let mut specs: Vec<pb::SpecRecord> = service.history.past.iter().map(|record| (&**record).into()).collect();
+    // The history leaves out a very large spec, and the specs from before an upgrade of Skep.
+    let previous = service.spec_version - 1;
+    if let Some(spec) = service.previous_spec.as_deref().filter(|_| specs.iter().all(|it| it.spec_version != previous))
+    {
+        specs.push(pb::SpecRecord { spec_version: previous, spec: Some(spec.into()), ..Default::default() });
+    }
+    specs.push((&service.current_record()).into());
+    specs
+}
+
+/// Returns what the restart policy does next with the slot of this task. Returns `None` unless the
+/// task waits for its restart delay, or is the last task after too many restarts.
+#[must_use]
+pub fn next_step(state: &State, task: &Task, now: Moment) -> Option<String> {
+    if task.desired == DesiredState::Ready && !task.status.state.is_terminal() {
+        let seconds = task.start_after.filter(|at| *at > now)?.since(now).as_millis().div_ceil(1000);
+        return Some(match task.failures.in_a_row {
+            0 | 1 => format!("starts in {seconds}s"),
+            failures => format!("starts in {seconds}s; failed {failures} times"),
+        });
+    }
+    if task.desired != DesiredState::Shutdown || !matches!(task.status.state, TaskState::Failed | TaskState::Rejected) {
+        return None;
+    }
+    let service = state.service(task.service).filter(|service| service.spec_version == task.spec_version)?;
+    let limit =
+        service.spec.task.restart.max_attempts.filter(|limit| task.restarts.len() as u64 >= u64::from(*limit))?;
+    let is_last = state.slot(task.service, task.slot).last().is_some_and(|last| last.id == task.id);
+    is_last.then(|| format!("restart limit of {limit} reached: update the service to try again"))
+}

@@ -1,0 +1,69 @@
+//! Checks the settings of rollbacks and of the autoscaler.
+
+use skep_proto::model::{Autoscale, FailureAction, Mode, ServiceSpec};
+
+use super::Invalid;
+
+pub(super) fn check(spec: &ServiceSpec) -> Result<(), Invalid> {
+    if spec.rollback.failure_action == FailureAction::Rollback {
+        let rule = "a rollback cannot be rolled back; use pause or continue";
+        return Err(Invalid::Text { field: "the failure action of rollbacks", text: "rollback".to_owned(), rule });
+    }
+    spec.autoscale.as_ref().map_or(Ok(()), |settings| autoscale(spec, settings))
+}
+
+fn autoscale(spec: &ServiceSpec, settings: &Autoscale) -> Result<(), Invalid> {
+    let refuse = |rule| Err(Invalid::Autoscale { rule });
+    let Mode::Replicated { replicas } = spec.mode else { return refuse("only replicated services have replicas") };
+    if settings.cpu_percent.is_none() && settings.memory_percent.is_none() && settings.metric.is_none() {
+        return refuse("it has no target; use --scale-cpu, --scale-memory or --scale-metric");
+    }
+    if settings.memory_percent.is_some()
+        && spec.task.reservations.memory_bytes == 0
+        && spec.task.limits.memory_bytes == 0
+    {
+        return refuse("a percentage of memory needs --reserve-memory or --limit-memory");
+    }
+    if settings.bounded(replicas) != replicas {
+        return refuse("the number of replicas must be between --replicas-min and --replicas-max");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::fixture::replicated;
+
+    /// A change that makes a spec invalid.
+    type Mistake = fn(&mut ServiceSpec, &mut Autoscale);
+
+    #[test]
+    fn rollback_cannot_have_the_failure_action_rollback() {
+        let mut spec = replicated(1);
+        spec.rollback.failure_action = FailureAction::Rollback;
+        assert!(check(&spec).unwrap_err().to_string().contains("use pause or continue"));
+    }
+
+    #[test]
+    fn autoscaler_settings_that_cannot_work_are_refused() {
+        let cases: [(Mistake, &str); 5] = [
+            (|_, _| {}, ""),
+            (|spec, _| spec.mode = Mode::Global, "only replicated"),
+            (|_, settings| settings.cpu_percent = None, "no target"),
+            (|_, settings| settings.memory_percent = Some(50), "--reserve-memory"),
+            (|_, settings| settings.min_replicas = 3, "between"),
+        ];
+        for (mistake, words) in cases {
+            let (cpu_percent, quiet) = (Some(70), Duration::ZERO);
+            let mut settings =
+                Autoscale { min_replicas: 1, max_replicas: 4, cpu_percent, memory_percent: None, metric: None, quiet };
+            let mut spec = replicated(2);
+            mistake(&mut spec, &mut settings);
+            let error = autoscale(&spec, &settings).err().map(|error| error.to_string()).unwrap_or_default();
+            assert!(error.contains(words) && error.is_empty() == words.is_empty(), "{error}");
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Decides what an update does when its new tasks fail.
+//!
+//! **A slot has failed** in an update if one of its new tasks did not keep running
+//! ([`trial::has_failed`]), or did not start before the deadline ([`trial::is_overdue`]). A slot
+//! counts once, however often its task is restarted. The update status holds no list of these
+//! slots, because a service can have a million of them. Instead, the successor of a failed task
+//! names the update ([`SlotFailures`]).
+//!
+//! **The failure action** applies if a task fails now, and the share of failed slots is greater than
+//! the spec allows. Until then, the restart policy handles the failed tasks, and their slots do not
+//! hold up the update.
+//! - *Pause*: the update replaces no more tasks. A slot whose new task fails returns to its
+//!   previous spec ([`trial::fallback`]).
+//! - *Rollback*: the service returns to the last spec that worked. A rollback is an update with its
+//!   own settings. It can pause, but it is never rolled back.
+//! - *Continue*: no number of failures stops the update.
+//!
+//! The decision is stored in its own transaction before any task reacts to the failure, so every
+//! later leader knows it. An update that replaces no task, like the start of a new service, only
+//! records its first failure.
+//!
+//! [`SlotFailures`]: skep_proto::model::SlotFailures
+
+use skep_proto::model::{FailureAction, TaskFailure, TaskState, UpdateState, UpdateStatus};
+
+use super::plan::PlanDraft;
+use super::update::{set_status, under_way};
+use super::view::{PlannerView, SlotTasks};
+use super::{displaced, trial};
+use crate::store::Change;
+
+/// Records a failure of a new task, or applies the failure action. Returns whether it added a
+/// change. The plan must then contain nothing else.
+pub(super) fn react(view: &PlannerView<'_>, slots: &[SlotTasks<'_>], draft: &mut PlanDraft) -> bool {
+    let status = view.service.update_status.as_ref();
+    let decision = match under_way(view) {
+        Some(status) => judge_update(view, status, slots),
+        None if status.is_some_and(|status| status.state != UpdateState::Updating || status.failure.is_some()) => None,
+        None => slots.iter().find_map(|tasks| trial::failure_in(view, tasks)).map(|failure| {
+            let begun = status.cloned().unwrap_or_else(|| UpdateStatus::begun(false, 0, view.now));
+            let message = format!("task {} did not stay up", failure.task);
+            (set_status(view, UpdateStatus { message, failure: Some(failure.clone()), ..begun }), failure)
+        }),
+    };
+    let Some((change, failure)) = decision else { return false };
+    draft.add_atomic(vec![change], || format!("task {} has failed: {}", failure.task, failure.reason));
+    true
+}
+
+/// Returns the change with which an update reacts to a task that fails now, and this failure.
+fn judge_update(
+    view: &PlannerView<'_>,
+    status: &UpdateStatus,
+    slots: &[SlotTasks<'_>],
+) -> Option<(Change, TaskFailure)> {
+    let overdue = overdue_slots(view, slots);
+    let ended = slots.iter().find_map(|tasks| trial::failure_in(view, tasks));
+    let failure = ended.or_else(|| overdue.first()?.head().map(|head| trial::missed_deadline(view, head)))?;
+    let only_overdue = overdue.iter().filter(|tasks| !has_failed_task(view, tasks)).count();
+    let failed = only_overdue + slots.iter().filter(|tasks| has_failed_task(view, tasks)).count();
+    let config = view.service.rollout();
+    let is_tolerated = !config.max_failure_ratio.is_exceeded(failed, slots.len());
+    let what = name(status);
+    let recorded = |state, message| {
+        set_status(view, UpdateStatus { state, message, failure: Some(failure.clone()), ..status.clone() })
+    };
+    let good_version = view.service.last_good_version().filter(|_| status.rollback.is_none());
+    let change = match (config.failure_action, good_version) {
+        (action, _) if is_tolerated || action == FailureAction::Continue => {
+            let message = format!("{what} in progress, although task {} has failed", failure.task);
+            status.failure.is_none().then(|| recorded(UpdateState::Updating, message))?
+        }
+        (FailureAction::Rollback, Some(to)) => {
+            let (service, if_version) = (view.service.id, view.service.meta.version);
+            Change::RollbackService { service, if_version, to, cause: Some(failure.clone()) }
+        }
+        _ => recorded(
+            UpdateState::Paused,
+            format!("{what} paused due to failure or early termination of task {}", failure.task),
+        ),
+    };
+    Some((change, failure))
+}
+
+/// Returns the word for this update in messages.
+pub(super) fn name(status: &UpdateStatus) -> &'static str {
+    if status.rollback.is_some() { "rollback" } else { "update" }
+}
+
+/// Returns the slots whose new task has missed its deadline because of the new spec. A slot for
+/// which the nodes would have no room even without the update is not included.
+fn overdue_slots<'a>(view: &PlannerView<'_>, slots: &'a [SlotTasks<'a>]) -> Vec<&'a SlotTasks<'a>> {
+    let is_overdue = |tasks: &&SlotTasks<'_>| tasks.head().is_some_and(|head| trial::is_overdue(view, head));
+    let mut overdue: Vec<&SlotTasks<'_>> = slots.iter().filter(is_overdue).collect();
+    let waits = |tasks: &&SlotTasks<'_>| tasks.head().is_some_and(|head| head.status.state == TaskState::Pending);
+    let unplaced: Vec<&SlotTasks<'_>> = overdue.iter().copied().filter(waits).collect();
+    let displaced = displaced::among(view, &unplaced);
+    overdue.retain(|tasks| !displaced.contains(&tasks.slot));
+    overdue
+}
+
+/// Returns whether a new task of this slot has ended with a failure during the current update.
+pub(super) fn has_failed_task(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> bool {
+    let status = view.service.update_status.as_ref().filter(|status| status.replaces);
+    let (Some(status), Some(newest)) = (status, tasks.newest()) else { return false };
+    let is_marked = newest.failures.in_update == status.started_at && !view.is_outdated(newest);
+    is_marked || (newest.status.state.is_terminal() && trial::fails_the_update(view, tasks, newest))
+}

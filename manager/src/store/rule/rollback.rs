@@ -1,0 +1,129 @@
+//! The history of a service's specs, rollbacks, and changes of the replicas by the autoscaler.
+
+use std::sync::Arc;
+
+use prost::Message;
+use skep_proto::model::{
+    Mode, Rollback, ScaleEvent, Service, ServiceId, ServiceSpec, SpecHistory, SpecOutcome, SpecRecord, TaskFailure,
+    UpdateState, UpdateStatus,
+};
+use skep_proto::pb;
+
+use super::super::apply::ApplyContext;
+use super::super::error::Refusal;
+use crate::feature;
+
+/// Maximum number of earlier specs of one service.
+const HISTORY_SPECS_MAX: usize = 10;
+
+/// Maximum size of the earlier specs of one service in bytes. Most specs have less than 2 KiB. A
+/// service with a very large spec keeps fewer of them, but always its previous spec.
+const HISTORY_BYTES_MAX: usize = 64 << 10;
+
+impl ApplyContext<'_> {
+    /// Returns the history of a service whose spec is replaced now.
+    pub(super) fn history_after(&self, before: &Service) -> SpecHistory {
+        if self.state.feature_level() < feature::WORKLOADS {
+            return SpecHistory::default();
+        }
+        let mut past = before.history.past.clone();
+        past.push(Arc::new(before.current_record()));
+        let mut sizes: Vec<usize> = past.iter().map(|it| pb::ServiceSpec::from(&it.spec).encoded_len()).collect();
+        while past.len() > HISTORY_SPECS_MAX || sizes.iter().sum::<usize>() > HISTORY_BYTES_MAX {
+            let place = least_useful(&past);
+            past.remove(place);
+            sizes.remove(place);
+        }
+        SpecHistory { past, changed_at: Some(self.at), restores: None }
+    }
+
+    pub(in super::super) fn rollback_service(
+        &mut self,
+        id: ServiceId,
+        was: u64,
+        to: u64,
+        cause: Option<TaskFailure>,
+    ) -> Result<(), Refusal> {
+        let before = self.service(id, was)?;
+        let missing = || Refusal::NoSpec { name: before.spec.name.to_string(), version: to };
+        let spec = restored_spec(&before, to).ok_or_else(missing);
+        match (spec.and_then(|spec| self.update_service(id, was, spec)), cause) {
+            (Ok(()), cause) => self.mark_as_rollback(id, Rollback { from: before.spec_version, to, cause }),
+            (Err(refusal), None) => Err(refusal),
+            // The orchestrator would propose a refused rollback again and again.
+            (Err(_), failure @ Some(_)) => {
+                let message = format!(
+                    "update paused, because version {to} cannot be restored: its ports, networks, secrets or configs \
+                     are no longer available"
+                );
+                let begun = before.update_status.clone().unwrap_or_else(|| UpdateStatus::begun(true, 0, self.at));
+                self.set_update_status(
+                    id,
+                    was,
+                    Some(UpdateStatus { state: UpdateState::Paused, message, failure, ..begun }),
+                )
+            }
+        }
+    }
+
+    /// Records that the spec that was just stored is the result of a rollback.
+    fn mark_as_rollback(&mut self, id: ServiceId, rollback: Rollback) -> Result<(), Refusal> {
+        let mut service = Service::clone(self.state.service(id).ok_or(Refusal::NoService(id))?);
+        service.history.restores = Some(rollback.to);
+        let mut message = "manually requested rollback".to_owned();
+        if let Some(cause) = &rollback.cause {
+            message = format!("update rolled back due to failure or early termination of task {}", cause.task);
+            // Like in Docker, a second rollback does not return to the spec that has failed.
+            service.previous_spec = None;
+            if let Some(failed) = service.history.past.last_mut().filter(|last| last.spec_version == rollback.from) {
+                Arc::make_mut(failed).outcome = SpecOutcome::Failed;
+            }
+        }
+        let running = service.update_status.as_ref().map_or(0, |status| status.running);
+        let begun = UpdateStatus::begun(true, running, self.at);
+        service.update_status = Some(UpdateStatus { message, rollback: Some(rollback), ..begun });
+        self.write_service(id, Some(service));
+        Ok(())
+    }
+
+    pub(in super::super) fn scale_service(
+        &mut self,
+        id: ServiceId,
+        was: u64,
+        replicas: u32,
+        reason: String,
+    ) -> Result<(), Refusal> {
+        let before = self.service(id, was)?;
+        let Mode::Replicated { replicas: from } = before.spec.mode else {
+            return Err(Refusal::Immutable { name: before.spec.name.to_string(), field: "mode" });
+        };
+        let last_scale = Some(ScaleEvent { at: self.at, from, to: replicas, reason });
+        let mut after = Service { meta: self.new_meta(Some(&before.meta)), last_scale, ..Service::clone(&before) };
+        after.spec.mode = Mode::Replicated { replicas };
+        self.write_service(id, Some(after));
+        Ok(())
+    }
+}
+
+/// Returns the spec that a rollback to this version sets. An autoscaled service keeps its number of
+/// replicas, because the earlier number belonged to an earlier load.
+fn restored_spec(service: &Service, version: u64) -> Option<ServiceSpec> {
+    let mut spec = service.past_spec(version)?.clone();
+    if let (Some(autoscale), Mode::Replicated { replicas }) = (&spec.autoscale, service.spec.mode) {
+        spec.mode = Mode::Replicated { replicas: autoscale.bounded(replicas) };
+    }
+    Some(spec)
+}
+
+/// Returns the position of the spec to forget first. This is the oldest one that was only scaled
+/// afterwards, or else the oldest one. The last completed spec goes last, because a failed update
+/// returns to it.
+fn least_useful(past: &[Arc<SpecRecord>]) -> usize {
+    let good = past.iter().rposition(|record| record.outcome == SpecOutcome::Completed);
+    let was_scaled = |place: &usize| {
+        let next = past.get(place + 1).map(|next| &next.spec);
+        next.is_some_and(|next| *next == ServiceSpec { mode: next.mode, ..past[*place].spec.clone() })
+    };
+    let mut others = (0..past.len()).filter(|place| Some(*place) != good);
+    others.clone().find(was_scaled).or_else(|| others.next()).unwrap_or(0)
+}

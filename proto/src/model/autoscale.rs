@@ -1,0 +1,84 @@
+//! The settings with which the managers choose the number of replicas of a service.
+
+use std::time::Duration;
+
+use super::moment::Moment;
+
+/// Default time for which the load must stay low before replicas are removed.
+pub const QUIET_DEFAULT: Duration = Duration::from_secs(300);
+
+/// The bounds for the number of replicas, and the load that each task should have on average.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Autoscale {
+    /// Minimum number of replicas.
+    pub min_replicas: u32,
+    /// Maximum number of replicas.
+    pub max_replicas: u32,
+    /// CPU use in percent of the task's reservation, or else of its limit, or else of one CPU.
+    pub cpu_percent: Option<u32>,
+    /// Memory use in percent of the task's reservation, or else of its limit.
+    pub memory_percent: Option<u32>,
+    /// A number that each task serves over HTTP.
+    pub metric: Option<MetricTarget>,
+    /// Time for which the load must stay low before replicas are removed.
+    pub quiet: Duration,
+}
+
+impl Autoscale {
+    /// Returns the number within the bounds that is closest to `replicas`.
+    #[must_use]
+    pub fn bounded(&self, replicas: u32) -> u32 {
+        replicas.min(self.max_replicas).max(self.min_replicas)
+    }
+}
+
+/// A number that each task serves over HTTP, such as the length of its queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MetricTarget {
+    /// Port in the container.
+    pub port: u16,
+    /// Path of the request, with its leading slash.
+    pub path: String,
+    /// The wanted value, in thousandths.
+    pub target_millis: u64,
+}
+
+/// A change of the number of replicas by the autoscaler.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScaleEvent {
+    /// Time of the change.
+    pub at: Moment,
+    /// Number of replicas before the change.
+    pub from: u32,
+    /// Number of replicas after the change.
+    pub to: u32,
+    /// The measurement that caused the change, in a few words.
+    pub reason: String,
+}
+
+/// Reads a decimal number that is not negative, and returns it in thousandths.
+#[must_use]
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the range is checked")]
+pub fn parse_millis(text: &str) -> Option<u64> {
+    let number: f64 = text.trim().parse().ok()?;
+    (0.0..=1e15).contains(&number).then(|| (number * 1000.0).round() as u64)
+}
+
+/// Formats thousandths as a decimal number.
+#[must_use]
+pub fn millis_text(millis: u64) -> String {
+    let text = format!("{}.{:03}", millis / 1000, millis % 1000);
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metric_is_a_finite_number_that_is_not_negative() {
+        assert_eq!(["100\n", "0.25", "1e3"].map(parse_millis), [Some(100_000), Some(250), Some(1_000_000)]);
+        assert_eq!(["", "-1", "NaN", "inf", "1 2"].map(parse_millis), [None; 5]);
+        assert_eq!([100_000, 250, 0].map(millis_text), ["100", "0.25", "0"]);
+    }
+}

@@ -1,0 +1,217 @@
+//! The reaction of an update to failed tasks, and the earlier specs to which a service can return.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::moment::Moment;
+use super::service::{Service, TaskFailure, UpdateState};
+use super::spec::{RestartPolicy, ServiceSpec, UpdateConfig};
+
+/// Default time in which a new task must start to run. It is long enough to pull a large image.
+pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(600);
+
+/// Default limit of the restart delay. A program that waits for its database is back at most one
+/// minute after the database.
+pub const RESTART_MAX_DELAY_DEFAULT: Duration = Duration::from_secs(60);
+
+/// A task that has run for this time resets the restart delay of its slot.
+pub const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
+
+/// The value that is doubled if the restart delay is shorter. A delay of zero would never grow.
+const BACKOFF_BASE_MIN: Duration = Duration::from_millis(50);
+
+/// The reaction of an update when too many of its new tasks fail.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum FailureAction {
+    /// The update replaces no more tasks.
+    #[default]
+    Pause,
+    /// The update goes on.
+    Continue,
+    /// The service returns to the last spec that worked.
+    Rollback,
+}
+
+/// The share of a service's slots in which new tasks may fail. It is stored in millionths, so that
+/// 7 of 10 slots are exactly 0.7.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FailureRatio(u32);
+
+impl FailureRatio {
+    const ONE: u32 = 1_000_000;
+
+    /// Returns the ratio, or `None` if the number is not between 0 and 1.
+    #[must_use]
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the range is checked")]
+    pub fn new(share: f64) -> Option<Self> {
+        (0.0..=1.0).contains(&share).then(|| Self((share * f64::from(Self::ONE)).round() as u32))
+    }
+
+    /// Returns the ratio as a number from 0 to 1.
+    #[must_use]
+    pub fn share(self) -> f64 {
+        f64::from(self.0) / f64::from(Self::ONE)
+    }
+
+    /// Returns whether `failed` of `slots` slots are more than this ratio allows.
+    #[must_use]
+    pub fn is_exceeded(self, failed: usize, slots: usize) -> bool {
+        failed as u128 * u128::from(Self::ONE) > slots as u128 * u128::from(self.0)
+    }
+}
+
+/// A return to an earlier spec. The service gets a new spec version with a copy of that spec.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rollback {
+    /// The spec version that was given up.
+    pub from: u64,
+    /// The spec version that was copied.
+    pub to: u64,
+    /// The failure that caused the rollback. `None` if a user asked for it.
+    pub cause: Option<TaskFailure>,
+}
+
+/// The failures of a slot's earlier tasks under one spec version. Each task passes this value on to
+/// its successor.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SlotFailures {
+    /// Number of tasks that failed one after the other, each after a short run.
+    pub in_a_row: u32,
+    /// Start time of the update in which a task of the slot failed. It only identifies the update.
+    /// Zero: no task has failed in an update.
+    pub in_update: Moment,
+}
+
+/// The earlier specs of a service, and the origin of its current spec.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct SpecHistory {
+    /// Some of the earlier specs, oldest first.
+    pub past: Vec<Arc<SpecRecord>>,
+    /// Time at which the current spec was stored. `None` if this is unknown, or if the spec has
+    /// never changed.
+    pub changed_at: Option<Moment>,
+    /// The version that a rollback has copied to the current spec.
+    pub restores: Option<u64>,
+}
+
+/// One version of the spec of a service.
+#[derive(Clone, Debug, PartialEq)]
+pub struct SpecRecord {
+    /// The spec version.
+    pub spec_version: u64,
+    /// The spec.
+    pub spec: ServiceSpec,
+    /// Time at which the spec was stored. `None` if an older version of Skep has stored it.
+    pub created_at: Option<Moment>,
+    /// The version that a rollback has copied to this spec.
+    pub restores: Option<u64>,
+    /// The result of the update to this spec.
+    pub outcome: SpecOutcome,
+}
+
+/// The result of the update to a spec.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SpecOutcome {
+    /// The update has not ended.
+    Unfinished,
+    /// Every task has run for the monitor time.
+    Completed,
+    /// A new task did not keep running.
+    Failed,
+    /// A user has paused the update.
+    Paused,
+}
+
+impl RestartPolicy {
+    /// Returns the delay before the next task of a slot in which this number of tasks has failed in
+    /// a row. The first failure has the configured delay, and each further one doubles it.
+    #[must_use]
+    pub fn delay_after(&self, failures_in_a_row: u32) -> Duration {
+        if failures_in_a_row <= 1 {
+            return self.delay;
+        }
+        let factor = 2_u32.saturating_pow(failures_in_a_row - 1);
+        self.delay.max(BACKOFF_BASE_MIN).saturating_mul(factor).min(self.max_delay).max(self.delay)
+    }
+}
+
+impl Service {
+    /// Returns the rollback that has produced the current spec, if there was one.
+    #[must_use]
+    pub fn rollback(&self) -> Option<&Rollback> {
+        self.update_status.as_ref()?.rollback.as_ref()
+    }
+
+    /// Returns the settings with which tasks are replaced now. These are the rollback settings if
+    /// the current spec is the result of a rollback.
+    #[must_use]
+    pub fn rollout(&self) -> &UpdateConfig {
+        if self.rollback().is_some() { &self.spec.rollback } else { &self.spec.update }
+    }
+
+    /// Returns the current spec as an entry of the history.
+    #[must_use]
+    pub fn current_record(&self) -> SpecRecord {
+        let outcome = match self.update_status.as_ref().map(|status| (status.state, status.failure.is_some())) {
+            Some((_, true)) => SpecOutcome::Failed,
+            Some((UpdateState::Completed, false)) => SpecOutcome::Completed,
+            Some((UpdateState::Paused, false)) => SpecOutcome::Paused,
+            Some((UpdateState::Updating, false)) | None => SpecOutcome::Unfinished,
+        };
+        SpecRecord {
+            spec_version: self.spec_version,
+            spec: self.spec.clone(),
+            created_at: if self.spec_version == 1 { Some(self.meta.created_at) } else { self.history.changed_at },
+            restores: self.history.restores,
+            outcome,
+        }
+    }
+
+    /// Returns an earlier spec, or `None` if the service does not keep this version.
+    #[must_use]
+    pub fn past_spec(&self, spec_version: u64) -> Option<&ServiceSpec> {
+        let record = self.history.past.iter().find(|record| record.spec_version == spec_version);
+        let previous = self.previous_spec.as_deref().filter(|_| spec_version == self.spec_version - 1);
+        record.map(|record| &record.spec).or(previous)
+    }
+
+    /// Returns the version to which a failed update returns: the newest spec with the same tasks as
+    /// the last completed one. So a rollback skips earlier failed updates, but keeps a recent
+    /// change of the replicas. Without a completed spec, returns the previous version.
+    #[must_use]
+    pub fn last_good_version(&self) -> Option<u64> {
+        let newest_first = || self.history.past.iter().rev();
+        let good = newest_first().find(|record| record.outcome == SpecOutcome::Completed);
+        let has_good_tasks = |record: &&Arc<SpecRecord>| {
+            good.is_some_and(|good| (&good.spec.task, &good.spec.ports) == (&record.spec.task, &record.spec.ports))
+                && record.outcome != SpecOutcome::Failed
+        };
+        let previous = self.previous_spec.as_ref().map(|_| self.spec_version - 1);
+        newest_first().find(has_good_tasks).map(|record| record.spec_version).or(previous)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_ratio_is_exceeded_only_by_a_strictly_greater_share() {
+        let exceeds = |share: f32, failed| FailureRatio::new(share.into()).unwrap().is_exceeded(failed, 10);
+        assert!(!exceeds(0.0, 0) && exceeds(0.0, 1));
+        assert!(!exceeds(0.7, 7) && exceeds(0.7, 8));
+        assert!(!exceeds(1.0, 10));
+        assert_eq!([-0.1, 1.1, f64::NAN].map(FailureRatio::new), [None; 3]);
+    }
+
+    #[test]
+    fn restart_delay_doubles_from_the_configured_delay_up_to_its_limit() {
+        let delays = |delay_ms| {
+            let policy = RestartPolicy { delay: Duration::from_millis(delay_ms), ..RestartPolicy::default() };
+            [0, 1, 2, 3, 5, u32::MAX].map(|failures| policy.delay_after(failures).as_millis())
+        };
+        assert_eq!(delays(5_000), [5_000, 5_000, 10_000, 20_000, 60_000, 60_000]);
+        assert_eq!(delays(0), [0, 0, 100, 200, 800, 60_000]);
+        assert_eq!(delays(3_600_000), [3_600_000; 6], "the limit never shortens the configured delay");
+    }
+}

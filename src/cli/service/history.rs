@@ -1,0 +1,131 @@
+//! The `service history` and `service diff` commands.
+
+use std::collections::BTreeSet;
+
+use anyhow::Context;
+use clap::Args;
+use serde_json::json;
+use skep_proto::model::{Moment, SpecOutcome, SpecRecord};
+use skep_proto::pb;
+
+use super::conflict::{FieldChange, changes};
+use super::list::without_digest;
+use crate::cli::connect::Daemon;
+use crate::cli::format::table::{Column, Listing};
+use crate::cli::format::template::Row;
+use crate::cli::format::units::ago;
+use crate::cli::list::ListFlags;
+use crate::cli::output::{now, print};
+use crate::exit::Exit;
+
+/// Flags of `service history`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ServiceHistoryFlags {
+    #[command(flatten)]
+    list: ListFlags,
+    /// Name or id of the service
+    #[arg(value_name = "SERVICE")]
+    service: String,
+}
+
+/// Flags of `service diff`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ServiceDiffFlags {
+    /// The older version (default: the one before --to)
+    #[arg(long, value_name = "VERSION")]
+    from: Option<u64>,
+    /// The newer version (default: the current one)
+    #[arg(long, value_name = "VERSION")]
+    to: Option<u64>,
+    /// Name or id of the service
+    #[arg(value_name = "SERVICE")]
+    service: String,
+}
+
+const COLUMNS: [Column; 5] = [
+    Column { header: "VERSION", field: "Version" },
+    Column { header: "CREATED", field: "CreatedSince" },
+    Column { header: "STATE", field: "State" },
+    Column { header: "IMAGE", field: "Image" },
+    Column { header: "CHANGES", field: "Changes" },
+];
+
+/// Lists the versions of a service's spec, newest first.
+///
+/// # Errors
+/// If the service does not exist or a flag is invalid.
+pub(super) async fn run_history(daemon: &Daemon, flags: &ServiceHistoryFlags) -> anyhow::Result<Exit> {
+    let mut filters = flags.list.filters(&["state"])?;
+    filters.expect_words("state", &["updating", "replaced", "completed", "failed", "paused"])?;
+    let (records, now) = (records(daemon, &flags.service).await?, now());
+    let shown = (0..records.len()).rev().filter(|place| filters.is_exact("state", state_word(&records, *place)));
+    let rows = shown.map(|place| row(&records, place, now)).collect();
+    flags.list.show(&Listing { columns: &COLUMNS, rows, id_field: "Version" })?;
+    Ok(Exit::Done)
+}
+
+/// Prints the fields in which two versions of a service's spec differ.
+///
+/// # Errors
+/// If the service does not exist, or does not keep one of the versions.
+pub(super) async fn run_diff(daemon: &Daemon, flags: &ServiceDiffFlags) -> anyhow::Result<Exit> {
+    print(&diff(&records(daemon, &flags.service).await?, flags)?)?;
+    Ok(Exit::Done)
+}
+
+async fn records(daemon: &Daemon, word: &str) -> anyhow::Result<Vec<SpecRecord>> {
+    let reply = daemon.control().get_service_history(pb::RefRequest { r#ref: word.to_owned() }).await?;
+    Ok(reply.into_inner().specs.into_iter().map(SpecRecord::try_from).collect::<Result<_, _>>()?)
+}
+
+fn state_word(records: &[SpecRecord], place: usize) -> &'static str {
+    match records[place].outcome {
+        SpecOutcome::Unfinished if place + 1 == records.len() => "updating",
+        SpecOutcome::Unfinished => "replaced",
+        SpecOutcome::Completed => "completed",
+        SpecOutcome::Failed => "failed",
+        SpecOutcome::Paused => "paused",
+    }
+}
+
+fn row(records: &[SpecRecord], place: usize, now: Moment) -> Row {
+    let record = &records[place];
+    let summary = match (record.restores, place.checked_sub(1)) {
+        (Some(version), _) => format!("rollback to version {version}"),
+        (None, Some(before)) => {
+            let changed = changes(&records[before].spec, &record.spec);
+            let names: BTreeSet<&str> = changed.iter().map(FieldChange::name).collect();
+            names.into_iter().collect::<Vec<_>>().join(", ")
+        }
+        (None, None) if record.spec_version == 1 => "created".to_owned(),
+        (None, None) => String::new(),
+    };
+    Row::new(json!({
+        "Version": record.spec_version.to_string(),
+        "CreatedSince": record.created_at.map(|at| ago(now.since(at))).unwrap_or_default(),
+        "State": state_word(records, place),
+        "Image": without_digest(&record.spec.task.container.image),
+        "Changes": summary,
+    }))
+}
+
+fn diff(records: &[SpecRecord], flags: &ServiceDiffFlags) -> anyhow::Result<String> {
+    let name = &flags.service;
+    let missing = |what: String| {
+        format!("compare the versions of service {name}: it has no {what}; see `skep service history {name}`")
+    };
+    let find = |version: u64| {
+        let record = records.iter().find(|record| record.spec_version == version);
+        record.with_context(|| missing(format!("version {version}")))
+    };
+    let to = find(flags.to.or(records.last().map(|last| last.spec_version)).unwrap_or_default())?;
+    let before = records.iter().rfind(|record| record.spec_version < to.spec_version);
+    let from = flags.from.map_or_else(|| before.with_context(|| missing("earlier version".to_owned())), find)?;
+    let mut text = format!("--- version {}\n+++ version {}\n", from.spec_version, to.spec_version);
+    for change in changes(&from.spec, &to.spec) {
+        for (sign, value) in [('-', &change.old), ('+', &change.new)] {
+            text.extend(value.iter().map(|value| format!("{sign}{}: {value}\n", change.field())));
+        }
+    }
+    Ok(text)
+}
