@@ -112,6 +112,7 @@ mod tests {
         }
     }
 
+    /// Weakness O22.
     #[test]
     fn completed_rollback_has_exit_code_3_only_for_the_versions_that_it_has_undone() {
         let done = rolled_back(pb::UpdateState::RollbackCompleted);

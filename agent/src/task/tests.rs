@@ -134,6 +134,7 @@ fn new_task_is_prepared_and_then_started() {
     assert_eq!((task.status().exit_code, &*task.status().error), (Some(0), ""));
 }
 
+/// Swarm rule 4.
 #[test]
 fn task_with_the_desired_state_ready_is_not_started() {
     let mut task = TaskMachine::new(DesiredState::Ready, 1, NOW);

@@ -95,6 +95,7 @@ fn agent_stops_a_running_task_if_the_managers_have_marked_it_as_ended() {
     assert!(worker.receive(NOW, set).is_empty(), "it has ended");
 }
 
+/// Swarm rule 12.
 #[test]
 fn task_without_an_assignment_is_removed_when_the_set_of_assignments_is_complete() {
     let mut worker = running(&[task(1, 1), task(2, 1), task(3, 1)]);

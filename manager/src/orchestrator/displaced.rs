@@ -47,6 +47,8 @@ struct Arrivals<'a>(BTreeMap<NodeId, Arrival<'a>>);
 #[derive(Clone, Copy, Debug)]
 struct Arrival<'a> {
     at: Moment,
+    /// Version of the task that has arrived.
+    version: u64,
     slot: Slot,
     /// The previous task of the slot, on another node.
     previous: Option<&'a Task>,
@@ -62,7 +64,7 @@ impl<'a> Arrivals<'a> {
             for task in tasks {
                 let Some((node, at)) = task.node.zip(arrived_at(view, task)) else { continue };
                 if previous.is_none_or(|previous| previous.node != Some(node)) {
-                    let arrival = Arrival { at, slot, previous };
+                    let arrival = Arrival { at, version: task.meta.version, slot, previous };
                     let newest = arrivals.0.entry(node).or_insert(arrival);
                     if (newest.at, newest.slot) < (at, slot) {
                         *newest = arrival;
@@ -78,13 +80,17 @@ impl<'a> Arrivals<'a> {
     /// slot that took it was itself stopped by the update, it has left its own room. So the next
     /// question is which slot has taken that room.
     ///
-    /// The times come from the clocks of several leaders. If these clocks differ, the update may
-    /// stop the next task too early or too late.
+    /// The times come from the clocks of several leaders, which can differ. So the arrival must also
+    /// be later in the log. The log alone is not sufficient, because a task gets a new version with
+    /// each change.
     fn has_taken_room_of(&self, view: &PlannerView<'_>, last: &Task) -> bool {
         let mut left = last;
         // If the slots have only exchanged their nodes, the search would never end.
         for _ in 0..self.0.len() {
-            let is_later = |arrival: &&Arrival<'_>| arrival.at >= left.status.applied_at && arrival.slot != left.slot;
+            let is_later = |arrival: &&Arrival<'_>| {
+                let is_later_in_log = arrival.version >= left.meta.version || left.status.state != TaskState::Shutdown;
+                arrival.at >= left.status.applied_at && is_later_in_log && arrival.slot != left.slot
+            };
             let newest = left.node.and_then(|node| self.0.get(&node)).filter(is_later);
             let Some(arrival) = newest.filter(|_| left.status.state.is_terminal()) else { return false };
             match arrival.previous.filter(|previous| was_stopped(view, previous)) {

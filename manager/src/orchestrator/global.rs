@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_proto::model::{Availability, DesiredState, Node, NodeId, Slot};
+use skep_proto::model::{Availability, DesiredState, Node, NodeId, NodeState, Slot};
 
 use super::plan::{PlanDraft, stop_task};
 use super::slot::{self, SlotPhase};
@@ -70,10 +70,18 @@ fn reconcile_slot<'a>(
     }
     reaper::reap(view, tasks, draft);
     let phase = slot::phase(view, tasks);
-    if eligibility == Eligibility::Eligible {
+    if eligibility == Eligibility::Eligible || node.is_some_and(|node| keeps_its_place(view, node, tasks)) {
         rollout.add(view, tasks, phase);
     }
     phase
+}
+
+/// Returns whether the slot has its new task, and its node is away only for a moment. The node soon
+/// returns or counts as down. Until then, the update must not stop another task instead.
+fn keeps_its_place(view: &PlannerView<'_>, node: &Node, tasks: &SlotTasks<'_>) -> bool {
+    matches!(node.status.state, NodeState::Disconnected | NodeState::Unknown)
+        && update::under_way(view).is_some()
+        && tasks.head().is_some_and(|head| !view.is_outdated(head))
 }
 
 /// Stops the tasks on a node that must have no task of this service. If the node was removed from

@@ -20,7 +20,9 @@ pub(super) fn plan(view: &PlannerView<'_>, draft: &mut PlanDraft) -> Option<()> 
     }
     let phases: Vec<SlotPhase> = slots.iter().map(|tasks| slot::phase(view, tasks)).collect();
     let replicas = usize::try_from(replicas).unwrap_or(usize::MAX);
+    let room = draft.changes_left();
     let ended = shrink(&slots, &phases, replicas, draft);
+    let is_shrinking = draft.changes_left() < room;
     let staying = slots.iter().enumerate().filter(|(index, _)| !ended.contains(index));
     draft.set_stop_limit(drain::allowed_stops(view, staying.map(|(_, tasks)| tasks)));
     let mut rollout = update::Rollout::default();
@@ -29,7 +31,11 @@ pub(super) fn plan(view: &PlannerView<'_>, draft: &mut PlanDraft) -> Option<()> 
     }
     if view.may_create() {
         rollout.add_missing(grow(view, &slots, &phases, replicas, draft));
-        rollout.advance(view, draft);
+        // The store can refuse the removal of a slot. So the update uses the place of such a slot
+        // only in the next plan.
+        if !is_shrinking {
+            rollout.advance(view, draft);
+        }
     }
     Some(())
 }

@@ -21,11 +21,15 @@
 
 use skep_proto::model::{DesiredState, Moment, Task, TaskFailure, TaskState, UpdateState, UpdateStatus};
 
-use super::plan::{PlanDraft, SuccessorOptions, stop_task};
+use super::plan::{PROPOSED_MAX, PlanDraft, REASONS_MAX, SuccessorOptions, stop_task};
 use super::slot::{SlotPhase, blockers};
 use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{displaced, drain, failure, room, trial};
 use crate::store::Change;
+
+/// Maximum number of running slots that one plan updates. Their changes form one transaction, which
+/// must fit into a proposal. The next plan updates more slots.
+const STOPS_MAX: usize = PROPOSED_MAX / 4;
 
 /// The slots of a service, grouped for the update.
 #[derive(Debug, Default)]
@@ -200,7 +204,17 @@ impl<'a> Rollout<'a> {
         }
         self.check_unplaced(view);
         let mut opening = self.begin(view);
-        for tasks in self.outdated.iter().take(self.free(view)).chain(&self.idle) {
+        let next = &self.outdated[..self.free(view).min(self.outdated.len()).min(STOPS_MAX)];
+        if !next.is_empty() {
+            // The status is written even if it has not changed. The store then refuses the stops if
+            // a user has paused the update or changed the spec since this plan was made.
+            let unchanged = || under_way(view).map(|status| set_status(view, status.clone()));
+            let mut changes: Vec<Change> = opening.take().or_else(unchanged).into_iter().collect();
+            changes.extend(next.iter().flat_map(|tasks| replace(view, tasks, draft)));
+            let slots = || next.iter().map(|tasks| tasks.slot).take(REASONS_MAX).collect::<Vec<_>>();
+            draft.add_atomic(changes, || format!("{:?} get the new spec", slots()));
+        }
+        for tasks in &self.idle {
             let mut changes: Vec<Change> = opening.take().into_iter().collect();
             changes.extend(replace(view, tasks, draft));
             draft.add_atomic(changes, || format!("{:?} gets the new spec", tasks.slot));

@@ -222,6 +222,7 @@ fn last_manager_cannot_be_demoted() {
     assert_eq!(store.state.node(node_id(2)).unwrap().spec.role, NodeRole::Manager);
 }
 
+/// Weakness O23.
 #[test]
 fn two_services_cannot_have_the_same_ingress_port() {
     let mut store = TestStore::with_running_task();
@@ -286,6 +287,7 @@ fn removed_service_frees_its_name_and_ports_immediately() {
     assert!(store.state.service(service_id(1)).is_none());
 }
 
+/// Swarm rule 8.
 #[test]
 fn service_revision_is_kept_while_a_task_uses_it() {
     let mut store = TestStore::with_running_task();
@@ -363,6 +365,7 @@ fn outdated_placement_of_a_task_is_ignored() {
     }
 }
 
+/// Swarm rule 2.
 #[test]
 fn observed_state_of_a_task_never_goes_back() {
     let cases = [

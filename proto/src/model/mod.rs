@@ -38,8 +38,8 @@ pub mod name;
 pub mod node;
 pub mod object;
 pub mod placement;
-pub mod schedule;
 pub mod rollout;
+pub mod schedule;
 pub mod service;
 pub mod spec;
 pub mod task;
@@ -68,8 +68,8 @@ pub use node::{
 };
 pub use object::{FileContent, Object, ObjectContent, ObjectError, ObjectKind, ObjectSpec};
 pub use placement::{Affinity, GenericResource, MoveStatus, Placement, PlacementStatus, Strategy, VolumeNode};
-pub use schedule::{Cron, MissedRuns, Schedule, ScheduleError, Zone};
 pub use rollout::{FailureAction, FailureRatio, Rollback, SlotFailures, SpecHistory, SpecOutcome, SpecRecord};
+pub use schedule::{Cron, MissedRuns, Schedule, ScheduleError, Zone};
 pub use service::{Freshness, Revision, Service, TaskFailure, UpdateState, UpdateStatus};
 pub use spec::{
     ContainerSpec, MinAvailable, Mode, PortConfig, Protocol, PublishMode, Resources, RestartCondition, RestartPolicy,

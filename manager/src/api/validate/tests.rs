@@ -47,6 +47,7 @@ fn malformed_image_reference_is_refused() {
     }
 }
 
+/// Swarm rule 26, weakness O9.
 #[test]
 fn restart_limit_that_can_never_be_reached_is_refused() {
     let check = |delay_ms, attempts, window_ms| {

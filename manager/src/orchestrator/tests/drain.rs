@@ -41,6 +41,7 @@ fn on_node(world: &World, node: u32) -> usize {
     world.state.tasks_on(node_id(node)).filter(|task| task.is_live() && task.holds_resources()).count()
 }
 
+/// Swarm rule 29, weakness O13.
 #[test]
 fn task_on_a_drained_node_stops_after_its_replacement_runs() {
     let (mut world, service) = World::up(2, replicated(1));
@@ -58,6 +59,7 @@ fn task_on_a_drained_node_stops_after_its_replacement_runs() {
     assert_eq!(world.running(service).iter().map(|task| task.node).collect::<Vec<_>>(), [Some(node_id(2))]);
 }
 
+/// Swarm rule 27b, weakness O10b.
 #[test]
 fn task_leaves_a_drained_node_even_if_the_restart_policy_forbids_restarts() {
     let mut spec = replicated(1);

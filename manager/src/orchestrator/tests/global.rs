@@ -64,6 +64,7 @@ fn global_tasks_of_a_removed_node_are_deleted() {
     assert_eq!((nodes(&world, service), world.state.task_count()), (vec![node_id(2)], 1));
 }
 
+/// Swarm rule 24.
 #[test]
 fn update_of_a_global_service_replaces_one_task_at_a_time() {
     let (mut world, service) = World::up(3, spec(Mode::Global));

@@ -1,13 +1,16 @@
 //! Tests of the orchestrator's plans in a small cluster. The tests apply plans until the
 //! orchestrator plans no more changes.
 
+mod backoff;
 mod drain;
+mod failure;
 mod global;
 mod node;
 mod places;
 mod property;
 mod replicated;
 mod restart;
+mod rollback;
 mod run;
 mod single;
 mod trial;
@@ -62,6 +65,17 @@ impl World {
         let service = world.create(spec);
         world.settle(service);
         world.wait(std::time::Duration::from_secs(1));
+        (world, service)
+    }
+
+    /// Creates a cluster at the newest feature level with a service whose update is completed.
+    fn up_at_newest_level(nodes: u32, spec: ServiceSpec) -> (Self, ServiceId) {
+        let mut world = Self::new(nodes);
+        world.create_cluster(5);
+        let service = world.create(spec);
+        world.settle(service);
+        world.wait(std::time::Duration::from_secs(60));
+        world.settle(service);
         (world, service)
     }
 

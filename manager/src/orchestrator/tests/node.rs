@@ -14,6 +14,7 @@ fn never_restarted() -> ServiceSpec {
     spec
 }
 
+/// Swarm rule 30.
 #[test]
 fn new_task_starts_after_the_stop_grace_period_if_the_old_task_does_not_report_its_end() {
     let (mut world, service) = World::up(2, never_restarted());
@@ -39,6 +40,7 @@ fn tasks_on_a_node_with_unknown_state_continue_to_run() {
     assert!(world.plan_once(service).transactions.is_empty());
 }
 
+/// Swarm rule 29.
 #[test]
 fn task_of_a_lost_node_is_kept_until_its_replacement_runs() {
     let (mut world, service) = World::up(2, never_restarted());
@@ -54,6 +56,7 @@ fn task_of_a_lost_node_is_kept_until_its_replacement_runs() {
     assert_eq!(world.running(service)[0].node, Some(node_id(2)));
 }
 
+/// Swarm rule 14.
 #[test]
 fn older_task_of_a_slot_stops_if_both_tasks_run_with_old_specs() {
     let mut spec = replicated(2);
@@ -126,6 +129,7 @@ fn tasks_of_a_removed_node_are_replaced_without_delay() {
     assert_eq!(world.running(service)[0].node, Some(node_id(2)));
 }
 
+/// Swarm rule 5.
 #[test]
 fn tasks_are_marked_as_orphaned_after_their_node_was_down_for_a_day() {
     let (mut world, service) = World::up(1, never_restarted());
@@ -138,6 +142,7 @@ fn tasks_are_marked_as_orphaned_after_their_node_was_down_for_a_day() {
     assert!(world.running(service).is_empty());
 }
 
+/// Swarm rule 3.
 #[test]
 fn task_is_replaced_if_its_node_no_longer_satisfies_the_constraints() {
     let mut spec = never_restarted();

@@ -9,7 +9,7 @@ use skep_proto::model::{
 };
 
 use crate::fixture::{World, node_id, port, replicated, update_without_monitoring};
-use crate::orchestrator::plan;
+use crate::orchestrator::{TaskPlan, plan};
 use crate::store::{Change, TaskPlacement};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -104,4 +104,76 @@ fn slots_that_start_during_an_update_count_towards_its_parallelism() {
     assert_eq!(outcomes.iter().filter(|outcome| outcome.is_err()).count(), 2);
     run_without_scheduler(&mut world, service);
     assert_eq!(serving(&world, service), 1);
+}
+
+/// Applies a plan that was made before the last changes. The store refuses some of its parts.
+fn apply_late(world: &mut World, late: TaskPlan) {
+    let index = world.state.index() + 1;
+    let outcomes = world.state.apply(index, late.transactions, &mut world.changed);
+    assert!(outcomes.iter().any(Result::is_err), "the plan is outdated");
+}
+
+fn plan_now(world: &mut World, service: ServiceId) -> TaskPlan {
+    let seed = world.seed();
+    plan(&world.state, service, (world.now, world.led_since), seed)
+}
+
+#[test]
+fn planned_stop_is_refused_if_a_user_has_reduced_the_parallelism_meanwhile() {
+    let update = UpdateConfig { parallelism: 2, ..update_without_monitoring() };
+    let (mut world, service) = World::up(1, ServiceSpec { update, ..replicated(4) });
+    world.update(service, |spec| spec.task.force_update += 1);
+    world.plan_all(service);
+    world.place();
+    world.run_agents();
+    world.plan_all(service);
+    let first = world.head(service, 1).id;
+    world.report(first, TaskState::Running);
+    let late = plan_now(&mut world, service);
+    world.update(service, |spec| spec.update.parallelism = 1);
+    apply_late(&mut world, late);
+    assert_eq!(serving(&world, service), 3);
+}
+
+#[test]
+fn slot_keeps_its_place_if_its_removal_is_refused() {
+    let (mut world, service) = World::up(1, replicated(3));
+    world.update(service, |spec| spec.task.force_update += 1);
+    world.plan_all(service);
+    world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 2 });
+    let late = plan_now(&mut world, service);
+    world.place();
+    apply_late(&mut world, late);
+    assert_eq!(serving(&world, service), 2);
+}
+
+#[test]
+fn global_slot_keeps_its_place_while_its_daemon_restarts() {
+    let (mut world, service) = World::up(3, ServiceSpec { mode: Mode::Global, ..replicated(0) });
+    world.update(service, |spec| spec.task.force_update += 1);
+    world.plan_all(service);
+    for (state, expected) in [(NodeState::Disconnected, 2), (NodeState::Down, 1)] {
+        world.set_node_state(1, state);
+        world.plan_all(service);
+        assert_eq!(serving(&world, service), expected, "{state:?}");
+    }
+}
+
+#[test]
+fn earlier_start_of_another_slot_does_not_free_a_place_under_a_leader_with_a_slow_clock() {
+    let (mut world, service) = World::up(1, replicated(3));
+    world.update(service, |spec| {
+        spec.mode = Mode::Replicated { replicas: 4 };
+        spec.ports = vec![port(80, 443, PublishMode::Host)];
+    });
+    world.plan_all(service);
+    world.run_agents();
+    // The new slot takes the only room on the node, so the update continues without slot 1.
+    let new = world.head(service, 4).id;
+    assign(&mut world, new, node_id(1));
+    world.run_agents();
+    world.now = world.now - 60 * MINUTE;
+    world.led_since = world.now;
+    run_without_scheduler(&mut world, service);
+    assert_eq!(serving(&world, service), 2, "the new slot and one old slot");
 }

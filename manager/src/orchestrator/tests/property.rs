@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use skep_proto::model::{
-    Availability, DesiredState, Mode, NodeState, RestartCondition, ServiceId, Slot, Task, TaskState, UpdateState,
+    Availability, DesiredState, FailureAction, FailureRatio, Mode, NodeState, RestartCondition, ServiceId, Slot, Task,
+    TaskState, UpdateState,
 };
 
+use crate::api::rollout;
 use crate::fixture::{World, spec};
 
 /// An event that affects a service.
@@ -23,12 +25,18 @@ enum Event {
     Availability(u32, Availability),
     State(u32, NodeState),
     Remove,
+    Action(FailureAction, bool),
+    Pause,
+    Resume,
+    Abort,
+    Rollback,
 }
 
 fn event() -> impl Strategy<Value = Event> {
     use Availability::{Active, Drain, Pause};
     use NodeState::{Down, Ready, Unknown};
     let end = prop_oneof![Just(TaskState::Failed), Just(TaskState::Complete), Just(TaskState::Rejected)];
+    let action = prop_oneof![Just(FailureAction::Pause), Just(FailureAction::Continue), Just(FailureAction::Rollback)];
     prop_oneof![
         8 => Just(Event::Plan),
         4 => Just(Event::Place),
@@ -36,7 +44,9 @@ fn event() -> impl Strategy<Value = Event> {
         2 => (0u64..20_000).prop_map(Event::Wait),
         3 => (any::<usize>(), end).prop_map(|(which, state)| Event::Fail(which, state)),
         1 => (0u32..7).prop_map(Event::Scale),
-        1 => Just(Event::Force),
+        2 => Just(Event::Force),
+        1 => (action, any::<bool>()).prop_map(|(action, tolerates)| Event::Action(action, tolerates)),
+        2 => prop_oneof![Just(Event::Pause), Just(Event::Resume), Just(Event::Abort), Just(Event::Rollback)],
         1 => any::<bool>().prop_map(Event::StartFirst),
         2 => (1u32..4, prop_oneof![Just(Active), Just(Pause), Just(Drain)]).prop_map(|(n, a)| Event::Availability(n, a)),
         2 => (1u32..4, prop_oneof![Just(Ready), Just(Down), Just(Unknown)]).prop_map(|(n, s)| Event::State(n, s)),
@@ -60,6 +70,22 @@ fn apply_event(world: &mut World, service: ServiceId, event: &Event) {
         Event::Availability(node, availability) => world.set_availability(node, availability),
         Event::State(node, state) => world.set_node_state(node, state),
         Event::Remove => world.remove(service),
+        Event::Action(action, tolerates) => world.update(service, |spec| {
+            spec.update.failure_action = action;
+            spec.update.max_failure_ratio = FailureRatio::new(if tolerates { 0.5 } else { 0.0 }).unwrap();
+        }),
+        Event::Pause => rollout::pause(&world.state, world.service(service), world.now)
+            .into_iter()
+            .for_each(|change| world.apply(vec![change])),
+        Event::Resume => {
+            rollout::resume(world.service(service), world.now).into_iter().for_each(|change| world.apply(vec![change]))
+        }
+        Event::Abort => rollout::abort(&world.state, world.service(service), world.now)
+            .into_iter()
+            .for_each(|change| world.apply(vec![change])),
+        Event::Rollback => {
+            rollout::rollback(world.service(service), None).into_iter().for_each(|change| world.apply(vec![change]))
+        }
     }
 }
 
@@ -105,6 +131,7 @@ fn start((mode, condition, max_attempts): (Mode, RestartCondition, Option<u32>))
     let mut spec = spec(mode);
     (spec.task.restart.condition, spec.task.restart.max_attempts) = (condition, max_attempts);
     let mut world = World::new(3);
+    world.create_cluster(5);
     let service = world.create(spec);
     (world, service)
 }
@@ -165,7 +192,7 @@ proptest! {
         apply_event(&mut world, service, &Event::Remove);
         let mut tasks = world.state.task_count();
         for event in &after {
-            if world.state.service(service).is_some() && !matches!(event, Event::Scale(_) | Event::Force | Event::StartFirst(_)) {
+            if world.state.service(service).is_some() && matches!(event, Event::Plan | Event::Place | Event::Agents | Event::Wait(_) | Event::Fail(..) | Event::Availability(..) | Event::State(..)) {
                 apply_event(&mut world, service, event);
             }
             prop_assert!(world.state.task_count() <= tasks);
@@ -177,6 +204,17 @@ proptest! {
     }
 
     #[test]
+    fn no_update_stays_in_progress_for_ever(kind in modes(), events in prop::collection::vec(event(), 1..60)) {
+        let (mut world, service) = start(kind);
+        for event in &events {
+            apply_event(&mut world, service, event);
+        }
+        recover(&mut world, service);
+        let status = world.service(service).update_status.clone();
+        prop_assert!(!status.as_ref().is_some_and(|status| status.replaces && status.state == UpdateState::Updating), "{status:?}");
+    }
+
+    #[test]
     fn every_slot_runs_the_current_spec_after_recovery(kind in modes(), events in prop::collection::vec(event(), 1..60)) {
         let (mut world, service) = start(kind);
         for event in &events {
@@ -185,7 +223,8 @@ proptest! {
         world.update(service, |spec| {
             spec.task.restart.condition = RestartCondition::Any;
             spec.task.restart.max_attempts = None;
-            spec.task.force_update += 1;
+            // A rollback can have reduced the number, so the next one may not be new.
+            spec.task.force_update = u64::MAX;
         });
         recover(&mut world, service);
         let asked = match world.service(service).spec.mode {

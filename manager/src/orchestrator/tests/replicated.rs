@@ -26,6 +26,7 @@ fn service_has_no_tasks_before_its_ports_are_allocated() {
     assert_eq!(world.state.task_count(), 0);
 }
 
+/// Swarm rule 7.
 #[test]
 fn tasks_stay_evenly_distributed_over_the_nodes_after_a_scale_down() {
     let (mut world, service) = World::up(3, replicated(6));
@@ -38,6 +39,7 @@ fn tasks_stay_evenly_distributed_over_the_nodes_after_a_scale_down() {
     assert_eq!(world.live_slots(service), [1, 2, 3, 4, 5, 6]);
 }
 
+/// Swarm rule 7.
 #[test]
 fn failed_tasks_are_removed_before_running_tasks_when_a_service_is_scaled_down() {
     let (mut world, service) = World::up(1, replicated(3));
@@ -71,6 +73,7 @@ fn scaling_a_service_to_zero_deletes_all_its_tasks() {
     assert_eq!(world.state.task_count(), 0);
 }
 
+/// Swarm rule 5.
 #[test]
 fn ended_tasks_are_deleted_when_their_slot_is_removed() {
     let mut spec = replicated(4);

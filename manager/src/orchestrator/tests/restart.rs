@@ -24,6 +24,7 @@ fn runs_again(world: &mut World, service: skep_proto::model::ServiceId, state: T
     !world.running(service).is_empty()
 }
 
+/// Swarm rules 6 and 10.
 #[test]
 fn restart_condition_decides_whether_a_task_restarts() {
     use RestartCondition::{Any, None as Never, OnFailure};
@@ -44,6 +45,7 @@ fn restart_condition_decides_whether_a_task_restarts() {
     }
 }
 
+/// Swarm rules 1, 4 and 25.
 #[test]
 fn successor_of_a_failed_task_starts_after_the_restart_delay() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, None, None));
@@ -59,6 +61,7 @@ fn successor_of_a_failed_task_starts_after_the_restart_delay() {
     assert_eq!(world.running(service).len(), 1);
 }
 
+/// Swarm rule 10.
 #[test]
 fn restart_delay_begins_again_if_the_waiting_successor_fails() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, None, None));
@@ -91,6 +94,7 @@ fn restart_delay_is_ignored_if_a_leader_with_a_fast_clock_has_set_it() {
     assert_eq!(world.running(service).len(), 1);
 }
 
+/// Swarm rule 27.
 #[test]
 fn every_change_of_the_spec_resets_the_restart_counter() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, Some(2), None));
@@ -104,6 +108,7 @@ fn every_change_of_the_spec_resets_the_restart_counter() {
     assert_eq!(world.running(service).len(), 1);
 }
 
+/// Swarm rule 26.
 #[test]
 fn restarts_before_the_restart_window_do_not_count_for_the_restart_limit() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, Some(1), Some(Duration::from_secs(2))));
@@ -113,6 +118,7 @@ fn restarts_before_the_restart_window_do_not_count_for_the_restart_limit() {
     assert!(!runs_again(&mut world, service, TaskState::Failed), "the second restart is recent");
 }
 
+/// Swarm rule 6.
 #[test]
 fn completed_task_does_not_get_a_successor_even_if_the_history_limit_is_zero() {
     for limit in [0, 1, 5, -1] {
@@ -157,4 +163,17 @@ fn program_that_crashes_repeatedly_leaves_a_limited_number_of_old_tasks() {
     let head = world.head(service, 1);
     assert!(head.restarts.is_empty(), "without a limit, no restarts are counted: {}", head.restarts.len());
     assert_eq!(world.running(service).len(), 1);
+}
+
+/// Swarm rule 28, weakness O10.
+#[test]
+fn restart_limit_does_not_need_the_history_of_tasks() {
+    let mut world = World::new(1);
+    world.create_cluster(1);
+    let mut spec = restarting(RestartCondition::Any, Some(4), None);
+    spec.task.restart.max_delay = DELAY;
+    let service = world.create(spec);
+    world.settle(service);
+    assert_eq!([(); 5].map(|()| runs_again(&mut world, service, TaskState::Failed)), [true, true, true, true, false]);
+    assert_eq!(world.state.task_count(), 1);
 }

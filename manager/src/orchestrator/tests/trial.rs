@@ -64,6 +64,7 @@ fn new_service_converges_after_the_monitor_time() {
     assert_eq!((status.state, status.replaces), (UpdateState::Completed, false));
 }
 
+/// Swarm rule 18, weakness O4.
 #[test]
 fn first_failed_task_of_a_new_service_is_recorded() {
     for (end, condition, fails) in [
@@ -146,6 +147,7 @@ fn failed_update_of_a_single_task_is_rolled_back_even_if_the_history_limit_is_ze
     }
 }
 
+/// Swarm rule 9, weakness O2.
 #[test]
 fn restarted_tasks_keep_their_old_spec_while_an_update_is_paused() {
     let (mut world, service) = up_for_a_minute(2, watched(3, false));
@@ -184,6 +186,7 @@ fn new_update_can_replace_a_paused_update() {
     assert_eq!(status(&world, service).state, UpdateState::Completed);
 }
 
+/// Swarm rule 18.
 #[test]
 fn update_waits_for_the_monitor_time_before_it_replaces_the_next_task() {
     let (mut world, service) = up_for_a_minute(1, watched(3, false));
@@ -210,6 +213,7 @@ fn start_first_update_keeps_the_old_task_during_the_monitor_time() {
     assert_eq!(status(&world, service).state, UpdateState::Completed);
 }
 
+/// Swarm rule 22.
 #[test]
 fn monitor_time_begins_again_after_a_leader_change() {
     let (mut world, service) = World::up(1, watched(1, false));
@@ -423,6 +427,7 @@ fn impossible_update_stops_at_most_one_task_even_if_a_node_is_lost() {
     }
 }
 
+/// Weakness O12.
 #[test]
 fn start_first_update_stops_the_old_task_if_only_that_task_blocks_the_new_one() {
     for (own_port, stops) in [(443, true), (444, false)] {
@@ -457,6 +462,7 @@ fn start_first_update_keeps_the_old_task_while_the_new_one_waits_for_the_schedul
     assert_eq!(serving(&world, service, 1), 1);
 }
 
+/// Swarm rule 24, weakness O19.
 #[test]
 fn old_task_on_a_returning_node_is_replaced_after_a_failed_task_was_restarted() {
     let (mut world, service) = up_for_a_minute(3, ServiceSpec { mode: Mode::Global, ..watched(1, false) });
@@ -496,4 +502,22 @@ fn update_of_a_global_service_pauses_if_a_new_task_fails() {
     world.settle(service);
     assert_eq!((serving(&world, service, 1), serving(&world, service, 2)), (3, 0));
     assert_eq!(status(&world, service).state, UpdateState::Paused);
+}
+
+/// Weakness O12.
+#[test]
+fn start_first_update_stops_the_old_task_if_its_reservation_or_the_limit_per_node_is_in_the_way() {
+    for limits_the_count in [false, true] {
+        let mut spec = watched(1, true);
+        match limits_the_count {
+            true => spec.task.placement.max_replicas_per_node = Some(1),
+            false => spec.task.reservations.memory_bytes = 5 << 30,
+        }
+        let (mut world, service) = up_for_a_minute(1, spec);
+        world.update(service, force);
+        world.plan_all(service);
+        world.wait(2 * SECOND);
+        world.plan_all(service);
+        assert_eq!((serving(&world, service, 1), status(&world, service).stopped_first), (0, true));
+    }
 }

@@ -26,6 +26,7 @@ fn updated_slots(world: &World, service: ServiceId) -> usize {
     live.filter(|task| task.spec_version == current).count()
 }
 
+/// Swarm rules 13 and 23.
 #[test]
 fn update_keeps_tasks_that_the_change_does_not_affect() {
     let label = |spec: &mut ServiceSpec| drop(spec.labels.insert("a".to_owned(), "b".to_owned()));
@@ -53,6 +54,7 @@ fn update_keeps_tasks_that_the_change_does_not_affect() {
     }
 }
 
+/// Swarm rule 15.
 #[test]
 fn stop_first_update_starts_the_new_task_after_the_old_one_has_stopped() {
     let (mut world, service) = World::up(1, replicated(1));
@@ -66,6 +68,7 @@ fn stop_first_update_starts_the_new_task_after_the_old_one_has_stopped() {
     assert_eq!(states, [(DesiredState::Shutdown, TaskState::Shutdown), (DesiredState::Running, TaskState::Running)]);
 }
 
+/// Swarm rules 11 and 15.
 #[test]
 fn start_first_update_keeps_the_old_task_until_the_new_one_runs() {
     let (mut world, service) =
@@ -80,6 +83,7 @@ fn start_first_update_keeps_the_old_task_until_the_new_one_runs() {
     assert_eq!(states, [(DesiredState::Shutdown, TaskState::Shutdown), (DesiredState::Running, TaskState::Running)]);
 }
 
+/// Swarm rule 16.
 #[test]
 fn update_parallelism_is_the_maximum_number_of_tasks_that_are_replaced_at_once() {
     for (parallelism, expected) in [(1, 1), (2, 2), (0, 5)] {
@@ -93,6 +97,7 @@ fn update_parallelism_is_the_maximum_number_of_tasks_that_are_replaced_at_once()
     }
 }
 
+/// Swarm rule 16.
 #[test]
 fn update_waits_for_its_delay_before_it_replaces_the_next_task() {
     let delay = Duration::from_secs(30);
@@ -119,6 +124,7 @@ fn update_delay_is_ignored_if_a_leader_with_a_fast_clock_has_started_it() {
     assert_eq!(updated_slots(&world, service), 2);
 }
 
+/// Swarm rule 19.
 #[test]
 fn update_pauses_when_a_new_task_fails() {
     for condition in [RestartCondition::Any, RestartCondition::None] {
@@ -139,6 +145,7 @@ fn update_pauses_when_a_new_task_fails() {
     }
 }
 
+/// Swarm rule 17.
 #[test]
 fn new_slots_of_a_scaled_service_get_tasks_without_waiting_for_the_update() {
     let (mut world, service) = World::up(1, replicated(2));
@@ -153,6 +160,7 @@ fn new_slots_of_a_scaled_service_get_tasks_without_waiting_for_the_update() {
     assert_eq!(updated_slots(&world, service), 5);
 }
 
+/// Swarm rule 21.
 #[test]
 fn second_update_can_begin_before_the_first_one_is_finished() {
     let (mut world, service) = World::up(1, replicated(3));
@@ -189,4 +197,17 @@ fn leader_with_a_slow_clock_finds_the_newest_task() {
         assert_eq!(world.head(service, 1).spec_version, version);
         assert_eq!(world.running(service).len(), 1);
     }
+}
+
+/// Swarm rule 30, weakness O11.
+#[test]
+fn new_task_waits_for_a_stop_grace_period_of_several_minutes() {
+    let mut spec = replicated(1);
+    spec.task.container.stop_grace = Duration::from_secs(300);
+    let (mut world, service) = World::up(1, spec);
+    world.update(service, force);
+    world.plan_all(service);
+    world.wait(Duration::from_secs(300));
+    world.plan_all(service);
+    assert_eq!(world.head(service, 1).desired, DesiredState::Ready);
 }

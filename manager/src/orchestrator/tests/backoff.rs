@@ -1,0 +1,76 @@
+//! Tests of the restart delay that grows with each failure.
+
+use std::time::Duration;
+
+use skep_proto::model::{NodeState, ServiceId, TaskState};
+
+use crate::api::rollout::next_step;
+use crate::fixture::{World, replicated};
+
+/// Ends the task of slot 1 after it has run for some seconds, and waits until its successor runs.
+/// Returns the delay in seconds, or `None` if there is no successor.
+fn delay_after(world: &mut World, service: ServiceId, seconds: u64, end: TaskState) -> Option<u64> {
+    world.wait(Duration::from_secs(seconds));
+    let task = world.head(service, 1).id;
+    world.report(task, end);
+    world.settle(service);
+    world.live_slots(service).first()?;
+    let delay = world.head(service, 1).start_after.unwrap().since(world.now);
+    world.wait(delay - Duration::from_millis(1));
+    world.settle(service);
+    assert!(world.running(service).is_empty(), "the successor waits");
+    world.wait(Duration::from_millis(1));
+    world.settle(service);
+    Some(delay.as_secs())
+}
+
+fn crash(world: &mut World, service: ServiceId) -> Option<u64> {
+    delay_after(world, service, 1, TaskState::Failed)
+}
+
+/// Weakness O8.
+#[test]
+fn restart_delay_doubles_until_a_task_keeps_running() {
+    let (mut world, service) = World::up_at_newest_level(1, replicated(1));
+    assert_eq!([(); 6].map(|()| crash(&mut world, service).unwrap()), [5, 10, 20, 40, 60, 60]);
+    assert_eq!(delay_after(&mut world, service, 60, TaskState::Failed), Some(5));
+    assert_eq!(crash(&mut world, service), Some(10));
+    assert_eq!(delay_after(&mut world, service, 1, TaskState::Complete), Some(5), "exit code 0 is no failure");
+    assert_eq!([(); 2].map(|()| crash(&mut world, service).unwrap()), [5, 10]);
+    world.update(service, |spec| drop(spec.labels.insert("a".to_owned(), "b".to_owned())));
+    assert_eq!(crash(&mut world, service), Some(5), "a new spec resets the delay");
+}
+
+/// Swarm rule 27b, weakness O10b.
+#[test]
+fn lost_node_neither_increases_nor_resets_the_restart_delay() {
+    let (mut world, service) = World::up_at_newest_level(2, replicated(1));
+    crash(&mut world, service);
+    let lost = u32::try_from(world.head(service, 1).node.unwrap().bits()).unwrap();
+    world.set_node_state(lost, NodeState::Down);
+    world.settle(service);
+    world.set_node_state(lost, NodeState::Ready);
+    world.settle(service);
+    assert_eq!(crash(&mut world, service), Some(10));
+}
+
+/// Swarm rules 26 and 28, weakness O9.
+#[test]
+fn growing_delays_do_not_push_restarts_out_of_the_window() {
+    let mut spec = replicated(1);
+    (spec.task.restart.max_attempts, spec.task.restart.window) = (Some(7), Some(Duration::from_secs(50)));
+    let (mut world, service) = World::up_at_newest_level(1, spec);
+    assert_eq!((0..10).map_while(|_| crash(&mut world, service)).count(), 7);
+    let steps: Vec<_> = world.state.tasks().filter_map(|task| next_step(&world.state, task, world.now)).collect();
+    assert_eq!(steps, ["restart limit of 7 reached: update the service to try again"]);
+}
+
+#[test]
+fn waiting_successor_says_when_it_starts() {
+    let (mut world, service) = World::up_at_newest_level(1, replicated(1));
+    crash(&mut world, service);
+    let task = world.head(service, 1).id;
+    world.report(task, TaskState::Failed);
+    world.settle(service);
+    assert_eq!(next_step(&world.state, world.head(service, 1), world.now).unwrap(), "starts in 10s; failed 2 times");
+}

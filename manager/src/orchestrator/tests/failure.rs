@@ -1,0 +1,224 @@
+//! Tests of the failure actions of an update, and of the deadline of its tasks.
+
+use std::time::Duration;
+
+use skep_proto::model::{
+    Constraint, DesiredState, FailureAction, FailureRatio, Mode, RestartCondition, ServiceId, ServiceSpec, Slot, Task,
+    TaskState, UpdateConfig, UpdateState, UpdateStatus,
+};
+
+use crate::api::rollout;
+use crate::api::service_progress::service_progress;
+use crate::fixture::{World, replicated};
+use crate::store::LeaderState;
+
+pub(super) const SECOND: Duration = Duration::from_secs(1);
+
+/// Returns a spec with the image `good` and the default monitor time.
+pub(super) fn reacting(replicas: u32, failure_action: FailureAction) -> ServiceSpec {
+    let mut spec =
+        ServiceSpec { update: UpdateConfig { failure_action, ..UpdateConfig::default() }, ..replicated(replicas) };
+    spec.task.container.image = "good".to_owned();
+    spec
+}
+
+pub(super) fn image(name: &'static str) -> impl FnOnce(&mut ServiceSpec) {
+    move |spec| spec.task.container.image = name.to_owned()
+}
+
+impl World {
+    pub(super) fn update_status(&self, service: ServiceId) -> UpdateStatus {
+        self.service(service).update_status.clone().unwrap()
+    }
+
+    fn image_of(&self, task: &Task) -> &str {
+        &self.service(task.service).revisions[&task.spec_version].task.container.image
+    }
+
+    /// Counts the tasks with this image that run and should run.
+    pub(super) fn serving_image(&self, service: ServiceId, image: &str) -> usize {
+        let serves = |task: &&Task| task.desired == DesiredState::Running && self.image_of(task) == image;
+        self.running(service).into_iter().filter(serves).count()
+    }
+
+    /// Runs the cluster for some seconds. A task fails after one second if `fails` selects it by its
+    /// image and slot.
+    pub(super) fn run_for(&mut self, service: ServiceId, seconds: u32, fails: impl Fn(&str, Slot) -> bool) {
+        for _ in 0..seconds {
+            self.settle(service);
+            self.wait(SECOND);
+            let running = self.running(service).into_iter();
+            let failing: Vec<_> =
+                running.filter(|task| fails(self.image_of(task), task.slot)).map(|task| task.id).collect();
+            failing.into_iter().for_each(|task| self.report(task, TaskState::Failed));
+        }
+        self.settle(service);
+    }
+}
+
+pub(super) fn is_bad(image: &str, _: Slot) -> bool {
+    image.starts_with("bad")
+}
+
+/// Swarm rule 19.
+#[test]
+fn update_with_the_action_continue_reaches_every_slot_but_does_not_converge() {
+    for condition in [RestartCondition::Any, RestartCondition::None] {
+        let mut spec = reacting(3, FailureAction::Continue);
+        spec.task.restart.condition = condition;
+        let (mut world, service) = World::up_at_newest_level(2, spec);
+        let progress = |world: &World| service_progress(&world.state, &LeaderState::default(), service);
+        world.update(service, image("bad"));
+        world.run_for(service, 1, is_bad);
+        assert_eq!(progress(&world).failure, None, "the update goes on");
+        world.run_for(service, 10, is_bad);
+        let status = world.update_status(service);
+        assert_eq!(status.message, "update completed, but new tasks have failed in 3 of 3 slots", "{condition:?}");
+        assert_eq!(world.serving_image(service, "good"), 0);
+        assert!(!progress(&world).converged && progress(&world).failure.is_some());
+        world.run_for(service, 70, |_, _| false);
+        assert_eq!(progress(&world).converged, condition == RestartCondition::Any, "restarted tasks recover");
+    }
+}
+
+/// Swarm rules 18 and 22, weakness O5.
+#[test]
+fn failure_action_applies_when_the_share_of_failed_slots_is_above_the_ratio() {
+    for (last_failing, expected) in [(2, UpdateState::Completed), (3, UpdateState::Paused)] {
+        let mut spec = reacting(5, FailureAction::Pause);
+        spec.update.max_failure_ratio = FailureRatio::new(0.4).unwrap();
+        spec.task.restart.delay = Duration::ZERO;
+        let (mut world, service) = World::up_at_newest_level(2, spec);
+        world.update(service, image("bad"));
+        for _ in 0..4 {
+            world.run_for(service, 7, |image, slot| image == "bad" && slot <= Slot::Replica(last_failing));
+            // Each slot counts once, also for a new leader.
+            world.led_since = world.now;
+        }
+        assert_eq!(world.update_status(service).state, expected);
+        assert_eq!(world.serving_image(service, "good"), if expected == UpdateState::Paused { 5 } else { 0 });
+    }
+}
+
+#[test]
+fn tolerated_failure_is_forgotten_when_the_slot_recovers() {
+    let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Continue));
+    world.update(service, image("bad"));
+    world.run_for(service, 1, is_bad);
+    world.run_for(service, 20, |_, _| false);
+    let status = world.update_status(service);
+    assert_eq!((status.state, status.failure), (UpdateState::Completed, None));
+}
+
+fn nowhere(spec: &mut ServiceSpec) {
+    spec.task.placement.constraints.push(Constraint::new("node.hostname", true, "nowhere"));
+}
+
+/// Weakness O1.
+#[test]
+fn task_without_a_node_triggers_the_failure_action_at_its_deadline() {
+    for (action, expected) in
+        [(FailureAction::Pause, UpdateState::Paused), (FailureAction::Rollback, UpdateState::Completed)]
+    {
+        for start_first in [false, true] {
+            let mut spec = reacting(2, action);
+            (spec.update.deadline, spec.update.start_first) = (30 * SECOND, start_first);
+            let (mut world, service) = World::up_at_newest_level(2, spec);
+            world.update(service, nowhere);
+            let due = world.now + 30 * SECOND;
+            world.run_for(service, 29, is_bad);
+            assert_eq!(
+                (world.update_status(service).state, world.settle(service).wake_at),
+                (UpdateState::Updating, Some(due))
+            );
+            world.run_for(service, 10, is_bad);
+            let status = world.update_status(service);
+            assert_eq!((status.state, world.serving_image(service, "good")), (expected, 2), "{action:?} {start_first}");
+            let failure = status.failure.or(status.rollback.and_then(|rollback| rollback.cause));
+            assert_eq!(failure.unwrap().reason, "it found no suitable node within 30.0s");
+        }
+    }
+}
+
+/// Weakness O1.
+#[test]
+fn task_that_hangs_on_its_node_fails_at_its_deadline() {
+    let (mut world, service) = World::up_at_newest_level(1, reacting(1, FailureAction::Pause));
+    world.update(service, image("slow"));
+    world.plan_all(service);
+    world.place();
+    world.run_agents();
+    world.wait(world.service(service).spec.update.deadline);
+    world.plan_all(service);
+    assert_eq!(world.update_status(service).state, UpdateState::Updating, "the time counts from the request to start");
+    world.wait(world.service(service).spec.update.deadline);
+    world.plan_all(service);
+    assert_eq!(world.update_status(service).failure.unwrap().reason, "it did not start within 600.0s");
+    world.settle(service);
+    assert_eq!(world.serving_image(service, "good"), 1);
+}
+
+#[test]
+fn slot_that_never_had_room_does_not_cause_a_rollback() {
+    let mut spec = reacting(2, FailureAction::Rollback);
+    (spec.update.deadline, spec.update.delay) = (3 * SECOND, 20 * SECOND);
+    spec.task.placement.max_replicas_per_node = Some(1);
+    let (mut world, service) = World::up_at_newest_level(2, spec);
+    world.update(service, |spec| {
+        spec.mode = Mode::Replicated { replicas: 3 };
+        image("new")(spec);
+    });
+    for _ in 0..60 {
+        world.plan_all(service);
+        world.run_agents();
+        for slot in [1, 2] {
+            let task = world.head(service, slot);
+            let (id, if_version, node) = (task.id, task.meta.version, crate::fixture::node_id(slot));
+            world.apply(vec![crate::store::Change::Assign(vec![crate::store::TaskPlacement {
+                task: id,
+                if_version,
+                node,
+            }])]);
+        }
+        world.wait(SECOND);
+    }
+    let status = world.update_status(service);
+    assert_eq!((world.serving_image(service, "new"), status.state, status.rollback), (2, UpdateState::Completed, None));
+    assert_eq!(status.failure.unwrap().slot, Slot::Replica(3), "the wait of the user ends");
+}
+
+/// Weakness O3.
+#[test]
+fn paused_update_replaces_no_task_until_it_is_resumed() {
+    let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Pause));
+    assert!(rollout::pause(&world.state, world.service(service), world.now).is_err(), "nothing is being updated");
+    world.update(service, image("new"));
+    for updated in [0, 1] {
+        assert!(rollout::resume(world.service(service), world.now).is_err());
+        world.apply(vec![rollout::pause(&world.state, world.service(service), world.now).unwrap()]);
+        world.run_for(service, 30, is_bad);
+        assert_eq!((world.serving_image(service, "new"), world.serving_image(service, "good")), (updated, 3 - updated));
+        world.apply(vec![rollout::resume(world.service(service), world.now).unwrap()]);
+        world.settle(service);
+    }
+    world.run_for(service, 30, is_bad);
+    assert_eq!((world.serving_image(service, "new"), world.update_status(service).state), (3, UpdateState::Completed));
+}
+
+/// Weakness O3.
+#[test]
+fn resumed_update_tries_the_failed_slot_again() {
+    for start_first in [false, true] {
+        for condition in [RestartCondition::Any, RestartCondition::None] {
+            let mut spec = reacting(2, FailureAction::Pause);
+            (spec.update.start_first, spec.task.restart.condition) = (start_first, condition);
+            let (mut world, service) = World::up_at_newest_level(2, spec);
+            world.update(service, image("bad"));
+            world.run_for(service, 10, is_bad);
+            world.apply(vec![rollout::resume(world.service(service), world.now).unwrap()]);
+            world.run_for(service, 20, |_, _| false);
+            let status = world.update_status(service);
+            assert_eq!((world.serving_image(service, "bad"), status.failure), (2, None), "{start_first} {condition:?}");
+        }
+    }
+}
