@@ -2,7 +2,8 @@
 //!
 //! This crate only translates between Docker's clients and [`skep_engine`]. The engine manages
 //! containers, images, volumes and events, and has all rules about them. This crate has the names,
-//! messages and JSON formats that Docker's clients expect.
+//! messages and JSON formats that Docker's clients expect. Calls about the swarm become gRPC calls
+//! to the managers. The command line uses the same JSON of the swarm's objects ([`json`]).
 //!
 //! **Input**: a connection that the caller has accepted, on a unix socket or over TLS with client
 //! certificates ([`DockerApi::serve`]). A client can control the whole machine, so the caller must
@@ -33,5 +34,6 @@ mod request;
 mod server;
 mod status;
 
-pub use node::{DaemonSettings, ManagerAddress, NodeInfo, SwarmCluster, SwarmState, SwarmStatus};
+pub use model::swarm as json;
+pub use node::{DaemonSettings, ManagerAddress, NodeInfo, SwarmState, SwarmStatus};
 pub use server::{ApiConfig, ClientStream, DockerApi};

@@ -5,17 +5,20 @@ use std::fmt;
 use std::path::PathBuf;
 
 use ipnet::Ipv4Net;
-use skep_proto::model::ClusterSpec;
+use skep_proto::pb;
 
 /// Tells the API about the swarm of this node.
 pub trait NodeInfo: Send + Sync + fmt::Debug {
     /// Returns the current state of the node in its swarm. The function must not block, because the
     /// API calls it for every ping of a client.
     fn swarm(&self) -> SwarmStatus;
+
+    /// Returns the path of the socket on which the daemon serves its gRPC services.
+    fn control_socket(&self) -> PathBuf;
 }
 
 /// The state and the role of a node in its swarm.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct SwarmStatus {
     /// Whether the node is a member of a swarm.
     pub state: SwarmState,
@@ -31,27 +34,8 @@ pub struct SwarmStatus {
     pub managers: Vec<ManagerAddress>,
     /// Number of nodes in the swarm. 0 on a worker, because only managers know the number.
     pub nodes: usize,
-    /// Description of the cluster. `None` on a worker, because only managers know it.
-    pub cluster: Option<SwarmCluster>,
-}
-
-/// The cluster of a swarm.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SwarmCluster {
-    /// Id of the cluster.
-    pub id: String,
-    /// Version number of the cluster object. Each change increases it.
-    pub version: u64,
-    /// Creation time of the cluster in Unix nanoseconds.
-    pub created_ns: u64,
-    /// Time of the last change of the cluster object in Unix nanoseconds.
-    pub updated_ns: u64,
-    /// Settings of the cluster.
-    pub spec: ClusterSpec,
-    /// PEM of the root certificate.
-    pub root_certificate: String,
-    /// Whether the root certificate is being replaced.
-    pub is_root_changing: bool,
+    /// The cluster without its keys. `None` on a worker, because only managers know it.
+    pub cluster: Option<pb::Cluster>,
 }
 
 /// Whether a node is a member of a swarm, and whether it works there.

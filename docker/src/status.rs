@@ -1,4 +1,4 @@
-//! Chooses the HTTP status and the message for each error of the engine. No other file does this.
+//! Chooses the HTTP status and the message for each error of the engine and of the managers.
 //!
 //! Docker's clients search the messages for certain words: `docker run` pulls an image after "No
 //! such image", and returns the exit code 127 after "executable file not found". So this file uses
@@ -13,10 +13,12 @@ use skep_engine::registry::{RegistryError, SearchError};
 use skep_engine::volume::VolumeError;
 use skep_image_reference::{ImageReference, is_hex};
 use skep_proto::chain::chain;
+use skep_proto::reason::Reason;
 use skep_runtime::RuntimeError;
 use skep_runtime::files::FilesError;
 use skep_runtime::image::ImageError;
 use skep_runtime::network::NetworkError;
+use tonic::{Code, Status};
 
 use crate::error::ApiError;
 
@@ -213,6 +215,38 @@ fn registry_error(error: &RegistryError) -> ApiError {
         RegistryError::Search(SearchError::NoPlatform { .. }) => other(StatusCode::NOT_FOUND, error),
         RegistryError::Image(source) => image_error(source),
         _ => other(StatusCode::INTERNAL_SERVER_ERROR, error),
+    }
+}
+
+impl From<Status> for ApiError {
+    fn from(status: Status) -> Self {
+        let code = match status.code() {
+            _ if Reason::of(&status) == Some(Reason::NotAManager) => StatusCode::SERVICE_UNAVAILABLE,
+            Code::Aborted => return out_of_sequence(),
+            Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
+            Code::NotFound => StatusCode::NOT_FOUND,
+            Code::AlreadyExists => StatusCode::CONFLICT,
+            Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+            Code::PermissionDenied => StatusCode::FORBIDDEN,
+            Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+            Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        Self::new(code, status.message())
+    }
+}
+
+/// Returns the answer to an update that was computed from an old version of an object. Clients that
+/// try again recognize it by its text.
+pub(crate) fn out_of_sequence() -> ApiError {
+    ApiError::internal("rpc error: code = Unknown desc = update out of sequence")
+}
+
+/// Returns the conversion for the errors of a call that looks up one object of the swarm.
+pub(crate) fn lookup_error(kind: &str, name: &str) -> impl FnOnce(Status) -> ApiError {
+    move |status| match status.code() {
+        Code::NotFound => ApiError::not_found(format!("{kind} {name} not found")),
+        _ => status.into(),
     }
 }
 

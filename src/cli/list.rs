@@ -9,6 +9,7 @@ use super::format::error::FormatError;
 use super::format::filter::Filters;
 use super::format::inspect::{InspectFormat, render};
 use super::format::table::{Format, Listing};
+use super::json::without_nulls;
 use super::output::{print, width};
 
 /// Flags of a listing.
@@ -149,18 +150,6 @@ impl PrettyFlags {
         let (objects, errors) = error::split_results(found);
         print(&objects.iter().map(page).collect::<Vec<_>>().join("\n"))?;
         error::all(errors)
-    }
-}
-
-/// Removes all fields that are null, at any depth.
-fn without_nulls(value: Value) -> Value {
-    match value {
-        Value::Object(fields) => {
-            let kept = fields.into_iter().filter(|(_, field)| !field.is_null());
-            Value::Object(kept.map(|(name, field)| (name, without_nulls(field))).collect())
-        }
-        Value::Array(items) => Value::Array(items.into_iter().map(without_nulls).collect()),
-        other => other,
     }
 }
 

@@ -35,7 +35,6 @@ pub(crate) mod format;
 pub(crate) mod image;
 pub(crate) mod info;
 pub(crate) mod inspect;
-pub(crate) mod json;
 pub(crate) mod list;
 pub(crate) mod log;
 pub(crate) mod login;
@@ -59,6 +58,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches};
+pub(crate) use skep_docker::json;
 
 use crate::exit::Exit;
 

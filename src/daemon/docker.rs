@@ -242,6 +242,10 @@ impl NodeInfo for SwarmInfo {
         }
         last.clone()
     }
+
+    fn control_socket(&self) -> PathBuf {
+        self.membership.config().run_dir.join("skep.sock")
+    }
 }
 
 #[cfg(test)]

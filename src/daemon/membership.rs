@@ -50,6 +50,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::address;
 use super::disk::{self, SwarmFile};
 use super::gate::Gate;
+use super::swarm_events::SwarmEvents;
 
 /// Error message for cluster calls on a machine that is not part of a swarm.
 const NOT_IN_A_SWARM: &str = "this node is not a swarm manager: it is not part of a swarm; use `skep swarm init` to make a \
@@ -94,6 +95,8 @@ pub(crate) struct MembershipConfig {
     pub managers: Vec<String>,
     /// The cluster API on the local socket.
     pub gate: Gate,
+    /// Publishes the changes of the swarm as events.
+    pub events: SwarmEvents,
 }
 
 /// The role of this machine in a swarm.
@@ -289,7 +292,10 @@ impl Membership {
         self.start_autolock_task(state);
     }
 
+    /// Lets the cluster API and the events use the manager of this state, if it has one.
     fn update_gate(&self, state: &State) {
+        let manager = if let State::Active(active) = state { active.manager.as_ref() } else { None };
+        self.config.events.follow(manager.map(Manager::store));
         match state {
             State::Inactive => self.config.gate.close_without_manager(NOT_IN_A_SWARM),
             State::Failed(why) => self.config.gate.close(why),

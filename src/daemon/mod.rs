@@ -29,3 +29,4 @@ pub(crate) mod metrics;
 pub(crate) mod options;
 pub(crate) mod run;
 pub(crate) mod service;
+pub(crate) mod swarm_events;

@@ -33,6 +33,7 @@ use super::gate::{AuthorityGate, Gate};
 use super::membership::{Membership, MembershipConfig, STOP_TIME_MAX};
 use super::options::DaemonOptions;
 use super::service::local::LocalService;
+use super::swarm_events::SwarmEvents;
 use super::{disk, metrics};
 use crate::SHIM_WORD;
 use crate::exit::Exit;
@@ -133,6 +134,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
         advertise: options.advertise_addr.clone(),
         managers: options.manager.iter().map(|text| address::remote(text)).collect::<anyhow::Result<_>>()?,
         gate: gate.clone(),
+        events: SwarmEvents::new(engine.events.clone()),
     };
     let socket = listen(&options.run_dir.join("skep.sock"))?;
     let stop = CancellationToken::new();

@@ -29,7 +29,7 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 /// # Errors
 /// If the manager does not answer.
 pub(super) async fn serving<'a>(plan: &'a UpPlan, manager: &Daemon) -> anyhow::Result<Vec<&'a UpNode>> {
-    let request = pb::ListTasksRequest { services: vec![SERVICE.to_owned()], nodes: Vec::new() };
+    let request = pb::ListTasksRequest { services: vec![SERVICE.to_owned()], ..Default::default() };
     let tasks = collect(manager.control().list_tasks(request).await?.into_inner()).await?;
     let runs = |entry: &pb::TaskEntry| {
         let status = entry.task.as_ref().and_then(|task| task.status.as_ref());

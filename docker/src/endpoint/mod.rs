@@ -76,7 +76,11 @@ const TABLES: &[&[Route]] = &[
     event::ROUTES,
     build::ROUTES,
     plugin::ROUTES,
-    swarm::ROUTES,
+    swarm::cluster::ROUTES,
+    swarm::node::ROUTES,
+    swarm::object::ROUTES,
+    swarm::task::ROUTES,
+    swarm::service::ROUTES,
     #[cfg(test)]
     crate::server::tests::ROUTES,
 ];

@@ -54,7 +54,7 @@ impl<'a> EventMessage<'a> {
             kind: event.kind.name(),
             action: &event.action,
             actor: Actor { id: &event.id, attributes: &event.attributes },
-            scope: "local",
+            scope: event.kind.scope(),
             time: event.at_ns / 1_000_000_000,
             time_nano: event.at_ns,
         }
@@ -74,7 +74,7 @@ pub(crate) fn wants_event(filters: &Filters, event: &Event) -> bool {
                 && (filters.allows_prefix_of(kind, &event.id) || filters.allows_prefix_of(kind, name)))
     };
     filters.allows("type", event.kind.name())
-        && filters.allows("scope", "local")
+        && filters.allows("scope", event.kind.scope())
         && wants_action(filters, &event.action)
         && filters.allows_labels(&event.attributes)
         && kinds.iter().all(is_named)

@@ -17,6 +17,8 @@ const RAW: &str = "application/vnd.docker.raw-stream";
 pub(crate) enum OutputStream {
     Stdout = 1,
     Stderr = 2,
+    /// Not output of the program, but the reason why the daemon ends the stream.
+    DaemonError = 3,
 }
 
 impl From<Stream> for OutputStream {

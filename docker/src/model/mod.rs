@@ -16,7 +16,7 @@ mod image;
 mod image_filter;
 mod network;
 mod progress;
-mod swarm;
+pub mod swarm;
 mod system;
 mod volume;
 

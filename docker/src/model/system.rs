@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::swarm::Swarm;
+use super::swarm::cluster::Swarm;
 use super::{ContainerSummary, ImageSummary, Volume};
 use crate::node::{DaemonSettings, SwarmStatus};
 use crate::request::{ApiVersion, NEWEST, OLDEST, rfc3339_ns};

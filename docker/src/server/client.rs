@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::server::TlsStream;
 
-use super::sys::is_everything_read;
+use super::sys::{is_everything_read, watch_writes};
 
 /// Time between two checks whether a client has closed its socket.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,6 +30,10 @@ const HEAD_CHECKS_MAX: usize = 1000;
 /// exists. Without this check, the daemon would never notice that a client's machine has lost
 /// power.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
+
+/// Time for which the server still reads from a client that has closed its socket. So the server
+/// carries out the last request of a client that does not wait for the answer.
+const LAST_REQUEST_TIME: Duration = Duration::from_millis(200);
 
 /// A connection that [`super::DockerApi::serve`] accepts.
 pub trait ClientStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {
@@ -64,9 +68,6 @@ pub(crate) struct ClientConnection {
 
 impl ClientConnection {
     pub(super) fn new(stream: impl ClientStream, early: Bytes) -> Self {
-        // Sockets that are not TCP refuse these options and do not need them.
-        let _ = rustix::net::sockopt::set_socket_keepalive(stream.socket(), true);
-        let _ = rustix::net::sockopt::set_tcp_keepidle(stream.socket(), KEEPALIVE_IDLE);
         Self { stream: Box::new(stream), early }
     }
 
@@ -98,6 +99,27 @@ impl ClientConnection {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         })
+    }
+}
+
+/// Returns a future that ends when the client has closed its socket completely. A client that has
+/// closed only its sending side still waits for the answer. Over TCP, the two cases look the same
+/// until the next write or the next keepalive probe fails.
+pub(super) fn hang_up(socket: BorrowedFd<'_>) -> impl Future<Output = ()> + Send + use<> {
+    // Sockets that are not TCP refuse these options and do not need them.
+    let _ = rustix::net::sockopt::set_socket_keepalive(socket, true);
+    let _ = rustix::net::sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE);
+    let copy = socket.try_clone_to_owned().and_then(watch_writes);
+    async move {
+        // Without a free file descriptor, only a failed write ends the connection.
+        let Ok(copy) = copy else { return std::future::pending().await };
+        while let Ok(mut event) = copy.writable().await {
+            if event.ready().is_write_closed() {
+                break;
+            }
+            event.clear_ready();
+        }
+        tokio::time::sleep(LAST_REQUEST_TIME).await;
     }
 }
 

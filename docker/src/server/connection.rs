@@ -13,7 +13,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
 use super::api::ApiState;
-use super::client::{ClientConnection, ClientStream};
+use super::client::{ClientConnection, ClientStream, hang_up};
 use super::dispatch::dispatch;
 use super::reply::{ReplyBody, Takeover};
 
@@ -31,13 +31,16 @@ pub(super) async fn serve(api: Arc<ApiState>, stream: impl ClientStream) {
     let (takeovers, mut taken) = mpsc::channel(1);
     let state = Arc::clone(&api);
     let service = service_fn(move |request| answer(Arc::clone(&state), request, takeovers.clone()));
+    let gone = hang_up(stream.socket());
     let mut connection = http1::Builder::new()
+        .half_close(true)
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIME_MAX)
         .serve_connection(TokioIo::new(stream), service);
     let takeover = tokio::select! {
         result = &mut connection => return log_end(result),
         Some(takeover) = taken.recv() => takeover,
+        () = gone => return,
         () = api.stop.cancelled() => {
             std::pin::Pin::new(&mut connection).graceful_shutdown();
             // The streams end now, and the calls in progress can finish.

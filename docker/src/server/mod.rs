@@ -21,9 +21,9 @@
 //! the head of the answer, because the HTTP client of Python loses data that arrive together with
 //! the head.
 //!
-//! **Disconnected clients.** hyper notices the end of a connection while it waits for an answer. On
-//! a hijacked connection, the end of the client's input only means that the client has nothing more
-//! to send. So `attach.rs` regularly asks the kernel whether the client has closed the socket.
+//! **Disconnected clients.** The end of a client's input only means that the client has nothing
+//! more to send. So `connection.rs` and `attach.rs` ask the kernel whether the client has closed
+//! the socket.
 //!
 //! **Shutdown.** [`DockerApi::close`] ends all streams and hijacked connections, and waits for the
 //! calls that are in progress.

@@ -1,10 +1,12 @@
 //! Asks the kernel about sockets.
-#![expect(unsafe_code, reason = "SIOCOUTQ has no safe wrapper")]
+#![expect(unsafe_code, reason = "SIOCOUTQ and the registration of a descriptor have no safe wrappers")]
 
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 
 use rustix::ioctl::{Getter, Opcode, ioctl};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 
 /// The request for the number of sent bytes that the other side has not read yet. *Source:*
 /// `SIOCOUTQ` in unix(7) and `linux/sockios.h`. This constant has the same value on amd64 and
@@ -20,6 +22,15 @@ pub(super) fn is_everything_read(socket: BorrowedFd<'_>) -> io::Result<bool> {
     let unread = unsafe { Getter::<SIOCOUTQ, i32>::new() };
     // SAFETY: this request only writes its answer, and `Getter` has room for it.
     Ok(unsafe { ioctl(socket, unread) }? == 0)
+}
+
+/// Registers a socket with tokio, which then reports when the socket is writable or closed.
+///
+/// # Errors
+/// If the kernel cannot watch the socket.
+pub(super) fn watch_writes(socket: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+    // SAFETY: the `AsyncFd` owns the descriptor, so it stays open and the same until the drop.
+    Ok(unsafe { AsyncFd::register_with_interest(socket, Interest::WRITABLE) }?)
 }
 
 #[cfg(test)]

@@ -139,6 +139,10 @@ impl NodeInfo for NoSwarm {
     fn swarm(&self) -> SwarmStatus {
         SwarmStatus::default()
     }
+
+    fn control_socket(&self) -> std::path::PathBuf {
+        "/dev/null".into()
+    }
 }
 
 /// Returns an API without containers and images. Its engine stores files in `dir`.
@@ -286,6 +290,15 @@ async fn stream_sends_its_status_at_once_and_ends_when_the_client_disconnects() 
     timeout(STEP_TIME_MAX, session.served).await.unwrap().unwrap();
     tasks.close();
     timeout(STEP_TIME_MAX, tasks.wait()).await.expect("the producer of the stream continues");
+}
+
+#[tokio::test]
+async fn client_that_closes_its_sending_side_gets_its_answer() {
+    let mut session = Session::begin().await;
+    session.send("GET /info HTTP/1.1\r\nHost: x\r\n\r\n").await;
+    session.client.shutdown().await.unwrap();
+    assert!(session.read_to_end().await.starts_with(b"HTTP/1.1 200"));
+    session.wait_for_end().await;
 }
 
 #[tokio::test]

@@ -54,6 +54,10 @@ impl NodeInfo for NoSwarm {
     fn swarm(&self) -> SwarmStatus {
         SwarmStatus::default()
     }
+
+    fn control_socket(&self) -> PathBuf {
+        "/dev/null".into()
+    }
 }
 
 /// The environment of one test.

@@ -74,6 +74,7 @@ pub use details::{
     WaitedExit,
 };
 pub use error::ContainerError;
+pub use name::generated as generated_name;
 pub use run::{
     CommitRequest, Containers, ContainersConfig, FoundFiles, RemoveRequest, StopRequest, UpdateRequest, WaitCondition,
     WriteFilesOptions,

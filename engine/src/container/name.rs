@@ -38,7 +38,7 @@ pub(super) fn valid(text: &str) -> Option<&str> {
 /// Returns a name such as `eager_turing`. `random` selects the words. `tries` is the number of
 /// generated names that were already in use. After [`PLAIN_TRIES`] tries, the name ends with a
 /// number, because most names without a number may be in use.
-pub(super) fn generated(random: u64, tries: u32) -> String {
+pub fn generated(random: u64, tries: u32) -> String {
     let [first, second, third, fourth, ..] = random.to_ne_bytes();
     let word = |words: &[&'static str; 64], byte: u8| words[usize::from(byte % 64)];
     let plain = format!("{}_{}", word(&ADJECTIVES, first), word(&SURNAMES, second));

@@ -18,6 +18,16 @@ pub enum EventKind {
     Network,
     /// The daemon itself.
     Daemon,
+    /// A service of the swarm.
+    Service,
+    /// A node of the swarm.
+    Node,
+    /// A config of the swarm.
+    Config,
+    /// A secret of the swarm.
+    Secret,
+    /// A network of the swarm.
+    SwarmNetwork,
 }
 
 impl EventKind {
@@ -28,8 +38,21 @@ impl EventKind {
             Self::Container => "container",
             Self::Image => "image",
             Self::Volume => "volume",
-            Self::Network => "network",
+            Self::Network | Self::SwarmNetwork => "network",
             Self::Daemon => "daemon",
+            Self::Service => "service",
+            Self::Node => "node",
+            Self::Config => "config",
+            Self::Secret => "secret",
+        }
+    }
+
+    /// Returns `swarm` for an object of the swarm, and `local` for an object of this machine.
+    #[must_use]
+    pub fn scope(self) -> &'static str {
+        match self {
+            Self::Container | Self::Image | Self::Volume | Self::Network | Self::Daemon => "local",
+            Self::Service | Self::Node | Self::Config | Self::Secret | Self::SwarmNetwork => "swarm",
         }
     }
 }

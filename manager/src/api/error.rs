@@ -44,6 +44,12 @@ pub enum ApiError {
         /// The requested name.
         to: String,
     },
+    /// A request that changes labels contains other data than the config or secret.
+    #[error("update {what}: its data differs, and only updates to Labels are allowed; give the new data a new name")]
+    OtherData {
+        /// Kind and name of the object.
+        what: String,
+    },
     /// The maximum number of backups is already running.
     #[error("take a backup: two others are already running; try again when one of them is finished")]
     Backups,

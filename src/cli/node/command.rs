@@ -98,7 +98,7 @@ async fn tasks(daemon: &Daemon, flags: &NodeTasksFlags) -> anyhow::Result<Exit> 
     let mut requests = Vec::new();
     for word in &flags.nodes {
         let node = resolve_self(daemon, word).await;
-        requests.push(node.map(|node| pb::ListTasksRequest { services: Vec::new(), nodes: vec![node] }));
+        requests.push(node.map(|node| pb::ListTasksRequest { nodes: vec![node], ..Default::default() }));
     }
     run_tasks(daemon, &flags.tasks, requests).await
 }

@@ -93,7 +93,7 @@ struct TaskDisplay {
 /// # Errors
 /// If a service does not exist or a flag is invalid.
 pub(super) async fn run_for_services(daemon: &Daemon, flags: ServiceTasksFlags) -> anyhow::Result<Exit> {
-    let of = |service| pb::ListTasksRequest { services: vec![service], nodes: Vec::new() };
+    let of = |service| pb::ListTasksRequest { services: vec![service], ..Default::default() };
     run(daemon, &flags.tasks, flags.services.into_iter().map(of).map(Ok).collect()).await
 }
 

@@ -1,13 +1,11 @@
 //! Reports the state of the membership to the Docker API.
 
-use skep_docker::{ManagerAddress, SwarmCluster, SwarmState, SwarmStatus};
+use skep_docker::{ManagerAddress, SwarmState, SwarmStatus};
 use skep_manager::run::Manager;
 use skep_proto::model::Cluster;
+use skep_proto::pb;
 
 use super::{Active, Membership, State};
-
-/// Number of nanoseconds in a millisecond.
-const NANOS: u64 = 1_000_000;
 
 impl Membership {
     /// Returns the state of this machine in a swarm. Returns `None` while the state changes,
@@ -27,18 +25,27 @@ impl Membership {
 
 fn active_status(active: &Active) -> SwarmStatus {
     let manager = active.manager.as_ref();
-    let addresses = super::status::manager_addresses(active);
-    let address = |address: String| ManagerAddress { node_id: String::new(), address };
     SwarmStatus {
         state: SwarmState::Active,
         node_id: active.identity.node.to_string(),
         node_address: host(&active.swarm.advertise).to_owned(),
         is_manager: manager.is_some(),
         error: manager.and_then(Manager::read_only).unwrap_or_default(),
-        managers: addresses.into_iter().map(address).collect(),
+        managers: managers(active),
         nodes: manager.and_then(Manager::summary).map_or(0, |summary| summary.nodes as usize),
         cluster: manager.and_then(|manager| manager.store().read().cluster().map(|cluster| cluster_info(cluster))),
     }
+}
+
+/// Returns the managers of the swarm. A worker knows only their addresses.
+fn managers(active: &Active) -> Vec<ManagerAddress> {
+    let Some(manager) = &active.manager else {
+        let addresses = super::status::manager_addresses(active).into_iter();
+        return addresses.map(|address| ManagerAddress { node_id: String::new(), address }).collect();
+    };
+    let state = manager.store().read();
+    let known = state.managers().filter_map(|node| Some((node.id, node.manager.as_ref()?)));
+    known.map(|(id, status)| ManagerAddress { node_id: id.to_string(), address: status.address.clone() }).collect()
 }
 
 /// Returns the host in an address of the form `HOST:PORT`. The address of a worker has no port.
@@ -51,15 +58,16 @@ fn host(address: &str) -> &str {
     }
 }
 
-fn cluster_info(cluster: &Cluster) -> SwarmCluster {
-    SwarmCluster {
-        id: cluster.id.to_string(),
-        version: cluster.meta.version,
-        created_ns: cluster.meta.created_at.0.saturating_mul(NANOS),
-        updated_ns: cluster.meta.updated_at.0.saturating_mul(NANOS),
-        spec: cluster.spec,
+/// Returns the parts of the cluster object that are not secret.
+fn cluster_info(cluster: &Cluster) -> pb::Cluster {
+    let (version, created_at, updated_at) =
+        (cluster.meta.version, cluster.meta.created_at.0, cluster.meta.updated_at.0);
+    pb::Cluster {
+        meta: Some(pb::Meta { id: cluster.id.to_bytes(), version, created_at, updated_at }),
+        spec: Some((&cluster.spec).into()),
         root_certificate: cluster.root_certificate.clone(),
-        is_root_changing: cluster.rotation.is_some(),
+        rotation: cluster.rotation.as_ref().map(|_| pb::RootRotation::default()),
+        ..Default::default()
     }
 }
 

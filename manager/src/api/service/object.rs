@@ -59,10 +59,19 @@ impl ControlService {
         &self,
         request: pb::UpdateObjectRequest,
     ) -> Result<pb::ObjectReply, ApiError> {
-        let pb::UpdateObjectRequest { kind, r#ref, version: if_version, labels } = request;
+        let pb::UpdateObjectRequest { kind, r#ref, version: if_version, labels, expected_data } = request;
         let kind = object_kind(kind)?;
         check_labels(kind, &labels)?;
-        let id = lookup::object(&self.store.read(), kind, &r#ref)?.id;
+        let object = |state: &State| {
+            let object = lookup::object(state, kind, &r#ref)?;
+            let is_same = expected_data.is_empty() || object.spec.content.data() == expected_data.as_slice();
+            if is_same {
+                Ok(object.id)
+            } else {
+                Err(ApiError::OtherData { what: format!("{kind} {}", object.spec.name) })
+            }
+        };
+        let id = object(&self.store.read())?;
         if if_version == 0 {
             return Err(ApiError::NoVersion { what: format!("{kind} {ref}") });
         }

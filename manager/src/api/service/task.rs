@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use skep_proto::model::{NodeId, ServiceId, Task, TaskId, TaskState};
+use skep_proto::model::{NodeId, Service, ServiceId, Task, TaskId, TaskState};
 use skep_proto::pb;
 use tonic::Status;
 
@@ -14,13 +14,14 @@ use crate::store::{LeaderState, State};
 impl ControlService {
     pub(super) fn tasks(&self, request: &pb::ListTasksRequest) -> Result<ReplyStream<pb::TaskEntry>, ApiError> {
         let ids = requested_tasks(&self.store.read(), request)?;
-        Ok(stream_entries(self.store.clone(), &ids, PAGE_MAX, entry))
+        let convert = if request.with_spec { entry_with_spec } else { entry };
+        Ok(stream_entries(self.store.clone(), &ids, PAGE_MAX, convert))
     }
 
     pub(super) fn task(&self, word: &str) -> Result<pb::TaskEntry, ApiError> {
         let state = self.store.read();
         let id = lookup::task(&state, word)?.id;
-        Ok(entry(&state, &self.store.leader_state(), id).ok_or_else(|| lookup::not_found("task", &id))?)
+        Ok(entry_with_spec(&state, &self.store.leader_state(), id).ok_or_else(|| lookup::not_found("task", &id))?)
     }
 
     pub(super) fn read_logs(
@@ -59,12 +60,39 @@ fn requested_tasks(state: &State, request: &pb::ListTasksRequest) -> Result<Vec<
         request.nodes.iter().map(|word| lookup::node(state, word).map(|node| node.id)).collect();
     let (services, nodes) = (services?, nodes?);
     let on_node = |task: &&Task| nodes.is_empty() || task.node.is_some_and(|node| nodes.contains(&node));
-    let ids = |tasks: &mut dyn Iterator<Item = &Task>| tasks.filter(on_node).map(|task| task.id).collect();
-    Ok(match (services.is_empty(), nodes.is_empty()) {
-        (true, true) => ids(&mut state.tasks()),
-        (true, false) => ids(&mut nodes.iter().flat_map(|&node| state.tasks_on(node))),
-        (false, _) => ids(&mut services.iter().flat_map(|&id| state.slots(id)).flat_map(|(_, tasks)| tasks)),
+    if services.is_empty() && request.service_labels.is_empty() && !request.only_current {
+        return Ok(match nodes.is_empty() {
+            true => state.tasks().map(|task| task.id).collect(),
+            false => nodes.iter().flat_map(|&node| state.tasks_on(node)).map(|task| task.id).collect(),
+        });
+    }
+    let named = services.iter().filter_map(|&id| state.service(id));
+    let all = services.is_empty().then(|| state.services()).into_iter().flatten();
+    let mut ids = Vec::new();
+    for service in named.chain(all).filter(|service| has_labels(service, &request.service_labels)) {
+        let freshness = service.freshness();
+        let is_current = |task: &Task| match &service.job_status {
+            Some(job) => job.runs.last().is_some_and(|run| run.iteration == task.job_iteration),
+            None => freshness.is_current(task, || state.node(task.node?).map(AsRef::as_ref)),
+        };
+        let tasks = state.slots(service.id).flat_map(|(_, tasks)| tasks).filter(on_node);
+        ids.extend(tasks.filter(|task| !request.only_current || is_current(task)).map(|task| task.id));
+    }
+    Ok(ids)
+}
+
+/// Returns whether the service has all these labels. A label without `=` matches any value.
+fn has_labels(service: &Service, wanted: &[String]) -> bool {
+    wanted.iter().all(|label| match label.split_once('=') {
+        Some((key, value)) => service.spec.labels.get(key).is_some_and(|found| found == value),
+        None => service.spec.labels.contains_key(label),
     })
+}
+
+fn entry_with_spec(state: &State, leader_state: &LeaderState, id: TaskId) -> Option<pb::TaskEntry> {
+    let task = state.task(id)?;
+    let revision = state.service(task.service).and_then(|service| service.revision_of(task));
+    Some(pb::TaskEntry { spec: revision.map(|revision| (&revision.task).into()), ..entry(state, leader_state, id)? })
 }
 
 fn entry(state: &State, leader_state: &LeaderState, id: TaskId) -> Option<pb::TaskEntry> {
@@ -83,6 +111,7 @@ fn entry(state: &State, leader_state: &LeaderState, id: TaskId) -> Option<pb::Ta
         node_down: lost.is_some(),
         node_down_since: lost.map_or(0, |status| status.since.0),
         node_down_reason: lost.map(|status| status.message.clone()).unwrap_or_default(),
+        spec: None,
     })
 }
 

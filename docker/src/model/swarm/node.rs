@@ -1,25 +1,18 @@
 //! Converts nodes to the JSON of Docker's API.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
 use skep_proto::pb;
 
-use super::{meta_id, text_or_null, time};
-use crate::cli::format::units::go_duration;
+use super::parts::{map_or_null, text_or_null, true_or_null, with_meta};
+use super::spec::generic_resources;
 
 /// Returns a node as `node inspect` shows it.
-pub(crate) fn node(entry: &pb::NodeEntry) -> Value {
+pub fn node(entry: &pb::NodeEntry) -> Value {
     let node = entry.node.clone().unwrap_or_default();
-    let meta = node.meta.clone().unwrap_or_default();
     let spec = node.spec.clone().unwrap_or_default();
     let status = node.status.clone().unwrap_or_default();
     let about = node.description.clone().unwrap_or_default();
-    json!({
-        "ID": meta_id(node.meta.as_ref()),
-        "Version": {"Index": meta.version},
-        "CreatedAt": time(meta.created_at),
-        "UpdatedAt": time(meta.updated_at),
+    let fields = json!({
         "Spec": {
             "Labels": spec.labels,
             "Role": role_word(spec.role),
@@ -33,24 +26,28 @@ pub(crate) fn node(entry: &pb::NodeEntry) -> Value {
             "ClockSkew": entry.clock_ahead_ms.map_or(Value::Null, |ms| clock_skew(ms).into()),
         },
         "ManagerStatus": node.manager.as_ref().map_or(Value::Null, |manager| self::manager(entry, manager)),
-    })
+    });
+    with_meta(node.meta.as_ref(), fields)
 }
 
 fn description(part: &pb::NodeDescription) -> Value {
     let platform = part.platform.clone().unwrap_or_default();
     let resources = part.resources.unwrap_or_default();
-    let labels = if part.engine_labels.is_empty() { Value::Null } else { json!(part.engine_labels) };
     json!({
         "Hostname": part.hostname,
         "Platform": {"Architecture": platform.architecture, "OS": platform.os},
-        "Resources": {"NanoCPUs": resources.nano_cpus, "MemoryBytes": resources.memory_bytes},
-        "Engine": {"EngineVersion": part.engine_version, "Labels": labels},
+        "Resources": {
+            "NanoCPUs": resources.nano_cpus,
+            "MemoryBytes": resources.memory_bytes,
+            "GenericResources": generic_resources(&part.generic_resources),
+        },
+        "Engine": {"EngineVersion": part.engine_version, "Labels": map_or_null(&part.engine_labels)},
     })
 }
 
 fn manager(entry: &pb::NodeEntry, manager: &pb::ManagerStatus) -> Value {
     json!({
-        "Leader": if entry.leader { Value::Bool(true) } else { Value::Null },
+        "Leader": true_or_null(entry.leader),
         "Reachability": if entry.reachable { "reachable" } else { "unreachable" },
         "Addr": manager.address,
     })
@@ -58,14 +55,22 @@ fn manager(entry: &pb::NodeEntry, manager: &pb::ManagerStatus) -> Value {
 
 /// Returns the difference between the node's clock and the leader's clock, rounded to a tenth of a
 /// second: `+12.3s` if the node's clock is ahead, `-10m0s` if it is behind.
-pub(crate) fn clock_skew(ahead_ms: i64) -> String {
+pub fn clock_skew(ahead_ms: i64) -> String {
     let tenths = (ahead_ms.unsigned_abs() + 50) / 100;
     let sign = if ahead_ms < 0 && tenths > 0 { '-' } else { '+' };
-    format!("{sign}{}", go_duration(Duration::from_millis(tenths * 100)))
+    let (hours, minutes) = (tenths / 36_000, tenths / 600 % 60);
+    let fraction = if tenths.is_multiple_of(10) { String::new() } else { format!(".{}", tenths % 10) };
+    let seconds = format!("{}{fraction}s", tenths / 10 % 60);
+    match (hours, minutes) {
+        _ if (1..10).contains(&tenths) => format!("{sign}{}ms", tenths * 100),
+        (0, 0) => format!("{sign}{seconds}"),
+        (0, _) => format!("{sign}{minutes}m{seconds}"),
+        _ => format!("{sign}{hours}h{minutes}m{seconds}"),
+    }
 }
 
 /// Returns the name of a role.
-pub(crate) fn role_word(role: i32) -> &'static str {
+pub fn role_word(role: i32) -> &'static str {
     match pb::NodeRole::try_from(role) {
         Ok(pb::NodeRole::Worker) => "worker",
         Ok(pb::NodeRole::Manager) => "manager",
@@ -74,7 +79,7 @@ pub(crate) fn role_word(role: i32) -> &'static str {
 }
 
 /// Returns the name of an availability.
-pub(crate) fn availability_word(availability: i32) -> &'static str {
+pub fn availability_word(availability: i32) -> &'static str {
     match pb::Availability::try_from(availability) {
         Ok(pb::Availability::Active) => "active",
         Ok(pb::Availability::Pause) => "pause",
@@ -84,7 +89,7 @@ pub(crate) fn availability_word(availability: i32) -> &'static str {
 }
 
 /// Returns the name of a node's state.
-pub(crate) fn state_word(state: i32) -> &'static str {
+pub fn state_word(state: i32) -> &'static str {
     match pb::NodeState::try_from(state) {
         Ok(pb::NodeState::Ready) => "ready",
         Ok(pb::NodeState::Down) => "down",
@@ -96,6 +101,12 @@ pub(crate) fn state_word(state: i32) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn clock_skew_is_printed_like_a_duration_in_go() {
+        let shown = [-20, 250, 12_340, -600_000, 3_661_000].map(clock_skew);
+        assert_eq!(shown, ["+0s", "+300ms", "+12.3s", "-10m0s", "+1h1m1s"]);
+    }
 
     #[test]
     fn node_json_has_the_same_fields_as_in_docker() {

@@ -4,29 +4,26 @@ use serde_json::{Value, json};
 use skep_proto::pb;
 use skep_proto::pb::object_spec::Content;
 
-use super::{base64, meta_id, text_or_null, time};
+use super::parts::{base64, text_or_null, with_meta};
 
 /// Returns a config or secret as `inspect` shows it. Managers never send the data of a secret, so
 /// its `Data` is null.
-pub(crate) fn object(object: &pb::Object) -> Value {
-    let (meta, spec) = (object.meta.clone().unwrap_or_default(), object.spec.clone().unwrap_or_default());
+pub fn object(object: &pb::Object) -> Value {
+    let spec = object.spec.clone().unwrap_or_default();
     let file = match spec.content {
         Some(Content::Config(file) | Content::Secret(file)) => file,
-        Some(Content::Network(_)) | None => pb::FileContent::default(),
+        _ => pb::FileContent::default(),
     };
     let template = &file.template_driver;
-    json!({
-        "ID": meta_id(object.meta.as_ref()),
-        "Version": {"Index": meta.version},
-        "CreatedAt": time(meta.created_at),
-        "UpdatedAt": time(meta.updated_at),
+    let fields = json!({
         "Spec": {
             "Name": spec.name,
             "Labels": spec.labels,
             "Data": text_or_null(&base64(&file.data)),
             "Templating": if template.is_empty() { Value::Null } else { json!({"Name": template}) },
         },
-    })
+    });
+    with_meta(object.meta.as_ref(), fields)
 }
 
 #[cfg(test)]
@@ -43,7 +40,8 @@ mod tests {
 
     #[test]
     fn config_json_has_the_same_fields_as_in_docker() {
-        let file = pb::FileContent { data: b"hello\n".to_vec(), template_driver: "golang".into() };
+        let mut file = pb::FileContent { data: b"hello\n".to_vec(), ..Default::default() };
+        file.template_driver.push_str("golang");
         let wanted = json!({
             "ID": "0000000000000000000000000",
             "Version": {"Index": 14},

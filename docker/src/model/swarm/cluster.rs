@@ -1,17 +1,25 @@
-//! The description of the swarm in the answer of `/info`.
-
-use std::time::Duration;
+//! The description of the swarm in the answers of `/info` and `/swarm`.
 
 use serde::Serialize;
-use skep_proto::model::ClusterSpec;
+use serde_json::{Value, json};
+use skep_proto::model::RaftTiming;
+use skep_proto::model::moment::millis;
+use skep_proto::pb;
 
-use crate::node::{SwarmCluster, SwarmStatus};
-use crate::request::rfc3339_ns;
+use super::parts::{nanos, with_meta};
+use crate::node::SwarmStatus;
+
+/// The range from which overlay networks get their subnets, if the cluster has no other.
+const ADDRESS_POOL_DEFAULT: &str = "10.0.0.0/8";
+/// The default prefix length of these subnets.
+const SUBNET_BITS_DEFAULT: u32 = 24;
+/// The default UDP port of VXLAN.
+const DATA_PATH_PORT_DEFAULT: u32 = 4789;
 
 /// The swarm in `/info`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Swarm {
+pub(crate) struct Swarm {
     #[serde(rename = "NodeID")]
     node_id: String,
     node_addr: String,
@@ -24,7 +32,7 @@ pub(super) struct Swarm {
     #[serde(skip_serializing_if = "Option::is_none")]
     managers: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    cluster: Option<Cluster>,
+    cluster: Option<Value>,
 }
 
 #[derive(Debug, Serialize)]
@@ -36,7 +44,7 @@ struct RemoteManager {
 }
 
 impl Swarm {
-    pub(super) fn new(status: SwarmStatus) -> Self {
+    pub(crate) fn new(status: SwarmStatus) -> Self {
         let managers: Vec<RemoteManager> = status
             .managers
             .into_iter()
@@ -44,7 +52,7 @@ impl Swarm {
             .collect();
         // The `docker` command crashes if `ControlAvailable` is true but `Cluster` is missing. So a
         // manager that does not know the cluster yet sets neither of them.
-        let cluster = status.cluster.filter(|_| status.is_manager).map(|cluster| Cluster::new(&cluster));
+        let cluster = status.cluster.filter(|_| status.is_manager).map(|cluster| cluster_info(&cluster));
         Self {
             node_id: status.node_id,
             node_addr: status.node_address,
@@ -59,71 +67,48 @@ impl Swarm {
     }
 }
 
-/// The description of the cluster, without the join tokens.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Cluster {
-    #[serde(rename = "ID")]
-    id: String,
-    version: ObjectVersion,
-    created_at: String,
-    updated_at: String,
-    spec: serde_json::Value,
-    #[serde(rename = "TLSInfo")]
-    tls_info: TlsInfo,
-    root_rotation_in_progress: bool,
-    default_addr_pool: Option<()>,
-    subnet_size: u32,
-    data_path_port: u32,
+/// Returns the description of the cluster with its join tokens.
+pub(crate) fn cluster_with_tokens(cluster: &pb::Cluster) -> Value {
+    let mut shown = cluster_info(cluster);
+    shown["JoinTokens"] = json!({"Worker": cluster.worker_token, "Manager": cluster.manager_token});
+    shown
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ObjectVersion {
-    index: u64,
+/// Returns the description of the cluster without the join tokens.
+fn cluster_info(cluster: &pb::Cluster) -> Value {
+    let spec = cluster.spec.clone().unwrap_or_default();
+    let or = |number: u32, default: u32| if number == 0 { default } else { number };
+    let pools = if spec.address_pools.is_empty() { json!([ADDRESS_POOL_DEFAULT]) } else { json!(spec.address_pools) };
+    let fields = json!({
+        "Spec": cluster_spec(&spec),
+        "TLSInfo": {"TrustRoot": cluster.root_certificate},
+        "RootRotationInProgress": cluster.rotation.is_some(),
+        "DefaultAddrPool": pools,
+        "SubnetSize": or(spec.subnet_bits, SUBNET_BITS_DEFAULT),
+        "DataPathPort": or(spec.data_path_port, DATA_PATH_PORT_DEFAULT),
+    });
+    with_meta(cluster.meta.as_ref(), fields)
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct TlsInfo {
-    trust_root: String,
-}
-
-impl Cluster {
-    fn new(cluster: &SwarmCluster) -> Self {
-        Self {
-            id: cluster.id.clone(),
-            version: ObjectVersion { index: cluster.version },
-            created_at: rfc3339_ns(cluster.created_ns),
-            updated_at: rfc3339_ns(cluster.updated_ns),
-            spec: cluster_spec(&cluster.spec),
-            tls_info: TlsInfo { trust_root: cluster.root_certificate.clone() },
-            root_rotation_in_progress: cluster.is_root_changing,
-            default_addr_pool: None,
-            subnet_size: 24,
-            data_path_port: 4789,
-        }
-    }
-}
-
-/// Returns the settings of a cluster in Docker's JSON format. Docker measures the times of Raft in
-/// ticks. Here, one tick is the time between two heartbeats of the leader.
-fn cluster_spec(spec: &ClusterSpec) -> serde_json::Value {
-    let heartbeat = spec.raft.heartbeat.as_millis().max(1);
-    let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-    serde_json::json!({
+fn cluster_spec(spec: &pb::ClusterSpec) -> Value {
+    json!({
         "Name": "default",
         "Labels": {},
         "Orchestration": {"TaskHistoryRetentionLimit": spec.task_history_limit},
-        "Raft": {
-            "ElectionTick": u64::try_from(spec.raft.election.as_millis() / heartbeat).unwrap_or(u64::MAX),
-            "HeartbeatTick": 1,
-        },
-        "Dispatcher": {"HeartbeatPeriod": nanos(spec.heartbeat)},
-        "CAConfig": {"NodeCertExpiry": nanos(spec.certificate_life)},
+        "Raft": {"ElectionTick": election_ticks(spec), "HeartbeatTick": 1},
+        "Dispatcher": {"HeartbeatPeriod": nanos(spec.heartbeat_ms)},
+        "CAConfig": {"NodeCertExpiry": nanos(spec.certificate_life_ms)},
         "TaskDefaults": {},
         "EncryptionConfig": {"AutoLockManagers": spec.autolock},
     })
+}
+
+/// Returns the election timeout in ticks, Docker's unit for the times of Raft. Here, one tick is
+/// the time between two heartbeats of the leader.
+pub(super) fn election_ticks(spec: &pb::ClusterSpec) -> u64 {
+    let default = RaftTiming::default();
+    let or = |ms: u64, default| if ms == 0 { millis(default) } else { ms };
+    or(spec.raft_election_ms, default.election) / or(spec.raft_heartbeat_ms, default.heartbeat).max(1)
 }
 
 #[cfg(test)]
@@ -139,7 +124,7 @@ mod tests {
             is_manager: true,
             managers: vec![manager],
             nodes: 2,
-            cluster: Some(SwarmCluster { id: "c1".to_owned(), ..SwarmCluster::default() }),
+            cluster: Some(pb::Cluster { worker_token: "t".to_owned(), ..Default::default() }),
             ..SwarmStatus::default()
         };
         let value = |status: &SwarmStatus| serde_json::to_value(Swarm::new(status.clone())).unwrap();
@@ -149,6 +134,7 @@ mod tests {
             (&true.into(), &2.into(), &1.into())
         );
         assert_eq!(shown["Cluster"]["Spec"]["Raft"]["ElectionTick"], 10);
+        assert_eq!(shown["Cluster"].get("JoinTokens"), None);
         status.is_manager = false;
         let shown = value(&status);
         assert_eq!((&shown["ControlAvailable"], shown.get("Cluster")), (&false.into(), None));

@@ -1,0 +1,134 @@
+//! The connection to the daemon's gRPC services, and the parts that all calls for the swarm share.
+
+use serde_json::Value;
+use skep_proto::chain::chain;
+use skep_proto::pb::authority_client::AuthorityClient;
+use skep_proto::pb::control_client::ControlClient;
+use skep_proto::pb::local_client::LocalClient;
+use tokio::net::UnixStream;
+use tonic::Streaming;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::endpoint::Answer;
+use crate::error::ApiError;
+use crate::model::swarm::without_nulls;
+use crate::node::SwarmState;
+use crate::server::{Call, Reply};
+
+/// Maximum size of a message from the managers in bytes. A larger message makes the call fail. The
+/// largest message is a service with two specs.
+const MESSAGE_BYTES_MAX: usize = 16 << 20;
+
+/// Size in bytes of the pieces in which a list is sent.
+const LIST_PIECE_BYTES: usize = 64 << 10;
+
+/// A connection to the gRPC services of this daemon.
+#[derive(Clone, Debug)]
+pub(super) struct DaemonConnection(Channel);
+
+impl DaemonConnection {
+    /// Connects to the daemon.
+    ///
+    /// # Errors
+    /// If the daemon's socket is closed.
+    pub(super) async fn open(call: &Call) -> Result<Self, ApiError> {
+        let path = call.api.config.node.control_socket();
+        let connector = tower::service_fn(move |_| {
+            let path = path.clone();
+            async move { UnixStream::connect(path).await.map(hyper_util::rt::TokioIo::new) }
+        });
+        // tonic requires an address, but the connector ignores it.
+        let channel = Endpoint::from_static("http://skep").connect_with_connector(connector).await;
+        let closed = |error| ApiError::unavailable(format!("failed to reach the daemon's socket: {}", chain(&error)));
+        channel.map(Self).map_err(closed)
+    }
+
+    /// Connects to the manager of this node.
+    ///
+    /// # Errors
+    /// If this node is not a manager, or if it is locked.
+    pub(super) async fn to_manager(call: &Call) -> Result<Self, ApiError> {
+        if is_manager(call) { Self::open(call).await } else { Err(refusal(call)) }
+    }
+
+    pub(super) fn control(&self) -> ControlClient<Channel> {
+        ControlClient::new(self.0.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    pub(super) fn authority(&self) -> AuthorityClient<Channel> {
+        AuthorityClient::new(self.0.clone())
+    }
+
+    pub(super) fn local(&self) -> LocalClient<Channel> {
+        LocalClient::new(self.0.clone())
+    }
+}
+
+/// Returns whether this node can answer calls about the swarm.
+pub(super) fn is_manager(call: &Call) -> bool {
+    call.api.config.node.swarm().is_manager
+}
+
+/// Returns the error for a call about the swarm on a node that is not a working manager.
+pub(in crate::endpoint) fn refusal(call: &Call) -> ApiError {
+    let swarm = call.api.config.node.swarm();
+    ApiError::unavailable(match swarm.state {
+        SwarmState::Locked => {
+            "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" to unlock it."
+        }
+        SwarmState::Active => {
+            "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please run this command on a manager node or promote the current node to a manager."
+        }
+        SwarmState::Error => {
+            return ApiError::unavailable(format!("This node is not a swarm manager. {}", swarm.error));
+        }
+        SwarmState::Inactive | SwarmState::Pending => {
+            "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect this node to swarm and try again."
+        }
+    })
+}
+
+/// Returns the version of the object from which the client has computed its update.
+///
+/// # Errors
+/// If the version is missing or not a number.
+pub(super) fn requested_version(call: &Call, kind: &str) -> Result<u64, ApiError> {
+    let text = call.query.text("version");
+    text.parse().map_err(|_| {
+        ApiError::invalid(format!(
+            "invalid {kind} version '{text}': strconv.ParseUint: parsing {text:?}: invalid syntax"
+        ))
+    })
+}
+
+/// Returns the answer with one object.
+pub(super) fn object_reply(object: Value) -> Answer {
+    Ok(Reply::json(&without_nulls(object)))
+}
+
+/// Answers with a JSON array of the entries for which `convert` returns an object. The array is
+/// sent while the entries arrive, because a million tasks do not fit into memory as JSON.
+///
+/// # Errors
+/// If the managers fail before the first piece is full. After a later error, the array has no end.
+pub(super) async fn list_reply<T: Send + 'static>(
+    call: &Call,
+    mut entries: Streaming<T>,
+    convert: impl Fn(T) -> Option<Value> + Send + 'static,
+) -> Answer {
+    call.progress(|sender| async move {
+        let (mut piece, mut separator) = ("[".to_owned(), "");
+        while let Some(entry) = entries.message().await? {
+            let Some(object) = convert(entry) else { continue };
+            piece.push_str(std::mem::replace(&mut separator, ","));
+            piece.push_str(&without_nulls(object).to_string());
+            if piece.len() >= LIST_PIECE_BYTES && sender.send(std::mem::take(&mut piece)).await.is_err() {
+                return Ok(());
+            }
+        }
+        // This fails only if the client has disconnected.
+        let _ = sender.send(piece + "]\n").await;
+        Ok(())
+    })
+    .await
+}

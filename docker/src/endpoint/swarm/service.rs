@@ -1,0 +1,143 @@
+//! The calls of `docker service`.
+
+use http::StatusCode;
+use serde_json::{Value, json};
+use skep_engine::container::generated_name;
+use skep_engine::registry::Credentials;
+use skep_proto::pb;
+use tonic::{Code, Status};
+
+use super::daemon::{DaemonConnection, list_reply, object_reply, requested_version};
+use crate::endpoint::Answer;
+use crate::error::ApiError;
+use crate::model::swarm::body::ServiceBody;
+use crate::model::swarm::filter::{service_filters, wants_service};
+use crate::model::swarm::service::{service, service_status};
+use crate::model::swarm::{meta_id, or_null};
+use crate::server::{Call, Reply, now_ns};
+use crate::status::{lookup_error, out_of_sequence};
+
+/// Maximum number of attempts to write a spec while the managers write the status of the service.
+/// After the last attempt, the client gets the error for an outdated version.
+const TRIES_MAX: u32 = 20;
+
+routes! {
+    GET "/services" => list,
+    POST "/services/create" => create,
+    GET "/services/{}" => inspect,
+    DELETE "/services/{}" => remove,
+    POST "/services/{}/update" => update,
+}
+
+/// Returns the service with this name, id or id prefix.
+pub(super) async fn get(daemon: &DaemonConnection, name: &str) -> Result<pb::Service, ApiError> {
+    let found = daemon.control().get_service(pb::RefRequest { r#ref: name.to_owned() }).await;
+    Ok(found.map_err(lookup_error("service", name))?.into_inner().service.unwrap_or_default())
+}
+
+async fn list(call: Call) -> Answer {
+    let (filters, has_status) = (service_filters(&call.query)?, call.query.flag("status"));
+    let daemon = DaemonConnection::to_manager(&call).await?;
+    let entries = daemon.control().list_services(pb::ListServicesRequest::default()).await?.into_inner();
+    list_reply(&call, entries, move |entry| {
+        let mut shown = service(entry.service.as_ref().filter(|service| wants_service(&filters, service))?);
+        if has_status {
+            shown["ServiceStatus"] = service_status(&entry);
+        }
+        Some(shown)
+    })
+    .await
+}
+
+/// Returns a service. A stored spec contains all defaults except those of the rollback.
+async fn inspect(call: Call) -> Answer {
+    let daemon = DaemonConnection::to_manager(&call).await?;
+    let stored = get(&daemon, &call.name).await?;
+    let mut shown = service(&stored);
+    if !call.query.flag("insertDefaults") && stored.spec.is_some_and(|spec| spec.rollback.is_none()) {
+        shown["Spec"]["RollbackConfig"] = Value::Null;
+    }
+    object_reply(shown)
+}
+
+async fn create(mut call: Call) -> Answer {
+    // The name ends with a number, so that it is almost certainly free.
+    let mut spec = pb::ServiceSpec { name: generated_name(now_ns(), u32::MAX), ..Default::default() };
+    call.json::<ServiceBody>().await?.apply(&mut spec)?;
+    let name = spec.name.clone();
+    let daemon = DaemonConnection::to_manager(&call).await?;
+    let request = pb::CreateServiceRequest { spec: Some(spec), registry_login: registry_login(&call) };
+    match daemon.control().create_service(request).await.map(tonic::Response::into_inner) {
+        Ok(reply) => {
+            let created = json!({"ID": meta_id(reply.meta.as_ref()), "Warnings": or_null(reply.warnings)});
+            Ok(Reply::json_with(StatusCode::CREATED, &created))
+        }
+        Err(status) if status.code() == Code::AlreadyExists && has_service_named(&daemon, &name).await => {
+            Err(ApiError::conflict(format!(
+                "rpc error: code = AlreadyExists desc = name conflicts with an existing object: service {name} already exists"
+            )))
+        }
+        Err(status) => Err(write_error(status)),
+    }
+}
+
+async fn has_service_named(daemon: &DaemonConnection, name: &str) -> bool {
+    let spec = get(daemon, name).await.ok().and_then(|service| service.spec);
+    spec.is_some_and(|spec| spec.name.eq_ignore_ascii_case(name))
+}
+
+/// Returns the error for a refused spec. Docker reports a port that is in use as invalid input.
+fn write_error(status: Status) -> ApiError {
+    if status.code() == Code::AlreadyExists { ApiError::invalid(status.message()) } else { status.into() }
+}
+
+/// Returns the login in the header `X-Registry-Auth`. Without one, a service keeps its login.
+fn registry_login(call: &Call) -> Option<pb::RegistryLogin> {
+    Some(match call.registry_credentials()? {
+        Credentials::Password { username, password } => pb::RegistryLogin { username, password, ..Default::default() },
+        Credentials::IdentityToken(identity_token) => pb::RegistryLogin { identity_token, ..Default::default() },
+    })
+}
+
+/// Replaces the spec, or returns to the previous spec. The client names the version of the spec,
+/// so a new status of the service is no conflict.
+async fn update(mut call: Call) -> Answer {
+    let body: ServiceBody = call.json().await?;
+    let spec_version = requested_version(&call, "service")?;
+    let is_rollback = match call.query.text("rollback") {
+        "" | "none" => false,
+        "previous" => true,
+        other => return Err(ApiError::invalid(format!("unrecognized rollback option {other}"))),
+    };
+    let daemon = DaemonConnection::to_manager(&call).await?;
+    let mut stored = get(&daemon, &call.name).await?;
+    let (id, mut spec) = (meta_id(stored.meta.as_ref()), stored.spec.take().unwrap_or_default());
+    if !is_rollback {
+        body.apply(&mut spec)?;
+    }
+    for _ in 0..TRIES_MAX {
+        if stored.spec_version != spec_version {
+            break;
+        }
+        let (r#ref, version) = (id.clone(), stored.meta.map_or(0, |meta| meta.version));
+        let written = if is_rollback {
+            daemon.control().rollback_service(pb::RollbackServiceRequest { r#ref, version, ..Default::default() }).await
+        } else {
+            let (spec, registry_login) = (Some(spec.clone()), registry_login(&call));
+            daemon.control().update_service(pb::UpdateServiceRequest { r#ref, version, spec, registry_login }).await
+        };
+        match written {
+            Ok(reply) => return Ok(Reply::json(&json!({"Warnings": or_null(reply.into_inner().warnings)}))),
+            Err(status) if status.code() == Code::Aborted => stored = get(&daemon, &id).await?,
+            Err(status) => return Err(write_error(status)),
+        }
+    }
+    Err(out_of_sequence())
+}
+
+async fn remove(call: Call) -> Answer {
+    let daemon = DaemonConnection::to_manager(&call).await?;
+    let removed = daemon.control().remove_service(pb::RefRequest { r#ref: call.name.clone() }).await;
+    removed.map_err(lookup_error("service", &call.name))?;
+    Ok(Reply::status(StatusCode::OK))
+}

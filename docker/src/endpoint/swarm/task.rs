@@ -1,0 +1,116 @@
+//! The calls for tasks, and for the logs of services and tasks.
+
+use std::time::Duration;
+
+use skep_proto::pb;
+use tonic::{Code, Streaming};
+
+use super::daemon::{DaemonConnection, list_reply, object_reply};
+use super::service;
+use crate::endpoint::Answer;
+use crate::error::ApiError;
+use crate::model::stream_type;
+use crate::model::swarm::filter::{task_filters, task_request, wants_task};
+use crate::model::swarm::log::ServiceLogFormat;
+use crate::model::swarm::task::{NetworksById, task_for_docker};
+use crate::model::swarm::{id_text, meta_id};
+use crate::server::{Call, StreamSender, now_ns};
+use crate::status::lookup_error;
+
+routes! {
+    GET "/tasks" => list,
+    GET "/tasks/{}/logs" => task_logs,
+    GET "/tasks/{}" => inspect,
+    GET "/services/{}/logs" => service_logs,
+}
+
+/// Returns all networks of the swarm. Managers of an older version refuse this kind of object.
+pub(super) async fn networks(daemon: &DaemonConnection) -> Result<NetworksById, ApiError> {
+    let mut networks = NetworksById::new();
+    let request = pb::ListObjectsRequest { kind: pb::ObjectKind::Network.into(), ..Default::default() };
+    let mut entries = match daemon.control().list_objects(request).await {
+        Err(status) if status.code() == Code::InvalidArgument => return Ok(networks),
+        listed => listed?.into_inner(),
+    };
+    while let Some(entry) = entries.message().await? {
+        let object = entry.object.unwrap_or_default();
+        networks.insert(object.meta.clone().unwrap_or_default().id, object);
+    }
+    Ok(networks)
+}
+
+async fn get(daemon: &DaemonConnection, name: &str) -> Result<pb::TaskEntry, ApiError> {
+    let found = daemon.control().get_task(pb::RefRequest { r#ref: name.to_owned() }).await;
+    Ok(found.map_err(lookup_error("task", name))?.into_inner())
+}
+
+async fn list(call: Call) -> Answer {
+    let filters = task_filters(&call.query)?;
+    let daemon = DaemonConnection::to_manager(&call).await?;
+    let networks = networks(&daemon).await?;
+    let entries = daemon.control().list_tasks(task_request(&filters)).await?.into_inner();
+    list_reply(&call, entries, move |entry| wants_task(&filters, &entry).then(|| task_for_docker(&entry, &networks)))
+        .await
+}
+
+async fn inspect(call: Call) -> Answer {
+    let daemon = DaemonConnection::to_manager(&call).await?;
+    let entry = get(&daemon, &call.name).await?;
+    object_reply(task_for_docker(&entry, &networks(&daemon).await?))
+}
+
+async fn service_logs(call: Call) -> Answer {
+    let daemon = DaemonConnection::to_manager(&call).await?;
+    let service = service::get(&daemon, &call.name).await?;
+    let id = meta_id(service.meta.as_ref());
+    let format = ServiceLogFormat::new(&call.query, id.clone(), service.spec.and_then(|spec| spec.task).as_ref())?;
+    logs(&call, &daemon, id, format).await
+}
+
+async fn task_logs(call: Call) -> Answer {
+    let daemon = DaemonConnection::to_manager(&call).await?;
+    let entry = get(&daemon, &call.name).await?;
+    let task = entry.task.unwrap_or_default();
+    let format = ServiceLogFormat::new(&call.query, id_text(&task.service_id), entry.spec.as_ref())?;
+    logs(&call, &daemon, meta_id(task.meta.as_ref()), format).await
+}
+
+/// Sends the logs of the service or task with this id.
+async fn logs(call: &Call, daemon: &DaemonConnection, id: String, format: ServiceLogFormat) -> Answer {
+    let time_left = format.until_ns.map(|until| Duration::from_nanos(until.saturating_sub(now_ns())));
+    let options =
+        pb::LogOptions { follow: format.options.follow && time_left != Some(Duration::ZERO), ..format.options };
+    let time_limit = time_left.filter(|_| options.follow).unwrap_or(Duration::MAX);
+    let request = pb::ServiceLogsRequest { refs: vec![id], options: Some(options) };
+    let replies = daemon.control().service_logs(request).await?.into_inner();
+    Ok(call.stream(stream_type(call.version, format.has_frames), move |sender| async move {
+        if let Ok(Some(problem)) = tokio::time::timeout(time_limit, send_lines(replies, &format, &sender)).await {
+            // This fails only if the client has disconnected.
+            let _ = sender.send(format.error(&problem)).await;
+        }
+    }))
+}
+
+/// Sends the lines until they end. Returns the reason if lines are missing. Docker's format can
+/// report this only at the end, because a client stops to read after an error.
+async fn send_lines(
+    mut replies: Streaming<pb::ServiceLogsReply>,
+    format: &ServiceLogFormat,
+    sender: &StreamSender,
+) -> Option<String> {
+    let mut problem = None;
+    loop {
+        let reply = match replies.message().await {
+            Ok(Some(reply)) => reply,
+            Ok(None) => return problem,
+            Err(status) => return Some(status.message().to_owned()),
+        };
+        if !reply.warning.is_empty() {
+            problem.get_or_insert_with(|| format!("incomplete log stream: {}", reply.warning));
+        }
+        let bytes = format.lines(&reply.lines);
+        if !bytes.is_empty() {
+            sender.send(bytes).await.ok()?;
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Conversions of single fields that several bodies need.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::Deserialize;
+
+use crate::error::ApiError;
+
+/// Labels, or the options of a driver.
+pub(super) type TextMap = BTreeMap<String, String>;
+
+/// A driver with its options, for example a log driver.
+#[derive(Debug, Default, Deserialize, PartialEq)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct DriverBody {
+    pub(super) name: String,
+    pub(super) options: TextMap,
+}
+
+/// Refuses a field that Skep cannot honor, if the client has set it.
+pub(super) fn refuse_if(is_set: bool, field: &str, reason: &str) -> Result<(), ApiError> {
+    if is_set { Err(ApiError::invalid(format!("{field} is not supported: {reason}; leave it out"))) } else { Ok(()) }
+}
+
+/// Returns the value that a word stands for. An empty word stands for the first value.
+pub(super) fn choice<T: Copy>(field: &str, word: &str, choices: &[(&str, T)]) -> Result<T, ApiError> {
+    let found = choices.iter().find(|(name, _)| word.is_empty() || name.eq_ignore_ascii_case(word));
+    found.map(|(_, value)| *value).ok_or_else(|| {
+        let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
+        ApiError::invalid(format!("invalid {field}: {word:?}; use one of {}", names.join(", ")))
+    })
+}
+
+/// Converts nanoseconds to milliseconds. Rounds up, because zero often means "the default".
+pub(super) fn ms(nanos: u64) -> u64 {
+    nanos.div_ceil(1_000_000)
+}
+
+/// Decodes a field with bytes.
+pub(super) fn decode(field: &str, text: &str) -> Result<Vec<u8>, ApiError> {
+    STANDARD.decode(text).map_err(|_| ApiError::invalid(format!("invalid JSON: {field}: illegal base64 data")))
+}
+
+/// Returns `None` if all fields of the message have their default value.
+pub(super) fn unless_default<T: Default + PartialEq>(message: T) -> Option<T> {
+    (message != T::default()).then_some(message)
+}
+
+/// Replaces a list whose order has no meaning, unless only the order differs. The `docker` command
+/// sorts some lists in each update, and a new order would replace all tasks.
+pub(super) fn replace_set<T: PartialEq>(stored: &mut Vec<T>, new: Vec<T>) {
+    let has_all = |list: &[T], items: &[T]| items.iter().all(|item| list.contains(item));
+    if stored.len() != new.len() || !has_all(stored, &new) || !has_all(&new, stored) {
+        *stored = new;
+    }
+}

@@ -1,0 +1,23 @@
+//! Translates the bodies of requests about the swarm into the messages for the managers.
+//!
+//! A Docker client changes a service by sending its whole spec, but it knows only Docker's fields.
+//! So each body has a method `apply`, which writes Docker's fields into the stored message and
+//! leaves all other fields unchanged. A new service starts from an empty message.
+//!
+//! **Invariants**
+//! - A field that Skep cannot honor is refused with the reason.
+//! - A body that means the same as the stored spec leaves it unchanged, so no task is replaced.
+//! - The managers check all values. These files only refuse what the messages cannot express.
+
+mod cluster;
+mod container;
+mod fields;
+mod mount;
+mod object;
+mod service;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use cluster::{ClusterSpecBody, InitBody, JoinBody, NodeSpecBody, UnlockBody};
+pub(crate) use object::ObjectBody;
+pub(crate) use service::ServiceBody;

@@ -1,0 +1,26 @@
+//! The JSON of the swarm's objects, with Docker's names and structure. The Docker API and
+//! `skep … inspect` both use it. These files do no I/O.
+//!
+//! **Input and output**: the functions get messages of the managers, and return JSON. Durations are
+//! in nanoseconds, times are in RFC 3339, and ids are text. `body` translates the requests of
+//! Docker's clients in the other direction.
+//!
+//! **Invariants**
+//! - An object always has all its fields, so that templates can use them. An empty field is `null`.
+//!   [`without_nulls`] removes these fields before a client gets the JSON.
+//! - Settings that only Skep has are additional fields, which Docker's clients ignore.
+//! - If a client sends the JSON of a spec back, the result is the same spec.
+
+pub(crate) mod body;
+pub(crate) mod cluster;
+mod container;
+pub(crate) mod filter;
+pub(crate) mod log;
+pub mod node;
+pub mod object;
+mod parts;
+pub mod service;
+pub mod spec;
+pub mod task;
+
+pub use parts::{base64, id_text, meta_id, number_or_null, or_null, text_or_null, time, without_nulls};

@@ -1,0 +1,134 @@
+//! Conversions of ids, times and other values that several kinds of objects need.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use skep_proto::model::id::to_text;
+use skep_proto::pb;
+
+/// Go's text for a time that is not set.
+const NO_TIME: &str = "0001-01-01T00:00:00Z";
+
+/// Converts bytes to base64, because Docker's JSON contains bytes in this form.
+pub fn base64(bytes: &[u8]) -> String {
+    STANDARD.encode(bytes)
+}
+
+/// Returns the text of an id, or an empty text if the id is not set.
+pub fn id_text(bytes: &[u8]) -> String {
+    <[u8; 16]>::try_from(bytes).map(|bytes| to_text(u128::from_be_bytes(bytes))).unwrap_or_default()
+}
+
+/// Converts a time in Unix milliseconds to the text that Docker prints. Zero means that the time is
+/// not set.
+pub fn time(ms: u64) -> String {
+    let read = i64::try_from(ms).ok().filter(|ms| *ms != 0).and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    read.map_or_else(|| NO_TIME.to_owned(), |time| time.to_string())
+}
+
+/// Returns the list, or null if it is empty.
+pub fn or_null<T: Into<Value>>(items: Vec<T>) -> Value {
+    if items.is_empty() { Value::Null } else { items.into() }
+}
+
+/// Returns the text, or null if it is empty.
+pub fn text_or_null(text: &str) -> Value {
+    if text.is_empty() { Value::Null } else { text.into() }
+}
+
+/// Returns the number, or null if it is zero.
+pub fn number_or_null(number: u64) -> Value {
+    if number == 0 { Value::Null } else { number.into() }
+}
+
+/// Returns the text of an object's id.
+pub fn meta_id(meta: Option<&pb::Meta>) -> String {
+    meta.map(|meta| id_text(&meta.id)).unwrap_or_default()
+}
+
+/// Returns true, or null instead of false.
+pub(super) fn true_or_null(is_set: bool) -> Value {
+    if is_set { Value::Bool(true) } else { Value::Null }
+}
+
+/// Returns the map, or null if it is empty.
+pub(super) fn map_or_null(map: &BTreeMap<String, String>) -> Value {
+    if map.is_empty() { Value::Null } else { json!(map) }
+}
+
+/// Returns the JSON of each item, or null if there are no items.
+pub(super) fn each_or_null<T>(items: &[T], convert: impl Fn(&T) -> Value) -> Value {
+    or_null(items.iter().map(convert).collect())
+}
+
+/// Returns the object, or null if all its fields are null.
+pub(super) fn object_or_null(object: Value) -> Value {
+    let is_empty = object.as_object().is_some_and(|fields| fields.values().all(Value::is_null));
+    if is_empty { Value::Null } else { object }
+}
+
+/// Converts milliseconds to nanoseconds, the unit of Docker's API.
+pub(super) fn nanos(ms: u64) -> u64 {
+    ms.saturating_mul(1_000_000)
+}
+
+/// Returns one object with the fields of all these objects.
+pub(super) fn merged(objects: impl IntoIterator<Item = Value>) -> Value {
+    let fields = |object| if let Value::Object(fields) = object { Some(fields) } else { None };
+    Value::Object(objects.into_iter().filter_map(fields).flatten().collect())
+}
+
+/// Returns the id, the version and the times of an object, together with its other fields.
+pub(super) fn with_meta(meta: Option<&pb::Meta>, fields: Value) -> Value {
+    let (version, created_at, updated_at) = meta.map_or((0, 0, 0), |it| (it.version, it.created_at, it.updated_at));
+    let common = json!({
+        "ID": meta_id(meta),
+        "Version": {"Index": version},
+        "CreatedAt": time(created_at),
+        "UpdatedAt": time(updated_at),
+    });
+    merged([common, fields])
+}
+
+/// Removes all null fields, because Docker's JSON leaves out empty fields.
+pub fn without_nulls(value: Value) -> Value {
+    match value {
+        Value::Object(fields) => {
+            let kept = fields.into_iter().filter(|(_, field)| !field.is_null());
+            Value::Object(kept.map(|(name, field)| (name, without_nulls(field))).collect())
+        }
+        Value::Array(items) => Value::Array(items.into_iter().map(without_nulls).collect()),
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_printed_like_in_go() {
+        assert_eq!(time(1_795_455_292_991), "2026-11-23T17:34:52.991Z");
+        assert_eq!(time(1_795_455_292_000), "2026-11-23T17:34:52Z");
+        assert_eq!(time(0), NO_TIME);
+        assert_eq!(time(u64::MAX), NO_TIME);
+    }
+
+    #[test]
+    fn base64_text_is_padded() {
+        let cases = [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foobar", "Zm9vYmFy")];
+        for (bytes, text) in cases {
+            assert_eq!(base64(bytes.as_bytes()), text);
+        }
+        assert_eq!(base64(&[0xfb, 0xff, 0x00, 0xff]), "+/8A/w==");
+    }
+
+    #[test]
+    fn ids_are_converted_to_text() {
+        assert_eq!(id_text(&[0; 16]), "0".repeat(25));
+        assert_eq!(id_text(&[]), "");
+    }
+}

@@ -1,0 +1,194 @@
+//! Converts tasks to the JSON of Docker's API.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+use skep_proto::model::DesiredState;
+use skep_proto::pb;
+
+use super::parts::{each_or_null, id_text, merged, number_or_null, text_or_null, time, true_or_null, with_meta};
+use super::spec::{port_list, task_spec};
+
+/// The networks of the swarm, by the bytes of their ids.
+pub(crate) type NetworksById = BTreeMap<Vec<u8>, pb::Object>;
+
+/// Returns a task as `inspect` shows it.
+pub fn task(entry: &pb::TaskEntry) -> Value {
+    let task = entry.task.clone().unwrap_or_default();
+    let only_image = || json!({"ContainerSpec": {"Image": entry.image}});
+    let node = if task.node_id.is_empty() { &task.slot_node } else { &task.node_id };
+    let fields = json!({
+        "Labels": {},
+        "Spec": entry.spec.as_ref().map_or_else(only_image, task_spec),
+        "ServiceID": id_text(&task.service_id),
+        "Slot": number_or_null(task.slot.into()),
+        "NodeID": text_or_null(&id_text(node)),
+        "Status": status(&task.status.clone().unwrap_or_default(), &displayed_state(entry)),
+        "DesiredState": desired_word(task.desired),
+        "NetworksAttachments": attachments(&task.addresses, &NetworksById::new()),
+        "JobIteration": if task.job_iteration == 0 { Value::Null } else { json!({"Index": task.job_iteration}) },
+    });
+    with_meta(task.meta.as_ref(), fields)
+}
+
+/// Returns a task for Docker's clients. It differs from [`task`] in three points:
+/// - Some clients refuse a whole list if it contains the state `unknown`. So a task on a lost node
+///   has its last reported state, and only its error says that the node is lost.
+/// - The slots of a job count from 0, and its tasks have the desired state `complete`.
+/// - The networks have their names and settings.
+pub(crate) fn task_for_docker(entry: &pb::TaskEntry, networks: &NetworksById) -> Value {
+    let mut shown = task(entry);
+    let Some(task) = &entry.task else { return shown };
+    let status = task.status.clone().unwrap_or_default();
+    shown["Status"]["State"] = state_word(status.state).into();
+    shown["Status"]["Timestamp"] = time(status.at).into();
+    shown["Slot"] = number_or_null(docker_slot(task).into());
+    shown["DesiredState"] = docker_desired_word(task).into();
+    shown["NetworksAttachments"] = attachments(&task.addresses, networks);
+    shown
+}
+
+fn docker_slot(task: &pb::Task) -> u32 {
+    task.slot.saturating_sub((task.job_iteration != 0).into())
+}
+
+/// Returns the desired state of a task as Docker's clients see it.
+pub(super) fn docker_desired_word(task: &pb::Task) -> &'static str {
+    let is_complete = task.status.as_ref().is_some_and(|status| status.state() == pb::TaskState::Complete);
+    let must_complete = is_complete || task.desired() == pb::DesiredState::Running;
+    if task.job_iteration != 0 && must_complete { "complete" } else { desired_word(task.desired) }
+}
+
+/// Returns one entry for each network, with all addresses of the task on this network.
+fn attachments(addresses: &[pb::NetworkAddress], networks: &NetworksById) -> Value {
+    let by_network: Vec<_> = addresses.chunk_by(|first, second| first.network_id == second.network_id).collect();
+    each_or_null(&by_network, |addresses| {
+        let id = &addresses[0].network_id;
+        let details = networks.get(id).map_or(Value::Null, attached_network);
+        json!({
+            "Network": merged([details, json!({"ID": id_text(id)})]),
+            "Addresses": each_or_null(addresses, |part| part.address.as_str().into()),
+        })
+    })
+}
+
+fn attached_network(object: &pb::Object) -> Value {
+    let Some(spec) = &object.spec else { return Value::Null };
+    let Some(pb::object_spec::Content::Network(network)) = &spec.content else { return Value::Null };
+    let subnet = |subnet: &pb::Subnet| json!({"Subnet": subnet.cidr, "Gateway": text_or_null(&subnet.gateway)});
+    let fields = json!({
+        "Spec": {
+            "Name": spec.name,
+            "Labels": spec.labels,
+            "DriverConfiguration": {"Name": "overlay"},
+            "Attachable": true_or_null(network.attachable),
+            "Internal": true_or_null(network.internal),
+            "Scope": "swarm",
+        },
+        "DriverState": {"Name": "overlay", "Options": network.options},
+        "IPAMOptions": {"Driver": {"Name": "default"}, "Configs": each_or_null(&network.subnets, subnet)},
+    });
+    with_meta(object.meta.as_ref(), fields)
+}
+
+/// The state of a task, as the user sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DisplayedState {
+    /// Name of the state.
+    pub word: &'static str,
+    /// Time when the state began, in Unix milliseconds.
+    pub at: u64,
+    /// Reason why the task does not run, or empty.
+    pub error: String,
+}
+
+/// Returns the state of a task for the output. If the managers have no contact with the node of a
+/// running task, the last reported state may be wrong. The output then shows the state `unknown`.
+pub fn displayed_state(entry: &pb::TaskEntry) -> DisplayedState {
+    let status = entry.task.clone().unwrap_or_default().status.unwrap_or_default();
+    let may_run = i32::from(pb::TaskState::Assigned)..=i32::from(pb::TaskState::Running);
+    if !entry.node_down || !may_run.contains(&status.state) {
+        return DisplayedState { word: state_word(status.state), at: status.at, error: status.error };
+    }
+    let error = format!("no contact with node {}: {}", entry.node_name, entry.node_down_reason);
+    DisplayedState { word: "unknown", at: entry.node_down_since, error }
+}
+
+fn status(status: &pb::TaskStatus, displayed_state: &DisplayedState) -> Value {
+    let container = json!({
+        "ContainerID": status.container_id,
+        "PID": status.pid,
+        "ExitCode": status.exit_code.unwrap_or(0),
+    });
+    json!({
+        "Timestamp": time(displayed_state.at),
+        "State": displayed_state.word,
+        "Message": status.message,
+        "Err": text_or_null(&displayed_state.error),
+        "ContainerStatus": if status.container_id.is_empty() { Value::Null } else { container },
+        "PortStatus": {"Ports": port_list(&status.ports)},
+    })
+}
+
+/// Returns the name of a task's current state, or `unknown` for a state that only newer versions
+/// have.
+pub fn state_word(state: i32) -> &'static str {
+    let known = pb::TaskState::try_from(state).ok();
+    let known = known.and_then(|state| skep_proto::model::TaskState::try_from(state).ok());
+    known.map_or("unknown", skep_proto::model::TaskState::name)
+}
+
+/// Returns the name of a task's desired state, or `unknown` for a state that only newer versions
+/// have.
+pub fn desired_word(state: i32) -> &'static str {
+    let known = pb::DesiredState::try_from(state).ok();
+    known.and_then(|state| DesiredState::try_from(state).ok()).map_or("unknown", DesiredState::name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn task_json_has_the_same_fields_as_in_docker() {
+        let status = pb::TaskStatus {
+            state: pb::TaskState::Failed.into(),
+            error: "task: non-zero exit (1)".into(),
+            exit_code: Some(1),
+            container_id: "c".into(),
+            ..Default::default()
+        };
+        let inner = pb::Task { slot: 2, status: Some(status), desired: 640, ..Default::default() };
+        let shown = task(&pb::TaskEntry { task: Some(inner), image: "busybox".into(), ..Default::default() });
+        assert_eq!(shown["Slot"], 2);
+        assert_eq!(shown["DesiredState"], "shutdown");
+        assert_eq!(shown["Status"]["State"], "failed");
+        assert_eq!(shown["Status"]["Err"], "task: non-zero exit (1)");
+        assert_eq!(shown["Status"]["ContainerStatus"]["ExitCode"], 1);
+        assert_eq!(shown["Spec"]["ContainerSpec"]["Image"], "busybox");
+    }
+
+    #[test]
+    fn docker_clients_get_only_task_states_that_docker_has() {
+        let status = pb::TaskStatus { state: pb::TaskState::Running.into(), ..Default::default() };
+        let inner = pb::Task { status: Some(status), ..Default::default() };
+        let entry = pb::TaskEntry { task: Some(inner), node_down: true, node_name: "a".into(), ..Default::default() };
+        assert_eq!(task(&entry)["Status"]["State"], "unknown");
+        let shown = task_for_docker(&entry, &NetworksById::new());
+        assert_eq!(shown["Status"]["State"], "running");
+        assert!(shown["Status"]["Err"].as_str().unwrap().starts_with("no contact with node a"));
+    }
+
+    #[test]
+    fn slots_of_a_job_count_from_zero_for_docker_clients() {
+        let inner = pb::Task { slot: 2, desired: 512, job_iteration: 3, ..Default::default() };
+        let shown = task_for_docker(&pb::TaskEntry { task: Some(inner), ..Default::default() }, &NetworksById::new());
+        assert_eq!((&shown["Slot"], &shown["DesiredState"]), (&json!(1), &json!("complete")));
+        assert_eq!(shown["JobIteration"]["Index"], 3);
+    }
+
+    #[test]
+    fn task_state_from_a_newer_daemon_is_shown_as_unknown() {
+        assert_eq!((state_word(7), desired_word(7)), ("unknown", "unknown"));
+    }
+}

@@ -1,0 +1,185 @@
+//! Publishes the changes of services, nodes, configs, secrets and networks as events, for
+//! `skep events` and `docker events`.
+//!
+//! Each manager compares its own copy of the state with a summary of what it has seen before. So
+//! several quick changes of one object can become one event, and an election interrupts no client.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_docker::json::node::{availability_word, role_word, state_word};
+use skep_docker::json::service::update_word;
+use skep_engine::event::{EventKind, Events};
+use skep_manager::store::{ChangedObjects, State, Store, Subscription, Topics};
+use skep_proto::convert::object_kind;
+use skep_proto::model::id::to_text;
+use skep_proto::model::{Mode, Node, NodeId, Object, ObjectId, Service, ServiceId};
+use skep_proto::pb;
+use tokio_util::task::AbortOnDropHandle;
+
+/// The kinds of named objects that have events.
+const OBJECT_KINDS: [(pb::ObjectKind, EventKind); 3] = [
+    (pb::ObjectKind::Config, EventKind::Config),
+    (pb::ObjectKind::Secret, EventKind::Secret),
+    (pb::ObjectKind::Network, EventKind::SwarmNetwork),
+];
+
+/// The kind and the id of an object.
+type ObjectKey = (EventKind, u128);
+
+/// Publishes the events of the swarm while this node is a manager.
+#[derive(Debug)]
+pub(crate) struct SwarmEvents {
+    events: Events,
+    task: parking_lot::Mutex<Option<AbortOnDropHandle<()>>>,
+}
+
+/// The facts about an object that its events contain.
+#[derive(Debug, PartialEq)]
+struct ObjectSummary {
+    name: String,
+    /// A new version causes an event, even if all `values` stay the same.
+    version: u64,
+    /// An event contains the old and the new text of each value that has changed.
+    values: Vec<(&'static str, String)>,
+}
+
+impl SwarmEvents {
+    /// Creates a publisher that does not follow a store yet.
+    pub(crate) fn new(events: Events) -> Self {
+        Self { events, task: parking_lot::Mutex::default() }
+    }
+
+    /// Publishes all further changes of this store. `None` ends the events.
+    pub(crate) fn follow(&self, store: Option<&Store>) {
+        *self.task.lock() = store.map(|store| {
+            let subscription =
+                store.subscribe_to(Topics { services: true, nodes: true, objects: true, ..Topics::NONE });
+            let state = store.read();
+            let seen = all_keys(&state).into_iter().filter_map(|key| Some((key, summary(&state, key)?))).collect();
+            AbortOnDropHandle::new(tokio::spawn(publish(store.clone(), subscription, seen, self.events.clone())))
+        });
+    }
+}
+
+async fn publish(
+    store: Store,
+    mut subscription: Subscription,
+    mut seen: BTreeMap<ObjectKey, ObjectSummary>,
+    events: Events,
+) {
+    loop {
+        let changed = subscription.changed().await;
+        let mut keys = changed_keys(&changed);
+        if changed.all {
+            keys.extend(all_keys(&store.read()).iter().chain(seen.keys()));
+        }
+        for key in keys {
+            let new = summary(&store.read(), key);
+            if let Some((action, attributes)) = event(seen.remove(&key).as_ref(), new.as_ref()) {
+                events.publish(key.0, action, to_text(key.1), attributes);
+            }
+            seen.extend(new.map(|new| (key, new)));
+        }
+    }
+}
+
+fn changed_keys(changed: &ChangedObjects) -> BTreeSet<ObjectKey> {
+    let services = changed.services.iter().map(|id| (EventKind::Service, id.bits()));
+    let nodes = changed.nodes.iter().map(|id| (EventKind::Node, id.bits()));
+    let objects = changed.objects.iter().filter_map(|(kind, id)| {
+        let (_, event_kind) = OBJECT_KINDS.iter().find(|(wire, _)| object_kind((*wire).into()) == Ok(*kind))?;
+        Some((*event_kind, id.bits()))
+    });
+    services.chain(nodes).chain(objects).collect()
+}
+
+fn all_keys(state: &State) -> Vec<ObjectKey> {
+    let mut keys: Vec<_> = state.services().map(|service| (EventKind::Service, service.id.bits())).collect();
+    keys.extend(state.nodes().map(|node| (EventKind::Node, node.id.bits())));
+    for (wire, event_kind) in OBJECT_KINDS {
+        let objects = object_kind(wire.into()).into_iter().flat_map(|kind| state.objects(kind));
+        keys.extend(objects.map(|object| (event_kind, object.id.bits())));
+    }
+    keys
+}
+
+/// Returns the summary of an object, or `None` if users no longer see the object.
+fn summary(state: &State, (kind, id): ObjectKey) -> Option<ObjectSummary> {
+    match kind {
+        EventKind::Service => state.service(ServiceId::new(id)).filter(|it| !it.removing).map(|it| service_summary(it)),
+        EventKind::Node => state.node(NodeId::new(id)).map(|node| node_summary(node)),
+        _ => {
+            let (wire, _) = OBJECT_KINDS.into_iter().find(|(_, event_kind)| *event_kind == kind)?;
+            state.object(object_kind(wire.into()).ok()?, ObjectId::new(id)).map(|object| object_summary(object))
+        }
+    }
+}
+
+fn service_summary(service: &Service) -> ObjectSummary {
+    let replicas =
+        if let Mode::Replicated { replicas } = service.spec.mode { replicas.to_string() } else { String::new() };
+    let update = service.update_status.as_ref().and_then(|status| update_word(&status.into()));
+    let values = vec![
+        ("image", service.spec.task.container.image.clone()),
+        ("replicas", replicas),
+        ("updatestate", update.unwrap_or_default().to_owned()),
+    ];
+    ObjectSummary { name: service.spec.name.to_string(), version: service.spec_version, values }
+}
+
+fn node_summary(node: &Node) -> ObjectSummary {
+    let (spec, status) = (pb::NodeSpec::from(&node.spec), pb::NodeStatus::from(&node.status));
+    let values = vec![
+        ("availability", availability_word(spec.availability).to_owned()),
+        ("role", role_word(spec.role).to_owned()),
+        ("state", state_word(status.state).to_owned()),
+    ];
+    ObjectSummary { name: node.description.hostname.clone(), version: node.meta.version, values }
+}
+
+fn object_summary(object: &Object) -> ObjectSummary {
+    ObjectSummary { name: object.spec.name.to_string(), version: object.meta.version, values: Vec::new() }
+}
+
+/// Returns the action and the attributes of the event for a change, or `None` if nothing changed.
+fn event(old: Option<&ObjectSummary>, new: Option<&ObjectSummary>) -> Option<(&'static str, BTreeMap<String, String>)> {
+    let mut attributes = BTreeMap::from([("name".to_owned(), new.or(old)?.name.clone())]);
+    let action = match (old, new) {
+        _ if old == new => return None,
+        (None, _) => "create",
+        (_, None) => "remove",
+        (Some(old), Some(new)) => {
+            for ((name, old), (_, new)) in old.values.iter().zip(&new.values).filter(|(old, new)| old != new) {
+                let texts = [("old", old), ("new", new)].into_iter().filter(|(_, text)| !text.is_empty());
+                attributes.extend(texts.map(|(age, text)| (format!("{name}.{age}"), text.clone())));
+            }
+            "update"
+        }
+    };
+    Some((action, attributes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn web(version: u64, replicas: &str) -> ObjectSummary {
+        let values = vec![("image", "web".to_owned()), ("replicas", replicas.to_owned())];
+        ObjectSummary { name: "web".to_owned(), version, values }
+    }
+
+    #[test]
+    fn update_event_contains_only_the_values_that_have_changed() {
+        let (action, attributes) = event(Some(&web(1, "1")), Some(&web(2, "3"))).unwrap();
+        let attributes: Vec<String> = attributes.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        assert_eq!((action, attributes.join(" ").as_str()), ("update", "name=web replicas.new=3 replicas.old=1"));
+    }
+
+    #[test]
+    fn unchanged_object_has_no_event() {
+        let action = |old, new| event(old, new).map(|(action, _)| action);
+        let web = web(1, "1");
+        assert_eq!((action(Some(&web), Some(&web)), action(None, None)), (None, None));
+        assert_eq!((action(None, Some(&web)), action(Some(&web), None)), (Some("create"), Some("remove")));
+    }
+}
