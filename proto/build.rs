@@ -4,7 +4,7 @@ use std::error::Error;
 use std::path::Path;
 
 const FILES: &[&str] =
-    &["types", "container", "objects", "store", "dispatcher", "logs", "ca", "control", "local", "raft"];
+    &["types", "container", "objects", "network", "store", "dispatcher", "logs", "ca", "control", "local", "raft"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let paths: Vec<String> = FILES.iter().map(|name| format!("skep/v1/{name}.proto")).collect();

@@ -159,6 +159,7 @@ impl Bench {
             mode: Mode::Replicated { replicas: u32::try_from(replicas)? },
             job: skep_proto::model::JobSettings::default(),
             ports: Vec::new(),
+            endpoint_mode: Default::default(),
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
             autoscale: None,

@@ -46,6 +46,7 @@ async fn start(address: String, token: String, data_dir: PathBuf, number: usize)
     let order = JoinOptions { description: executor.describe().await?, ..JoinOptions::new(&address, &token)? };
     let identity = join(&order).await.with_context(|| format!("join node {number}"))?.identity;
     let config = AgentConfig {
+        data_path_address: None,
         vault: skep_agent::vault::Vault::at(&data_dir),
         named: Vec::new(),
         data_dir,

@@ -198,6 +198,7 @@ fn service(id: ServiceId, scenario: &Scenario, number: u32) -> Change {
         mode: Mode::Replicated { replicas: TASKS / scenario.services },
         job: skep_proto::model::JobSettings::default(),
         ports: Vec::new(),
+        endpoint_mode: Default::default(),
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         autoscale: None,

@@ -110,6 +110,8 @@ impl From<ApiError> for Status {
             ApiError::Convert(_)
             | ApiError::Invalid(_)
             | ApiError::Object(_)
+            | ApiError::Connection(_)
+            | ApiError::OverlaySettings
             | ApiError::NoVersion { .. }
             | ApiError::Rename { .. } => Code::InvalidArgument,
             ApiError::Lookup(LookupError::None { .. }) => Code::NotFound,

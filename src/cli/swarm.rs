@@ -66,6 +66,10 @@ pub(crate) struct AddressFlags {
 pub(crate) struct InitFlags {
     #[command(flatten)]
     address: AddressFlags,
+    /// Address or interface for the traffic of containers between nodes (default: the advertised
+    /// address)
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "ADDRESS")]
+    data_path_addr: String,
     /// Dispatcher heartbeat period (default: 1s)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     dispatcher_heartbeat: Option<Duration>,
@@ -83,6 +87,17 @@ pub(crate) struct InitFlags {
     /// heartbeat intervals; cannot be changed later (default: 1s)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     raft_election: Option<Duration>,
+    /// Range from which the subnets of overlay networks are taken; cannot be changed later
+    /// (default: 10.0.0.0/8)
+    #[arg(long, value_name = "CIDR", value_delimiter = ',', conflicts_with = "force_new_cluster")]
+    default_addr_pool: Vec<String>,
+    /// Prefix length of these subnets (default: 24)
+    #[arg(long, value_name = "BITS", conflicts_with = "force_new_cluster")]
+    default_addr_pool_mask_length: Option<u32>,
+    /// UDP port for the traffic of containers between nodes; cannot be changed later (default:
+    /// 4789)
+    #[arg(long, value_name = "PORT", conflicts_with = "force_new_cluster")]
+    data_path_port: Option<u32>,
     /// Enable autolock: a manager that starts again needs an unlock key
     #[arg(long)]
     autolock: bool,
@@ -102,6 +117,10 @@ pub(crate) struct JoinFlags {
     token: String,
     #[command(flatten)]
     address: AddressFlags,
+    /// Address or interface for the traffic of containers between nodes (default: the advertised
+    /// address)
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "ADDRESS")]
+    data_path_addr: String,
     /// Address of a manager in the swarm
     #[arg(value_name = "HOST:PORT")]
     remote: String,
@@ -162,6 +181,10 @@ impl InitFlags {
             raft_heartbeat_ms: self.raft_heartbeat.map_or(0, millis),
             raft_election_ms: self.raft_election.map_or(0, millis),
             force_new_cluster: self.force_new_cluster,
+            address_pools: self.default_addr_pool.clone(),
+            subnet_bits: self.default_addr_pool_mask_length.unwrap_or(0),
+            data_path_port: self.data_path_port.unwrap_or(0),
+            data_path_addr: self.data_path_addr.clone(),
         }
     }
 }
@@ -171,6 +194,7 @@ impl JoinFlags {
         pb::SwarmJoinRequest {
             remote: self.remote.clone(),
             token: self.token.clone(),
+            data_path_addr: self.data_path_addr.clone(),
             listen_addr: self.address.listen_addr.clone(),
             advertise_addr: self.address.advertise_addr.clone(),
             availability: self.address.availability.to_proto().into(),
@@ -263,6 +287,7 @@ mod tests {
             raft_heartbeat_ms: 50,
             raft_election_ms: 500,
             force_new_cluster: false,
+            ..Default::default()
         };
         assert_eq!(flags.request(), wanted);
         let SwarmCommand::Join(flags) = parsed("join --token T 10.0.0.1:2377") else { panic!() };

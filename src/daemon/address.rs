@@ -24,6 +24,8 @@ pub(crate) struct NodeAddresses {
     /// IP address at which the other nodes reach this one. If it is empty, the managers use the
     /// source address of the node's connection.
     pub advertise: String,
+    /// Address for the traffic of containers between nodes. `None`: the advertised address.
+    pub data_path: Option<IpAddr>,
 }
 
 /// Returns the address to listen on, from `IP[:PORT]`. An empty text means every address of the
@@ -87,6 +89,20 @@ pub(crate) fn advertise(asked: &str, listen: SocketAddr, candidates: &[Candidate
             )
         }
     }
+}
+
+/// Returns the address for the traffic of containers, from `IP` or `INTERFACE`.
+///
+/// # Errors
+/// If this machine has no such address or interface.
+pub(crate) fn data_path(asked: &str, candidates: &[Candidate]) -> anyhow::Result<IpAddr> {
+    let is_meant = |own: &&Candidate| own.interface == asked || asked.parse() == Ok(own.address);
+    let usable = candidates.iter().filter(is_meant).map(|own| own.address).filter(|ip| !is_link_local(*ip));
+    usable.min_by_key(IpAddr::is_ipv6).with_context(|| {
+        format!(
+            "use {asked:?} as the data path address: give an IP address or an interface of this machine, without a port"
+        )
+    })
 }
 
 /// Returns whether a node that listens on `listen` can be reached at `address`.

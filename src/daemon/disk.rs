@@ -3,7 +3,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -33,13 +33,23 @@ pub(crate) struct SwarmFile {
     pub advertise: String,
     /// Addresses of managers, in the order in which the node tries them.
     pub managers: Vec<String>,
+    /// Address for the traffic of containers between nodes. `None`: the advertised address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_path: Option<IpAddr>,
 }
 
 impl SwarmFile {
     /// Returns the settings of a manager that knows no other manager.
     pub(crate) fn sole_manager(listen: SocketAddr, advertise: SocketAddr) -> Self {
         let (listen, advertise) = (listen.to_string(), advertise.to_string());
-        Self { format: SWARM_FORMAT, manager: true, listen, managers: vec![advertise.clone()], advertise }
+        Self {
+            format: SWARM_FORMAT,
+            manager: true,
+            listen,
+            managers: vec![advertise.clone()],
+            advertise,
+            data_path: None,
+        }
     }
 }
 

@@ -258,6 +258,7 @@ impl Membership {
             managers: own.map(|own| own.to_string()).into_iter().chain(swarm.managers.clone()).collect(),
             address: swarm.advertise.parse().map_or(swarm.advertise.clone(), |own: SocketAddr| own.ip().to_string()),
             hostname: Some(self.config.hostname.clone()),
+            data_path_address: swarm.data_path,
             labels: self.config.labels.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };

@@ -117,7 +117,11 @@ mod tests {
         assert_eq!(ExistingNode::find(data, 3).unwrap(), ExistingNode { daemon: false, data: true });
         let address = "10.0.0.1:2377".to_owned();
         let (listen, advertise, managers) = (address.clone(), address, Vec::new());
-        write_swarm(data, &SwarmFile { format: SWARM_FORMAT, manager: true, listen, advertise, managers }).unwrap();
+        write_swarm(
+            data,
+            &SwarmFile { format: SWARM_FORMAT, manager: true, listen, advertise, managers, data_path: None },
+        )
+        .unwrap();
         assert!(ExistingNode::find(data, 1).unwrap_err().to_string().contains("a manager of one already"));
         assert!(refusal(data, run).unwrap().to_string().contains("a manager of a swarm"));
     }

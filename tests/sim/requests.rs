@@ -114,7 +114,7 @@ pub(crate) fn version(state: &State, id: StoredId) -> Option<u64> {
 
 /// Returns all configs and secrets.
 pub(crate) fn objects(state: &State) -> impl Iterator<Item = &Arc<Object>> {
-    ObjectKind::ALL.into_iter().flat_map(move |kind| state.objects(kind))
+    [ObjectKind::Config, ObjectKind::Secret].into_iter().flat_map(move |kind| state.objects(kind))
 }
 
 fn object(state: &State, id: ObjectId) -> Option<&Arc<Object>> {
@@ -266,6 +266,7 @@ pub(crate) fn new_node(id: NodeId) -> Node {
             message: "joined".into(),
             address: String::new(),
             since: Moment(0),
+            number: 0,
         },
         role: NodeRole::Worker,
         manager: None,
@@ -275,7 +276,7 @@ pub(crate) fn new_node(id: NodeId) -> Node {
 }
 
 pub(crate) fn port(published: u16, mode: PublishMode) -> PortConfig {
-    PortConfig { protocol: Protocol::Tcp, target: 80, published, mode }
+    PortConfig::new(Protocol::Tcp, 80, published, mode)
 }
 
 pub(crate) fn zone_constraint(value: Option<&str>) -> Option<Constraint> {

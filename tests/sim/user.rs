@@ -262,6 +262,7 @@ fn random_spec(rng: &mut SimRng, number: u64) -> ServiceSpec {
         mode,
         job: skep_proto::model::JobSettings::default(),
         ports,
+        endpoint_mode: Default::default(),
         update,
         rollback: UpdateConfig::default(),
         autoscale: None,

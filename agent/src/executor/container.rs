@@ -131,28 +131,29 @@ fn published(port: &PortConfig) -> PublishedPort {
     let protocol = match port.protocol {
         Protocol::Tcp => skep_runtime::Protocol::Tcp,
         Protocol::Udp => skep_runtime::Protocol::Udp,
+        Protocol::Sctp => skep_runtime::Protocol::Sctp,
     };
-    PublishedPort { published: port.published, target: port.target, protocol, ..PublishedPort::default() }
+    let PortConfig { published, target, bind_address: address, .. } = *port;
+    PublishedPort { published, target, protocol, address, ..PublishedPort::default() }
 }
 
 /// Returns the status of a running container, with the port numbers that this node has chosen.
 #[must_use]
 pub fn started(info: &ContainerInfo) -> Started {
     let chosen = info.spec.ports.iter().zip(&info.ports).filter(|(asked, _)| asked.published == 0);
-    let ports = chosen.filter_map(|(_, port)| host_port(port)).collect();
+    let ports = chosen.map(|(_, port)| host_port(port)).collect();
     Started { pid: info.pid.unwrap_or(0), container_id: info.id.to_string(), ports }
 }
 
 /// Converts a port whose number this node has chosen. Such a port is always a host-mode port,
-/// because the managers choose the numbers of all other ports. Returns `None` for SCTP, which tasks
-/// do not have.
-fn host_port(port: &PublishedPort) -> Option<PortConfig> {
+/// because the managers choose the numbers of all other ports.
+fn host_port(port: &PublishedPort) -> PortConfig {
     let protocol = match port.protocol {
         skep_runtime::Protocol::Tcp => Protocol::Tcp,
         skep_runtime::Protocol::Udp => Protocol::Udp,
-        skep_runtime::Protocol::Sctp => return None,
+        skep_runtime::Protocol::Sctp => Protocol::Sctp,
     };
-    Some(PortConfig { protocol, target: port.target, published: port.published, mode: PublishMode::Host })
+    PortConfig::new(protocol, port.target, port.published, PublishMode::Host)
 }
 
 /// Converts the exit information of a container.
@@ -189,7 +190,7 @@ pub(crate) mod tests {
             ..Default::default()
         };
         let limits = Resources { nano_cpus: 1, memory_bytes: 2, pids: 3 };
-        let port = |mode, published| PortConfig { protocol: Protocol::Tcp, target: 80, published, mode };
+        let port = |mode, published| PortConfig::new(Protocol::Tcp, 80, published, mode);
         let labels = [("tier", "gold"), ("a.b", "dotted")].map(|(k, v)| (k.to_owned(), v.to_owned()));
         let template = Template {
             service: ServiceId::new(5),

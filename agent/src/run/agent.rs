@@ -2,6 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "driver: starts the loop and waits for its end")]
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -38,6 +39,8 @@ pub struct AgentConfig {
     pub managers: Vec<String>,
     /// Address of this node. If it is empty, the manager uses the address of the connection.
     pub address: String,
+    /// Address for the traffic of containers between nodes. `None`: the address of the node.
+    pub data_path_address: Option<IpAddr>,
     /// Hostname to use instead of the hostname of the machine.
     pub hostname: Option<String>,
     /// Labels from the options of the daemon.

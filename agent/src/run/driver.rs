@@ -271,6 +271,7 @@ impl Driver {
         }
         description.engine_version.clone_from(&self.config.version);
         description.engine_labels.clone_from(&self.config.labels);
+        description.data_path_address = self.config.data_path_address;
         description
     }
 

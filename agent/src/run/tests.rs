@@ -297,6 +297,7 @@ impl Life {
             root: String::new(),
         };
         let config = AgentConfig {
+            data_path_address: None,
             named: Vec::new(),
             data_dir: dir.to_owned(),
             vault: Vault::at(dir),

@@ -255,7 +255,7 @@ fn all_tasks_are_removed_when_their_node_leaves_the_swarm() {
 fn running_task_reports_its_host_mode_ports() {
     let mut worker = Worker::new(NODE);
     let mut assignments = page(1, &[task(1, 1)], true);
-    let port = |mode| PortConfig { protocol: Protocol::Tcp, target: 80, published: 8080, mode };
+    let port = |mode| PortConfig::new(Protocol::Tcp, 80, 8080, mode);
     let ports = vec![port(PublishMode::Ingress), port(PublishMode::Host)];
     assignments.templates[0].1 = Ok(Template { ports, ..template(1) });
     let effects = worker.receive(NOW, assignments);

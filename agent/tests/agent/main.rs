@@ -47,6 +47,7 @@ fn config(dir: &Path, managers: &[&str]) -> AgentConfig {
         root: ROOT.1.clone(),
     };
     AgentConfig {
+        data_path_address: None,
         named: Vec::new(),
         data_dir: dir.to_owned(),
         vault: skep_agent::vault::Vault::at(dir),

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     fn port(target: u16, published: u16, mode: PublishMode) -> PortConfig {
-        PortConfig { protocol: Protocol::Tcp, target, published, mode }
+        PortConfig::new(Protocol::Tcp, target, published, mode)
     }
 
     fn ingress(target: u16, published: u16) -> PortConfig {

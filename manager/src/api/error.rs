@@ -24,6 +24,9 @@ pub enum ApiError {
     /// The config or secret is not valid.
     #[error(transparent)]
     Object(#[from] ObjectError),
+    /// The networks or ports of a service cannot work as requested.
+    #[error(transparent)]
+    Connection(#[from] super::network::ConnectionProblem),
     /// There is no object with the given name, or there are several.
     #[error(transparent)]
     Lookup(#[from] LookupError),
@@ -144,6 +147,9 @@ pub enum ApiError {
     /// when the cluster is created.
     #[error("change the Raft heartbeat settings: only `skep swarm init` can set them")]
     RaftTiming,
+    /// The request changes the address pools or the data path port.
+    #[error("change the address pools or the data path port: only `skep swarm init` can set them")]
+    OverlaySettings,
     /// There is no unlock key, because autolock is off.
     #[error(
         "{what} the unlock key: there is none, because autolock is off; turn it on with `skep swarm update \

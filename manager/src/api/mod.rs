@@ -20,6 +20,7 @@
 
 pub mod error;
 pub mod lookup;
+pub mod network;
 pub mod node_progress;
 pub mod rollout;
 pub mod service;

@@ -9,6 +9,8 @@
 //! - **Sessions.** A node has at most one session. If it opens a new session, the old one ends. A
 //!   session first sends the complete set of assignments, and later only differences
 //!   ([`assignments`]).
+//! - **Networks.** The assignments also carry the changes of the node's overlay networks and of the
+//!   ingress ports ([`networks`]).
 //! - **Reports.** A node may report only on its own tasks. The leader acknowledges a report only
 //!   after it is committed. Until then, the agent repeats the report in each new session. The task
 //!   state RUNNING and the final states are committed through Raft. The states before RUNNING stay
@@ -56,6 +58,7 @@ pub mod error;
 pub mod fence;
 pub mod heartbeat;
 pub mod intake;
+pub mod networks;
 pub mod node_monitor;
 pub mod registry;
 pub mod run;

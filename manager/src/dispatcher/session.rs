@@ -11,6 +11,7 @@ use skep_proto::pb::manager_message::Message as ToAgent;
 use super::assignments::SentAssignments;
 use super::error::DispatchError;
 use super::intake;
+use super::networks::SentNetworks;
 use super::settings::TrustedRoots;
 use crate::store::{ChangedTasks, NodeCredentials, ObservedStatus, State};
 
@@ -19,6 +20,7 @@ use crate::store::{ChangedTasks, NodeCredentials, ObservedStatus, State};
 pub struct Session {
     node: NodeId,
     sent: SentAssignments,
+    networks: SentNetworks,
     /// The roots that the agent must trust.
     trust: TrustedRoots,
     /// The agent's credentials, as the agent has reported them.
@@ -82,6 +84,7 @@ impl Session {
         Self {
             node,
             sent: SentAssignments::default(),
+            networks: SentNetworks::default(),
             trust: TrustedRoots::default(),
             credentials: None,
             is_to_renew: false,
@@ -132,7 +135,8 @@ impl Session {
     /// these.
     pub fn update(&mut self, state: &State, news: &ChangedTasks) -> Vec<pb::ManagerMessage> {
         let certificate_policy = self.certificate_policy(state).map(ToAgent::CertificatePolicy);
-        let pages = self.sent.update(self.node, state, news).into_iter().map(ToAgent::Assignments);
+        let pages = self.sent.update(self.node, state, news);
+        let pages = self.networks.add_to(pages, self.node, state).into_iter().map(ToAgent::Assignments);
         certificate_policy.into_iter().chain(pages).map(say).collect()
     }
 

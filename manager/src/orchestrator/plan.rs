@@ -166,6 +166,7 @@ impl PlanDraft {
             },
             desired,
             status: TaskStatus::new(TaskState::Pending, self.now, "pending task scheduling"),
+            addresses: Box::default(),
             start_after: from.start_after,
             replaces: from.replaces,
             restarts: from.restarts,

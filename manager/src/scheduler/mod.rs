@@ -31,6 +31,7 @@
 //!
 //! **Read next**: `plan.rs`, then [`spread`].
 
+mod addresses;
 mod failure;
 mod filter;
 mod node_set;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use skep_proto::model::{Mode, Moment, Seed, Service, ServiceId, Task, TaskId};
 
+use super::addresses::AddressBudget;
 use super::failure::add_penalties;
 use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
@@ -43,7 +44,9 @@ impl SchedulePlan {
 /// can run on one particular node only. The other tasks get the remaining resources.
 #[must_use]
 pub fn plan(state: &State, now: Moment, seed: Seed) -> SchedulePlan {
-    let mut pass = PassBuilder { state, now, seed, nodes: NodeSet::new(state), plan: SchedulePlan::default() };
+    let addresses = AddressBudget::default();
+    let mut pass =
+        PassBuilder { state, now, seed, nodes: NodeSet::new(state), addresses, plan: SchedulePlan::default() };
     pass.plan.complete = pass.run(Mode::Global) && pass.run(Mode::Replicated { replicas: 0 });
     pass.plan
 }
@@ -53,6 +56,7 @@ struct PassBuilder<'a> {
     now: Moment,
     seed: Seed,
     nodes: NodeSet<'a>,
+    addresses: AddressBudget,
     plan: SchedulePlan,
 }
 
@@ -66,11 +70,15 @@ impl<'a> PassBuilder<'a> {
             let Some((service, revision)) = found.filter(|(service, _)| is_kind(service, kind)) else { continue };
             self.nodes.select_service(service.id);
             let need = TaskRequirements::new(revision);
+            let (waiting, placed_before) = (tasks.len(), self.plan.placed.len());
+            let tasks = &*self.addresses.limit(state, revision, tasks);
             let left = if kind == Mode::Global {
                 self.place_global(&need, tasks)
             } else {
                 self.place_replicated(&need, tasks)
             };
+            self.addresses.spend(revision, self.plan.placed.len() - placed_before);
+            let left = left.or_else(|| self.addresses.explain(state, revision).filter(|_| tasks.len() < waiting));
             self.plan.waiting.extend(left.map(|reason| (group, reason)));
             if self.remaining() == 0 {
                 return false;

@@ -86,7 +86,12 @@ impl State {
             effects.advanced.extend(done.advanced);
             Ok(index)
         };
-        transactions.into_iter().map(apply).collect()
+        let results: Vec<_> = transactions.into_iter().map(apply).collect();
+        let audience = self.networks.take_audience();
+        if results.iter().any(Result::is_ok) {
+            effects.changed.traffic.extend(audience);
+        }
+        results
     }
 }
 
@@ -206,6 +211,14 @@ impl<'a> ApplyContext<'a> {
         let before = self.state.objects.set(key, object.map(Arc::new));
         self.push_undo(UndoEntry::Object(key, before));
         self.effects.changed.objects.insert(key);
+    }
+
+    /// Replaces a named object without telling the subscribers. The change must be one that users
+    /// cannot see.
+    pub(super) fn write_object_quietly(&mut self, object: Object) {
+        let key = (object.kind(), object.id);
+        let before = self.state.objects.set(key, Some(Arc::new(object)));
+        self.push_undo(UndoEntry::Object(key, before));
     }
 
     /// Adds a new task.

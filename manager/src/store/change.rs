@@ -275,6 +275,7 @@ impl Change {
     #[must_use]
     pub fn first_level(&self) -> FeatureLevel {
         match self {
+            Self::CreateObject { spec, .. } if spec.content.network().is_some() => feature::WORKLOADS,
             Self::CreateObject { .. } | Self::SetObjectLabels { .. } | Self::RemoveObject { .. } => feature::OBJECTS,
             Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => feature::WORKLOADS,
             Self::RollbackService { .. } | Self::ScaleService { .. } => feature::WORKLOADS,

@@ -18,6 +18,9 @@ pub struct ChangedObjects {
     /// The tasks with changed assignments, by node. Only a `Watch` of one node gets this list;
     /// subscriptions do not.
     pub tasks: BTreeMap<NodeId, Vec<TaskId>>,
+    /// Nodes whose agent must hear of a change in its networks or in the ingress ports. Only a
+    /// `Watch` of one node is woken for this.
+    pub traffic: BTreeSet<NodeId>,
     /// Nodes that were added, changed or removed.
     pub nodes: BTreeSet<NodeId>,
     /// Whether the scheduler has work, because a task waits for a node or resources of a node
@@ -90,6 +93,7 @@ impl ChangedObjects {
             self.tasks.entry(node).or_default().extend(tasks);
         }
         self.nodes.extend(other.nodes);
+        self.traffic.extend(other.traffic);
         self.scheduling |= other.scheduling;
         self.cluster |= other.cluster;
         self.objects.extend(other.objects);

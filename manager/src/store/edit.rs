@@ -9,6 +9,7 @@ use std::sync::Arc;
 use skep_proto::model::{Cluster, Node, NodeId, Service, ServiceId, Task};
 
 use super::index::{Footprint, NodeEntry, ServiceEntry, count_down};
+use super::network_index::TaskTraffic;
 use super::port::{fixed_host_ports, ingress_ports};
 use super::state::State;
 use super::task_table::Handle;
@@ -23,6 +24,7 @@ impl State {
     pub(super) fn set_node(&mut self, id: NodeId, node: Option<Arc<Node>>) -> Option<Arc<Node>> {
         let entry = self.nodes.entry(id).or_default();
         entry.accepts_tasks = node.as_ref().is_some_and(|node| node.accepts_tasks());
+        self.networks.update_node(entry.node.as_deref(), node.as_deref());
         let before = std::mem::replace(&mut entry.node, node);
         self.drop_unused_entry(id);
         before
@@ -32,6 +34,10 @@ impl State {
     /// not be removed.
     pub(super) fn set_service(&mut self, id: ServiceId, service: Option<Arc<Service>>) -> Option<Arc<Service>> {
         let before = self.services.get(&id).map(|entry| Arc::clone(&entry.service));
+        let mut networks = std::mem::take(&mut self.networks);
+        let tasks = || self.tasks_of(id).filter_map(TaskTraffic::of).collect();
+        networks.update_service(id, [before.as_deref(), service.as_deref()], tasks);
+        self.networks = networks;
         if let Some(before) = &before {
             self.remove_from_indexes(before);
         }
@@ -93,6 +99,7 @@ impl State {
         self.preserve(self.tasks.next_handle());
         let handle = self.tasks.insert(task);
         let task = self.tasks.get(handle);
+        self.networks.update_task(None, TaskTraffic::of(task).as_ref());
         let (after, version) = (Footprint::of(task), task.spec_version);
         let entry = self.services.get_mut(&task.service).expect("a service exists while it has tasks");
         *entry.tasks_by_version.entry(version).or_default() += 1;
@@ -107,6 +114,7 @@ impl State {
         let before = Footprint::of(self.tasks.get(handle));
         self.update_indexes(handle, before, Footprint::NONE);
         let task = self.tasks.get(handle);
+        self.networks.update_task(TaskTraffic::of(task).as_ref(), None);
         let (service, version) = (task.service, task.spec_version);
         let entry = self.services.get_mut(&service).expect("a service exists while it has tasks");
         count_down(&mut entry.tasks_by_version, version);
@@ -121,7 +129,9 @@ impl State {
         self.preserve(handle);
         let task = self.tasks.get_mut(handle);
         let before = Footprint::of(task);
+        let traffic = TaskTraffic::of(task);
         edit(task);
+        self.networks.update_task(traffic.as_ref(), TaskTraffic::of(task).as_ref());
         let after = Footprint::of(task);
         self.update_indexes(handle, before, after);
         (before, after)

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ipnet::IpNet;
 use skep_proto::model::{FeatureLevel, GrantError, NodeId, ObjectId, ObjectKind, Protocol, ServiceId, TaskId};
 
 /// Delay before a leader's loop repeats a proposal that failed with [`ProposeError::ReadOnly`].
@@ -113,6 +114,9 @@ pub enum Refusal {
         /// Maximum size of all objects in bytes.
         max: usize,
     },
+    /// The change breaks a rule of overlay networks.
+    #[error(transparent)]
+    Network(#[from] NetworkRefusal),
     /// The change needs a higher feature level than the cluster has. Some managers may have an
     /// older version that does not know this change.
     #[error(
@@ -162,4 +166,60 @@ pub enum ProposeError {
     /// Too many proposals are waiting.
     #[error("write the change: too many changes are already waiting; try again in a moment")]
     Busy,
+}
+
+/// The reason why a change of a network, or of its users, was refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NetworkRefusal {
+    /// The network does not exist.
+    #[error("find network {0}: it was removed; connect the service to another network")]
+    Missing(ObjectId),
+    /// The subnet of a new network is already in use.
+    #[error("create network {name}: its subnet {subnet} overlaps {other}; use another subnet, or omit it")]
+    Overlap {
+        /// Name of the new network.
+        name: String,
+        /// Its subnet.
+        subnet: IpNet,
+        /// The addresses that are in use, and their owner.
+        other: String,
+    },
+    /// The pools have no free subnet.
+    #[error("create network {name}: the address pools have no free subnet; remove a network, or give a --subnet")]
+    NoSubnet {
+        /// Name of the new network.
+        name: String,
+    },
+    /// The cluster has the maximum number of networks.
+    #[error("create network {name}: a swarm has at most {max} networks; remove one that is not used")]
+    TooMany {
+        /// Name of the new network.
+        name: String,
+        /// Maximum number of networks.
+        max: usize,
+    },
+    /// The network has no free address.
+    #[error(
+        "get an address on network {name}: all addresses of {subnet} are in use; run fewer tasks on it, or use a \
+         network with a larger subnet"
+    )]
+    Full {
+        /// Name of the network.
+        name: String,
+        /// The range from which the addresses are given out.
+        subnet: IpNet,
+    },
+    /// Services still use the network.
+    #[error(
+        "remove network {name}: it is in use by {users}; remove the services, or disconnect them with --network-rm"
+    )]
+    InUse {
+        /// Name of the network.
+        name: String,
+        /// The services.
+        users: String,
+    },
+    /// The ingress network cannot be removed.
+    #[error("remove network ingress: it is built in and carries the traffic of published ports")]
+    BuiltIn,
 }

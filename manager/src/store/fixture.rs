@@ -55,6 +55,7 @@ pub(crate) fn spec(name: &str, mode: Mode) -> ServiceSpec {
         mode,
         job: skep_proto::model::JobSettings::default(),
         ports: vec![],
+        endpoint_mode: Default::default(),
         update,
         rollback: UpdateConfig::default(),
         autoscale: None,
@@ -76,6 +77,7 @@ pub(crate) fn service(number: u128, name: &str) -> Service {
         last_scale: None,
         ports: vec![],
         revisions: BTreeMap::from([(1, Arc::new(revision))]),
+        virtual_addresses: Vec::new(),
         removing: false,
         job_status: None,
         placement_status: skep_proto::model::PlacementStatus::default(),
@@ -102,6 +104,7 @@ pub(crate) fn task(number: u128, service: u128, slot: u32) -> Task {
         node: None,
         desired: DesiredState::Running,
         status: TaskStatus::new(TaskState::Pending, Moment(0), "pending"),
+        addresses: Box::default(),
         start_after: None,
         replaces: None,
         restarts: vec![],
@@ -110,7 +113,7 @@ pub(crate) fn task(number: u128, service: u128, slot: u32) -> Task {
 }
 
 pub(crate) fn port(target: u16, published: u16, mode: PublishMode) -> PortConfig {
-    PortConfig { protocol: Protocol::Tcp, target, published, mode }
+    PortConfig::new(Protocol::Tcp, target, published, mode)
 }
 
 pub(crate) fn transaction(at: u64, changes: Vec<Change>) -> Transaction {

@@ -28,7 +28,7 @@
 //!   random changes. `apply` never visits all tasks.
 //!
 //! # Cost
-//! A task is a record of 288 bytes in one dense table, and the indexes refer to it by a handle of
+//! A task is a record of about 300 bytes in one dense table, and the indexes refer to it by a handle of
 //! four bytes (`task_table.rs`). A placement takes about a microsecond. So the largest plan,
 //! 100,000 placements, holds the write lock for a tenth of a second. A change by a user holds it
 //! for microseconds.
@@ -65,6 +65,7 @@ pub(crate) mod fixture;
 mod freeze;
 mod index;
 pub mod leader_state;
+mod network_index;
 mod object_table;
 mod port;
 mod read_guard;
@@ -80,9 +81,10 @@ pub use backup::{BackupError, BackupReader};
 pub use change::{Change, ObservedStatus, TaskPlacement, Transaction};
 pub use changed_objects::{ChangedObjects, Topics};
 pub use chunk::{StateBuildError, StateBuilder};
-pub use error::{FULL_DISK_RETRY, ProposeError, Refusal};
+pub use error::{FULL_DISK_RETRY, NetworkRefusal, ProposeError, Refusal};
 pub use index::NodeUsage;
 pub use leader_state::{LeaderState, NodeCredentials, RotationProgress};
+pub use network_index::{NetworkIndex, NetworkMember, SharedFact, is_ready};
 pub use read_guard::ReadGuard;
 pub use retired::RetiredReason;
 #[cfg(any(test, feature = "testing"))]

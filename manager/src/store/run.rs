@@ -366,6 +366,7 @@ impl Store {
             self.inner.subscribers.publish(changed);
             self.inner.services.wake(&changed.services);
             self.inner.nodes.wake_with_tasks(&changed.assignments, &changed.tasks);
+            self.inner.nodes.wake(&changed.traffic);
         }
     }
 }

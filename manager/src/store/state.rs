@@ -11,6 +11,7 @@ use skep_proto::model::{
 
 use super::freeze::FrozenState;
 use super::index::{self, IDLE, NodeEntry, NodeUsage, ServiceEntry};
+use super::network_index::NetworkIndex;
 use super::object_table::ObjectTable;
 use super::task_table::{Handle, TaskTable};
 
@@ -30,6 +31,7 @@ pub struct State {
     pub(super) services: BTreeMap<ServiceId, ServiceEntry>,
     pub(super) tasks: TaskTable,
     pub(super) objects: ObjectTable,
+    pub(super) networks: NetworkIndex,
     /// Lower-case names of services that are not being removed.
     pub(super) names: Names,
     /// Ingress ports of services that are not being removed.
@@ -78,6 +80,12 @@ impl State {
     /// Returns all objects of a kind, ordered by id.
     pub fn objects(&self, kind: ObjectKind) -> impl Iterator<Item = &Arc<Object>> {
         self.objects.of_kind(kind)
+    }
+
+    /// Returns the indexes of the overlay networks and ingress ports.
+    #[must_use]
+    pub fn networks(&self) -> &NetworkIndex {
+        &self.networks
     }
 
     /// Returns one node.

@@ -2,6 +2,7 @@
 
 use super::error::ConvertError;
 use super::fields::{each, meta, meta_out, moment, moment_ms, required, span_in, span_ms};
+use super::network::{overlay_settings, overlay_settings_out};
 use crate::model::{
     Autolock, Cluster, ClusterEpoch, ClusterId, ClusterSpec, FeatureLevel, Grant, Moment, NodeId, RaftTiming, Rotation,
     UnlockKey,
@@ -61,12 +62,14 @@ impl TryFrom<pb::ClusterSpec> for ClusterSpec {
             certificate_life: span_in(spec.certificate_life_ms, "the life of certificates", life)?,
             autolock: spec.autolock,
             raft: raft_timing(spec.raft_heartbeat_ms, spec.raft_election_ms)?,
+            overlay: overlay_settings(&spec)?,
         })
     }
 }
 
 impl From<&ClusterSpec> for pb::ClusterSpec {
     fn from(spec: &ClusterSpec) -> Self {
+        let (address_pools, subnet_bits, data_path_port) = overlay_settings_out(&spec.overlay);
         Self {
             task_history_limit: spec.task_history_limit,
             heartbeat_ms: span_ms(spec.heartbeat),
@@ -74,7 +77,9 @@ impl From<&ClusterSpec> for pb::ClusterSpec {
             autolock: spec.autolock,
             raft_heartbeat_ms: span_ms(spec.raft.heartbeat),
             raft_election_ms: span_ms(spec.raft.election),
-            ..Default::default()
+            address_pools,
+            subnet_bits,
+            data_path_port,
         }
     }
 }

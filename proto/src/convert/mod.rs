@@ -12,6 +12,7 @@ mod error;
 mod fields;
 mod job;
 mod mount;
+mod network;
 mod node;
 mod object;
 mod placement;

@@ -2,6 +2,7 @@
 
 use super::error::ConvertError;
 use super::fields::{meta, meta_out, required, unknown};
+use super::network::optional_text;
 use crate::model::{
     Availability, KeyFingerprint, ManagerStatus, Moment, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeState,
     NodeStatus, Platform,
@@ -72,7 +73,8 @@ impl TryFrom<pb::NodeStatus> for NodeStatus {
             pb::NodeState::Down => NodeState::Down,
             pb::NodeState::Disconnected => NodeState::Disconnected,
         };
-        Ok(Self { state, message: status.message, address: status.address, since: Moment(status.since) })
+        let number = u16::try_from(status.number).unwrap_or(0);
+        Ok(Self { state, message: status.message, address: status.address, since: Moment(status.since), number })
     }
 }
 
@@ -85,7 +87,7 @@ impl From<&NodeStatus> for pb::NodeStatus {
             NodeState::Disconnected => pb::NodeState::Disconnected,
         };
         let (message, address) = (status.message.clone(), status.address.clone());
-        Self { state: state.into(), message, address, since: status.since.0 }
+        Self { state: state.into(), message, address, since: status.since.0, number: status.number.into() }
     }
 }
 
@@ -100,6 +102,8 @@ impl From<pb::NodeDescription> for NodeDescription {
             engine_version: part.engine_version,
             engine_labels: part.engine_labels,
             trouble: part.trouble,
+            data_path_address: part.data_path_address.parse().ok(),
+            data_path_key: part.data_path_key.try_into().ok(),
         }
     }
 }
@@ -115,6 +119,8 @@ impl From<&NodeDescription> for pb::NodeDescription {
             engine_labels: part.engine_labels.clone(),
             trouble: part.trouble.clone(),
             generic_resources: part.generic_resources.iter().map(Into::into).collect(),
+            data_path_address: optional_text(part.data_path_address),
+            data_path_key: part.data_path_key.map(Vec::from).unwrap_or_default(),
         }
     }
 }
@@ -182,6 +188,8 @@ mod tests {
             description: NodeDescription {
                 hostname: "one".into(),
                 trouble: "full".into(),
+                data_path_address: Some([10, 0, 0, 1].into()),
+                data_path_key: Some([7; 32]),
                 ..NodeDescription::default()
             },
             status: NodeStatus { since: Moment(9), ..NodeStatus::new(NodeState::Down, "gone", "10.0.0.1") },

@@ -1,4 +1,4 @@
-//! Converts configs and secrets between messages and validated values.
+//! Converts named objects between messages and validated values.
 
 use zeroize::Zeroizing;
 
@@ -32,7 +32,7 @@ impl TryFrom<pb::ObjectSpec> for ObjectSpec {
         let content = match required(spec.content, "object", "content")? {
             Content::Config(file) => ObjectContent::Config(file_content(file, ObjectKind::Config)?),
             Content::Secret(file) => ObjectContent::Secret(file_content(file, ObjectKind::Secret)?),
-            Content::Network(_) => return Err(unknown("object", "content", 0)),
+            Content::Network(network) => ObjectContent::Network(network.try_into()?),
         };
         Ok(Self { name: spec.name, labels: spec.labels, content })
     }
@@ -43,6 +43,7 @@ impl From<&ObjectSpec> for pb::ObjectSpec {
         let content = match &spec.content {
             ObjectContent::Config(file) => Content::Config(file.into()),
             ObjectContent::Secret(file) => Content::Secret(file.into()),
+            ObjectContent::Network(network) => Content::Network(network.into()),
         };
         Self { name: spec.name.clone(), labels: spec.labels.clone(), content: Some(content) }
     }
@@ -72,9 +73,8 @@ pub fn object_kind(kind: i32) -> Result<ObjectKind, ConvertError> {
     match pb::ObjectKind::try_from(kind) {
         Ok(pb::ObjectKind::Config) => Ok(ObjectKind::Config),
         Ok(pb::ObjectKind::Secret) => Ok(ObjectKind::Secret),
-        Ok(pb::ObjectKind::Unspecified | pb::ObjectKind::Network) | Err(_) => {
-            Err(unknown("request", "kind of object", kind))
-        }
+        Ok(pb::ObjectKind::Network) => Ok(ObjectKind::Network),
+        Ok(pb::ObjectKind::Unspecified) | Err(_) => Err(unknown("request", "kind of object", kind)),
     }
 }
 
@@ -83,6 +83,7 @@ impl From<ObjectKind> for pb::ObjectKind {
         match kind {
             ObjectKind::Config => Self::Config,
             ObjectKind::Secret => Self::Secret,
+            ObjectKind::Network => Self::Network,
         }
     }
 }

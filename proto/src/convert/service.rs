@@ -31,6 +31,7 @@ impl TryFrom<pb::Service> for Service {
             history: service.history.unwrap_or_default().try_into()?,
             last_scale: service.last_scale.map(Into::into),
             ports,
+            virtual_addresses: each(service.virtual_addresses)?,
             revisions,
             removing: service.removing,
             job_status: service.job_status.map(TryInto::try_into).transpose()?,
@@ -50,13 +51,13 @@ impl From<&Service> for pb::Service {
             history: service.history.changed_at.map(|_| (&service.history).into()),
             last_scale: service.last_scale.as_ref().map(Into::into),
             ports: service.ports.iter().map(Into::into).collect(),
+            virtual_addresses: service.virtual_addresses.iter().map(Into::into).collect(),
             revisions: older(service).map(revision_out).collect(),
             removing: service.removing,
             job_status: service.job_status.as_ref().map(Into::into),
             placement_status: Some((&service.placement_status).into())
                 .filter(|it| *it != pb::PlacementStatus::default()),
             update_status: service.update_status.as_ref().map(Into::into),
-            ..Default::default()
         }
     }
 }
@@ -173,7 +174,7 @@ mod tests {
             on_disconnect: crate::model::OnDisconnect::StopAfter(std::time::Duration::from_secs(30)),
             ..TaskSpec::default()
         };
-        let port = PortConfig { protocol: Protocol::Tcp, target: 80, published: 8080, mode: PublishMode::Ingress };
+        let port = PortConfig::new(Protocol::Tcp, 80, 8080, PublishMode::Ingress);
         let spec = ServiceSpec {
             name: ServiceName::new("web").unwrap(),
             labels: BTreeMap::from([("a".into(), "b".into())]),
@@ -181,6 +182,7 @@ mod tests {
             mode: Mode::Replicated { replicas: 3 },
             job: crate::model::JobSettings::default(),
             ports: vec![port],
+            endpoint_mode: Default::default(),
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
             autoscale: None,
@@ -196,6 +198,7 @@ mod tests {
             spec_version: 2,
             ports: vec![port],
             revisions: BTreeMap::from([(2, Arc::new(Revision { task, ports: vec![port] }))]),
+            virtual_addresses: Vec::new(),
             removing: false,
             job_status: None,
             placement_status: crate::model::PlacementStatus::default(),

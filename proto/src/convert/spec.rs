@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::error::ConvertError;
 use super::fields::{each, in_range, port, required, span, span_ms, unknown};
+use super::network::{endpoint_mode, optional_address, optional_text};
 use super::rollout::{span_ms_unless, span_or};
 use crate::model::disconnect::{STOP_AFTER_MAX, STOP_AFTER_MIN};
 use crate::model::rollout::RESTART_MAX_DELAY_DEFAULT;
@@ -28,6 +29,7 @@ impl TryFrom<pb::ServiceSpec> for ServiceSpec {
             mode: required(spec.mode, "service spec", "mode")?.try_into()?,
             job: spec.job.unwrap_or_default().try_into()?,
             ports: each(spec.ports)?,
+            endpoint_mode: endpoint_mode(spec.endpoint_mode)?,
             update: spec.update.map(UpdateConfig::try_from).transpose()?.unwrap_or_default(),
             rollback: spec.rollback.map(UpdateConfig::try_from).transpose()?.unwrap_or_default(),
             autoscale: spec.autoscale.map(TryInto::try_into).transpose()?,
@@ -45,11 +47,11 @@ impl From<&ServiceSpec> for pb::ServiceSpec {
             mode: Some(spec.mode.into()),
             job: (spec.job != JobSettings::default()).then(|| (&spec.job).into()),
             ports: spec.ports.iter().map(Into::into).collect(),
+            endpoint_mode: pb::EndpointMode::from(spec.endpoint_mode).into(),
             update: Some((&spec.update).into()),
             rollback: (spec.rollback != UpdateConfig::default()).then(|| (&spec.rollback).into()),
             autoscale: spec.autoscale.as_ref().map(Into::into),
             min_available: Some(spec.min_available.into()),
-            ..Default::default()
         }
     }
 }
@@ -120,6 +122,7 @@ impl TryFrom<pb::TaskSpec> for TaskSpec {
     fn try_from(spec: pb::TaskSpec) -> Result<Self, ConvertError> {
         Ok(Self {
             container: required(spec.container, "task spec", "container")?.try_into()?,
+            networks: spec.networks.into_iter().map(Into::into).collect(),
             limits: spec.limits.unwrap_or_default().into(),
             reservations: spec.reservations.unwrap_or_default().into(),
             generic_reservations: spec.generic_reservations.into_iter().map(Into::into).collect(),
@@ -135,6 +138,7 @@ impl From<&TaskSpec> for pb::TaskSpec {
     fn from(spec: &TaskSpec) -> Self {
         Self {
             container: Some((&spec.container).into()),
+            networks: spec.networks.iter().map(Into::into).collect(),
             limits: Some(spec.limits.into()),
             reservations: Some(spec.reservations.into()),
             generic_reservations: spec.generic_reservations.iter().map(Into::into).collect(),
@@ -142,7 +146,6 @@ impl From<&TaskSpec> for pb::TaskSpec {
             placement: Some((&spec.placement).into()),
             force_update: spec.force_update,
             stop_after_ms: spec.on_disconnect.stops_after().map_or(0, span_ms),
-            ..Default::default()
         }
     }
 }
@@ -215,7 +218,8 @@ impl TryFrom<pb::PortConfig> for PortConfig {
         let protocol = match part.protocol() {
             pb::Protocol::Tcp => Protocol::Tcp,
             pb::Protocol::Udp => Protocol::Udp,
-            pb::Protocol::Sctp | pb::Protocol::Unspecified => return Err(unknown("port", "protocol", part.protocol)),
+            pb::Protocol::Sctp => Protocol::Sctp,
+            pb::Protocol::Unspecified => return Err(unknown("port", "protocol", part.protocol)),
         };
         let mode = match part.mode() {
             pb::PublishMode::Ingress => PublishMode::Ingress,
@@ -223,7 +227,9 @@ impl TryFrom<pb::PortConfig> for PortConfig {
             pb::PublishMode::Unspecified => return Err(unknown("port", "publish mode", part.mode)),
         };
         let target = port(part.target, "the container's port", 1)?;
-        Ok(Self { protocol, target, published: port(part.published, "the published port", 0)?, mode })
+        let published = port(part.published, "the published port", 0)?;
+        let bind_address = optional_address(&part.bind_address, "the address of a published port")?;
+        Ok(Self { protocol, target, published, mode, bind_address, local_only: part.local_only })
     }
 }
 
@@ -232,6 +238,7 @@ impl From<&PortConfig> for pb::PortConfig {
         let protocol = match part.protocol {
             Protocol::Tcp => pb::Protocol::Tcp,
             Protocol::Udp => pb::Protocol::Udp,
+            Protocol::Sctp => pb::Protocol::Sctp,
         };
         let mode = match part.mode {
             PublishMode::Ingress => pb::PublishMode::Ingress,
@@ -242,7 +249,8 @@ impl From<&PortConfig> for pb::PortConfig {
             target: part.target.into(),
             published: part.published.into(),
             mode: mode.into(),
-            ..Default::default()
+            bind_address: optional_text(part.bind_address),
+            local_only: part.local_only,
         }
     }
 }

@@ -100,6 +100,7 @@ impl TryFrom<pb::Task> for Task {
             is_move: task.is_move,
             is_preempted: task.is_preempted,
             node: optional(&task.node_id, NodeId::from_bytes)?,
+            addresses: each(task.addresses)?.into(),
             desired,
             status: required(task.status, "task", "status")?.try_into()?,
             start_after: moment(task.start_after),
@@ -126,6 +127,7 @@ impl From<&Task> for pb::Task {
             is_move: task.is_move,
             is_preempted: task.is_preempted,
             node_id: task.node.map(NodeId::to_bytes).unwrap_or_default(),
+            addresses: task.addresses.iter().map(Into::into).collect(),
             desired: pb::DesiredState::from(task.desired).into(),
             status: Some((&task.status).into()),
             start_after: moment_ms(task.start_after),
@@ -133,7 +135,6 @@ impl From<&Task> for pb::Task {
             restarts: task.restarts.iter().map(|m| m.0).collect(),
             failures_in_a_row: task.failures.in_a_row,
             failed_in_update: task.failures.in_update.0,
-            ..Default::default()
         }
     }
 }
@@ -180,6 +181,7 @@ mod tests {
             status: TaskStatus { exit_code: Some(0), ..TaskStatus::new(TaskState::Failed, Moment(5), "ended") },
             start_after: Some(Moment(6)),
             replaces: Some(TaskId::new(7)),
+            addresses: Box::default(),
             restarts: vec![Moment(8)],
             failures: SlotFailures { in_a_row: 2, in_update: Moment(3) },
         };
@@ -202,6 +204,7 @@ mod tests {
             status: TaskStatus::new(TaskState::Pending, Moment(0), ""),
             start_after: None,
             replaces: None,
+            addresses: Box::default(),
             restarts: Vec::new(),
             failures: SlotFailures::default(),
         });

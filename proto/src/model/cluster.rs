@@ -8,6 +8,7 @@ use super::grant::Grant;
 use super::id::{ClusterId, NodeId};
 use super::lock::Autolock;
 use super::moment::Moment;
+use super::subnet::OverlaySettings;
 
 /// Maximum number of stored former root certificates. After more replacements, the check for
 /// outdated managers no longer recognizes the oldest roots.
@@ -143,6 +144,8 @@ pub struct ClusterSpec {
     pub autolock: bool,
     /// Timing of Raft.
     pub raft: RaftTiming,
+    /// Settings of the overlay networks.
+    pub overlay: OverlaySettings,
 }
 
 /// Heartbeat and election timeout of Raft. All managers must use the same values, so they are
@@ -173,6 +176,7 @@ impl Default for ClusterSpec {
             certificate_life: Duration::from_secs(90 * 24 * 3600),
             autolock: false,
             raft: RaftTiming::default(),
+            overlay: OverlaySettings::default(),
         }
     }
 }

@@ -16,6 +16,7 @@
 //!   task may run on. [`placement`]: all rules for the choice of nodes.
 //! - [`job`]: services that run to completion. [`schedule`]: the times at which they start.
 //! - [`object`]: configs and secrets, which differ only in their content.
+//! - [`network`]: overlay networks. [`subnet`]: their addresses, and the pools of the cluster.
 //! - [`text`]: length limits for the texts of agents.
 //! - [`token`]: join tokens. [`grant`]: limits of join tokens. [`attempt`]: identifies a join that
 //!   was not completed yet.
@@ -35,6 +36,7 @@ pub mod lock;
 pub mod moment;
 pub mod mount;
 pub mod name;
+pub mod network;
 pub mod node;
 pub mod object;
 pub mod placement;
@@ -42,6 +44,7 @@ pub mod rollout;
 pub mod schedule;
 pub mod service;
 pub mod spec;
+pub mod subnet;
 pub mod task;
 pub mod template;
 pub mod text;
@@ -62,6 +65,7 @@ pub use lock::{Autolock, KeyId, KeyIdError, UnlockKey, UnlockKeyError};
 pub use moment::{Moment, Seed};
 pub use mount::{Mount, MountKind};
 pub use name::{NameError, ServiceName};
+pub use network::{EndpointMode, NetworkAddress, NetworkAttachment, NetworkContent, NetworkProblem};
 pub use node::{
     Availability, KeyFingerprint, ManagerStatus, NODE_LEFT, Node, NodeDescription, NodeRole, NodeSpec, NodeState,
     NodeStatus, Platform,
@@ -75,6 +79,7 @@ pub use spec::{
     ContainerSpec, MinAvailable, Mode, PortConfig, Protocol, PublishMode, Resources, RestartCondition, RestartPolicy,
     ServiceSpec, TaskSpec, UpdateConfig,
 };
+pub use subnet::{OverlaySettings, Subnet};
 pub use task::{DesiredState, Slot, Task, TaskState, TaskStatus};
 pub use time::SteadyTime;
 pub use token::{JoinToken, RootDigest, TokenError, TokenSecret, TokenText};

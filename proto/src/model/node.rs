@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use sha2::{Digest, Sha256};
@@ -130,6 +131,10 @@ pub struct NodeDescription {
     pub engine_labels: BTreeMap<String, String>,
     /// The reason why the node accepts no new tasks, such as a full disk. Empty if there is none.
     pub trouble: String,
+    /// The address that the operator has chosen for the traffic of containers between nodes.
+    pub data_path_address: Option<IpAddr>,
+    /// The node's public key for encrypted networks.
+    pub data_path_key: Option<[u8; 32]>,
 }
 
 /// Operating system and architecture.
@@ -167,13 +172,16 @@ pub struct NodeStatus {
     /// Time of the last state change, by the leader's clock. The store sets it and ignores the
     /// value in a change.
     pub since: Moment,
+    /// Identifies the node in the traffic of ingress ports. The store sets it and ignores the value
+    /// in a change. 0: the node has no number.
+    pub number: u16,
 }
 
 impl NodeStatus {
     /// Returns a status without a time. The store sets the time when the status is written.
     #[must_use]
     pub fn new(state: NodeState, message: &str, address: &str) -> Self {
-        Self { state, message: message.to_owned(), address: address.to_owned(), since: Moment(0) }
+        Self { state, message: message.to_owned(), address: address.to_owned(), since: Moment(0), number: 0 }
     }
 }
 
@@ -203,6 +211,13 @@ impl Node {
     #[must_use]
     pub fn has_never_connected(&self) -> bool {
         self.manager.is_none() && self.status.state != NodeState::Ready && self.status.address.is_empty()
+    }
+
+    /// Returns the address to which other nodes send the traffic of containers, or `None` if the
+    /// node has never connected.
+    #[must_use]
+    pub fn data_path_address(&self) -> Option<IpAddr> {
+        self.description.data_path_address.or_else(|| self.status.address.parse().ok()).map(|it| it.to_canonical())
     }
 
     /// Returns whether the scheduler may place new tasks on the node.

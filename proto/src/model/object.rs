@@ -1,6 +1,6 @@
-//! Named objects that users store in the cluster: configs and secrets. All kinds share their id,
-//! version, times, name and labels. So the managers need only one table, one name index and one set
-//! of calls for all of them.
+//! Named objects that users store in the cluster: configs, secrets and networks. All kinds share
+//! their id, version, times, name and labels. So the managers need only one table, one name index
+//! and one set of calls for all of them.
 //!
 //! To add a kind, add a variant to [`ObjectKind`] and [`ObjectContent`], its message in
 //! `objects.proto`, and its rules in [`ObjectContent::check`].
@@ -12,6 +12,7 @@ use zeroize::Zeroizing;
 
 use super::Meta;
 use super::id::ObjectId;
+use super::network::{NetworkContent, NetworkProblem};
 
 /// Maximum length of a name in bytes, as in Docker.
 pub const OBJECT_NAME_LEN_MAX: usize = 64;
@@ -36,11 +37,13 @@ pub enum ObjectKind {
     Config,
     /// A file for containers. Its content is secret, and only containers can read it.
     Secret,
+    /// An overlay network.
+    Network,
 }
 
 impl ObjectKind {
     /// All kinds.
-    pub const ALL: [Self; 2] = [Self::Config, Self::Secret];
+    pub const ALL: [Self; 3] = [Self::Config, Self::Secret, Self::Network];
 
     /// Returns the word for the kind in commands and messages.
     #[must_use]
@@ -48,6 +51,7 @@ impl ObjectKind {
         match self {
             Self::Config => "config",
             Self::Secret => "secret",
+            Self::Network => "network",
         }
     }
 }
@@ -92,7 +96,8 @@ impl ObjectSpec {
     /// Returns the approximate size of the object in memory, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.name.len() + labels_bytes(&self.labels) + self.content.data().len()
+        let content = self.content.network().map_or(self.content.data().len(), NetworkContent::bytes);
+        self.name.len() + labels_bytes(&self.labels) + content
     }
 
     /// Checks the name, the labels and the content.
@@ -105,7 +110,7 @@ impl ObjectSpec {
             return Err(ObjectError::Name { kind, name: self.name.clone() });
         }
         check_labels(kind, &self.labels)?;
-        self.content.check()
+        self.content.check(&self.name)
     }
 }
 
@@ -141,6 +146,8 @@ pub enum ObjectContent {
     Config(FileContent),
     /// Content of a secret.
     Secret(FileContent),
+    /// Settings of an overlay network.
+    Network(NetworkContent),
 }
 
 /// A file for containers.
@@ -167,29 +174,38 @@ impl ObjectContent {
         match self {
             Self::Config(_) => ObjectKind::Config,
             Self::Secret(_) => ObjectKind::Secret,
+            Self::Network(_) => ObjectKind::Network,
         }
     }
 
-    /// Returns the bytes of the content.
+    /// Returns the bytes of a config or secret. A network has none.
     #[must_use]
     pub fn data(&self) -> &[u8] {
         match self {
             Self::Config(file) | Self::Secret(file) => &file.data,
+            Self::Network(_) => &[],
         }
     }
 
-    fn check(&self) -> Result<(), ObjectError> {
-        let kind = self.kind();
-        let bytes = self.data().len();
-        let is_valid = match self {
-            Self::Config(_) => (1..=CONFIG_BYTES_MAX).contains(&bytes),
-            Self::Secret(_) => (1..SECRET_BYTES_MAX).contains(&bytes),
+    /// Returns the settings of a network, or `None` for other kinds.
+    #[must_use]
+    pub fn network(&self) -> Option<&NetworkContent> {
+        if let Self::Network(network) = self { Some(network) } else { None }
+    }
+
+    fn check(&self, name: &str) -> Result<(), ObjectError> {
+        let (kind, bytes) = (self.kind(), self.data().len());
+        let max = match self {
+            Self::Config(_) => CONFIG_BYTES_MAX,
+            Self::Secret(_) => SECRET_BYTES_MAX - 1,
+            Self::Network(network) => {
+                return network.check(name).map_err(|problem| ObjectError::Network { name: name.to_owned(), problem });
+            }
         };
-        match kind {
-            _ if is_valid => Ok(()),
-            _ if bytes == 0 => Err(ObjectError::Empty { kind }),
-            ObjectKind::Config => Err(ObjectError::TooLarge { kind, bytes, max: CONFIG_BYTES_MAX }),
-            ObjectKind::Secret => Err(ObjectError::TooLarge { kind, bytes, max: SECRET_BYTES_MAX - 1 }),
+        match bytes {
+            0 => Err(ObjectError::Empty { kind }),
+            _ if bytes > max => Err(ObjectError::TooLarge { kind, bytes, max }),
+            _ => Ok(()),
         }
     }
 }
@@ -237,6 +253,14 @@ pub enum ObjectError {
         bytes: usize,
         /// Maximum size in bytes.
         max: usize,
+    },
+    /// The settings of a network are not valid.
+    #[error("create network {name}: {problem}")]
+    Network {
+        /// Name of the network.
+        name: String,
+        /// The reason.
+        problem: NetworkProblem,
     },
     /// The template driver does not exist.
     #[error("create the {kind}: there is no template driver {driver:?}; the only one is {TEMPLATE_DRIVER:?}")]

@@ -8,10 +8,11 @@ use super::autoscale::ScaleEvent;
 use super::id::{NodeId, ServiceId, TaskId};
 use super::job::JobStatus;
 use super::moment::Moment;
+use super::network::NetworkAddress;
 use super::node::Node;
 use super::placement::PlacementStatus;
 use super::rollout::{Rollback, SpecHistory};
-use super::spec::{PortConfig, ServiceSpec, TaskSpec};
+use super::spec::{PortConfig, PublishMode, ServiceSpec, TaskSpec};
 use super::task::{Slot, Task};
 
 /// A service with its revisions and the progress of its update.
@@ -34,6 +35,8 @@ pub struct Service {
     /// The ports of the spec with the port numbers that the allocator has chosen. Empty until the
     /// allocator has chosen all port numbers.
     pub ports: Vec<PortConfig>,
+    /// The virtual addresses on the overlay networks of the spec.
+    pub virtual_addresses: Vec<NetworkAddress>,
     /// The revisions that existing tasks run, by spec version. They always include the newest
     /// revision, which consists of `spec.task` and `ports`.
     pub revisions: BTreeMap<u64, Arc<Revision>>,
@@ -176,6 +179,16 @@ impl Service {
         Freshness { newest, by_spec_version: by_spec_version.collect() }
     }
 
+    /// Returns the ports that answer on every node. While the allocator chooses a new port, the
+    /// ports of the previous revision stay open.
+    #[must_use]
+    pub fn ingress_ports(&self) -> Vec<PortConfig> {
+        let previous = || self.revisions.values().rev().map(|revision| &revision.ports).find(|ports| !ports.is_empty());
+        let ports = if self.ports_allocated() { Some(&self.ports) } else { previous() };
+        let ports = ports.filter(|_| !self.removing).into_iter().flatten();
+        ports.filter(|port| port.mode == PublishMode::Ingress).copied().collect()
+    }
+
     /// Returns whether the allocator has chosen all ports.
     #[must_use]
     pub fn ports_allocated(&self) -> bool {
@@ -234,6 +247,7 @@ mod tests {
             mode: Mode::Global,
             job: crate::model::JobSettings::default(),
             ports: Vec::new(),
+            endpoint_mode: Default::default(),
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
             autoscale: None,
@@ -249,6 +263,7 @@ mod tests {
             last_scale: None,
             ports: Vec::new(),
             revisions,
+            virtual_addresses: Vec::new(),
             removing: false,
             job_status: None,
             placement_status: PlacementStatus::default(),

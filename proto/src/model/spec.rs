@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use super::autoscale::Autoscale;
@@ -9,6 +10,7 @@ pub use super::container::{ContainerSpec, STOP_GRACE_DEFAULT};
 use super::disconnect::OnDisconnect;
 use super::job::JobSettings;
 use super::name::ServiceName;
+use super::network::{EndpointMode, NetworkAttachment};
 use super::placement::{GenericResource, Placement};
 use super::rollout::{DEADLINE_DEFAULT, FailureAction, FailureRatio, RESTART_MAX_DELAY_DEFAULT};
 
@@ -27,6 +29,8 @@ pub struct ServiceSpec {
     pub job: JobSettings,
     /// Published ports.
     pub ports: Vec<PortConfig>,
+    /// What the name of the service resolves to on its overlay networks.
+    pub endpoint_mode: EndpointMode,
     /// Settings for the replacement of tasks after a change of the spec.
     pub update: UpdateConfig,
     /// Settings for the replacement of tasks when the service returns to this spec.
@@ -95,6 +99,8 @@ pub enum Mode {
 pub struct TaskSpec {
     /// The container.
     pub container: ContainerSpec,
+    /// The networks of the container. Empty: the default bridge of its node.
+    pub networks: Vec<NetworkAttachment>,
     /// Resource limits that the kernel enforces. Zero: no limit.
     pub limits: Resources,
     /// Resources that the scheduler reserves for the task.
@@ -194,6 +200,19 @@ pub struct PortConfig {
     pub published: u16,
     /// Nodes that accept connections to the port.
     pub mode: PublishMode,
+    /// The only address of a node on which the port answers. `None`: all addresses.
+    pub bind_address: Option<IpAddr>,
+    /// Whether a node without a ready task refuses connections to an ingress port, instead of
+    /// forwarding them.
+    pub local_only: bool,
+}
+
+impl PortConfig {
+    /// Returns a port that answers on all addresses.
+    #[must_use]
+    pub const fn new(protocol: Protocol, target: u16, published: u16, mode: PublishMode) -> Self {
+        Self { protocol, target, published, mode, bind_address: None, local_only: false }
+    }
 }
 
 /// Transport of a port.
@@ -203,6 +222,8 @@ pub enum Protocol {
     Tcp,
     /// UDP.
     Udp,
+    /// SCTP.
+    Sctp,
 }
 
 impl fmt::Display for Protocol {
@@ -210,6 +231,7 @@ impl fmt::Display for Protocol {
         f.write_str(match self {
             Self::Tcp => "tcp",
             Self::Udp => "udp",
+            Self::Sctp => "sctp",
         })
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::Meta;
 use super::id::{NodeId, ServiceId, TaskId};
 use super::moment::Moment;
+use super::network::NetworkAddress;
 use super::rollout::SlotFailures;
 use super::spec::PortConfig;
 
@@ -175,6 +176,9 @@ pub struct Task {
     /// The node of the task. `None` until the task is assigned. A task of a global service always
     /// has a node.
     pub node: Option<NodeId>,
+    /// The addresses on overlay networks, from the time when the task was assigned. They are free
+    /// again as soon as the task has ended.
+    pub addresses: Box<[NetworkAddress]>,
     /// The state that the managers want.
     pub desired: DesiredState,
     /// The last stored status.

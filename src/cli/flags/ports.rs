@@ -1,13 +1,15 @@
 //! Reads published ports in Docker's short and long notation.
 
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use skep_proto::model::{PortConfig, Protocol, PublishMode};
 
 use crate::cli::error::usage;
 
-/// Reads `[PUBLISHED:]TARGET[/PROTOCOL]` or `published=8080,target=80,protocol=tcp,mode=ingress`.
-/// In the short form, both ports can be ranges of the same length.
+/// Reads `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]` or
+/// `published=8080,target=80,protocol=tcp,mode=ingress,address=10.0.0.1,scope=cluster`. Both ports
+/// can be ranges of the same length.
 ///
 /// # Errors
 /// If the text is not in one of these forms.
@@ -62,23 +64,21 @@ impl PortRemoval {
 
 fn short(text: &str) -> Result<Vec<PortConfig>, String> {
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let protocol = protocol_of(protocol)?;
-    let (published, targets) = match ports.rsplit_once(':') {
-        Some((published, _)) if published.contains([':', '.']) => {
-            return Err("a service publishes its ports on every node, so leave out the address".to_owned());
-        }
-        Some((published, target)) => (Some(range(published)?), range(target)?),
-        None => (None, range(ports)?),
+    let mut port = PortConfig::new(protocol_of(protocol)?, 0, 0, PublishMode::Ingress);
+    let Some((outside, targets)) = ports.rsplit_once(':') else { return paired(None, range(ports)?, port) };
+    let Some((bind, published)) = outside.rsplit_once(':') else {
+        return paired(Some(range(outside)?), range(targets)?, port);
     };
-    paired(published, targets, protocol)
+    port.bind_address = Some(address(bind)?);
+    paired((!published.is_empty()).then(|| range(published)).transpose()?, range(targets)?, port)
 }
 
 fn paired(
     published: Option<RangeInclusive<u16>>,
     targets: RangeInclusive<u16>,
-    protocol: Protocol,
+    like: PortConfig,
 ) -> Result<Vec<PortConfig>, String> {
-    let port = |target, published| PortConfig { protocol, target, published, mode: PublishMode::Ingress };
+    let port = |target, published| PortConfig { target, published, ..like };
     match published {
         None => Ok(targets.map(|target| port(target, 0)).collect()),
         Some(published) if published.len() == targets.len() => {
@@ -89,17 +89,30 @@ fn paired(
 }
 
 fn long(text: &str) -> Result<Vec<PortConfig>, String> {
-    let mut port = PortConfig { protocol: Protocol::Tcp, target: 0, published: 0, mode: PublishMode::Ingress };
+    let mut port = PortConfig::new(Protocol::Tcp, 0, 0, PublishMode::Ingress);
+    let (mut published, mut targets) = (None, None);
     for field in text.split(',') {
         match field.split_once('=').map(|(name, value)| (name.trim(), value.trim())) {
-            Some(("target", value)) => port.target = number(value)?,
-            Some(("published", value)) => port.published = number(value)?,
+            Some(("target", value)) => targets = Some(range(value)?),
+            Some(("published", value)) => published = Some(range(value)?),
             Some(("protocol", value)) => port.protocol = protocol_of(value)?,
             Some(("mode", value)) => port.mode = mode_of(value)?,
-            _ => return Err(format!("{field:?} is not one of published=, target=, protocol= and mode=")),
+            Some(("address", value)) => port.bind_address = Some(address(value)?),
+            Some(("scope", value @ ("local" | "cluster"))) => port.local_only = value == "local",
+            Some(("scope", value)) => return Err(format!("the scope {value:?} is unknown: use cluster or local")),
+            _ => {
+                return Err(format!(
+                    "{field:?} is not one of published=, target=, protocol=, mode=, address= and scope="
+                ));
+            }
         }
     }
-    if port.target == 0 { Err("target= is missing".to_owned()) } else { Ok(vec![port]) }
+    paired(published, targets.ok_or("target= is missing")?, port)
+}
+
+fn address(text: &str) -> Result<IpAddr, String> {
+    let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
+    bare.unwrap_or(text).parse().map_err(|_| format!("{text:?} is not an IP address"))
 }
 
 fn range(text: &str) -> Result<RangeInclusive<u16>, String> {
@@ -117,7 +130,8 @@ fn protocol_of(word: &str) -> Result<Protocol, String> {
     match word.to_ascii_lowercase().as_str() {
         "tcp" => Ok(Protocol::Tcp),
         "udp" => Ok(Protocol::Udp),
-        _ => Err(format!("the protocol {word:?} is unknown: use tcp or udp")),
+        "sctp" => Ok(Protocol::Sctp),
+        _ => Err(format!("the protocol {word:?} is unknown: use tcp, udp or sctp")),
     }
 }
 
@@ -134,6 +148,7 @@ pub(crate) fn protocol_word(protocol: Protocol) -> &'static str {
     match protocol {
         Protocol::Tcp => "tcp",
         Protocol::Udp => "udp",
+        Protocol::Sctp => "sctp",
     }
 }
 
@@ -169,9 +184,17 @@ mod tests {
     }
 
     #[test]
+    fn port_can_have_an_address_and_a_scope() {
+        let bind = |text: &str| ports(text).unwrap()[0].bind_address.unwrap().to_string();
+        assert_eq!([bind("127.0.0.1:8080:80"), bind("[::1]::80/sctp")], ["127.0.0.1", "::1"]);
+        assert_eq!(bind("target=80,address=10.0.0.1"), "10.0.0.1");
+        assert!(ports("published=8000-8001,target=80-81,scope=local").unwrap()[1].local_only);
+    }
+
+    #[test]
     fn invalid_ports_are_rejected() {
         let bad =
-            ["", "0", "65536", "80/sctp", "1.2.3.4:80:80", "8000-8001:80", "81-80", "published=80", "target=x", "a=b"];
+            ["", "0", "65536", "80/icmp", "1.2.3:80:80", "8000-8001:80", "81-80", "published=80", "target=x", "a=b"];
         for text in bad {
             assert!(ports(text).is_err(), "{text}");
         }

@@ -59,6 +59,7 @@ fn value_name(kind: ObjectKind) -> &'static str {
     match kind {
         ObjectKind::Config => "CONFIG",
         ObjectKind::Secret => "SECRET",
+        ObjectKind::Network => "NETWORK",
     }
 }
 

@@ -52,10 +52,7 @@ pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: CreateFlags) -
     let labels = labels(&flags.label)?;
     let data = read_content(kind, flags.file).await?;
     let file = pb::FileContent { data, template_driver: flags.template_driver };
-    let content = match kind {
-        ObjectKind::Config => Content::Config(file),
-        ObjectKind::Secret => Content::Secret(file),
-    };
+    let content = if kind == ObjectKind::Config { Content::Config(file) } else { Content::Secret(file) };
     let spec = pb::ObjectSpec { name: flags.name, labels, content: Some(content) };
     let reply = daemon.control().create_object(pb::CreateObjectRequest { spec: Some(spec) }).await?.into_inner();
     let object = reply.object.context(
@@ -93,7 +90,7 @@ async fn read_content(kind: ObjectKind, file: Option<PathBuf>) -> anyhow::Result
 /// is endless, and the managers refuse the content because it is too large.
 fn read(kind: ObjectKind, from: impl Read) -> io::Result<Vec<u8>> {
     let max = match kind {
-        ObjectKind::Config => CONFIG_BYTES_MAX,
+        ObjectKind::Config | ObjectKind::Network => CONFIG_BYTES_MAX,
         ObjectKind::Secret => SECRET_BYTES_MAX,
     };
     let mut data = Vec::new();

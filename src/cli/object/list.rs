@@ -57,10 +57,7 @@ fn listing(kind: ObjectKind, objects: Vec<pb::Object>, filters: &Filters, now: M
         objects.into_iter().map(|object| (object.meta.unwrap_or_default(), object.spec.unwrap_or_default())).collect();
     shown.retain(|(meta, spec)| fits(meta, spec, filters));
     shown.sort_by(|(_, a), (_, b)| natural_cmp(&a.name, &b.name));
-    let columns = match kind {
-        ObjectKind::Config => &CONFIG_COLUMNS[..],
-        ObjectKind::Secret => &SECRET_COLUMNS,
-    };
+    let columns = if kind == ObjectKind::Secret { &SECRET_COLUMNS[..] } else { &CONFIG_COLUMNS };
     let rows = shown.iter().map(|(meta, spec)| row(kind, meta, spec, now)).collect();
     Listing { columns, rows, id_field: "ID" }
 }

@@ -112,6 +112,7 @@ mod tests {
             mode: Mode::Replicated { replicas: 1 },
             job: skep_proto::model::JobSettings::default(),
             ports: Vec::new(),
+            endpoint_mode: Default::default(),
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
             autoscale: None,

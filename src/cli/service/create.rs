@@ -11,6 +11,7 @@ use skep_proto::pb;
 use tonic::Response;
 use uuid::Uuid;
 
+use super::network::ServiceNetworkFlags;
 use super::settings::ServiceSettings;
 use crate::cli::connect::Daemon;
 use crate::cli::error::usage;
@@ -50,6 +51,8 @@ pub(crate) struct CreateFlags {
     /// Publish a port, such as 8080:80
     #[arg(short, long, value_name = "PORT")]
     publish: Vec<String>,
+    #[command(flatten)]
+    networks: ServiceNetworkFlags,
     #[command(flatten)]
     wait: WaitFlags,
     #[command(flatten)]
@@ -148,6 +151,7 @@ impl CreateFlags {
             },
             ports: self.publish.iter().map(|text| ports(text)).collect::<anyhow::Result<Vec<_>>>()?.concat(),
             job: JobSettings::default(),
+            endpoint_mode: Default::default(),
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
             autoscale: None,
@@ -165,6 +169,7 @@ impl CreateFlags {
         let given = [context.file_variables, self.container.env.clone()].concat();
         spec.task.container.env = variables(&given, context.lookup)?;
         self.container.apply(&mut spec)?;
+        self.networks.apply(&mut spec)?;
         self.settings.apply(&mut spec)?;
         Ok(spec)
     }

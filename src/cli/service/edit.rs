@@ -164,6 +164,7 @@ mod tests {
             mode: Mode::Replicated { replicas: 2 },
             job: skep_proto::model::JobSettings::default(),
             ports: ports("8080:80").unwrap(),
+            endpoint_mode: Default::default(),
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
             autoscale: None,

@@ -18,6 +18,7 @@ pub(crate) mod edit;
 mod history;
 pub(crate) mod list;
 pub(crate) mod logs;
+mod network;
 pub(crate) mod prefix;
 pub(crate) mod pretty;
 mod resume;

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 
+use super::network::ServiceNetworkEdits;
 use anyhow::bail;
 use clap::Args;
 use skep_proto::model::ServiceSpec;
@@ -36,6 +37,8 @@ pub(crate) struct ServiceUpdateFlags {
     pub(super) settings: ServiceSettings,
     #[command(flatten)]
     pub(super) lists: ListEdits,
+    #[command(flatten)]
+    networks: ServiceNetworkEdits,
     #[command(flatten)]
     wait: WaitFlags,
     #[command(flatten)]
@@ -116,12 +119,14 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::
         Some(image) => Some(image_content(daemon, image, &flags.registry).await?),
         None => None,
     };
+    let networks = flags.networks.resolve(daemon).await?;
     let missing = RefCell::new(Vec::new());
     let edit = |spec: &mut ServiceSpec| {
         if let Some(digest) = &named {
             spec.task.container.image_digest.clone_from(digest);
         }
         missing.replace(flags.lists.missing(spec)?);
+        missing.borrow_mut().extend(networks.apply(spec));
         flags.edit(spec, &client_variable)
     };
     let updated = change(daemon, &flags.service, &edit).await?;

@@ -169,7 +169,7 @@ impl Membership {
         let own = address::local_agent_address(listen).to_string();
         known.retain(|manager| *manager != own);
         let managers = if known.is_empty() { swarm.managers.clone() } else { known };
-        let addresses = NodeAddresses { listen, advertise: swarm.advertise.clone() };
+        let addresses = NodeAddresses { listen, advertise: swarm.advertise.clone(), data_path: swarm.data_path };
         let manager = managers.first().cloned().unwrap_or_default();
         let advertise = self.advertised_for(&addresses, &manager)?;
         Ok((SwarmFile { manager: true, listen: listen.to_string(), advertise, managers, ..swarm }, epoch, cancel_join))

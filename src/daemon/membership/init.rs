@@ -1,6 +1,6 @@
 //! Creates a swarm.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use skep_agent::identity::{self, Identity};
@@ -18,6 +18,8 @@ pub(crate) struct InitOptions {
     pub listen: SocketAddr,
     /// Address at which the other nodes reach this one.
     pub advertise: SocketAddr,
+    /// Address for the traffic of containers between nodes. `None`: the advertised address.
+    pub data_path: Option<IpAddr>,
     /// Whether tasks may run on this node.
     pub availability: Availability,
     /// Settings of the cluster.
@@ -34,7 +36,8 @@ impl Membership {
         let mut state = self.state.lock().await;
         self.require_inactive(&state)?;
         self.remove_all().await?;
-        let swarm = SwarmFile::sole_manager(options.listen, options.advertise);
+        let swarm =
+            SwarmFile { data_path: options.data_path, ..SwarmFile::sole_manager(options.listen, options.advertise) };
         let made = self.create(&options, &swarm).await;
         if made.is_err() {
             self.remove_all().await?;

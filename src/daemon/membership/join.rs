@@ -77,6 +77,7 @@ impl Membership {
                 addresses.advertise.clone()
             },
             managers: vec![options.address.clone()],
+            data_path: addresses.data_path,
         };
         disk::write_swarm(&self.config.data_dir, &swarm)?;
         self.forget_join()?;

@@ -39,6 +39,8 @@ struct JoinFile {
     manager: String,
     listen: String,
     advertise: String,
+    #[serde(default)]
+    data_path: Option<std::net::IpAddr>,
     availability: StoredAvailability,
 }
 
@@ -79,6 +81,7 @@ impl JoinStore {
             manager: options.address.clone(),
             listen: addresses.listen.to_string(),
             advertise: addresses.advertise.clone(),
+            data_path: addresses.data_path,
             availability: options.availability.into(),
         };
         let text = serde_json::to_vec_pretty(&file).context("encode the join")?;
@@ -108,7 +111,11 @@ impl JoinStore {
             attempt: JoinAttempt::from_bytes(&file.attempt).with_context(damaged)?,
         };
         Ok(Some((
-            NodeAddresses { listen: file.listen.parse().with_context(damaged)?, advertise: file.advertise },
+            NodeAddresses {
+                listen: file.listen.parse().with_context(damaged)?,
+                advertise: file.advertise,
+                data_path: file.data_path,
+            },
             options,
         )))
     }
@@ -261,7 +268,8 @@ mod tests {
     fn options() -> (NodeAddresses, JoinOptions) {
         let token = JoinToken { digest: RootDigest::of_der(b"a root"), secret: TokenSecret::new(7) }.to_string();
         let options = JoinOptions::new("10.0.0.1:2377", &token).unwrap();
-        let addresses = NodeAddresses { listen: "0.0.0.0:2377".parse().unwrap(), advertise: "10.0.0.2".into() };
+        let addresses =
+            NodeAddresses { listen: "0.0.0.0:2377".parse().unwrap(), advertise: "10.0.0.2".into(), data_path: None };
         (addresses, JoinOptions { availability: Availability::Drain, ..options })
     }
 

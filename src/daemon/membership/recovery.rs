@@ -329,7 +329,10 @@ impl Membership {
             // address of a worker has no port.
             "" if change.listen.is_empty() => {
                 let manager = swarm.managers.first().cloned().unwrap_or_default();
-                self.advertised_for(&NodeAddresses { listen, advertise: address::host(&swarm.advertise) }, &manager)?
+                self.advertised_for(
+                    &NodeAddresses { listen, advertise: address::host(&swarm.advertise), data_path: swarm.data_path },
+                    &manager,
+                )?
             }
             asked => address::advertise(asked, listen, &candidates()?)?.to_string(),
         };

@@ -1,6 +1,7 @@
 //! Swarm commands on the local socket. This file converts the requests and resolves the addresses.
 //! The [`membership`](crate::daemon::membership) executes the commands.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use skep_agent::identity::client::JoinOptions;
@@ -24,6 +25,11 @@ pub(crate) async fn init(
     request: pb::SwarmInitRequest,
 ) -> Result<pb::SwarmInitReply, Status> {
     let (advertise_addr, lost_managers) = if request.force_new_cluster {
+        if !request.data_path_addr.is_empty() {
+            return Err(Status::invalid_argument(
+                "failed to change the data path address: a node keeps it until it leaves the swarm; omit --data-path-addr",
+            ));
+        }
         let addresses = AddressChange { listen: request.listen_addr, advertise: request.advertise_addr };
         let sole_manager = membership.force_new_cluster(&addresses).await.map_err(|e| membership_status(&e))?;
         (sole_manager.advertise, sole_manager.lost_managers)
@@ -53,6 +59,7 @@ fn init_options(request: &pb::SwarmInitRequest) -> Result<InitOptions, Status> {
     Ok(InitOptions {
         listen,
         advertise: advertise.map_err(|e| membership_status(&e))?,
+        data_path: data_path(&request.data_path_addr)?,
         availability: availability(request.availability())?,
         spec: cluster_spec(request).map_err(|e| invalid(&e))?,
     })
@@ -73,6 +80,8 @@ fn cluster_spec(request: &pb::SwarmInitRequest) -> Result<ClusterSpec, ConvertEr
     }
     (spec.raft_heartbeat_ms, spec.raft_election_ms) = (request.raft_heartbeat_ms, request.raft_election_ms);
     spec.autolock = request.autolock;
+    spec.address_pools.clone_from(&request.address_pools);
+    (spec.subnet_bits, spec.data_path_port) = (request.subnet_bits, request.data_path_port);
     spec.try_into()
 }
 
@@ -102,13 +111,18 @@ pub(crate) async fn join(
         let (node_id, role) = (identity.node.to_bytes(), pb::NodeRole::from(identity.role).into());
         return Ok(pb::SwarmJoinReply { node_id, role, already_member: true });
     }
-    let addresses = NodeAddresses { listen, advertise };
+    let addresses = NodeAddresses { listen, advertise, data_path: data_path(&request.data_path_addr)? };
     let identity = membership.join(addresses, options).await.map_err(|e| membership_status(&e))?;
     Ok(pb::SwarmJoinReply {
         node_id: identity.node.to_bytes(),
         role: pb::NodeRole::from(identity.role).into(),
         already_member: false,
     })
+}
+
+fn data_path(asked: &str) -> Result<Option<IpAddr>, Status> {
+    let address = || candidates().and_then(|all| address::data_path(asked, &all));
+    (!asked.is_empty()).then(address).transpose().map_err(|e| membership_status(&e))
 }
 
 fn availability(wire: pb::Availability) -> Result<Availability, Status> {

@@ -40,6 +40,9 @@ impl ControlService {
         if spec.raft != cluster.spec.raft {
             return Err(ApiError::RaftTiming);
         }
+        if spec.overlay != cluster.spec.overlay {
+            return Err(ApiError::OverlaySettings);
+        }
         (cluster.meta.version, cluster.spec) = (request.version, spec);
         cluster.lock = cluster.lock.with_enabled(spec.autolock, lock::new_unlock_key());
         self.propose(Change::PutCluster(Box::new(cluster))).await?;

@@ -112,7 +112,8 @@ fn reply(object: &Object, with_data: bool) -> pb::ObjectReply {
     match object.spec.as_mut().and_then(|spec| spec.content.as_mut()) {
         Some(Content::Config(_)) if with_data => {}
         Some(Content::Config(file) | Content::Secret(file)) => zeroize::Zeroize::zeroize(&mut file.data),
-        Some(Content::Network(_)) | None => {}
+        Some(Content::Network(network)) => network.subnets.iter_mut().for_each(|subnet| subnet.last_given.clear()),
+        None => {}
     }
     pb::ObjectReply { object: Some(object), bytes }
 }

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::control::{ControlService, ReplyStream, stream_entries};
 use crate::api::service_progress::{count_tasks, service_progress, warnings};
-use crate::api::{ApiError, lookup, validate};
+use crate::api::{ApiError, lookup, network, validate};
 use crate::store::{Change, LeaderState, State, Store, Transaction};
 use crate::sys;
 
@@ -102,8 +102,9 @@ impl ControlService {
     }
 
     fn check_spec(&self, spec: Option<pb::ServiceSpec>, message: &'static str) -> Result<ServiceSpec, ApiError> {
-        let spec = ServiceSpec::try_from(required(spec, message, "spec")?)?;
+        let mut spec = ServiceSpec::try_from(required(spec, message, "spec")?)?;
         validate::service(&spec)?;
+        network::resolve(&self.store.read(), &mut spec)?;
         validate::hostnames(&spec, self.store.read().nodes().map(AsRef::as_ref))?;
         Ok(spec)
     }

@@ -15,6 +15,7 @@ fn spec() -> ServiceSpec {
         mode: Mode::Replicated { replicas: 3 },
         job: skep_proto::model::JobSettings::default(),
         ports: Vec::new(),
+        endpoint_mode: Default::default(),
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         autoscale: None,
@@ -30,7 +31,7 @@ fn with(change: impl FnOnce(&mut ServiceSpec)) -> Result<(), Invalid> {
 }
 
 fn port(published: u16, mode: PublishMode) -> PortConfig {
-    PortConfig { protocol: Protocol::Tcp, target: 80, published, mode }
+    PortConfig::new(Protocol::Tcp, 80, published, mode)
 }
 
 #[test]

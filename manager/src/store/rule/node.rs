@@ -30,6 +30,7 @@ impl ApplyContext<'_> {
         }
         let meta = self.new_meta(before.as_ref());
         self.write_cluster(Cluster { meta, ..cluster });
+        self.begin_networks();
         Ok(())
     }
 
@@ -41,6 +42,7 @@ impl ApplyContext<'_> {
         let meta = self.new_meta(Some(&cluster.meta));
         let after = Cluster { meta, feature_level: level, ..Cluster::clone(cluster) };
         self.write_cluster(after);
+        self.begin_networks();
         Ok(())
     }
 
@@ -98,7 +100,8 @@ impl ApplyContext<'_> {
     ) -> Result<(), Refusal> {
         let before = self.node(id)?;
         let description = description.map_or_else(|| before.description.clone(), |told| *told);
-        let status = NodeStatus { since: before.status.since, ..status };
+        let description = self.known_at_level(description);
+        let status = NodeStatus { since: before.status.since, number: before.status.number, ..status };
         if status == before.status && description == before.description {
             return Ok(());
         }
@@ -135,6 +138,7 @@ impl ApplyContext<'_> {
     }
 
     fn replace_node(&mut self, before: Option<&Arc<Node>>, after: Node) {
+        let after = Node { description: self.known_at_level(after.description), ..after };
         let (id, takes) = (after.id, after.accepts_tasks());
         let meta = self.new_meta(before.map(|node| &node.meta));
         let affects_decisions = before.is_none_or(|before| affects_decisions(before, &after));
@@ -143,12 +147,20 @@ impl ApplyContext<'_> {
         }
         let since = before.map(|before| &before.status).filter(|was| was.state == after.status.state);
         let since = since.map_or(self.at, |was| was.since);
-        let status = NodeStatus { since, ..after.status };
+        let status = NodeStatus { since, number: self.node_number(id), ..after.status };
         self.write_node(id, Some(Node { meta, status, ..after }));
         if affects_decisions {
             self.mark_services_changed(id);
             self.freed |= takes;
         }
+    }
+
+    /// Removes the parts of a description that a manager of the current feature level may not know.
+    fn known_at_level(&self, description: NodeDescription) -> NodeDescription {
+        if self.state.feature_level() >= crate::feature::WORKLOADS {
+            return description;
+        }
+        NodeDescription { data_path_address: None, data_path_key: None, ..description }
     }
 
     /// Marks the services that have tasks on this node as changed, and all global services.

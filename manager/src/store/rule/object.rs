@@ -14,7 +14,7 @@ use super::check_version;
 const OBJECTS_BYTES_MAX: usize = 256 << 20;
 
 impl ApplyContext<'_> {
-    pub(in super::super) fn create_object(&mut self, id: ObjectId, spec: ObjectSpec) -> Result<(), Refusal> {
+    pub(in super::super) fn create_object(&mut self, id: ObjectId, mut spec: ObjectSpec) -> Result<(), Refusal> {
         let kind = spec.content.kind();
         if ObjectKind::ALL.into_iter().any(|kind| self.state.object(kind, id).is_some()) {
             return Err(Refusal::Exists(format!("{kind} {id}")));
@@ -25,6 +25,7 @@ impl ApplyContext<'_> {
         if self.state.objects.bytes() + spec.bytes() > OBJECTS_BYTES_MAX {
             return Err(Refusal::ObjectsFull { kind, name: spec.name, max: OBJECTS_BYTES_MAX });
         }
+        self.complete_network(&mut spec)?;
         self.write_object((kind, id), Some(Object { id, meta: self.new_meta(None), spec }));
         Ok(())
     }
@@ -44,6 +45,7 @@ impl ApplyContext<'_> {
 
     pub(in super::super) fn remove_object(&mut self, id: ObjectId, was: u64) -> Result<(), Refusal> {
         let before = self.object(id, was)?;
+        self.check_network_is_unused(&before)?;
         self.write_object((before.kind(), id), None);
         Ok(())
     }

@@ -20,7 +20,7 @@ impl ApplyContext<'_> {
         }
         let ports = resolve_ports(&spec.ports, &[]);
         let revision = Revision { task: spec.task.clone(), ports: ports.clone() };
-        let service = Service {
+        let mut service = Service {
             id,
             meta: self.new_meta(None),
             job_status: JobStatus::of_new_service(&spec, self.at),
@@ -31,12 +31,14 @@ impl ApplyContext<'_> {
             history: Default::default(),
             last_scale: None,
             ports,
+            virtual_addresses: Vec::new(),
             revisions: BTreeMap::from([(1, Arc::new(revision))]),
             removing: false,
             update_status: None,
         };
         self.check_name_is_free(&service)?;
         self.check_ports_are_free(&service)?;
+        self.connect_service(&mut service)?;
         self.write_service(id, Some(service));
         Ok(())
     }
@@ -72,6 +74,7 @@ impl ApplyContext<'_> {
         let revision = if **same == revision { Arc::clone(same) } else { Arc::new(revision) };
         after.revisions.insert(spec_version, revision);
         self.check_ports_are_free(&after)?;
+        self.connect_service(&mut after)?;
         self.write_without_unused(after);
         Ok(())
     }
@@ -87,6 +90,7 @@ impl ApplyContext<'_> {
     pub(in super::super) fn remove_service(&mut self, id: ServiceId, was: u64) -> Result<(), Refusal> {
         let before = self.service(id, was)?;
         let after = Service { meta: self.new_meta(Some(&before.meta)), removing: true, ..Service::clone(&before) };
+        self.freed |= !before.virtual_addresses.is_empty();
         self.write_without_unused(after);
         Ok(())
     }

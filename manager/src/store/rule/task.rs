@@ -84,9 +84,15 @@ impl ApplyContext<'_> {
                 self.effects.changed.scheduling |= waits(task);
                 continue;
             }
+            let Some(addresses) = self.connect_task(handle) else {
+                // A service took the address after the scheduler made its plan.
+                self.effects.changed.scheduling = true;
+                continue;
+            };
             let status = TaskStatus::new(TaskState::Assigned, self.at, "assigned");
             self.edit_task(handle, |task| {
                 task.node = Some(item.node);
+                task.addresses = addresses;
                 task.status = status;
             });
             self.effects.changed.add_assignment(item.node, item.task);

@@ -14,6 +14,7 @@ pub(super) fn spec(name: &str, kind: ObjectKind) -> Box<ObjectSpec> {
     let content = match kind {
         ObjectKind::Config => ObjectContent::Config(file),
         ObjectKind::Secret => ObjectContent::Secret(file),
+        ObjectKind::Network => ObjectContent::Network(Default::default()),
     };
     Box::new(ObjectSpec { name: name.to_owned(), labels: BTreeMap::new(), content })
 }

@@ -136,13 +136,6 @@ impl InitBody {
             "SigningCACert",
             "a new swarm creates its root, which `docker swarm ca --rotate` replaces",
         )?;
-        let has_network =
-            !self.data_path_addr.is_empty() || self.data_path_port != 0 || !self.default_addr_pool.is_empty();
-        refuse_if(
-            has_network || ![0, 24].contains(&self.subnet_size),
-            "a network setting",
-            "the swarm has no networks",
-        )?;
         Ok(pb::SwarmInitRequest {
             listen_addr: self.listen_addr,
             advertise_addr: self.advertise_addr,
@@ -153,6 +146,10 @@ impl InitBody {
             certificate_life_ms: spec.certificate_life_ms,
             autolock: self.auto_lock_managers || spec.autolock,
             force_new_cluster: self.force_new_cluster,
+            address_pools: self.default_addr_pool,
+            subnet_bits: self.subnet_size,
+            data_path_port: self.data_path_port,
+            data_path_addr: self.data_path_addr,
             ..Default::default()
         })
     }
@@ -164,9 +161,9 @@ impl JoinBody {
     /// # Errors
     /// If the availability is unknown.
     pub(crate) fn into_requests(self) -> Result<Vec<pb::SwarmJoinRequest>, ApiError> {
-        refuse_if(!self.data_path_addr.is_empty(), "DataPathAddr", "the swarm has no networks")?;
         let request = pb::SwarmJoinRequest {
             token: self.join_token,
+            data_path_addr: self.data_path_addr,
             listen_addr: self.listen_addr,
             advertise_addr: self.advertise_addr,
             availability: availability(&self.availability)?.into(),

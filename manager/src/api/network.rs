@@ -1,0 +1,172 @@
+//! Checks the networks and published ports of a service against each other and against the state,
+//! and replaces the names of networks by their ids.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use skep_proto::model::{NetworkAttachment, ObjectKind, PortConfig, Protocol, PublishMode, ServiceSpec};
+
+use super::{ApiError, lookup};
+use crate::store::State;
+
+/// Maximum number of networks of one service. Each one adds an interface to every task.
+const ATTACHMENTS_MAX: usize = 64;
+/// Maximum number of aliases on one network. Each node on the network stores them.
+const ALIASES_MAX: usize = 64;
+/// Maximum length of a DNS name. *Source*: RFC 1035, section 2.3.4.
+const DNS_NAME_LEN_MAX: usize = 253;
+
+/// The reason why the networks or ports of a service are refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConnectionProblem {
+    /// The service cannot be connected to a network in this way.
+    #[error("connect the service to network {network:?}: {rule}")]
+    Network {
+        /// The network, as the user has named it.
+        network: String,
+        /// The rule that the request breaks.
+        rule: &'static str,
+    },
+    /// An alias is not a DNS name.
+    #[error(
+        "use {0:?} as an alias: a DNS name has parts of 1 to 63 letters, digits, '-' or '_', with dots between them"
+    )]
+    Alias(String),
+    /// The port cannot be published in this way.
+    #[error("publish port {port}/{protocol}: {rule}")]
+    Port {
+        /// The published port, or the target port if the published one has no number yet.
+        port: u16,
+        /// Transport protocol of the port.
+        protocol: Protocol,
+        /// The rule that the request breaks.
+        rule: &'static str,
+    },
+}
+
+/// Replaces the names of networks in a spec by their ids, and checks the networks and ports.
+///
+/// # Errors
+/// If a network does not exist, or if the networks and ports cannot work as requested.
+pub fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    let (count, mut seen) = (spec.task.networks.len(), BTreeSet::new());
+    for attachment in &mut spec.task.networks {
+        let word = attachment.network.clone();
+        let refuse = |rule| Err(ConnectionProblem::Network { network: word.clone(), rule }.into());
+        if let Some(rule) = broken_attachment_rule(attachment, count) {
+            return refuse(rule);
+        }
+        if let Some(alias) = attachment.aliases.iter().find(|alias| !is_dns_name(alias)) {
+            return Err(ConnectionProblem::Alias(alias.clone()).into());
+        }
+        if attachment.is_local() {
+            continue;
+        }
+        let object = lookup::object(state, ObjectKind::Network, &word)?;
+        if object.spec.content.network().is_some_and(|network| network.is_ingress) {
+            return refuse("it only carries the traffic of published ports; use --publish");
+        }
+        if !seen.insert(object.id) {
+            return refuse("the service names this network twice");
+        }
+        attachment.network = object.id.to_string();
+    }
+    spec.ports.iter().try_for_each(|port| match broken_port_rule(state, spec, port) {
+        None => Ok(()),
+        Some(rule) => {
+            let number = if port.published == 0 { port.target } else { port.published };
+            Err(ConnectionProblem::Port { port: number, protocol: port.protocol, rule }.into())
+        }
+    })
+}
+
+fn broken_attachment_rule(attachment: &NetworkAttachment, count: usize) -> Option<&'static str> {
+    Some(match () {
+        () if count > ATTACHMENTS_MAX => "a service has at most 64 networks",
+        () if attachment.aliases.len() > ALIASES_MAX => "a service has at most 64 aliases on one network",
+        () if !attachment.driver_options.is_empty() => "driver options are not supported; omit them",
+        () if attachment.is_local() && count > 1 => "a service on host, none or bridge can have no other network",
+        () if attachment.is_local() && !attachment.aliases.is_empty() => "only overlay networks have aliases",
+        () => return None,
+    })
+}
+
+fn is_dns_name(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(is_allowed);
+    text.len() <= DNS_NAME_LEN_MAX && text.split('.').all(is_label)
+}
+
+fn broken_port_rule(state: &State, spec: &ServiceSpec, port: &PortConfig) -> Option<&'static str> {
+    let is_on = |name: &str| spec.task.networks.iter().any(|attachment| attachment.network == name);
+    let is_host_mode = port.mode == PublishMode::Host;
+    Some(match () {
+        () if is_on("none") => "a service on network none cannot be reached",
+        () if is_on("host") && !(is_host_mode && port.published == port.target) => {
+            "a program on network host opens the ports of its node itself; omit the port"
+        }
+        () if is_host_mode && port.local_only => "a port in host mode never leads to other nodes; omit the scope",
+        () if port.bind_address.is_some_and(|address| address.is_multicast()) => "a node has no multicast address",
+        () if is_used_by_swarm(state, port) => "the nodes of the swarm use it themselves; use another port",
+        () => return None,
+    })
+}
+
+/// Returns whether the managers or the overlay networks use the port. Encrypted networks use the
+/// port after the data path port.
+fn is_used_by_swarm(state: &State, port: &PortConfig) -> bool {
+    match port.protocol {
+        Protocol::Tcp => {
+            let managers = state.managers().filter_map(|node| node.manager.as_ref()?.address.parse().ok());
+            managers.map(|address: SocketAddr| address.port()).any(|used| used == port.published)
+        }
+        Protocol::Udp => {
+            let first = state.cluster().map(|cluster| cluster.spec.overlay.data_path_port);
+            first.is_some_and(|first| [first, first + 1].contains(&port.published))
+        }
+        Protocol::Sctp => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{World, port, replicated};
+
+    fn resolved(world: &World, networks: &[&str], ports: &[PortConfig]) -> Result<Vec<String>, String> {
+        let mut spec = ServiceSpec { ports: ports.to_vec(), ..replicated(1) };
+        let attachment = |word: &&str| NetworkAttachment { network: (*word).to_owned(), ..Default::default() };
+        spec.task.networks = networks.iter().map(attachment).collect();
+        resolve(&world.state, &mut spec).map_err(|error| error.to_string())?;
+        Ok(spec.task.networks.into_iter().map(|attachment| attachment.network).collect())
+    }
+
+    #[test]
+    fn names_of_networks_become_ids() {
+        let mut world = World::with_networks(1);
+        let id = world.network("back", &[]).to_string();
+        assert_eq!(resolved(&world, &["BACK"], &[]), Ok(vec![id]));
+        assert_eq!(resolved(&world, &["host"], &[port(80, 80, PublishMode::Host)]), Ok(vec!["host".to_owned()]));
+    }
+
+    #[test]
+    fn networks_and_ports_that_cannot_work_are_refused() {
+        let mut world = World::with_networks(1);
+        let id = world.network("back", &[]).to_string();
+        let web = [port(80, 8080, PublishMode::Ingress)];
+        let vxlan = [PortConfig::new(Protocol::Udp, 80, 4789, PublishMode::Ingress)];
+        let cases = [
+            (resolved(&world, &["front"], &[]), "find network \"front\""),
+            (resolved(&world, &["back", &id], &[]), "twice"),
+            (resolved(&world, &["ingress"], &[]), "use --publish"),
+            (resolved(&world, &["back", "host"], &[]), "no other network"),
+            (resolved(&world, &["host"], &web), "omit the port"),
+            (resolved(&world, &["none"], &web), "cannot be reached"),
+            (resolved(&world, &[], &vxlan), "use it themselves"),
+        ];
+        for (result, expected) in cases {
+            assert!(result.as_ref().is_err_and(|message| message.contains(expected)), "{result:?} lacks {expected:?}");
+        }
+        assert!(is_dns_name("db.example-1") && !is_dns_name("db..example") && !is_dns_name("a b"));
+    }
+}

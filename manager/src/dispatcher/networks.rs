@@ -1,0 +1,207 @@
+//! Tells a node what it must know to carry traffic.
+//!
+//! A node hears only of the overlay networks on which it has a living task. It hears of the other
+//! nodes and of the ingress ports if it has such a network, or if any service has an ingress port.
+//! The journals of the store name the changed keys, and the session sends their current values.
+
+use std::collections::BTreeSet;
+
+use prost::Message;
+use skep_proto::model::template::{Piece, Placeholder, pieces};
+use skep_proto::model::{
+    NetworkAddress, NodeId, NodeState, ObjectId, ObjectKind, Service, ServiceId, Slot, Task, TaskId,
+};
+use skep_proto::pb;
+use skep_proto::pb::network_change::Change;
+
+use crate::store::{NetworkMember, SharedFact, State, is_ready};
+
+/// Size in bytes at which a page is full. Further changes go into the next page.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// What one session has told its node about networks.
+#[derive(Clone, Debug, Default)]
+pub struct SentNetworks {
+    /// The position in the journals up to which the node is informed. `None` before the first
+    /// update.
+    position: Option<u64>,
+    networks: BTreeSet<ObjectId>,
+    has_peers: bool,
+    data_path: Option<pb::DataPath>,
+}
+
+impl SentNetworks {
+    /// Adds the changes for the node to the assignments in `pages`, and records them as sent. The
+    /// changes come first, because the agent needs the networks of a task to prepare it. They are
+    /// part of the assignments, because older agents ignore unknown fields but not unknown messages.
+    pub fn add_to(&mut self, mut pages: Vec<pb::Assignments>, node: NodeId, state: &State) -> Vec<pb::Assignments> {
+        let mut updates = self.update(node, state);
+        let Some(last) = updates.pop() else { return pages };
+        if pages.is_empty() {
+            pages.push(pb::Assignments::default());
+        }
+        pages[0].networks = Some(last);
+        let complete = pages[0].complete;
+        let page = |update| pb::Assignments { complete, networks: Some(update), ..pb::Assignments::default() };
+        updates.into_iter().map(page).chain(pages).collect()
+    }
+
+    /// Returns the pages of the next update. The first update of a session has at least one page.
+    fn update(&mut self, node: NodeId, state: &State) -> Vec<pb::NetworkUpdate> {
+        let index = state.networks();
+        let seen = self.position.replace(index.position());
+        if seen == self.position {
+            return Vec::new();
+        }
+        let networks: BTreeSet<ObjectId> = index.networks_on(node).collect();
+        let needs_peers = index.has_ingress() || !networks.is_empty();
+        let mut changes = Vec::new();
+        let data_path = data_path(state, node).filter(|_| needs_peers);
+        if data_path.is_some() && data_path != self.data_path {
+            changes.extend(data_path.clone().map(Change::DataPath));
+            self.data_path = data_path;
+        }
+        self.add_facts(state, seen, needs_peers, &mut changes);
+        changes.extend(self.networks.difference(&networks).map(|id| Change::NetworkLeft(id.to_bytes())));
+        for &id in &networks {
+            add_network(state, id, seen.filter(|_| self.networks.contains(&id)), &mut changes);
+        }
+        self.networks = networks;
+        paged(changes, seen.is_none())
+    }
+
+    fn add_facts(&mut self, state: &State, seen: Option<u64>, needs_peers: bool, changes: &mut Vec<Change>) {
+        let had_peers = std::mem::replace(&mut self.has_peers, needs_peers);
+        let changed = seen.filter(|_| had_peers && needs_peers).and_then(|seen| state.networks().facts_since(seen));
+        match changed {
+            Some(changed) => changes.extend(changed.into_iter().map(|key| fact(state, key))),
+            None => {
+                changes.extend(had_peers.then_some(Change::AllPeers(pb::AllPeers {})));
+                changes.extend(state.networks().facts().take_while(|_| needs_peers).map(|key| fact(state, key)));
+            }
+        }
+    }
+}
+
+/// Adds the changes of one network since `seen`, or the whole network.
+fn add_network(state: &State, id: ObjectId, seen: Option<u64>, changes: &mut Vec<Change>) {
+    let describe = |member| match member {
+        NetworkMember::Service(service) => Change::Service(network_service(state, id, service)),
+        NetworkMember::Task(task) => Change::Endpoint(endpoint(state, id, task)),
+    };
+    match (seen.and_then(|seen| state.networks().members_since(id, seen)), state.object(ObjectKind::Network, id)) {
+        (Some(changed), _) => changes.extend(changed.into_iter().map(describe)),
+        (None, Some(object)) => {
+            changes.push(Change::Network(pb::Object::from(&**object)));
+            changes.extend(state.networks().members(id).map(describe));
+        }
+        // The network was removed, and its last tasks are stopping.
+        (None, None) => {}
+    }
+}
+
+fn data_path(state: &State, node: NodeId) -> Option<pb::DataPath> {
+    Some(pb::DataPath {
+        number: state.networks().number(node)?.into(),
+        address: state.node(node)?.data_path_address()?.to_string(),
+        port: state.cluster()?.spec.overlay.data_path_port.into(),
+    })
+}
+
+fn fact(state: &State, key: SharedFact) -> Change {
+    match key {
+        SharedFact::Peer(number) => {
+            let node = state.networks().peer(number).and_then(|id| state.node(id));
+            Change::Peer(pb::NetworkPeer {
+                number: number.into(),
+                address: node.and_then(|node| node.data_path_address()).map(|it| it.to_string()).unwrap_or_default(),
+                down: node.is_some_and(|node| node.status.state == NodeState::Down),
+                public_key: node.and_then(|node| node.description.data_path_key).map(Vec::from).unwrap_or_default(),
+            })
+        }
+        SharedFact::Ports(id) => {
+            let ports = state.service(id).map(|service| service.ingress_ports()).unwrap_or_default();
+            let ports = ports.iter().map(Into::into).collect();
+            Change::Ingress(pb::IngressService { service_id: id.to_bytes(), ports })
+        }
+        SharedFact::Target(id, number) => {
+            let tasks = state.networks().ready_tasks(id, number);
+            Change::Target(pb::IngressTarget { service_id: id.to_bytes(), peer: number.into(), tasks })
+        }
+    }
+}
+
+fn endpoint(state: &State, network: ObjectId, id: TaskId) -> pb::NetworkEndpoint {
+    let ended = pb::NetworkEndpoint { network_id: network.to_bytes(), task_id: id.to_bytes(), ..Default::default() };
+    let task = state.task(id).filter(|task| task.holds_resources());
+    let Some((task, service)) = task.and_then(|task| Some((task, state.service(task.service)?))) else { return ended };
+    let slot = match task.slot {
+        Slot::Replica(number) => number.to_string(),
+        Slot::Node(node) => node.to_string(),
+    };
+    pb::NetworkEndpoint {
+        addresses: texts(&task.addresses, network),
+        service_id: service.id.to_bytes(),
+        name: format!("{}.{slot}.{id}", service.spec.name),
+        peer: task.node.and_then(|node| state.networks().number(node)).unwrap_or(0).into(),
+        ready: is_ready(task),
+        hostname: hostname(state, service, task, &slot).unwrap_or_default(),
+        ..ended
+    }
+}
+
+/// Returns the hostname in the spec of a task, with the values of its placeholders.
+fn hostname(state: &State, service: &Service, task: &Task, slot: &str) -> Option<String> {
+    let node = state.node(task.node?)?;
+    let value = |piece| match piece {
+        Piece::Text(text) => text,
+        Piece::Value(Placeholder::ServiceId) => service.id.to_string(),
+        Piece::Value(Placeholder::ServiceName) => service.spec.name.to_string(),
+        Piece::Value(Placeholder::ServiceLabel(key)) => service.spec.labels.get(&key).cloned().unwrap_or_default(),
+        Piece::Value(Placeholder::NodeId) => node.id.to_string(),
+        Piece::Value(Placeholder::NodeHostname) => node.description.hostname.clone(),
+        Piece::Value(Placeholder::TaskId) => task.id.to_string(),
+        Piece::Value(Placeholder::TaskName) => format!("{}.{slot}.{}", service.spec.name, task.id),
+        Piece::Value(Placeholder::TaskSlot) => slot.to_owned(),
+    };
+    let name: String =
+        pieces(&service.revision_of(task)?.task.container.hostname).ok()?.into_iter().map(value).collect();
+    // The name of the service must keep its meaning.
+    (!name.eq_ignore_ascii_case(service.spec.name.as_str())).then_some(name)
+}
+
+fn network_service(state: &State, network: ObjectId, id: ServiceId) -> pb::NetworkService {
+    let left = pb::NetworkService { network_id: network.to_bytes(), service_id: id.to_bytes(), ..Default::default() };
+    let is_member = state.networks().has_member(network, NetworkMember::Service(id));
+    let Some(service) = state.service(id).filter(|_| is_member) else { return left };
+    let attachments = service.spec.task.networks.iter().filter(|attachment| attachment.overlay() == Some(network));
+    pb::NetworkService {
+        name: service.spec.name.to_string(),
+        aliases: attachments.flat_map(|attachment| attachment.aliases.clone()).collect(),
+        virtual_addresses: texts(&service.virtual_addresses, network),
+        ..left
+    }
+}
+
+fn texts(addresses: &[NetworkAddress], network: ObjectId) -> Vec<String> {
+    addresses.iter().filter(|it| it.network == network).map(|it| it.address.addr().to_string()).collect()
+}
+
+fn paged(changes: Vec<Change>, complete: bool) -> Vec<pb::NetworkUpdate> {
+    let (mut pages, mut bytes) = (Vec::new(), 0);
+    let mut open = pb::NetworkUpdate { complete, ..Default::default() };
+    for change in changes {
+        if bytes >= PAGE_BYTES {
+            pages.push(pb::NetworkUpdate { more: true, ..std::mem::take(&mut open) });
+            bytes = 0;
+        }
+        let change = pb::NetworkChange { change: Some(change) };
+        bytes += change.encoded_len();
+        open.changes.push(change);
+    }
+    pages.extend((open.complete || !open.changes.is_empty()).then_some(open));
+    pages
+}
+
+#[cfg(test)]
+mod tests;

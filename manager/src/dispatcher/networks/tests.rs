@@ -1,0 +1,91 @@
+//! Tests what nodes hear about networks.
+
+use skep_proto::model::{DesiredState, PublishMode, TaskState};
+
+use super::*;
+use crate::fixture::{World, node_id, port};
+
+/// Returns a short text for each change of the node's next update.
+fn news(sent: &mut SentNetworks, node: u32, world: &World) -> Vec<String> {
+    let changes = sent.update(node_id(node), &world.state).into_iter().flat_map(|page| page.changes);
+    let text = |change| match change {
+        Change::DataPath(own) => format!("own {}", own.address),
+        Change::Peer(peer) => format!("peer {}{}", peer.number, if peer.down { " down" } else { "" }),
+        Change::AllPeers(_) => "forget peers".to_owned(),
+        Change::Network(object) => format!("network {}", object.spec.unwrap().name),
+        Change::NetworkLeft(_) => "left".to_owned(),
+        Change::Endpoint(task) => format!("task {:?}{}", task.addresses, if task.ready { " ready" } else { "" }),
+        Change::Service(service) => format!("service {} {:?}", service.name, service.virtual_addresses),
+        Change::Ingress(service) => format!("{} ports", service.ports.len()),
+        Change::Target(target) => format!("{} tasks on {}", target.tasks, target.peer),
+    };
+    changes.map(|change| text(change.change.unwrap()).replace('"', "")).collect()
+}
+
+#[test]
+fn node_hears_only_of_networks_on_which_it_has_a_task() {
+    let mut world = World::with_networks(2);
+    let (front, back) = (world.network("front", &[]), world.network("back", &[]));
+    let (web, db) = (world.service_on("web", &[front]), world.service_on("db", &[back]));
+    let mut sent = SentNetworks::default();
+    assert_eq!(news(&mut sent, 1, &world), [""; 0]);
+
+    let own = world.task_on(web, 1, 1);
+    let all = ["own 192.0.2.1", "peer 1", "peer 2", "network front", "service web [10.0.0.2]", "task [10.0.0.3]"];
+    assert_eq!(news(&mut sent, 1, &world), all);
+
+    world.changed = Default::default();
+    world.task_on(db, 1, 2);
+    assert_eq!(world.changed.traffic, [node_id(2)].into(), "the session of node 1 is not woken");
+    assert_eq!(news(&mut sent, 1, &world), [""; 0]);
+
+    let other = world.task_on(web, 2, 2);
+    world.report(other, TaskState::Running);
+    assert!(world.changed.traffic.contains(&node_id(1)));
+    assert_eq!(news(&mut sent, 1, &world), ["task [10.0.0.4] ready"]);
+    world.set_desired(other, DesiredState::Shutdown);
+    assert_eq!(news(&mut sent, 1, &world), ["task [10.0.0.4]"]);
+    world.report(other, TaskState::Shutdown);
+    assert_eq!(news(&mut sent, 1, &world), ["task []"]);
+
+    world.report(own, TaskState::Failed);
+    assert_eq!(news(&mut sent, 1, &world), ["forget peers", "left"]);
+}
+
+#[test]
+fn every_node_hears_of_ingress_ports_and_their_targets() {
+    let mut world = World::with_networks(2);
+    let web = world.service_on("web", &[]);
+    let task = world.task_on(web, 1, 2);
+    world.report(task, TaskState::Running);
+    let mut sent = SentNetworks::default();
+    assert_eq!(news(&mut sent, 1, &world), [""; 0]);
+
+    world.update(web, |spec| spec.ports = vec![port(80, 8080, PublishMode::Ingress)]);
+    assert!(world.changed.traffic.contains(&node_id(1)));
+    assert_eq!(news(&mut sent, 1, &world), ["own 192.0.2.1", "peer 1", "peer 2", "1 ports", "1 tasks on 2"]);
+    world.set_node_state(2, NodeState::Down);
+    assert_eq!(news(&mut sent, 1, &world), ["peer 2 down"]);
+    world.set_desired(task, DesiredState::Shutdown);
+    assert_eq!(news(&mut sent, 1, &world), ["0 tasks on 2"]);
+    world.remove(web);
+    assert_eq!(news(&mut sent, 1, &world), ["forget peers"]);
+}
+
+#[test]
+fn session_that_missed_too_many_changes_sends_the_network_again_in_pages() {
+    let mut world = World::with_networks(2);
+    let network = world.network("big", &["10.1.0.0/16"]);
+    let web = world.service_on("web", &[network]);
+    world.task_on(web, 1, 1);
+    let mut sent = SentNetworks::default();
+    news(&mut sent, 1, &world);
+    for slot in 2..=3_000 {
+        let task = world.task_on(web, slot, 2);
+        world.report(task, TaskState::Running);
+    }
+    let pages = sent.update(node_id(1), &world.state);
+    assert_eq!(pages.iter().map(|page| page.more).collect::<Vec<_>>(), [true, false]);
+    assert!(matches!(pages[0].changes[0].change, Some(Change::Network(_))));
+    assert_eq!(pages.iter().map(|page| page.changes.len()).sum::<usize>(), 3_002);
+}

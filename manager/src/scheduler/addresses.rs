@@ -1,0 +1,47 @@
+//! Limits the placements of a pass to the free addresses of the overlay networks. `apply` chooses
+//! the addresses themselves.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_proto::model::network::overlays;
+use skep_proto::model::{ObjectId, Revision, TaskId};
+
+use crate::store::State;
+
+/// The number of tasks that one pass has placed on each network.
+#[derive(Debug, Default)]
+pub(super) struct AddressBudget {
+    planned: BTreeMap<ObjectId, u128>,
+}
+
+impl AddressBudget {
+    /// Returns those of `tasks` for which all networks of the revision have an address.
+    pub(super) fn limit<'a>(
+        &self,
+        state: &State,
+        revision: &Revision,
+        tasks: &'a BTreeSet<TaskId>,
+    ) -> Cow<'a, BTreeSet<TaskId>> {
+        let free = overlays(&revision.task.networks).map(|id| state.free_addresses(id, self.planned(id)).unwrap_or(0));
+        match free.min().and_then(|free| usize::try_from(free).ok()).filter(|free| *free < tasks.len()) {
+            Some(free) => Cow::Owned(tasks.iter().copied().take(free).collect()),
+            None => Cow::Borrowed(tasks),
+        }
+    }
+
+    /// Records that the pass has placed `count` tasks of the revision.
+    pub(super) fn spend(&mut self, revision: &Revision, count: usize) {
+        overlays(&revision.task.networks).for_each(|id| *self.planned.entry(id).or_default() += count as u128);
+    }
+
+    /// Explains why no further task of the revision can get its addresses.
+    pub(super) fn explain(&self, state: &State, revision: &Revision) -> Option<String> {
+        let refusal = overlays(&revision.task.networks).find_map(|id| state.free_addresses(id, self.planned(id)).err());
+        refusal.map(|refusal| format!("failed to {refusal}"))
+    }
+
+    fn planned(&self, network: ObjectId) -> u128 {
+        self.planned.get(&network).copied().unwrap_or(0)
+    }
+}

@@ -1,0 +1,382 @@
+//! Indexes of the overlay networks and ingress ports: which addresses are taken, which nodes take
+//! part in a network, and what has changed lately.
+//!
+//! An address is taken exactly as long as a living task or a service has it. So no address can
+//! leak, and nothing must be released.
+//!
+//! All sessions of the dispatcher read the same journals. A session only remembers its position,
+//! and needs no copy of what it has sent. The journals are not part of the replicated state.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
+
+use skep_proto::model::network::overlays;
+use skep_proto::model::{
+    DesiredState, NetworkAddress, Node, NodeId, NodeState, ObjectId, Service, ServiceId, Task, TaskId, TaskState,
+};
+
+use super::index::count_down;
+
+/// Minimum number of changes that a journal keeps. A session that has missed more changes sends
+/// everything again.
+const JOURNAL_MIN: usize = 1_024;
+
+/// The keys that changed lately, each with its position among all changes.
+#[derive(Clone, Debug)]
+struct Journal<K> {
+    entries: VecDeque<(u64, K)>,
+    /// The journal has all changes after this position.
+    complete_after: u64,
+}
+
+impl<K> Default for Journal<K> {
+    fn default() -> Self {
+        Self { entries: VecDeque::new(), complete_after: 0 }
+    }
+}
+
+impl<K: Copy + Ord> Journal<K> {
+    /// Adds a change. `keys` is the number of existing keys: a longer journal would cost a session
+    /// more than sending everything.
+    fn add(&mut self, position: u64, key: K, keys: usize) {
+        self.entries.push_back((position, key));
+        while self.entries.len() > JOURNAL_MIN.max(keys) {
+            self.complete_after = self.entries.pop_front().map_or(position, |(lost, _)| lost);
+        }
+    }
+
+    fn since(&self, position: u64) -> Option<BTreeSet<K>> {
+        let newer = self.entries.iter().rev().take_while(|(at, _)| *at > position);
+        (position >= self.complete_after).then(|| newer.map(|(_, key)| *key).collect())
+    }
+}
+
+/// A task or service on an overlay network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NetworkMember {
+    /// A service whose spec names the network.
+    Service(ServiceId),
+    /// A living task with an address on the network.
+    Task(TaskId),
+}
+
+/// A fact that concerns all nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SharedFact {
+    /// The address and the state of the node with this number.
+    Peer(u16),
+    /// The ingress ports of a service.
+    Ports(ServiceId),
+    /// The number of a service's ready tasks on the node with this number.
+    Target(ServiceId, u16),
+}
+
+/// The users of one overlay network.
+#[derive(Clone, Debug, Default)]
+struct NetworkEntry {
+    /// The taken IPv4 addresses, and the taken IPv6 addresses.
+    taken: [BTreeSet<IpAddr>; 2],
+    members: BTreeSet<NetworkMember>,
+    /// Number of living tasks on each node.
+    nodes: BTreeMap<NodeId, u32>,
+    journal: Journal<NetworkMember>,
+}
+
+/// The properties of a living task on which the indexes depend.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct TaskTraffic {
+    task: TaskId,
+    service: ServiceId,
+    node: NodeId,
+    addresses: Box<[NetworkAddress]>,
+    is_ready: bool,
+}
+
+impl TaskTraffic {
+    /// Returns `None` if the task is not assigned or has ended.
+    pub(super) fn of(task: &Task) -> Option<Self> {
+        let node = task.node.filter(|_| task.holds_resources())?;
+        let addresses = task.addresses.clone();
+        Some(Self { task: task.id, service: task.service, node, addresses, is_ready: is_ready(task) })
+    }
+
+    fn networks(&self) -> BTreeSet<ObjectId> {
+        self.addresses.iter().map(|address| address.network).collect()
+    }
+}
+
+/// Returns whether a task may get new connections, provided that its node is not down.
+#[must_use]
+pub fn is_ready(task: &Task) -> bool {
+    task.status.state == TaskState::Running && task.desired == DesiredState::Running
+}
+
+/// The indexes of all networks.
+#[derive(Clone, Debug, Default)]
+pub struct NetworkIndex {
+    networks: BTreeMap<ObjectId, NetworkEntry>,
+    /// The networks on which each node has a living task.
+    on_nodes: BTreeSet<(NodeId, ObjectId)>,
+    peers: BTreeMap<u16, NodeId>,
+    numbers: BTreeMap<NodeId, u16>,
+    /// The services with ingress ports, each with the number of its ready tasks on each node.
+    ingress: BTreeMap<ServiceId, BTreeMap<NodeId, u32>>,
+    shared: Journal<SharedFact>,
+    /// Number of all changes so far.
+    position: u64,
+    audience: Audience,
+}
+
+/// The nodes that must hear of the changes in the current log entry.
+#[derive(Clone, Debug, Default)]
+struct Audience {
+    is_everybody: bool,
+    networks: BTreeSet<ObjectId>,
+    nodes: BTreeSet<NodeId>,
+}
+
+impl NetworkIndex {
+    /// Returns the number of all changes so far.
+    #[must_use]
+    pub fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// Returns the taken addresses of a network in the family of `like`.
+    #[must_use]
+    pub fn taken(&self, network: ObjectId, like: IpAddr) -> &BTreeSet<IpAddr> {
+        static NONE: BTreeSet<IpAddr> = BTreeSet::new();
+        self.networks.get(&network).map_or(&NONE, |entry| &entry.taken[usize::from(like.is_ipv6())])
+    }
+
+    /// Returns the services of a network, and then its living tasks.
+    pub fn members(&self, network: ObjectId) -> impl Iterator<Item = NetworkMember> {
+        self.networks.get(&network).into_iter().flat_map(|entry| &entry.members).copied()
+    }
+
+    /// Returns whether a task or service is on a network.
+    #[must_use]
+    pub fn has_member(&self, network: ObjectId, member: NetworkMember) -> bool {
+        self.networks.get(&network).is_some_and(|entry| entry.members.contains(&member))
+    }
+
+    /// Returns the members of a network that came, changed or left after `position`. Returns `None`
+    /// if this is not known any more.
+    #[must_use]
+    pub fn members_since(&self, network: ObjectId, position: u64) -> Option<BTreeSet<NetworkMember>> {
+        self.networks.get(&network)?.journal.since(position)
+    }
+
+    /// Returns the networks on which a node has a living task.
+    pub fn networks_on(&self, node: NodeId) -> impl Iterator<Item = ObjectId> {
+        let all = (node, ObjectId::new(0))..=(node, ObjectId::new(u128::MAX));
+        self.on_nodes.range(all).map(|(_, network)| *network)
+    }
+
+    /// Returns whether any service has an ingress port.
+    #[must_use]
+    pub fn has_ingress(&self) -> bool {
+        !self.ingress.is_empty()
+    }
+
+    /// Returns all facts that concern all nodes.
+    pub fn facts(&self) -> impl Iterator<Item = SharedFact> {
+        let services = self.ingress.iter().flat_map(move |(&service, nodes)| {
+            let targets = nodes.keys().filter_map(move |node| Some(SharedFact::Target(service, self.number(*node)?)));
+            [SharedFact::Ports(service)].into_iter().chain(targets)
+        });
+        self.peers.keys().copied().map(SharedFact::Peer).chain(services)
+    }
+
+    /// Returns the facts that changed after `position`, or `None` if this is not known any more.
+    #[must_use]
+    pub fn facts_since(&self, position: u64) -> Option<BTreeSet<SharedFact>> {
+        self.shared.since(position)
+    }
+
+    /// Returns the node with this number.
+    #[must_use]
+    pub fn peer(&self, number: u16) -> Option<NodeId> {
+        self.peers.get(&number).copied()
+    }
+
+    /// Returns the number of a node.
+    #[must_use]
+    pub fn number(&self, node: NodeId) -> Option<u16> {
+        self.numbers.get(&node).copied()
+    }
+
+    /// Returns how many ready tasks a service with ingress ports has on the node with this number.
+    #[must_use]
+    pub fn ready_tasks(&self, service: ServiceId, number: u16) -> u32 {
+        let count = || self.ingress.get(&service)?.get(&self.peer(number)?).copied();
+        count().unwrap_or(0)
+    }
+
+    /// Returns a number for a new node, or 0 if all are taken.
+    pub(super) fn free_number(&self) -> u16 {
+        let next = self.peers.last_key_value().map_or(Some(1), |(last, _)| last.checked_add(1));
+        next.or_else(|| (1..u16::MAX).find(|number| !self.peers.contains_key(number))).unwrap_or(0)
+    }
+
+    /// Returns the nodes that must hear of the changes since the last call.
+    pub(super) fn take_audience(&mut self) -> BTreeSet<NodeId> {
+        let Audience { is_everybody, networks, mut nodes } = std::mem::take(&mut self.audience);
+        if is_everybody {
+            return self.numbers.keys().copied().collect();
+        }
+        nodes.extend(networks.iter().filter_map(|id| self.networks.get(id)).flat_map(|entry| entry.nodes.keys()));
+        nodes
+    }
+
+    /// Updates the indexes after a node was added, changed or removed.
+    pub(super) fn update_node(&mut self, before: Option<&Node>, after: Option<&Node>) {
+        let [before, after] = [before, after].map(|node| node.filter(|node| node.status.number != 0));
+        let facts = |node: &Node| {
+            let key = node.description.data_path_key.clone();
+            (node.status.number, node.data_path_address(), node.status.state == NodeState::Down, key)
+        };
+        if before.map(facts) == after.map(facts) {
+            return;
+        }
+        if let Some(node) = before {
+            self.peers.remove(&node.status.number);
+            self.numbers.remove(&node.id);
+        }
+        if let Some(node) = after {
+            self.peers.insert(node.status.number, node.id);
+            self.numbers.insert(node.id, node.status.number);
+        }
+        let Some(node) = after.or(before) else { return };
+        self.record_fact(SharedFact::Peer(node.status.number));
+        if before.is_none() || after.is_none() {
+            let services = self.ingress.iter().filter(|(_, nodes)| nodes.contains_key(&node.id));
+            let targets: Vec<_> = services.map(|(id, _)| SharedFact::Target(*id, node.status.number)).collect();
+            targets.into_iter().for_each(|target| self.record_fact(target));
+        }
+        self.audience.networks.extend(self.networks.keys());
+    }
+
+    /// Updates the indexes after a service was added, changed or removed. `tasks` returns the tasks
+    /// of the service. It is called only if the service gets its first ingress port.
+    pub(super) fn update_service(
+        &mut self,
+        id: ServiceId,
+        services: [Option<&Service>; 2],
+        tasks: impl FnOnce() -> Vec<TaskTraffic>,
+    ) {
+        let [before, after] = services.map(|service| service.filter(|service| !service.removing));
+        if before.map(connections) != after.map(connections) {
+            before.into_iter().for_each(|service| self.set_service(service, false));
+            after.into_iter().for_each(|service| self.set_service(service, true));
+            before.into_iter().flat_map(|service| overlays(&service.spec.task.networks)).for_each(|id| self.tidy(id));
+        }
+        let [had, has] = [before, after].map(|service| service.map(Service::ingress_ports).unwrap_or_default());
+        if had == has {
+            return;
+        }
+        self.audience.is_everybody = true;
+        self.record_fact(SharedFact::Ports(id));
+        if has.is_empty() {
+            let nodes = self.ingress.remove(&id).unwrap_or_default();
+            nodes.into_keys().for_each(|node| self.record_target(id, node));
+        } else if had.is_empty() {
+            self.ingress.insert(id, BTreeMap::new());
+            tasks().iter().for_each(|task| self.set_target(task, true));
+        }
+    }
+
+    /// Updates the indexes after a task was added, changed or removed.
+    pub(super) fn update_task(&mut self, before: Option<&TaskTraffic>, after: Option<&TaskTraffic>) {
+        if before == after {
+            return;
+        }
+        for (task, is_added) in [(before, false), (after, true)] {
+            let Some(task) = task else { continue };
+            self.set_task(task, is_added);
+            self.set_target(task, is_added);
+        }
+        before.into_iter().flat_map(TaskTraffic::networks).for_each(|network| self.tidy(network));
+    }
+
+    fn set_service(&mut self, service: &Service, is_added: bool) {
+        for network in overlays(&service.spec.task.networks) {
+            self.set_member(network, NetworkMember::Service(service.id), &service.virtual_addresses, is_added);
+        }
+    }
+
+    fn set_task(&mut self, task: &TaskTraffic, is_added: bool) {
+        for network in task.networks() {
+            let entry = self.set_member(network, NetworkMember::Task(task.task), &task.addresses, is_added);
+            if is_added {
+                *entry.nodes.entry(task.node).or_default() += 1;
+            } else {
+                count_down(&mut entry.nodes, task.node);
+            }
+            let is_on_node = entry.nodes.contains_key(&task.node);
+            set(&mut self.on_nodes, (task.node, network), is_on_node);
+            self.audience.nodes.insert(task.node);
+        }
+    }
+
+    fn set_member(
+        &mut self,
+        network: ObjectId,
+        member: NetworkMember,
+        addresses: &[NetworkAddress],
+        is_added: bool,
+    ) -> &mut NetworkEntry {
+        self.position += 1;
+        self.audience.networks.insert(network);
+        let journal = Journal { entries: VecDeque::new(), complete_after: self.position };
+        let entry = self.networks.entry(network).or_insert_with(|| NetworkEntry { journal, ..NetworkEntry::default() });
+        set(&mut entry.members, member, is_added);
+        for address in addresses.iter().filter(|address| address.network == network).map(|it| it.address.addr()) {
+            set(&mut entry.taken[usize::from(address.is_ipv6())], address, is_added);
+        }
+        entry.journal.add(self.position, member, entry.members.len());
+        entry
+    }
+
+    fn set_target(&mut self, task: &TaskTraffic, is_added: bool) {
+        let Some(nodes) = self.ingress.get_mut(&task.service).filter(|_| task.is_ready) else { return };
+        if is_added {
+            *nodes.entry(task.node).or_default() += 1;
+        } else {
+            count_down(nodes, task.node);
+        }
+        self.record_target(task.service, task.node);
+    }
+
+    fn record_target(&mut self, service: ServiceId, node: NodeId) {
+        if let Some(number) = self.number(node) {
+            self.record_fact(SharedFact::Target(service, number));
+        }
+    }
+
+    fn record_fact(&mut self, fact: SharedFact) {
+        self.position += 1;
+        self.audience.is_everybody |= self.has_ingress();
+        self.shared.add(self.position, fact, self.peers.len() + self.ingress.len());
+    }
+
+    /// Removes the entry of a network without members.
+    fn tidy(&mut self, network: ObjectId) {
+        if self.networks.get(&network).is_some_and(|entry| entry.members.is_empty()) {
+            self.networks.remove(&network);
+        }
+    }
+}
+
+/// Returns the parts of a service that the nodes on its networks must know.
+fn connections(service: &Service) -> impl PartialEq + '_ {
+    (&service.spec.task.networks, &service.virtual_addresses)
+}
+
+fn set<T: Ord>(items: &mut BTreeSet<T>, item: T, is_member: bool) {
+    if is_member {
+        items.insert(item);
+    } else {
+        items.remove(&item);
+    }
+}

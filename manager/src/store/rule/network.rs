@@ -1,0 +1,228 @@
+//! The rules of overlay networks: their subnets, the addresses of tasks and services, and the
+//! numbers of nodes. `apply` makes these choices itself, so two proposals can never get the same
+//! value.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use skep_proto::model::network::{INGRESS_NAME, INGRESS_VNI, overlays};
+use skep_proto::model::subnet::{free_ipv6, overlap};
+use skep_proto::model::{
+    Cluster, EndpointMode, NetworkAddress, NetworkContent, Node, NodeId, Object, ObjectContent, ObjectId, ObjectKind,
+    ObjectSpec, Service, Subnet,
+};
+
+use super::super::apply::ApplyContext;
+use super::super::error::{NetworkRefusal, Refusal};
+use super::super::network_index::NetworkMember;
+use super::super::state::State;
+use super::super::task_table::Handle;
+use crate::feature;
+
+/// A VXLAN network identifier has 24 bits.
+const VNI_END: u32 = 1 << 24;
+/// Maximum number of networks. A further network is refused, because the choice of a subnet looks
+/// at all networks.
+const NETWORKS_MAX: usize = 10_000;
+/// Maximum number of services that an error names.
+const NAMED_MAX: usize = 10;
+
+impl State {
+    /// Returns the name and the settings of an overlay network.
+    #[must_use]
+    pub fn network(&self, id: ObjectId) -> Option<(&str, &NetworkContent)> {
+        let spec = &self.object(ObjectKind::Network, id)?.spec;
+        Some((&spec.name, spec.content.network()?))
+    }
+
+    /// Returns how many more tasks can get addresses on a network.
+    ///
+    /// # Errors
+    /// If the network does not exist or is full, after `planned` more tasks.
+    pub fn free_addresses(&self, id: ObjectId, planned: u128) -> Result<u128, NetworkRefusal> {
+        let (name, network) = self.network(id).ok_or(NetworkRefusal::Missing(id))?;
+        let free = |subnet: &Subnet| {
+            let used = self.networks.taken(id, subnet.cidr.addr()).len() as u128 + planned;
+            Some(subnet.capacity().saturating_sub(used)).filter(|free| *free > 0).ok_or_else(|| full(name, subnet))
+        };
+        network.subnets.iter().try_fold(u128::MAX, |least, subnet| Ok(least.min(free(subnet)?)))
+    }
+
+    fn all_networks(&self) -> impl Iterator<Item = (&str, &NetworkContent)> {
+        let specs = self.objects(ObjectKind::Network).map(|object| &object.spec);
+        specs.filter_map(|spec| Some((spec.name.as_str(), spec.content.network()?)))
+    }
+
+    /// Returns the next free address in each subnet of each network.
+    fn next_addresses(&self, networks: impl Iterator<Item = ObjectId>) -> Result<Vec<NetworkAddress>, NetworkRefusal> {
+        let mut addresses = Vec::new();
+        for id in networks {
+            let (name, network) = self.network(id).ok_or(NetworkRefusal::Missing(id))?;
+            for subnet in &network.subnets {
+                let free = subnet.next_free(self.networks.taken(id, subnet.cidr.addr()));
+                let address = free.and_then(|address| IpNet::new(address, subnet.cidr.prefix_len()).ok());
+                addresses.push(NetworkAddress { network: id, address: address.ok_or_else(|| full(name, subnet))? });
+            }
+        }
+        Ok(addresses)
+    }
+}
+
+fn full(name: &str, subnet: &Subnet) -> NetworkRefusal {
+    NetworkRefusal::Full { name: name.to_owned(), subnet: subnet.range.unwrap_or(subnet.cidr) }
+}
+
+impl ApplyContext<'_> {
+    /// Adds the missing subnets and the VXLAN network identifier to the spec of a new network. Does
+    /// nothing for other kinds of objects.
+    pub(super) fn complete_network(&self, spec: &mut ObjectSpec) -> Result<(), Refusal> {
+        let ObjectContent::Network(network) = &mut spec.content else { return Ok(()) };
+        let cluster = self.state.cluster().ok_or(Refusal::Cluster("it does not exist yet"))?;
+        if self.state.all_networks().count() >= NETWORKS_MAX {
+            return Err(NetworkRefusal::TooMany { name: spec.name.clone(), max: NETWORKS_MAX }.into());
+        }
+        let taken = self.taken_ranges();
+        for subnet in &mut network.subnets {
+            subnet.last_given = None;
+            if let Some((range, owner)) = taken.iter().find(|(range, _)| overlap(*range, subnet.cidr)) {
+                let other = owner.map_or_else(
+                    || format!("{}, the address of a node", range.addr()),
+                    |owner| format!("{range} of network {owner}"),
+                );
+                return Err(NetworkRefusal::Overlap { name: spec.name.clone(), subnet: subnet.cidr, other }.into());
+            }
+        }
+        let taken: Vec<IpNet> = taken.into_iter().map(|(range, _)| range).collect();
+        add_subnets(network, cluster, &taken).ok_or_else(|| NetworkRefusal::NoSubnet { name: spec.name.clone() })?;
+        network.vni = self.free_vni();
+        Ok(())
+    }
+
+    /// Returns the subnets of all networks with the names of the networks, and the addresses of the
+    /// nodes. A container could not reach a node whose address is in the subnet of its network.
+    fn taken_ranges(&self) -> Vec<(IpNet, Option<&str>)> {
+        let networks = self.state.all_networks();
+        let subnets = networks.flat_map(|(name, it)| it.subnets.iter().map(move |subnet| (subnet.cidr, Some(name))));
+        let nodes = self.state.nodes().flat_map(|node| [node.status.address.parse().ok(), node.data_path_address()]);
+        subnets.chain(nodes.flatten().map(|address| (address.into(), None))).collect()
+    }
+
+    /// Returns an unused identifier. The search begins at the Raft index, so a new network does not
+    /// get the identifier of a removed network whose last tasks are still stopping.
+    fn free_vni(&self) -> u32 {
+        let used: BTreeSet<u32> = self.state.all_networks().map(|(_, network)| network.vni).collect();
+        let first = INGRESS_VNI + 1;
+        let start = first + u32::try_from(self.state.index % u64::from(VNI_END - first)).unwrap_or(0);
+        (start..VNI_END).chain(first..start).find(|vni| !used.contains(vni)).expect("there are fewer networks")
+    }
+
+    /// Refuses the removal of a network that a service or one of its tasks still needs. A task that
+    /// is stopping does not need it. So a user can remove services and their networks without a
+    /// pause.
+    pub(super) fn check_network_is_unused(&self, object: &Object) -> Result<(), Refusal> {
+        let Some(network) = object.spec.content.network() else { return Ok(()) };
+        if network.is_ingress {
+            return Err(NetworkRefusal::BuiltIn.into());
+        }
+        let user = |member| match member {
+            NetworkMember::Service(id) => self.state.service(id),
+            NetworkMember::Task(id) => self.state.service(self.state.task(id).filter(|task| task.is_live())?.service),
+        };
+        let users = self.state.networks.members(object.id).filter_map(user).filter(|service| !service.removing);
+        let names: BTreeSet<&str> = users.map(|service| service.spec.name.as_str()).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        let mut users: Vec<&str> = names.iter().copied().take(NAMED_MAX).collect();
+        users.extend((names.len() > NAMED_MAX).then_some("..."));
+        let word = if names.len() == 1 { "service" } else { "services" };
+        let (name, users) = (object.spec.name.clone(), format!("{word} {}", users.join(", ")));
+        Err(NetworkRefusal::InUse { name, users }.into())
+    }
+
+    /// Checks that the networks of a service exist, and gives the service its virtual addresses. It
+    /// keeps those that it already has. This must be the last check before the service is written.
+    pub(super) fn connect_service(&mut self, service: &mut Service) -> Result<(), Refusal> {
+        let mut networks: Vec<ObjectId> = overlays(&service.spec.task.networks).collect();
+        if let Some(missing) = networks.iter().find(|id| self.state.network(**id).is_none()) {
+            return Err(NetworkRefusal::Missing(*missing).into());
+        }
+        if service.spec.endpoint_mode == EndpointMode::Dnsrr {
+            networks.clear();
+        }
+        let had = service.virtual_addresses.len();
+        service.virtual_addresses.retain(|address| networks.contains(&address.network));
+        self.freed |= service.virtual_addresses.len() < had;
+        networks.retain(|id| service.virtual_addresses.iter().all(|address| address.network != *id));
+        let new = self.state.next_addresses(networks.into_iter())?;
+        self.record_given(&new);
+        service.virtual_addresses.extend(new);
+        Ok(())
+    }
+
+    /// Returns the addresses for a task that is being assigned, or `None` if one of its networks is
+    /// full or was removed.
+    pub(super) fn connect_task(&mut self, handle: Handle) -> Option<Box<[NetworkAddress]>> {
+        if self.state.objects(ObjectKind::Network).next().is_none() {
+            return Some(Box::default());
+        }
+        let task = self.state.tasks.get(handle);
+        let revision = self.state.service(task.service)?.revision_of(task)?;
+        let addresses = self.state.next_addresses(overlays(&revision.task.networks)).ok()?;
+        self.record_given(&addresses);
+        Some(addresses.into())
+    }
+
+    /// Stores in each subnet which address it gave out last.
+    fn record_given(&mut self, addresses: &[NetworkAddress]) {
+        for given in addresses {
+            let Some(before) = self.state.object(ObjectKind::Network, given.network) else { continue };
+            let mut after = Object::clone(before);
+            if let ObjectContent::Network(network) = &mut after.spec.content {
+                let subnets = network.subnets.iter_mut().filter(|subnet| subnet.cidr.contains(&given.address));
+                subnets.for_each(|subnet| subnet.last_given = Some(given.address.addr()));
+            }
+            self.write_object_quietly(after);
+        }
+    }
+
+    /// Returns the number of a node that is being written. A node keeps its number.
+    pub(super) fn node_number(&self, id: NodeId) -> u16 {
+        let is_numbered = self.state.feature_level() >= feature::WORKLOADS;
+        let new = || if is_numbered { self.state.networks.free_number() } else { 0 };
+        self.state.networks.number(id).unwrap_or_else(new)
+    }
+
+    /// Creates the ingress network and numbers the nodes, if the cluster has just reached the
+    /// feature level that has networks.
+    pub(super) fn begin_networks(&mut self) {
+        let Some(cluster) = self.state.cluster().filter(|it| it.feature_level >= feature::WORKLOADS) else { return };
+        let id = ObjectId::new(!cluster.id.bits());
+        if self.state.object_by_name(ObjectKind::Network, INGRESS_NAME).is_some() {
+            return;
+        }
+        let network = NetworkContent { is_ingress: true, vni: INGRESS_VNI, ..NetworkContent::default() };
+        let (name, content) = (INGRESS_NAME.to_owned(), ObjectContent::Network(network));
+        let spec = ObjectSpec { name, labels: BTreeMap::new(), content };
+        self.write_object((ObjectKind::Network, id), Some(Object { id, meta: self.new_meta(None), spec }));
+        let nodes: Vec<Arc<Node>> = self.state.nodes().cloned().collect();
+        for node in nodes {
+            let mut after = Node::clone(&node);
+            after.status.number = self.node_number(node.id);
+            self.write_node(node.id, Some(after));
+        }
+    }
+}
+
+/// Adds the subnets that the user has not chosen. Returns `None` if a pool is exhausted.
+fn add_subnets(network: &mut NetworkContent, cluster: &Cluster, taken: &[IpNet]) -> Option<()> {
+    if !network.subnets.iter().any(|subnet| subnet.cidr.addr().is_ipv4()) {
+        network.subnets.push(Subnet::new(cluster.spec.overlay.free_ipv4(taken)?));
+    }
+    if network.has_ipv6 && !network.subnets.iter().any(|subnet| subnet.cidr.addr().is_ipv6()) {
+        network.subnets.push(Subnet::new(free_ipv6(cluster.id, taken)?));
+    }
+    network.subnets.sort_by_key(|subnet| subnet.cidr);
+    Some(())
+}

@@ -1,0 +1,154 @@
+//! Tests overlay networks and their addresses.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use skep_proto::model::{DesiredState, EndpointMode, ObjectId, ObjectKind, Slot, TaskId, TaskState};
+
+use super::super::fixture::transaction;
+use super::super::{Change, ChangedObjects, State, StateBuilder, Store};
+use crate::fixture::network::create_network;
+use crate::fixture::{World, node_id};
+
+/// Applies changes that must be refused, and returns the message.
+fn refusal(world: &mut World, changes: Vec<Change>) -> String {
+    let index = world.state.index() + 1;
+    let results = world.state.apply(index, vec![transaction(index, changes)], &mut ChangedObjects::default());
+    results[0].clone().unwrap_err().to_string()
+}
+
+fn removal(world: &World, id: ObjectId) -> Change {
+    Change::RemoveObject { id, if_version: world.state.object(ObjectKind::Network, id).unwrap().meta.version }
+}
+
+fn addresses(world: &World, task: TaskId) -> Vec<String> {
+    world.state.task(task).unwrap().addresses.iter().map(|it| it.address.to_string()).collect()
+}
+
+fn from_snapshot(state: &State) -> State {
+    let (store, mut builder) = (Store::new().0, StateBuilder::default());
+    store.install(state.clone());
+    store.snapshot().for_each(|chunk| builder.add(chunk.unwrap()).unwrap());
+    builder.finish(state.index())
+}
+
+#[test]
+fn subnets_avoid_other_networks_and_the_addresses_of_nodes() {
+    let mut world = World::with_networks(1);
+    world.edit_node(1, |node| node.status.address = "10.0.1.9".into());
+    let ids = ["a", "b"].map(|name| world.network(name, &[]));
+    let [a, b] = ids.map(|id| world.state.network(id).unwrap().1.clone());
+    assert_eq!([&a, &b].map(|network| network.subnets[0].cidr.to_string()), ["10.0.0.0/24", "10.0.2.0/24"]);
+    assert_ne!(a.vni, b.vni);
+    let mut refused = |cidr| refusal(&mut world, vec![create_network(ObjectId::new(9), "c", &[cidr])]);
+    assert!(refused("10.0.2.128/25").contains("overlaps 10.0.2.0/24 of network b"));
+    assert!(refused("10.0.1.0/24").contains("10.0.1.9, the address of a node"));
+}
+
+#[test]
+fn network_can_be_removed_as_soon_as_its_services_are_removed() {
+    let mut world = World::with_networks(1);
+    let network = world.network("back", &[]);
+    let (web, db) = (world.service_on("web", &[network]), world.service_on("db", &[network]));
+    let (_, old) = (world.task_on(web, 1, 1), world.task_on(db, 1, 1));
+    let remove = removal(&world, network);
+    assert!(refusal(&mut world, vec![remove.clone()]).contains("in use by services db, web"));
+    world.remove(web);
+    world.update(db, |spec| spec.task.networks.clear());
+    assert!(refusal(&mut world, vec![remove.clone()]).contains("in use by service db"), "its old task still runs");
+    world.set_desired(old, DesiredState::Shutdown);
+    world.apply(vec![remove]);
+
+    let ingress = removal(&world, world.state.object_by_name(ObjectKind::Network, "ingress").unwrap().id);
+    assert!(refusal(&mut world, vec![ingress]).contains("built in"));
+}
+
+#[test]
+fn service_keeps_its_virtual_addresses_until_it_uses_dnsrr() {
+    let mut world = World::with_networks(1);
+    let network = world.network("back", &["10.1.0.0/24", "fd00:1::/64"]);
+    let web = world.service_on("web", &[network]);
+    let task = world.task_on(web, 1, 1);
+    assert_eq!(addresses(&world, task), ["10.1.0.3/24", "fd00:1::3/64"]);
+    world.update(web, |spec| spec.task.force_update = 1);
+    let own: Vec<String> = world.service(web).virtual_addresses.iter().map(|it| it.address.to_string()).collect();
+    assert_eq!(own, ["10.1.0.2/24", "fd00:1::2/64"]);
+    world.update(web, |spec| spec.endpoint_mode = EndpointMode::Dnsrr);
+    assert!(world.service(web).virtual_addresses.is_empty());
+    assert_eq!(world.state.free_addresses(network, 0), Ok(252));
+}
+
+#[test]
+fn refused_transaction_gives_out_no_address() {
+    let mut world = World::with_networks(1);
+    let network = world.network("back", &[]);
+    let web = world.service_on("web", &[network]);
+    let mut spec = world.service(web).spec.clone();
+    spec.name = skep_proto::model::ServiceName::new("db").unwrap();
+    let create = Change::CreateService { service: skep_proto::model::ServiceId::new(7), spec: Box::new(spec) };
+    refusal(&mut world, vec![create.clone(), create]);
+    let task = world.task_on(web, 1, 1);
+    assert_eq!(addresses(&world, task), ["10.0.0.3/24"]);
+    assert_eq!(world.state.free_addresses(network, 0), Ok(251));
+}
+
+#[test]
+fn ten_thousand_tasks_pass_through_one_small_subnet_without_a_leak() {
+    let mut world = World::with_networks(3);
+    let network = world.network("back", &["10.1.0.0/24"]);
+    let web = world.service_on("web", &[network]);
+    let mut living: VecDeque<(TaskId, String)> = VecDeque::new();
+    let mut released: VecDeque<String> = VecDeque::new();
+    for number in 0..10_000 {
+        if number % 1_000 == 500 {
+            world.state = from_snapshot(&world.state);
+        }
+        let task = world.task_on(web, number + 1, number % 3 + 1);
+        let address = addresses(&world, task).remove(0);
+        assert!(living.iter().all(|(_, other)| *other != address), "{address} was given out twice");
+        assert!(!released.contains(&address), "{address} was used again too early");
+        living.push_back((task, address));
+        if living.len() > 100 {
+            let (old, address) = living.pop_front().unwrap();
+            if number % 2 == 0 {
+                world.report(old, TaskState::Failed);
+            }
+            world.remove_task(old);
+            released.push_front(address);
+            released.truncate(150);
+        }
+    }
+    assert_eq!(world.state.free_addresses(network, 0), Ok(253 - 1 - 100));
+}
+
+#[test]
+fn task_waits_with_a_reason_until_an_address_is_free() {
+    let mut world = World::with_networks(1);
+    let network = world.network("tiny", &["10.1.0.0/29"]);
+    let web = world.service_on("web", &[network]);
+    for slot in 1..=6 {
+        world.task(web, Slot::Replica(slot));
+    }
+    let pass = |world: &mut World| {
+        let plan = crate::scheduler::plan(&world.state, world.now, world.seed);
+        world.apply(vec![Change::Assign(plan.placed.clone())]);
+        (plan.placed, plan.waiting.into_iter().map(|(_, reason)| reason).collect::<String>())
+    };
+    let (placed, reason) = pass(&mut world);
+    assert_eq!(placed.len(), 4);
+    assert!(reason.contains("network tiny: all addresses of 10.1.0.0/29 are in use"), "{reason}");
+    assert!(pass(&mut world).0.is_empty());
+    world.changed = ChangedObjects::default();
+    world.report(placed[0].task, TaskState::Failed);
+    assert!(world.changed.scheduling);
+    assert_eq!(pass(&mut world).0.len(), 1);
+}
+
+#[test]
+fn nodes_get_distinct_numbers_when_the_cluster_reaches_the_level_of_networks() {
+    let mut world = World::new(2);
+    assert_eq!(world.state.node(node_id(1)).unwrap().status.number, 0);
+    world.create_cluster(5);
+    world.edit_node(1, |node| node.status.number = 2);
+    let numbers: BTreeSet<u16> = world.state.nodes().map(|node| node.status.number).collect();
+    assert_eq!(numbers, [1, 2].into());
+}

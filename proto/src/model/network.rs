@@ -1,0 +1,275 @@
+//! Overlay networks, and the way in which services and tasks are connected to them.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::id::ObjectId;
+use super::subnet::{Subnet, overlap};
+
+/// Name of the built-in network that stands for the ingress ports.
+pub const INGRESS_NAME: &str = "ingress";
+/// VXLAN network identifier of the ingress traffic. All other networks have larger ones.
+pub const INGRESS_VNI: u32 = 4096;
+/// Option that encrypts the traffic between nodes.
+pub const OPTION_ENCRYPTED: &str = "encrypted";
+/// Option that sets the MTU of the containers' interfaces.
+pub const OPTION_MTU: &str = "com.docker.network.driver.mtu";
+/// Maximum number of reserved addresses in a subnet. A network with more is refused.
+const RESERVED_MAX: usize = 256;
+/// Names that Docker's clients use for networks that every node has.
+const BUILT_IN_NAMES: [&str; 5] = ["host", "none", "bridge", "default", INGRESS_NAME];
+/// Addresses with a special meaning for the kernel.
+const SPECIAL_RANGES: [&str; 7] =
+    ["0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/8", "fe80::/10", "ff00::/8"];
+
+/// A network across all nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NetworkContent {
+    /// Whether containers that are not tasks may connect to the network.
+    pub is_attachable: bool,
+    /// Whether the network gives its containers no route to the outside.
+    pub is_internal: bool,
+    /// Whether this is the built-in network for ingress ports. It has no subnets.
+    pub is_ingress: bool,
+    /// Whether tasks get an IPv6 address in addition to their IPv4 address.
+    pub has_ipv6: bool,
+    /// At most one subnet of each family. The managers add the missing ones.
+    pub subnets: Vec<Subnet>,
+    /// Options of Docker's overlay driver.
+    pub options: BTreeMap<String, String>,
+    /// VXLAN network identifier. The managers choose it.
+    pub vni: u32,
+}
+
+impl NetworkContent {
+    /// Returns whether the traffic between nodes must be encrypted.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        self.options.get(OPTION_ENCRYPTED).is_some_and(|value| value != "false")
+    }
+
+    /// Returns the MTU that the user has chosen.
+    #[must_use]
+    pub fn mtu(&self) -> Option<u32> {
+        self.options.get(OPTION_MTU)?.parse().ok()
+    }
+
+    /// Returns the approximate size in memory, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let reserved = self.subnets.iter().flat_map(|subnet| subnet.reserved.keys());
+        size_of::<Self>() + reserved.map(|name| name.len() + size_of::<IpAddr>()).sum::<usize>()
+    }
+
+    /// Checks a network that a user wants to create.
+    ///
+    /// # Errors
+    /// Returns the first problem of the name, the subnets or the options.
+    pub fn check(&self, name: &str) -> Result<(), NetworkProblem> {
+        if self.is_ingress {
+            return Err(NetworkProblem::Ingress);
+        }
+        if BUILT_IN_NAMES.iter().any(|built_in| built_in.eq_ignore_ascii_case(name)) {
+            return Err(NetworkProblem::BuiltInName);
+        }
+        let ipv6 = self.subnets.iter().filter(|subnet| subnet.cidr.addr().is_ipv6()).count();
+        if ipv6 > 1 || self.subnets.len() - ipv6 > 1 {
+            return Err(NetworkProblem::SeveralSubnets);
+        }
+        if ipv6 > 0 && !self.has_ipv6 {
+            return Err(NetworkProblem::Ipv6Off);
+        }
+        self.subnets.iter().try_for_each(check_subnet)?;
+        self.options.iter().try_for_each(|(name, value)| self.check_option(name, value))
+    }
+
+    fn check_option(&self, name: &str, value: &str) -> Result<(), NetworkProblem> {
+        let min = if self.has_ipv6 { 1280 } else { 576 };
+        match name {
+            OPTION_ENCRYPTED if ["", "true", "false"].contains(&value) => Ok(()),
+            OPTION_MTU if self.mtu().is_some_and(|mtu| (min..=65_000).contains(&mtu)) => Ok(()),
+            OPTION_MTU => Err(NetworkProblem::Mtu { value: value.to_owned(), min }),
+            _ => Err(NetworkProblem::Option { text: format!("{name}={value}") }),
+        }
+    }
+}
+
+/// Returns whether containers can use the addresses of this range.
+#[must_use]
+pub fn is_usable_range(net: IpNet) -> bool {
+    !SPECIAL_RANGES.iter().filter_map(|range| range.parse().ok()).any(|range| overlap(range, net))
+}
+
+fn check_subnet(subnet: &Subnet) -> Result<(), NetworkProblem> {
+    let cidr = subnet.cidr;
+    let outside = |what, text: String| Err(NetworkProblem::Outside { what, text, cidr });
+    if cidr != cidr.trunc() {
+        return Err(NetworkProblem::HostBits { cidr });
+    }
+    if !is_usable_range(cidr) {
+        return Err(NetworkProblem::Special { cidr });
+    }
+    if let Some(range) = subnet.range.filter(|range| !cidr.contains(range)) {
+        return outside("IP range", range.to_string());
+    }
+    if subnet.reserved.len() > RESERVED_MAX {
+        return Err(NetworkProblem::Reserved);
+    }
+    if let Some(address) = subnet.reserved.values().find(|address| !cidr.contains(*address)) {
+        return outside("auxiliary address", address.to_string());
+    }
+    if subnet.capacity() == 0 {
+        return Err(NetworkProblem::NoAddresses { cidr });
+    }
+    if cidr.contains(&subnet.gateway) { Ok(()) } else { outside("gateway", subnet.gateway.to_string()) }
+}
+
+/// The reason why a network is not valid. The text follows "failed to create network NAME: ".
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NetworkProblem {
+    /// The user wants to create an ingress network.
+    #[error("the swarm has a built-in ingress network, which needs no settings; omit --ingress")]
+    Ingress,
+    /// The name belongs to a built-in network.
+    #[error("a built-in network has this name; use another name")]
+    BuiltInName,
+    /// The network has two subnets of one family.
+    #[error("an overlay network has at most one IPv4 subnet and one IPv6 subnet; use one larger subnet")]
+    SeveralSubnets,
+    /// The network has an IPv6 subnet, but IPv6 is off.
+    #[error("it has an IPv6 subnet, but IPv6 is off; add --ipv6")]
+    Ipv6Off,
+    /// The subnet does not begin with its first address.
+    #[error("{cidr} is not the beginning of a subnet; use {}", cidr.trunc())]
+    HostBits {
+        /// The given subnet.
+        cidr: IpNet,
+    },
+    /// The subnet contains addresses with a special meaning.
+    #[error("subnet {cidr} contains loopback, link-local, multicast or reserved addresses; use a private range")]
+    Special {
+        /// The given subnet.
+        cidr: IpNet,
+    },
+    /// An address or range is not in its subnet.
+    #[error("the {what} {text} is not in subnet {cidr}")]
+    Outside {
+        /// The kind of address.
+        what: &'static str,
+        /// The address or range.
+        text: String,
+        /// The subnet.
+        cidr: IpNet,
+    },
+    /// The subnet has too many reserved addresses.
+    #[error("a subnet has at most {RESERVED_MAX} auxiliary addresses; use --ip-range to keep more addresses free")]
+    Reserved,
+    /// No task could get an address.
+    #[error("subnet {cidr} leaves no address for tasks; use a larger subnet or IP range")]
+    NoAddresses {
+        /// The subnet.
+        cidr: IpNet,
+    },
+    /// The MTU cannot work.
+    #[error("the MTU {value:?} cannot work; use a number from {min} to 65000")]
+    Mtu {
+        /// The given value.
+        value: String,
+        /// The smallest MTU for the address families of the network.
+        min: u32,
+    },
+    /// The option is unknown.
+    #[error("the option {text:?} is not supported; overlay networks have {OPTION_ENCRYPTED} and {OPTION_MTU}")]
+    Option {
+        /// Name and value of the option.
+        text: String,
+    },
+}
+
+/// Connects the tasks of a service to a network.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NetworkAttachment {
+    /// Id of an overlay network as text, or `host`, `none` or `bridge`. A request may also contain
+    /// a name, which the API replaces by the id.
+    pub network: String,
+    /// Further DNS names of the service on this network.
+    pub aliases: Vec<String>,
+    /// Options for Docker's network drivers.
+    pub driver_options: BTreeMap<String, String>,
+}
+
+impl NetworkAttachment {
+    /// Returns the id of the overlay network, or `None` for a network of one node.
+    #[must_use]
+    pub fn overlay(&self) -> Option<ObjectId> {
+        self.network.parse().ok()
+    }
+
+    /// Returns whether the network is one that each node has for itself.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        ["host", "none", "bridge"].contains(&self.network.as_str())
+    }
+}
+
+/// Returns the overlay networks among these attachments.
+pub fn overlays(attachments: &[NetworkAttachment]) -> impl Iterator<Item = ObjectId> {
+    attachments.iter().filter_map(NetworkAttachment::overlay)
+}
+
+/// Decides what the DNS name of a service resolves to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum EndpointMode {
+    /// One virtual address, which spreads connections over the ready tasks.
+    #[default]
+    Vip,
+    /// The addresses of the ready tasks.
+    Dnsrr,
+}
+
+/// An address of a task or service on an overlay network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NetworkAddress {
+    /// The network.
+    pub network: ObjectId,
+    /// The address, with the prefix length of its subnet.
+    pub address: IpNet,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn problem(cidrs: &[&str], edit: impl FnOnce(&mut NetworkContent)) -> String {
+        let subnets = cidrs.iter().map(|cidr| Subnet::new(cidr.parse().unwrap())).collect();
+        let mut network = NetworkContent { subnets, ..NetworkContent::default() };
+        edit(&mut network);
+        network.check("back").err().map(|problem| problem.to_string()).unwrap_or_default()
+    }
+
+    #[test]
+    fn invalid_networks_are_refused_with_the_reason() {
+        let option = |name: &str, value: &str| {
+            problem(&[], |network| drop(network.options.insert(name.to_owned(), value.to_owned())))
+        };
+        let cases = [
+            (problem(&["10.1.0.5/24"], |_| {}), "use 10.1.0.0/24"),
+            (problem(&["127.0.0.0/24"], |_| {}), "loopback"),
+            (problem(&["0.0.0.0/0"], |_| {}), "loopback"),
+            (problem(&["10.1.0.0/32"], |_| {}), "no address for tasks"),
+            (problem(&["10.1.0.0/24", "10.2.0.0/24"], |_| {}), "at most one"),
+            (problem(&["fd00::/64"], |_| {}), "add --ipv6"),
+            (problem(&["10.1.0.0/24"], |net| net.subnets[0].gateway = [10, 2, 0, 1].into()), "gateway 10.2.0.1"),
+            (problem(&["10.1.0.0/24"], |net| net.subnets[0].range = "10.1.0.0/16".parse().ok()), "IP range"),
+            (option(OPTION_MTU, "100"), "from 576"),
+            (option("color", "red"), "not supported"),
+        ];
+        for (message, expected) in cases {
+            assert!(message.contains(expected), "{message:?} lacks {expected:?}");
+        }
+        assert_eq!(problem(&["10.1.0.0/24", "fd00::/64"], |network| network.has_ipv6 = true), "");
+        assert_eq!(NetworkContent::default().check("Host"), Err(NetworkProblem::BuiltInName));
+    }
+}
