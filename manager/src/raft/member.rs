@@ -138,9 +138,8 @@ impl LocalMember {
     /// manager with an older version would not know the change, and would stop.
     fn refusal_by_level(&self, proposal: &Proposal) -> Option<Refusal> {
         let changes = proposal.transactions.iter().flat_map(|transaction| &transaction.changes);
-        let needed = changes.map(Change::first_level).max()?;
         let level = self.store.read().feature_level();
-        (needed > level).then_some(Refusal::Level { needed, level })
+        changes.filter_map(|change| change.missing_level(level)).max().map(|needed| Refusal::Level { needed, level })
     }
 
     /// Registers a read. If the read must wait for unfinished writes, it is answered together with

@@ -66,6 +66,7 @@ mod freeze;
 mod index;
 pub mod leader_state;
 mod network_index;
+mod level;
 mod object_table;
 mod port;
 mod read_guard;

@@ -1,0 +1,167 @@
+//! Finds changes that an older manager would understand only in part.
+//!
+//! An older manager skips the fields that it does not know, so its state would differ from the
+//! state of the newer managers. These functions list the fields that existed before
+//! [`feature::WORKLOADS`]. So every later field needs this level, without an entry here.
+
+use skep_proto::model::{FeatureLevel, ObjectKind};
+use skep_proto::pb;
+
+use super::Change;
+use crate::feature;
+
+impl Change {
+    /// Returns the feature level that this change needs, if `level` is too low for its kind or for
+    /// one of its fields.
+    #[must_use]
+    pub fn missing_level(&self, level: FeatureLevel) -> Option<FeatureLevel> {
+        if level < feature::WORKLOADS && self.has_workload_fields() {
+            return Some(feature::WORKLOADS);
+        }
+        Some(self.first_level()).filter(|needed| *needed > level)
+    }
+
+    fn has_workload_fields(&self) -> bool {
+        match self {
+            Self::CreateService { spec, .. } | Self::UpdateService { spec, .. } => {
+                let spec = pb::ServiceSpec::from(&**spec);
+                spec != older_service(spec.clone())
+            }
+            Self::PutCluster(cluster) => {
+                let spec = pb::ClusterSpec::from(&cluster.spec);
+                spec != older_cluster(&spec)
+            }
+            Self::CreateObject { spec, .. } => !matches!(spec.content.kind(), ObjectKind::Config | ObjectKind::Secret),
+            _ => false,
+        }
+    }
+}
+
+fn older_cluster(spec: &pb::ClusterSpec) -> pb::ClusterSpec {
+    pb::ClusterSpec {
+        task_history_limit: spec.task_history_limit,
+        heartbeat_ms: spec.heartbeat_ms,
+        certificate_life_ms: spec.certificate_life_ms,
+        autolock: spec.autolock,
+        raft_heartbeat_ms: spec.raft_heartbeat_ms,
+        raft_election_ms: spec.raft_election_ms,
+        ..Default::default()
+    }
+}
+
+fn older_service(spec: pb::ServiceSpec) -> pb::ServiceSpec {
+    use pb::service_spec::Mode;
+    pb::ServiceSpec {
+        name: spec.name,
+        labels: spec.labels,
+        task: spec.task.map(older_task),
+        mode: spec.mode.filter(|mode| matches!(mode, Mode::Replicated(_) | Mode::Global(_))),
+        ports: spec.ports.iter().filter(|port| port.protocol() != pb::Protocol::Sctp).map(older_port).collect(),
+        update: spec.update.map(|update| pb::UpdateConfig {
+            parallelism: update.parallelism,
+            delay_ms: update.delay_ms,
+            start_first: update.start_first,
+            monitor_ms: update.monitor_ms,
+            ..Default::default()
+        }),
+        min_available: spec.min_available,
+        ..Default::default()
+    }
+}
+
+fn older_port(port: &pb::PortConfig) -> pb::PortConfig {
+    let &pb::PortConfig { protocol, target, published, mode, .. } = port;
+    pb::PortConfig { protocol, target, published, mode, ..Default::default() }
+}
+
+fn older_task(task: pb::TaskSpec) -> pb::TaskSpec {
+    pb::TaskSpec {
+        container: task.container.map(older_container),
+        limits: task.limits,
+        reservations: task.reservations,
+        restart: task.restart.map(|restart| pb::RestartPolicy {
+            condition: restart.condition,
+            delay_ms: restart.delay_ms,
+            max_attempts: restart.max_attempts,
+            window_ms: restart.window_ms,
+            ..Default::default()
+        }),
+        placement: task.placement.map(older_placement),
+        force_update: task.force_update,
+        stop_after_ms: task.stop_after_ms,
+        ..Default::default()
+    }
+}
+
+fn older_placement(placement: pb::Placement) -> pb::Placement {
+    let constraint =
+        |pb::Constraint { key, equal, value, .. }| pb::Constraint { key, equal, value, ..Default::default() };
+    pb::Placement {
+        constraints: placement.constraints.into_iter().map(constraint).collect(),
+        spread: placement.spread,
+        max_replicas_per_node: placement.max_replicas_per_node,
+        ..Default::default()
+    }
+}
+
+fn older_container(container: pb::ContainerSpec) -> pb::ContainerSpec {
+    pb::ContainerSpec {
+        image: container.image,
+        image_digest: container.image_digest,
+        command: container.command,
+        args: container.args,
+        env: container.env,
+        labels: container.labels,
+        dir: container.dir,
+        user: container.user,
+        hostname: container.hostname,
+        read_only: container.read_only,
+        stop_signal: container.stop_signal,
+        stop_grace_ms: container.stop_grace_ms,
+        cap_add: container.cap_add,
+        cap_drop: container.cap_drop,
+        hosts: container.hosts,
+        dns: container.dns,
+        ..Default::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::model::ServiceId;
+
+    use super::*;
+
+    fn creation(edit: fn(&mut pb::ServiceSpec)) -> Change {
+        let container = pb::ContainerSpec { image: "web".to_owned(), env: vec!["A=1".to_owned()], ..Default::default() };
+        let mut spec = pb::ServiceSpec {
+            name: "web".to_owned(),
+            task: Some(pb::TaskSpec { container: Some(container), ..Default::default() }),
+            mode: Some(pb::service_spec::Mode::Replicated(pb::Replicated { replicas: 2 })),
+            ports: vec![pb::PortConfig { protocol: 1, target: 80, published: 80, mode: 1, ..Default::default() }],
+            ..Default::default()
+        };
+        edit(&mut spec);
+        Change::CreateService { service: ServiceId::new(1), spec: Box::new(spec.try_into().unwrap()) }
+    }
+
+    #[test]
+    fn service_without_new_settings_is_allowed_at_the_oldest_level() {
+        assert_eq!(creation(|_| ()).missing_level(feature::OLDEST), None);
+    }
+
+    #[test]
+    fn service_with_a_new_setting_needs_the_new_level() {
+        let edits: [fn(&mut pb::ServiceSpec); 5] = [
+            |spec| spec.task.as_mut().unwrap().container.as_mut().unwrap().init = true,
+            |spec| spec.mode = Some(pb::service_spec::Mode::GlobalJob(pb::GlobalJob {})),
+            |spec| spec.ports[0].local_only = true,
+            |spec| spec.ports[0].set_protocol(pb::Protocol::Sctp),
+            |spec| spec.update.get_or_insert_default().set_failure_action(pb::FailureAction::Rollback),
+        ];
+        for change in edits.map(creation) {
+            assert_eq!(change.missing_level(feature::OBJECTS), Some(feature::WORKLOADS), "{change:?}");
+            assert_eq!(change.missing_level(feature::WORKLOADS), None);
+        }
+    }
+}
