@@ -69,6 +69,12 @@ pub enum ImageError {
         /// Digest of the unpacked layer.
         layer: String,
     },
+    /// The store does not have a layer of an image.
+    #[error("read layer {layer}: this machine no longer has it; pull, load or import the image again")]
+    NoLayer {
+        /// Digest of the unpacked layer.
+        layer: String,
+    },
     /// An archive could not be written, because its receiver has failed.
     #[error("write the archive")]
     Output {

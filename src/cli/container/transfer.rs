@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -149,21 +149,56 @@ pub(crate) fn check_output(path: Option<&Path>) -> anyhow::Result<()> {
 }
 
 /// Writes the body of an answer to a file or to standard output. Returns the size of the body in
-/// bytes. After an error, removes the incomplete file if this function created it.
+/// bytes. After an error, an existing file is unchanged, and no incomplete file remains.
 ///
 /// # Errors
 /// If the connection breaks, or if the file cannot be written.
 pub(crate) async fn save(answer: Response<Incoming>, path: Option<&Path>) -> anyhow::Result<u64> {
     let Some(path) = path else { return copy(answer.into_body(), |data| write(Sink::Out, data)).await };
     let context = || format!("write the archive {}", path.display());
-    let is_new = !path.exists();
-    let mut file = File::create(path).with_context(context)?;
-    let copied = copy(answer.into_body(), |data| file.write_all(data).with_context(context)).await;
-    if copied.is_err() && is_new {
-        // Ignore an error of the removal, because the user must see the first error.
-        let _ = std::fs::remove_file(path);
+    let mut output = OutputFile::create(path).with_context(context)?;
+    let size = copy(answer.into_body(), |data| output.file.write_all(data).with_context(context)).await?;
+    output.finish().with_context(context)?;
+    Ok(size)
+}
+
+/// A file that gets its name only when it is complete.
+struct OutputFile {
+    file: File,
+    /// The temporary path and the final path. `None` for a device or pipe, which is written
+    /// directly.
+    paths: Option<(PathBuf, PathBuf)>,
+}
+
+impl OutputFile {
+    fn create(path: &Path) -> io::Result<Self> {
+        let existing = path.metadata().ok();
+        if existing.as_ref().is_some_and(|existing| !existing.is_file()) {
+            return Ok(Self { file: File::create(path)?, paths: None });
+        }
+        let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let temporary = target.with_file_name(format!(".skep-{}.part", uuid::Uuid::new_v4().simple()));
+        let output = Self { file: File::create_new(&temporary)?, paths: Some((temporary, target)) };
+        existing.map_or(Ok(()), |existing| output.file.set_permissions(existing.permissions()))?;
+        Ok(output)
     }
-    copied
+
+    fn finish(mut self) -> io::Result<()> {
+        if let Some((temporary, target)) = &self.paths {
+            std::fs::rename(temporary, target)?;
+        }
+        self.paths = None;
+        Ok(())
+    }
+}
+
+impl Drop for OutputFile {
+    fn drop(&mut self) {
+        if let Some((temporary, _)) = &self.paths {
+            // Ignore an error of the removal, because the user must see the first error.
+            let _ = std::fs::remove_file(temporary);
+        }
+    }
 }
 
 async fn copy(mut body: Incoming, mut put: impl FnMut(&[u8]) -> anyhow::Result<()>) -> anyhow::Result<u64> {
@@ -175,4 +210,23 @@ async fn copy(mut body: Incoming, mut put: impl FnMut(&[u8]) -> anyhow::Result<(
         put(data)?;
     }
     Ok(size)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn existing_archive_is_replaced_only_by_a_complete_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("image.tar");
+        std::fs::write(&path, "old").unwrap();
+        for (is_complete, content) in [(false, "old"), (true, "new")] {
+            let mut output = OutputFile::create(&path).unwrap();
+            output.file.write_all(b"new").unwrap();
+            if is_complete { output.finish().unwrap() } else { drop(output) }
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), content);
+            assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+        }
+    }
 }

@@ -72,7 +72,7 @@ impl ImageStore {
     }
 
     fn lease_layer(&self, layer: &Digest) -> Result<ContentLease, ImageError> {
-        self.lease(layer).ok_or_else(|| ImageError::NoArchive { layer: layer.to_string() })
+        self.lease(layer).ok_or_else(|| ImageError::NoLayer { layer: layer.to_string() })
     }
 
     /// Returns the size of a layer's archive. Reads the whole archive if an older version of Skep

@@ -85,7 +85,7 @@ impl ImageStore {
             if layers.iter().any(|known| known.diff_id == *layer) {
                 continue;
             }
-            leases.push(self.lease(layer).ok_or_else(|| ImageError::NoArchive { layer: layer.to_string() })?);
+            leases.push(self.lease(layer).ok_or_else(|| ImageError::NoLayer { layer: layer.to_string() })?);
             let known = packed.get(layer).copied().or_else(|| catalogue.packed(layer).next());
             let packed = known.and_then(|blob| self.lease_packed(blob)).map(|[blob, unpacked]| {
                 let digest = blob.digest.clone();
