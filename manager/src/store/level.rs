@@ -133,7 +133,8 @@ mod tests {
     use super::*;
 
     fn creation(edit: fn(&mut pb::ServiceSpec)) -> Change {
-        let container = pb::ContainerSpec { image: "web".to_owned(), env: vec!["A=1".to_owned()], ..Default::default() };
+        let container =
+            pb::ContainerSpec { image: "web".to_owned(), env: vec!["A=1".to_owned()], ..Default::default() };
         let mut spec = pb::ServiceSpec {
             name: "web".to_owned(),
             task: Some(pb::TaskSpec { container: Some(container), ..Default::default() }),

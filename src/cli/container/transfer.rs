@@ -224,7 +224,11 @@ mod tests {
         for (is_complete, content) in [(false, "old"), (true, "new")] {
             let mut output = OutputFile::create(&path).unwrap();
             output.file.write_all(b"new").unwrap();
-            if is_complete { output.finish().unwrap() } else { drop(output) }
+            if is_complete {
+                output.finish().unwrap()
+            } else {
+                drop(output)
+            }
             assert_eq!(std::fs::read_to_string(&path).unwrap(), content);
             assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
         }
