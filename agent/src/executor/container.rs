@@ -213,6 +213,7 @@ pub(crate) mod tests {
             paused: false,
             pid: None,
             address: None,
+            endpoints: Vec::new(),
             created_ms: 0,
             started_ms: None,
             ports: Vec::new(),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use skep_runtime::PublishedPort;
 use skep_runtime::container::ExecSpec;
+use skep_runtime::network::Endpoint;
 
 use super::ContainerConfig;
 
@@ -85,8 +86,10 @@ pub struct ContainerDetails {
     pub restarts: u32,
     /// Result of the health checks. `None` if the container has no health check.
     pub health: Option<HealthState>,
-    /// Address in the node's container network, while the container runs.
+    /// Address to which the published ports lead, while the container runs.
     pub address: Option<Ipv4Addr>,
+    /// The connections to networks, while the container runs.
+    pub endpoints: Vec<Endpoint>,
     /// Published ports with their chosen numbers, while the container runs.
     pub ports: Vec<PublishedPort>,
     /// All mounts that the user or the image has requested.

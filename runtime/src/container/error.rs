@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use super::{ContainerId, ContainerStatus, OptionError};
 use crate::cgroup::{CgroupError, InvalidLimit};
+use crate::dns::DnsError;
 use crate::image::ImageError;
 use crate::logs::LogOptionError;
 use crate::network::NetworkError;
@@ -122,6 +123,15 @@ pub enum RuntimeError {
     /// A network operation failed.
     #[error(transparent)]
     Network(#[from] NetworkError),
+    /// The DNS server cannot answer in the network namespace of the container.
+    #[error("start the name server of container {id}")]
+    NameServer {
+        /// Id of the container.
+        id: ContainerId,
+        /// The cause.
+        #[source]
+        source: DnsError,
+    },
     /// A cgroup operation failed.
     #[error("create or remove cgroups")]
     Cgroup {

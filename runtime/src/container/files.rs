@@ -1,16 +1,55 @@
 //! Generates the text of `/etc/hosts` and `/etc/resolv.conf` for a container.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use super::ContainerSpec;
+use crate::dns::DNS_ADDRESS;
+use crate::network::{Endpoint, GATEWAY_NETWORK};
 
 /// Returns the text of `/etc/hosts` for a container: the loopback names, the additional lines of
 /// the spec, and the container's own name.
 #[must_use]
-pub fn hosts(hostname: &str, address: Option<Ipv4Addr>, spec: &ContainerSpec) -> String {
+pub fn hosts(hostname: &str, addresses: &[IpAddr], spec: &ContainerSpec) -> String {
     let loopback = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::\tip6-localnet\nff00::\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
-    let own = address.unwrap_or(Ipv4Addr::LOCALHOST);
-    format!("{}{own}\t{}\n", inherited_hosts(loopback, spec), own_names(hostname, &spec.domainname))
+    let own = if addresses.is_empty() { &[IpAddr::V4(Ipv4Addr::LOCALHOST)] } else { addresses };
+    inherited_hosts(loopback, spec) + &own_lines(hostname, own.iter().copied(), spec)
+}
+
+/// Returns the lines of `/etc/hosts` that give the container's own name to these addresses.
+pub fn own_lines(hostname: &str, addresses: impl Iterator<Item = IpAddr>, spec: &ContainerSpec) -> String {
+    let names = own_names(hostname, &spec.domainname);
+    addresses.map(|address| format!("{address}\t{names}\n")).collect()
+}
+
+/// Returns the addresses of an endpoint that belong in `/etc/hosts`. Other containers cannot reach an
+/// address on the gateway network, so programs must not find it under their own name.
+pub fn named_addresses(endpoint: &Endpoint) -> impl Iterator<Item = IpAddr> {
+    endpoint.addresses().filter(|_| endpoint.network().id != GATEWAY_NETWORK)
+}
+
+/// Returns the text of `/etc/hosts` without the lines for the addresses of an endpoint.
+#[must_use]
+pub fn without_addresses(text: &str, endpoint: &Endpoint) -> String {
+    let is_kept = |line: &&str| {
+        let first = line.split_whitespace().next().and_then(|word| word.parse().ok());
+        endpoint.addresses().all(|address| Some(address) != first)
+    };
+    text.split_inclusive('\n').filter(is_kept).collect()
+}
+
+/// Returns the text of `/etc/resolv.conf` for a container that uses the name server of the daemon.
+/// `machine` is the text of the machine's file. With `ndots:0`, programs ask for the name of a
+/// container before they try the search domains. *Source:* Docker.
+#[must_use]
+pub fn resolv_conf_with_names(spec: &ContainerSpec, machine: &str) -> String {
+    let spec = ContainerSpec {
+        dns: vec![DNS_ADDRESS.to_string()],
+        dns_search: spec.dns_search.clone(),
+        dns_options: spec.dns_options.clone(),
+        ..ContainerSpec::default()
+    };
+    let text = inherited_resolv_conf(&spec, machine);
+    if spec.dns_options.iter().any(|option| option.starts_with("ndots:")) { text } else { text + "options ndots:0\n" }
 }
 
 /// Returns the text of `/etc/hosts` for a container that uses the network of the machine or of
@@ -109,11 +148,11 @@ mod tests {
     #[test]
     fn hosts_file_contains_the_containers_own_name() {
         let spec = ContainerSpec { hosts: own(&["10.0.0.9 db"]), ..ContainerSpec::default() };
-        let address = Some(Ipv4Addr::new(10, 0, 0, 2));
+        let address = &[IpAddr::from([10, 0, 0, 2])];
         assert!(hosts("web", address, &spec).ends_with("10.0.0.9 db\n10.0.0.2\tweb\n"));
         assert!(hosts("web.lan", address, &spec).ends_with("10.0.0.2\tweb.lan web\n"));
         let spec = ContainerSpec { domainname: "lan".to_owned(), ..spec };
-        assert!(hosts("web", None, &spec).ends_with("127.0.0.1\tweb.lan web\n"));
+        assert!(hosts("web", &[], &spec).ends_with("127.0.0.1\tweb.lan web\n"));
     }
 
     #[test]
@@ -128,6 +167,15 @@ mod tests {
         let machine = "# told by DHCP\nsearch lan\nnameserver 127.0.0.53\nnameserver 10.1.1.1\nnameserver ::1\nnameserver fe80::1%eth0\n";
         assert_eq!(resolv_conf(&ContainerSpec::default(), [machine, ""]), "nameserver 10.1.1.1\nsearch lan\n");
         assert_eq!(resolv_conf(&with_server("9.9.9.9"), [machine, ""]), "nameserver 9.9.9.9\nsearch lan\n");
+    }
+
+    #[test]
+    fn container_with_names_asks_only_the_name_server_of_the_daemon() {
+        let machine = "nameserver 10.1.1.1\nsearch lan\n";
+        let text = resolv_conf_with_names(&with_server("9.9.9.9"), machine);
+        assert_eq!(text, "nameserver 127.0.0.11\nsearch lan\noptions ndots:0\n");
+        let spec = ContainerSpec { dns_options: own(&["ndots:2"]), ..ContainerSpec::default() };
+        assert_eq!(resolv_conf_with_names(&spec, ""), "nameserver 127.0.0.11\noptions ndots:2\n");
     }
 
     #[test]

@@ -127,7 +127,7 @@ pub enum NamespaceMode {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NetworkMode {
-    /// A new network namespace with an address on the node's bridge.
+    /// A new network namespace with an interface on each of the container's networks.
     #[default]
     Bridge,
     /// A new network namespace that has a loopback interface and no other interface.

@@ -11,6 +11,7 @@ use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 use super::options::{Device, LogTarget, Mount, Namespaces, SeccompProfile, StdinMode, Ulimit};
+use crate::network::{Endpoint, EndpointSpec};
 use crate::watchdog::Watchdog;
 
 /// Paths and names that the runtime uses on this machine. Two runtimes with different values are
@@ -135,6 +136,9 @@ pub struct ContainerSpec {
     pub mounts: Vec<Mount>,
     /// The namespaces in which the container runs.
     pub namespaces: Namespaces,
+    /// The networks of a container with [`super::NetworkMode::Bridge`]. An empty list means the
+    /// default network.
+    pub endpoints: Vec<EndpointSpec>,
     /// Whether the container has all privileges: all capabilities and devices, no system call
     /// filter, and no hidden or read-only paths.
     pub privileged: bool,
@@ -319,8 +323,12 @@ pub struct ContainerInfo {
     /// Process id of the container's init process in the machine's pid namespace. `None` if the
     /// container has exited.
     pub pid: Option<u32>,
-    /// Address in the node's container network.
+    /// Address to which the published ports lead. `None` if no bridge network gives the container a
+    /// way out.
     pub address: Option<Ipv4Addr>,
+    /// The connections to networks, oldest first.
+    #[serde(default)]
+    pub endpoints: Vec<Endpoint>,
     /// Time of creation in Unix milliseconds.
     pub created_ms: u64,
     /// Start time of the program in Unix milliseconds. `None` if it was not started.

@@ -1,178 +1,140 @@
-//! Leases the addresses of the node-local network to containers.
+//! Leases the addresses of one subnet.
 
-use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use ipnet::Ipv4Net;
+use super::Subnet;
 
-use super::NetworkError;
-use crate::container::ContainerId;
-
-/// An address of a container.
+/// An address of a container on the default network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Lease {
     /// The container's address.
     pub address: Ipv4Addr,
-    /// Prefix length of the node-local network.
+    /// Prefix length of the default network.
     pub prefix: u8,
     /// The bridge's address, which is the container's gateway.
     pub gateway: Ipv4Addr,
 }
 
-impl Lease {
-    /// Returns the address with its prefix length. If the prefix length is above 32, it is replaced
-    /// by 32.
-    pub(crate) fn net(&self) -> Ipv4Net {
-        Ipv4Net::new(self.address, self.prefix).unwrap_or(self.address.into())
-    }
-}
-
-/// Manages the addresses of the node-local network. A released address is reused as late as
-/// possible, because other machines may still use this address to send packets to the earlier
-/// container.
+/// Manages the addresses of a subnet. A released address is reused as late as possible, because
+/// other machines may still use this address to send packets to the earlier container.
 #[derive(Debug)]
 pub(crate) struct AddressPool {
-    /// The bridge's address, with the prefix length of the network.
-    bridge: Ipv4Net,
-    next: u32,
-    by_container: BTreeMap<ContainerId, Lease>,
-    by_address: BTreeMap<u32, ContainerId>,
+    subnet: Subnet,
+    /// The search for a free address begins at this number.
+    next: u128,
+    used: BTreeSet<IpAddr>,
 }
 
 impl AddressPool {
-    /// Creates a pool in which all addresses except that of the bridge are free.
-    pub(crate) fn new(bridge: Ipv4Net) -> Self {
-        Self { bridge, next: 0, by_container: BTreeMap::new(), by_address: BTreeMap::new() }
+    /// Creates a pool in which all addresses except the gateway and the reserved ones are free.
+    pub(crate) fn new(subnet: &Subnet) -> Self {
+        let used = subnet.gateway.iter().chain(&subnet.reserved).copied().collect();
+        Self { subnet: subnet.clone(), next: 0, used }
     }
 
-    /// Returns the lease of container `id`. If the container has no lease yet, this function leases
-    /// the next free address.
-    ///
-    /// # Errors
-    /// [`NetworkError::Exhausted`] if no address is free.
-    pub(crate) fn lease(&mut self, id: &ContainerId) -> Result<Lease, NetworkError> {
-        if let Some(lease) = self.by_container.get(id) {
-            return Ok(*lease);
+    /// Leases the next free address. Returns `None` if all addresses are leased.
+    pub(crate) fn lease(&mut self) -> Option<IpAddr> {
+        let range = self.subnet.range.unwrap_or(self.subnet.net);
+        let (first, last) = (number(range.network()), number(range.broadcast()));
+        let start = if self.next > last { first } else { self.next.max(first) };
+        let mut candidates = (start..=last).chain(first..start).map(|number| self.address(number));
+        let address = candidates.find(|address| self.subnet.has_host(*address) && !self.used.contains(address))?;
+        self.used.insert(address);
+        self.next = number(address).saturating_add(1);
+        Some(address)
+    }
+
+    /// Leases this address. Returns `false` if it is not free.
+    pub(crate) fn take(&mut self, address: IpAddr) -> bool {
+        self.used.insert(address)
+    }
+
+    /// Stores an address that was leased before the daemon was restarted.
+    pub(crate) fn restore(&mut self, address: IpAddr) {
+        self.used.insert(address);
+        self.next = self.next.max(number(address).saturating_add(1));
+    }
+
+    /// Ends the lease of an address.
+    pub(crate) fn free(&mut self, address: IpAddr) {
+        self.used.remove(&address);
+    }
+
+    fn address(&self, number: u128) -> IpAddr {
+        match u32::try_from(number) {
+            Ok(number) if self.subnet.net.addr().is_ipv4() => Ipv4Addr::from_bits(number).into(),
+            _ => Ipv6Addr::from_bits(number).into(),
         }
-        let address = self.next_free().ok_or(NetworkError::Exhausted { count: self.capacity() })?;
-        let lease = Lease { address, prefix: self.bridge.prefix_len(), gateway: self.bridge.addr() };
-        self.set_lease(id, lease);
-        self.next = u32::from(address).wrapping_add(1);
-        Ok(lease)
     }
+}
 
-    /// Stores a lease that container `id` got before the daemon was restarted. Replaces an earlier
-    /// lease of this container.
-    pub(crate) fn set_lease(&mut self, id: &ContainerId, lease: Lease) {
-        self.free(id);
-        self.by_address.insert(u32::from(lease.address), id.clone());
-        self.by_container.insert(id.clone(), lease);
-        self.next = self.next.max(u32::from(lease.address).wrapping_add(1));
-    }
-
-    /// Returns the address of container `id`, or `None` if it has no lease.
-    pub(crate) fn address(&self, id: &ContainerId) -> Option<Ipv4Addr> {
-        self.by_container.get(id).map(|lease| lease.address)
-    }
-
-    /// Ends the lease of container `id` and returns the lease.
-    pub(crate) fn free(&mut self, id: &ContainerId) -> Option<Lease> {
-        let lease = self.by_container.remove(id)?;
-        self.by_address.remove(&u32::from(lease.address));
-        Some(lease)
-    }
-
-    /// Returns the number of addresses for containers, without the network, broadcast and gateway
-    /// addresses.
-    pub(crate) fn capacity(&self) -> usize {
-        let (first, last) = self.range();
-        let inside = last.saturating_sub(first).saturating_add(1);
-        usize::try_from(inside).unwrap_or(usize::MAX).saturating_sub(1)
-    }
-
-    /// Returns the first and the last host address of the prefix.
-    fn range(&self) -> (u32, u32) {
-        let (network, broadcast) = (u32::from(self.bridge.network()), u32::from(self.bridge.broadcast()));
-        (network.saturating_add(1), broadcast.saturating_sub(1))
-    }
-
-    /// Returns the next free address, or `None` if all are leased.
-    fn next_free(&self) -> Option<Ipv4Addr> {
-        let (first, last) = self.range();
-        let start = self.next.clamp(first, last);
-        let start = if self.next > last { first } else { start };
-        (start..=last).chain(first..start).find(|&a| self.is_free(a)).map(Ipv4Addr::from)
-    }
-
-    fn is_free(&self, address: u32) -> bool {
-        address != u32::from(self.bridge.addr()) && !self.by_address.contains_key(&address)
+fn number(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => address.to_bits().into(),
+        IpAddr::V6(address) => address.to_bits(),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::spec::tests::network;
     use super::*;
     use proptest::prelude::*;
 
-    fn id(n: usize) -> ContainerId {
-        ContainerId::new(format!("c{n}")).unwrap()
+    fn pool(gateway: &str) -> AddressPool {
+        AddressPool::new(&network("a", gateway).ipv4)
     }
 
-    fn pool(prefix: u8) -> AddressPool {
-        AddressPool::new(Ipv4Net::new(Ipv4Addr::new(10, 9, 0, 1), prefix).unwrap())
+    /// Leases all free addresses, and returns the last byte of each.
+    fn rest(pool: &mut AddressPool) -> Vec<u128> {
+        std::iter::from_fn(|| pool.lease()).map(|address| number(address) & 0xff).collect()
     }
 
     #[test]
     fn network_and_gateway_addresses_are_never_leased() {
-        let mut pool = pool(29);
-        let given: Vec<_> = (0..5).map(|n| pool.lease(&id(n)).unwrap().address.octets()[3]).collect();
-        assert_eq!(given, [2, 3, 4, 5, 6]);
-        assert!(matches!(pool.lease(&id(5)), Err(NetworkError::Exhausted { count: 5 })));
+        assert_eq!(rest(&mut pool("10.9.0.1/29")), [2, 3, 4, 5, 6]);
+        assert_eq!(rest(&mut pool("fd00::1/126")), [2, 3]);
     }
 
     #[test]
     fn freed_address_is_used_again_after_all_unused_addresses() {
-        let mut pool = pool(29);
-        pool.lease(&id(0)).unwrap();
-        pool.free(&id(0));
-        let given: Vec<_> = (1..6).map(|n| pool.lease(&id(n)).unwrap().address.octets()[3]).collect();
-        assert_eq!(given, [3, 4, 5, 6, 2]);
+        let mut pool = pool("10.9.0.1/29");
+        let first = pool.lease().unwrap();
+        pool.free(first);
+        assert_eq!(rest(&mut pool), [3, 4, 5, 6, 2]);
     }
 
     #[test]
-    fn container_gets_the_same_address_if_it_requests_an_address_twice() {
-        let mut pool = pool(24);
-        assert_eq!(pool.lease(&id(0)).unwrap(), pool.lease(&id(0)).unwrap());
+    fn addresses_are_leased_only_from_the_range_and_never_if_they_are_reserved() {
+        let (range, reserved) = ("10.9.0.8/30".parse().ok(), vec![[10, 9, 0, 9].into()]);
+        let mut pool = AddressPool::new(&Subnet { range, reserved, ..network("a", "10.9.0.1/24").ipv4 });
+        assert!(pool.take([10, 9, 0, 200].into()) && !pool.take([10, 9, 0, 9].into()));
+        assert_eq!(rest(&mut pool), [8, 10, 11]);
     }
 
     #[test]
-    fn address_in_a_restored_lease_is_not_given_to_another_container() {
-        let mut pool = pool(24);
-        let address = Ipv4Addr::new(10, 9, 0, 2);
-        pool.set_lease(&id(7), Lease { address, prefix: 24, gateway: Ipv4Addr::new(10, 9, 0, 1) });
-        assert_ne!(pool.lease(&id(8)).unwrap().address, address);
-    }
-
-    #[test]
-    fn address_of_a_removed_container_becomes_free() {
-        let mut pool = pool(24);
-        for n in 0..10_000 {
-            assert!(n < 200 || pool.free(&id(n - 200)).is_some());
-            pool.lease(&id(n)).unwrap();
-        }
-        assert_eq!((pool.by_address.len(), pool.by_container.len()), (200, 200));
-        assert!((9_800..10_000).all(|n| pool.free(&id(n)).is_some()));
-        assert_eq!((pool.by_address.len(), pool.by_container.len()), (0, 0));
+    fn restored_address_is_not_given_to_another_container() {
+        let mut pool = pool("10.9.0.1/29");
+        pool.restore([10, 9, 0, 3].into());
+        assert_eq!(rest(&mut pool), [4, 5, 6, 2]);
     }
 
     proptest! {
         #[test]
-        fn containers_never_share_an_address(steps in prop::collection::vec((0_usize..12, any::<bool>()), 0..100)) {
-            let mut pool = pool(29);
-            for (n, take) in steps {
-                if take { let _ = pool.lease(&id(n)); } else { pool.free(&id(n)); }
-                prop_assert_eq!(pool.by_address.len(), pool.by_container.len());
-                prop_assert!(pool.by_address.len() <= pool.capacity());
+        fn containers_never_share_an_address(steps in prop::collection::vec(any::<Option<prop::sample::Index>>(), 0..100)) {
+            let (mut pool, mut leased) = (pool("10.9.0.1/29"), Vec::new());
+            for step in steps {
+                match step {
+                    Some(index) if !leased.is_empty() => pool.free(leased.remove(index.index(leased.len()))),
+                    _ => match pool.lease() {
+                        Some(address) => {
+                            prop_assert!(!leased.contains(&address));
+                            leased.push(address);
+                        }
+                        None => prop_assert_eq!(leased.len(), 5),
+                    },
+                }
             }
         }
     }

@@ -1,19 +1,20 @@
-//! Computes the requests to the kernel that bring the network bridge of Skep to its desired state.
+//! Computes the requests to the kernel that bring a bridge of Skep to its desired state.
 //!
 //! [`next_change`] returns only one change. The caller applies it, reads the state again, and calls
 //! the function again. So the same code can create a bridge and repair an existing one.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 
 use super::link::{self, Link};
 use super::netlink::wire::{
     AF_INET, IFA_ADDRESS, IFA_BROADCAST, IFA_LOCAL, IFLA_ADDRESS, IFLA_GROUP, IFLA_IFNAME, IFLA_INFO_KIND,
-    IFLA_LINKINFO, IFLA_MTU, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, RTA_DST, RTA_OIF, RTM_GETADDR, RTM_GETROUTE,
-    RTM_NEWADDR, RTM_NEWLINK,
+    IFLA_LINKINFO, IFLA_MTU, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, RT_TABLE_MAIN, RTA_DST, RTA_OIF, RTM_GETADDR,
+    RTM_GETROUTE, RTM_NEWADDR, RTM_NEWLINK, RTM_NEWROUTE, RTN_UNICAST,
 };
 use super::netlink::{Attributes, Message, attribute, number};
+use super::{NetworkDriver, NetworkSpec};
 
 /// Maximum packet length of the bridge if the machine has no default route. This is the usual value
 /// of Ethernet.
@@ -23,14 +24,102 @@ pub(crate) const MTU_DEFAULT: u32 = 1500;
 /// the bridges of all Skep networks on the machine.
 pub(crate) const GROUP: u32 = 0x736b_6570;
 
-/// The desired state of the bridge.
-#[derive(Clone, Debug)]
+/// Bytes that VXLAN adds to each packet, on an IPv4 underlay. *Source:* RFC 7348.
+const VXLAN_BYTES: u32 = 50;
+
+/// The address family of IPv6, as the first byte of a message.
+pub(crate) const FAMILY_IPV6: u8 = 10;
+
+/// The end of the alias of a bridge for which Skep has switched IPv6 forwarding on.
+const IPV6_MARK: &str = "; IPv6 forwarding was off";
+
+/// The desired state of a bridge.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Bridge {
     /// Name of the bridge, at most 15 bytes.
     pub(crate) name: String,
-    /// Address of the bridge, which is the containers' gateway, with the prefix length of the
-    /// network.
-    pub(crate) address: Ipv4Net,
+    /// The subnets, IPv4 first. Unless `is_overlay` is set, each contains the address of the bridge,
+    /// which is the containers' gateway.
+    pub(crate) subnets: Vec<IpNet>,
+    /// Whether the machine has no address on the bridge, and takes no part in its traffic.
+    pub(crate) is_overlay: bool,
+    /// Whether the machine forwards no packets between the bridge and other interfaces.
+    pub(crate) is_closed: bool,
+    /// Whether containers reach each other only through published ports.
+    pub(crate) isolates_containers: bool,
+    /// Whether packets leave the machine with the container's address.
+    pub(crate) keeps_source_address: bool,
+    /// Maximum packet length, if the user has chosen one.
+    pub(crate) chosen_mtu: Option<u32>,
+}
+
+impl Bridge {
+    /// Returns the bridge of a network, or `None` if networks of this kind have no bridge.
+    pub(crate) fn of(network: &NetworkSpec) -> Option<Self> {
+        let is_overlay = match network.driver {
+            NetworkDriver::Bridge => false,
+            NetworkDriver::Overlay => true,
+            NetworkDriver::Macvlan { .. } | NetworkDriver::Ipvlan { .. } => return None,
+        };
+        let subnets = network.subnets().map(|subnet| {
+            let with_gateway = subnet.gateway.and_then(|gateway| IpNet::new(gateway, subnet.net.prefix_len()).ok());
+            with_gateway.unwrap_or(subnet.net)
+        });
+        Some(Self {
+            name: network.bridge(),
+            subnets: subnets.collect(),
+            is_overlay,
+            is_closed: is_overlay || network.is_internal,
+            isolates_containers: network.isolates_containers && !is_overlay,
+            keeps_source_address: network.keeps_source_address,
+            chosen_mtu: network.mtu,
+        })
+    }
+
+    /// Returns a bridge with one address and no options.
+    pub(crate) fn with_gateway(name: String, address: Ipv4Net) -> Self {
+        Self { name, subnets: vec![address.into()], ..Self::default() }
+    }
+
+    /// Returns the addresses that the machine has on the bridge.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpNet> {
+        self.subnets.iter().copied().filter(|_| !self.is_overlay)
+    }
+
+    /// Returns whether the machine has an IPv6 address on the bridge.
+    pub(crate) fn routes_ipv6(&self) -> bool {
+        self.addresses().any(|address| address.addr().is_ipv6())
+    }
+
+    /// Returns the maximum packet length. `outside` is the length on the machine's default route.
+    pub(crate) fn mtu(&self, outside: u32) -> u32 {
+        self.chosen_mtu.unwrap_or(if self.is_overlay { outside.saturating_sub(VXLAN_BYTES) } else { outside })
+    }
+
+    /// Returns the hardware address of the bridge.
+    pub(crate) fn mac(&self) -> [u8; 6] {
+        match self.subnets.first() {
+            Some(IpNet::V4(net)) if self.is_overlay => hardware_address(net.network()),
+            Some(IpNet::V4(net)) => hardware_address(net.addr()),
+            _ => hardware_address(Ipv4Addr::UNSPECIFIED),
+        }
+    }
+}
+
+/// Returns the alias of a bridge. With this text, a restarted daemon finds the bridges that belong
+/// together with the default network's bridge `main`.
+pub(crate) fn alias(main: &str, has_ipv6_mark: bool) -> String {
+    format!("skep: a network beside {main}{}", if has_ipv6_mark { IPV6_MARK } else { "" })
+}
+
+/// Returns whether an interface is a bridge that was created beside the bridge `main`.
+pub(crate) fn belongs_to(link: &Link, main: &str) -> bool {
+    link.kind == "bridge" && link.alias == alias(main, has_ipv6_mark(link))
+}
+
+/// Returns whether Skep has switched IPv6 forwarding on for this bridge.
+pub(crate) fn has_ipv6_mark(link: &Link) -> bool {
+    link.alias.ends_with(IPV6_MARK)
 }
 
 /// One change of the bridge.
@@ -42,12 +131,12 @@ pub(crate) struct BridgeChange {
     pub(crate) message: Message,
 }
 
-/// Returns the next change, or `None` if the bridge has the desired state. `addresses` contains all
-/// addresses in the namespace, each with the index of its interface.
+/// Returns the next change, or `None` if the bridge has the desired state and the desired alias.
+/// `addresses` contains all addresses in the namespace, each with the index of its interface.
 pub(crate) fn next_change(
-    want: &Bridge,
+    (want, alias): (&Bridge, Option<&str>),
     have: Option<&Link>,
-    addresses: &[(u32, Ipv4Addr)],
+    addresses: &[(u32, IpAddr)],
     mtu: u32,
 ) -> Option<BridgeChange> {
     let Some(have) = have else {
@@ -58,11 +147,13 @@ pub(crate) fn next_change(
         let message = Message::new(RTM_NEWLINK, 0, &link::header(have.index, false), &attributes);
         return Some(BridgeChange { action: "set the group of", message });
     }
-    // Add the address before switching the bridge on. So every bridge that is switched on is
+    if let Some(alias) = alias.filter(|alias| *alias != have.alias) {
+        return Some(BridgeChange { action: "set the alias of", message: link::set_alias(have.index, alias) });
+    }
+    // Add the addresses before switching the bridge on. So every bridge that is switched on is
     // complete.
-    if !addresses.contains(&(have.index, want.address.addr())) {
-        let message = add_address(have.index, want.address);
-        return Some(BridgeChange { action: "add the address of", message });
+    if let Some(missing) = want.addresses().find(|address| !addresses.contains(&(have.index, address.addr()))) {
+        return Some(BridgeChange { action: "add the address of", message: add_any_address(have.index, missing) });
     }
     (!have.up).then(|| BridgeChange { action: "switch on", message: link::switch_on(have.index) })
 }
@@ -77,7 +168,7 @@ fn create(want: &Bridge, mtu: u32) -> Message {
         .text(IFLA_IFNAME, &want.name)
         .u32(IFLA_MTU, mtu)
         .u32(IFLA_GROUP, GROUP)
-        .bytes(IFLA_ADDRESS, &hardware_address(want.address.addr()))
+        .bytes(IFLA_ADDRESS, &want.mac())
         .nest(IFLA_LINKINFO, &info);
     Message::new(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, &link::header(0, false), &attributes)
 }
@@ -93,16 +184,72 @@ pub(crate) fn add_address(index: u32, address: Ipv4Net) -> Message {
     Message::new(RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, &header, &attributes)
 }
 
-/// Creates a request for all IPv4 addresses of the namespace.
-pub(crate) fn list_addresses() -> Message {
-    Message::new(RTM_GETADDR, 0, &[AF_INET, 0, 0, 0, 0, 0, 0, 0], &Attributes::new())
+/// Returns the request that adds an address of either family. An IPv6 address is usable at once,
+/// without the search for duplicates, because the address pool has none.
+pub(crate) fn add_any_address(index: u32, address: IpNet) -> Message {
+    const NO_DUPLICATE_SEARCH: u8 = 2;
+    let [a, b, c, d] = index.to_ne_bytes();
+    match address {
+        IpNet::V4(address) => add_address(index, address),
+        IpNet::V6(address) => {
+            let header = [FAMILY_IPV6, address.prefix_len(), NO_DUPLICATE_SEARCH, 0, a, b, c, d];
+            let attributes = Attributes::new().bytes(IFA_ADDRESS, &address.addr().octets());
+            Message::new(RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, &header, &attributes)
+        }
+    }
+}
+
+/// Creates a request for all addresses of the namespace.
+pub(crate) fn list_all_addresses() -> Message {
+    Message::new(RTM_GETADDR, 0, &[0; 8], &Attributes::new())
 }
 
 /// Parses the body of an address message. Returns the interface index and the address.
-pub(crate) fn parse_address(body: &[u8]) -> Option<(u32, Ipv4Addr)> {
+pub(crate) fn parse_any_address(body: &[u8]) -> Option<(u32, IpAddr)> {
     let (head, list) = body.split_at_checked(8)?;
-    let octets: &[u8; 4] = attribute(list, IFA_LOCAL)?.first_chunk()?;
-    Some((number(&head[4..])?, Ipv4Addr::from(*octets)))
+    let bytes = attribute(list, IFA_LOCAL).or_else(|| attribute(list, IFA_ADDRESS))?;
+    Some((number(&head[4..])?, from_octets(bytes)?))
+}
+
+/// Returns the request that adds the route to the IPv4 subnet of a bridge, in the form in which the
+/// kernel adds it together with the address.
+pub(crate) fn subnet_route(bridge: &Bridge, index: u32) -> Option<Message> {
+    const BY_KERNEL: u8 = 2;
+    const ON_LINK: u8 = 253;
+    const PREFERRED_SOURCE: u16 = 7;
+    let address = bridge.addresses().next()?;
+    let head = [AF_INET, address.prefix_len(), 0, 0, RT_TABLE_MAIN, BY_KERNEL, ON_LINK, RTN_UNICAST, 0, 0, 0, 0];
+    let attributes = Attributes::new()
+        .bytes(RTA_DST, &octets(address.network()))
+        .bytes(PREFERRED_SOURCE, &octets(address.addr()))
+        .u32(RTA_OIF, index);
+    Some(Message::new(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_EXCL, &head, &attributes))
+}
+
+/// Creates a request for all routes of the namespace.
+pub(crate) fn list_routes() -> Message {
+    Message::new(RTM_GETROUTE, 0, &[0; 12], &Attributes::new())
+}
+
+/// Parses the body of a route message, and returns its destination. Ignores routes whose prefix has
+/// fewer than 8 bits, because VPN programs use such routes in place of a default route.
+pub(crate) fn parse_destination(body: &[u8]) -> Option<IpNet> {
+    let (head, list) = body.split_at_checked(12)?;
+    let net = IpNet::new(from_octets(attribute(list, RTA_DST)?)?, head[1]).ok()?;
+    (head[7] == RTN_UNICAST && net.prefix_len() >= 8).then_some(net)
+}
+
+/// Returns the bytes of an address in network byte order.
+pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().into(),
+        IpAddr::V6(address) => address.octets().into(),
+    }
+}
+
+fn from_octets(bytes: &[u8]) -> Option<IpAddr> {
+    let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 /// Creates a request for the route to the Internet. It asks only for the route to one address, so
@@ -121,7 +268,8 @@ pub(crate) fn parse_route(body: &[u8]) -> Option<u32> {
 /// Returns the hardware address for an IPv4 address. It consists of 02 (locally administered), the
 /// letter "S" and the IPv4 address. So if a new container gets the IPv4 address of an earlier
 /// container, the neighbour entries (the ARP caches) for this address stay valid.
-pub(crate) fn hardware_address(address: Ipv4Addr) -> [u8; 6] {
+#[must_use]
+pub fn hardware_address(address: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = address.octets();
     [0x02, b'S', a, b, c, d]
 }
@@ -131,11 +279,11 @@ mod tests {
     use super::*;
 
     fn want() -> Bridge {
-        Bridge { name: "br0".into(), address: "10.9.0.1/24".parse().unwrap() }
+        Bridge::with_gateway("br0".into(), "10.9.0.1/24".parse().unwrap())
     }
 
-    fn action(have: Option<&Link>, addresses: &[(u32, Ipv4Addr)]) -> Option<&'static str> {
-        next_change(&want(), have, addresses, 1500).map(|s| s.action)
+    fn action(have: Option<&Link>, addresses: &[(u32, IpAddr)]) -> Option<&'static str> {
+        next_change((&want(), None), have, addresses, 1500).map(|s| s.action)
     }
 
     #[test]
@@ -143,7 +291,7 @@ mod tests {
         let down = Link { index: 4, group: GROUP, ..Link::default() };
         assert_eq!(action(Some(&Link { group: 0, ..down.clone() }), &[]), Some("set the group of"));
         let up = Link { up: true, ..down.clone() };
-        let mine = [(4, want().address.addr())];
+        let mine = [(4, want().subnets[0].addr())];
         assert_eq!(action(None, &[]), Some("create"));
         assert_eq!(action(Some(&down), &[]), Some("add the address of"));
         assert_eq!(action(Some(&down), &mine), Some("switch on"));
@@ -153,6 +301,6 @@ mod tests {
     #[test]
     fn bridge_gets_its_address_even_if_another_interface_has_the_same_address() {
         let up = Link { index: 4, group: GROUP, up: true, ..Link::default() };
-        assert_eq!(action(Some(&up), &[(5, want().address.addr())]), Some("add the address of"));
+        assert_eq!(action(Some(&up), &[(5, want().subnets[0].addr())]), Some("add the address of"));
     }
 }

@@ -7,17 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::NetworkError;
+use super::bridge::Bridge;
 use super::firewall::{is_legacy_active, legacy_rules};
 
 /// Settings that make an interface ignore routes and addresses from containers. Otherwise a
-/// container could redirect the machine's traffic to itself. *Source:* CVE-2020-13401. The network
-/// has no IPv6, and Docker switches IPv6 off in the same way.
-const INTERFACE_SETTINGS: [(&str, &str, &str); 4] = [
-    ("ipv6", "accept_ra", "0"),
-    ("ipv6", "accept_redirects", "0"),
-    ("ipv6", "disable_ipv6", "1"),
-    ("ipv4", "accept_redirects", "0"),
-];
+/// container could redirect the machine's traffic to itself. *Source:* CVE-2020-13401.
+const INTERFACE_SETTINGS: [(&str, &str, &str); 3] =
+    [("ipv6", "accept_ra", "0"), ("ipv6", "accept_redirects", "0"), ("ipv4", "accept_redirects", "0")];
 
 /// Returns the path of the file that contains a setting. `interface` is the name of an interface,
 /// `all` or `default`.
@@ -45,6 +41,59 @@ pub(super) fn harden_namespace() -> Result<(), NetworkError> {
     })
 }
 
+/// Applies the settings of a bridge.
+pub(super) fn configure_bridge(bridge: &Bridge) -> Result<(), NetworkError> {
+    let set = |family, name, value| ignore_missing(write_setting(setting_path(family, &bridge.name, name), value));
+    if bridge.routes_ipv6() {
+        enable_ipv6(&bridge.name)?;
+    } else {
+        harden_interface(&bridge.name)?;
+        set("ipv6", "disable_ipv6", "1")?;
+    }
+    if bridge.is_overlay {
+        // The machine answers no ARP request, even if a container has one of its addresses.
+        set("ipv4", "arp_ignore", "8")
+    } else {
+        // Programs on this machine can then reach published ports at 127.0.0.1.
+        set("ipv4", "route_localnet", "1")
+    }
+}
+
+/// Switches IPv6 on for an interface in the thread's network namespace.
+pub(super) fn enable_ipv6(interface: &str) -> Result<(), NetworkError> {
+    harden_interface(interface)?;
+    let set = |name| write_setting(setting_path("ipv6", interface, name), "0");
+    set("accept_dad").and_then(|()| set("disable_ipv6")).map_err(|error| match error {
+        NetworkError::Setting { source, .. } if source.kind() == io::ErrorKind::NotFound => NetworkError::NoIpv6,
+        other => other,
+    })
+}
+
+/// Returns whether the machine forwards IPv6 packets.
+pub(super) fn is_forwarding_ipv6() -> bool {
+    fs::read(setting_path("ipv6", "all", "forwarding")).is_ok_and(|value| value.trim_ascii() == b"1")
+}
+
+/// Switches IPv6 forwarding on. The kernel has this setting only for the whole machine, and a
+/// forwarding machine ignores router advertisements unless `accept_ra` is 2. So the interfaces that
+/// accept them get this value first. Otherwise, the machine would lose its default route.
+pub(super) fn start_forwarding_ipv6<'a>(interfaces: impl Iterator<Item = &'a str>) -> Result<(), NetworkError> {
+    if is_forwarding_ipv6() {
+        return Ok(());
+    }
+    for path in interfaces.map(|interface| setting_path("ipv6", interface, "accept_ra")) {
+        if fs::read(&path).is_ok_and(|value| value.trim_ascii() == b"1") {
+            ignore_missing(write_setting(path, "2"))?;
+        }
+    }
+    ignore_missing(write_setting(setting_path("ipv6", "all", "forwarding"), "1"))
+}
+
+/// Switches IPv6 forwarding off. The values 1 and 2 of `accept_ra` then mean the same.
+pub(super) fn stop_forwarding_ipv6() -> Result<(), NetworkError> {
+    ignore_missing(write_setting(setting_path("ipv6", "all", "forwarding"), "0"))
+}
+
 /// Applies [`INTERFACE_SETTINGS`] to an existing interface.
 pub(super) fn harden_interface(interface: &str) -> Result<(), NetworkError> {
     INTERFACE_SETTINGS.iter().try_for_each(|(family, name, value)| {
@@ -59,12 +108,6 @@ fn ignore_missing(result: Result<(), NetworkError>) -> Result<(), NetworkError> 
         Err(NetworkError::Setting { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     }
-}
-
-/// Lets a bridge route packets from 127.0.0.1, so that programs on this machine can reach published
-/// ports at this address.
-pub(super) fn route_loopback(bridge: &str) -> Result<(), NetworkError> {
-    write_setting(setting_path("ipv4", bridge, "route_localnet"), "1")
 }
 
 /// Returns whether an interface forwards packets. `all` is the setting of the whole machine, and

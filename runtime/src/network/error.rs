@@ -11,11 +11,39 @@ use crate::container::{ContainerId, Protocol};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NetworkError {
-    /// All addresses are leased.
-    #[error("lease an address: all {count} addresses of the node-local network are taken")]
+    /// All addresses of a network are leased.
+    #[error(
+        "lease an address on network {network}: all its addresses are taken; stop a container or use a larger subnet"
+    )]
     Exhausted {
-        /// Number of addresses for containers.
-        count: usize,
+        /// Name of the network.
+        network: String,
+    },
+    /// A network or an endpoint cannot work as it is described.
+    #[error("use network {network}: {reason}")]
+    Invalid {
+        /// Name of the network.
+        network: String,
+        /// What is wrong, and what the user can do.
+        reason: String,
+    },
+    /// An endpoint needs something that another endpoint has.
+    #[error("connect to network {network}: {reason}")]
+    Conflict {
+        /// Name of the network.
+        network: String,
+        /// What is in use, and what the user can do.
+        reason: String,
+    },
+    /// The kernel has no IPv6.
+    #[error("use IPv6: the kernel of this machine runs without it; use a network without IPv6")]
+    NoIpv6,
+    /// The interfaces, addresses or routes of the machine could not be read.
+    #[error("read the network interfaces of this machine")]
+    ReadLinks {
+        /// The error of the kernel.
+        #[source]
+        source: io::Error,
     },
     /// Another process uses the port, or a container publishes it on other addresses.
     #[error(
@@ -76,10 +104,8 @@ pub enum NetworkError {
         #[source]
         source: io::Error,
     },
-    /// Another interface, which is not a bridge, has the name of our bridge.
-    #[error(
-        "create bridge {bridge}: an interface that is not a bridge has that name; rename it or configure another name"
-    )]
+    /// An interface of another program has the name of our bridge.
+    #[error("create bridge {bridge}: another interface has that name; rename it or configure another name")]
     NameTaken {
         /// Name of the bridge.
         bridge: String,

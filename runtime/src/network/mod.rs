@@ -1,25 +1,33 @@
-//! Manages the node-local network: a bridge, an address for each container, and published ports.
+//! Manages the networks of one node: bridges, the endpoints of containers, and published ports.
+//!
+//! **Networks and endpoints.** A container has any number of endpoints, each on another network. An
+//! endpoint contains the whole description of its network ([`EndpointSpec`]). So this component
+//! stores nothing on disk: a network exists while it has an endpoint, or while a caller keeps it with
+//! [`Network::add_network`]. Two networks are built in. Containers that name no network are on the
+//! default network. Containers on overlay networks get their default route and their published ports
+//! from the gateway network, on which they cannot reach each other.
 //!
 //! **Kernel objects.** This component creates and removes these objects in the network namespace of
 //! the daemon:
-//! - one bridge and the interface pairs on it,
-//! - two nftables tables,
-//! - two rules in the FORWARD chain of the machine's own firewall,
-//! - the setting `route_localnet` of the bridge, which disappears with the bridge,
+//! - one bridge for each network, except for macvlan and ipvlan, and the interface pairs on it,
+//! - one nftables table each for IPv4 and for frames on bridges, and one for IPv6 if a network has it,
+//! - two rules for each bridge in the FORWARD chain of the machine's own firewall,
 //! - one or two bound sockets for each published port, for IPv4 and IPv6,
 //! - the `forwarding` setting of each interface, if the machine is not already a router (see
-//!   `forwarding`).
+//!   `forwarding`), and IPv6 forwarding of the whole machine while a network has IPv6.
 //!
-//! **Calls.** Each call is for one container: lease, attach, publish, unpublish and release.
-//! `address` stores the address of each container, and `ports` stores its published ports. From
+//! **Calls.** Each call is for one container: lease, attach, publish, unpublish, detach and release.
+//! `endpoints` stores the networks and the endpoints, and `ports` stores the published ports. From
 //! these data, `nftables` computes the desired tables, and `bridge` and `veth` compute the desired
 //! links. The component compares them with the state of the kernel and sends only the differences.
-//! [`Network::reconcile`] compares everything. The other calls compare only the objects that they
-//! change.
+//! [`Network::reconcile`] and the calls that add or remove a network compare everything. The other
+//! calls compare only the objects that they change.
 //!
 //! **Invariants**
-//! - An address belongs to one container and always has the same hardware address. A released
-//!   address is reused as late as possible.
+//! - An address belongs to one container. It always has the same hardware address, unless the user
+//!   chooses one. A released address is reused as late as possible.
+//! - Two networks reach each other only through published ports. The machine forwards nothing to or
+//!   from an internal network, and exchanges no packets at all with an overlay network.
 //! - A change of a port is one atomic batch. A packet goes either to the old or to the new
 //!   containers of the port (its backends). The size of the batch does not depend on the number of
 //!   other ports. But the kernel checks all jumps of the table for each batch, which takes about
@@ -37,14 +45,14 @@
 //!   operator switches forwarding on. Frames within other bridges are always allowed.
 //!
 //! **Crash and restart.** The network continues to work without the daemon. A new daemon calls
-//! [`Network::restore`] for each container that it finds, then [`Network::publish`]. Until the
-//! first [`Network::reconcile`], `publish` only stores the ports and does not change the tables.
-//! Otherwise, the ports of containers that were not restored yet would be removed. The new daemon
-//! recognises interface pairs by their alias text, and rules by their comments.
+//! [`Network::restore_endpoints`] for each container that it finds, then [`Network::publish_at`].
+//! Until the first [`Network::reconcile`], `publish_at` only stores the ports and does not change
+//! the tables. Otherwise, the ports of containers that were not restored yet would be removed. The
+//! new daemon recognises bridges and interface pairs by their alias text, and rules by their comments.
 //!
 //! **Regular checks are fast.** A socket receives changes of links and addresses, and the kernel
 //! counts the changes of tables. While nothing changes, a reconcile needs only four short system
-//! calls and reads two settings. This takes 40 us.
+//! calls and reads a few settings.
 //!
 //! **Published ports are reserved** by a socket that is bound but does not listen. Users of Docker
 //! expect this: a server that is started later on the same port gets "address already in use".
@@ -53,7 +61,7 @@
 //! reserved, but the rules still work.
 //!
 //! **Addresses.** A port answers on all addresses of the machine, or only on one. Two containers
-//! can have the same port number on different addresses. Containers have no IPv6 address, and the
+//! can have the same port number on different addresses. Most containers have no IPv6 address, and the
 //! kernel cannot translate between the two families. So the daemon itself accepts the IPv6
 //! connections and copies their data (`run/relay.rs`). They end with the daemon.
 //!
@@ -69,16 +77,14 @@
 //! instead of 0.1 ms, and it may not be installed. But the rules of legacy iptables are changed
 //! with the program `iptables-legacy`.
 //!
-//! **Not supported:** IPv6 addresses of containers, networks across several nodes, and DNS names of
-//! containers.
-//!
-//! To learn more, read `run/network.rs` for the calls, then `nftables/mod.rs` for the table as
-//! text, then `veth.rs`.
+//! To learn more, read `spec.rs`, then `run/network.rs` for the calls, then `nftables/mod.rs`
+//! for the table as text, then `veth.rs`.
 
 mod address;
 mod bridge;
 mod conntrack;
 mod disk;
+mod endpoints;
 mod error;
 mod firewall;
 mod forwarding;
@@ -89,10 +95,17 @@ mod nftables;
 mod port_alias;
 mod ports;
 mod run;
+mod spec;
 mod sys;
 mod veth;
 
 pub use address::Lease;
+pub use bridge::hardware_address;
 pub use error::NetworkError;
 pub(crate) use net::{add_port_alias, switch_on_loopback};
 pub use run::{Network, NetworkConfig};
+pub(crate) use spec::needs_gateway;
+pub use spec::{
+    DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, MacvlanMode, NameLink, NetworkDriver, NetworkSpec,
+    Subnet, port_address,
+};

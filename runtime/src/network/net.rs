@@ -136,6 +136,12 @@ pub(super) fn is_missing(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOENT))
 }
 
+/// Returns whether the error means that the kernel does not support tables of the bridge family. In
+/// many distributions, they need a separate module.
+pub(super) fn is_unsupported(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT | libc::ENOENT | libc::EPROTONOSUPPORT))
+}
+
 /// Receives a notification from the kernel for each change of a link or an address. If nothing has
 /// changed, a check needs only one system call.
 #[derive(Debug)]

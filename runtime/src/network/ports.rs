@@ -75,7 +75,7 @@ pub(crate) struct Ports {
     backends: BTreeMap<PortKey, BTreeMap<Backend, usize>>,
     /// The number of times that each port is published as exclusive, which means that no other
     /// container can publish it.
-    exclusive: BTreeMap<(Protocol, u16), usize>,
+    exclusive: BTreeMap<PortKey, usize>,
 }
 
 impl Ports {
@@ -90,6 +90,11 @@ impl Ports {
             self.by_container.insert(id.clone(), after);
         }
         before
+    }
+
+    /// Returns the address to which the ports of container `id` lead.
+    pub(crate) fn address(&self, id: &ContainerId) -> Option<Ipv4Addr> {
+        self.by_container.get(id).map(|publication| publication.address)
     }
 
     /// Returns the backends of a port in ascending order. The list is empty if no container
@@ -114,11 +119,10 @@ impl Ports {
     }
 
     /// Returns whether the container with the address `own` cannot publish the port. This is the
-    /// case if another container already publishes the port on the same address, and the port
-    /// number is exclusive for this container or for any container that publishes it.
+    /// case if another container already publishes the port on the same address, and one of the
+    /// two containers wants the port for itself.
     pub(crate) fn is_taken(&self, port: &PublishedPort, own: Ipv4Addr) -> bool {
-        if port.published == 0 || !(port.is_exclusive || self.exclusive.contains_key(&(port.protocol, port.published)))
-        {
+        if port.published == 0 {
             return false;
         }
         let key = |address| PortKey { protocol: port.protocol, port: port.published, address };
@@ -129,13 +133,16 @@ impl Ports {
             })
         };
         let published = self.backends.range(key(ANY)..=key(IpAddr::V6(Ipv6Addr::from_bits(u128::MAX))));
-        let others = published.filter(|(key, _)| overlaps(key.address)).flat_map(|(_, backends)| backends.keys());
+        let is_exclusive = |key: &PortKey| port.is_exclusive || self.exclusive.contains_key(key);
+        let others = published
+            .filter(|(key, _)| overlaps(key.address) && is_exclusive(key))
+            .flat_map(|(_, backends)| backends.keys());
         others.into_iter().any(|backend| backend.address != own)
     }
 
     fn count(&mut self, publication: &Publication, more: bool) {
-        for port in publication.ports.iter().filter(|port| port.is_exclusive) {
-            let count = self.exclusive.entry((port.protocol, port.published)).or_default();
+        for key in publication.ports.iter().filter(|port| port.is_exclusive).flat_map(PortKey::of) {
+            let count = self.exclusive.entry(key).or_default();
             *count = if more { *count + 1 } else { *count - 1 };
         }
         self.exclusive.retain(|_, count| *count > 0);
@@ -195,6 +202,19 @@ mod tests {
         assert!(!ports.is_taken(&port(Some("127.0.0.2"), true), other), "the addresses differ");
         ports.set(&id("a"), None);
         assert!(!ports.is_taken(&port(None, true), other));
+    }
+
+    #[test]
+    fn exclusive_port_does_not_keep_replicas_from_sharing_its_number_on_another_address() {
+        let port = |last, is_exclusive| {
+            let address = Some([127, 0, 0, last].into());
+            PublishedPort { published: 80, target: 80, address, is_exclusive, ..PublishedPort::default() }
+        };
+        let mut ports = Ports::default();
+        ports.set(&id("a"), Some(Publication { address: [10, 9, 0, 2].into(), ports: vec![port(1, true)] }));
+        ports.set(&id("b"), Some(Publication { address: [10, 9, 0, 3].into(), ports: vec![port(2, false)] }));
+        assert!(!ports.is_taken(&port(2, false), [10, 9, 0, 4].into()));
+        assert!(ports.is_taken(&port(1, false), [10, 9, 0, 4].into()));
     }
 
     #[test]

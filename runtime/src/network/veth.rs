@@ -1,25 +1,22 @@
 //! Creates names and requests for the interface pair of a container. One end is the interface in
 //! the container. The other end, the host end, is a port of the bridge.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-use super::Lease;
-use super::bridge::hardware_address;
+use super::bridge::{FAMILY_IPV6, octets};
 use super::link::{self, Link};
 use super::netlink::wire::{
     AF_INET, AF_INET6, IFLA_ADDRESS, IFLA_AF_SPEC, IFLA_BRPORT_MODE, IFLA_GROUP, IFLA_IFALIAS, IFLA_IFNAME,
     IFLA_INET6_ADDR_GEN_MODE, IFLA_INFO_DATA, IFLA_INFO_KIND, IFLA_INFO_SLAVE_DATA, IFLA_INFO_SLAVE_KIND,
     IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, IFLA_NET_NS_FD, IN6_ADDR_GEN_MODE_NONE, NLM_F_CREATE, NLM_F_EXCL,
-    RT_TABLE_MAIN, RTA_GATEWAY, RTA_OIF, RTM_DELLINK, RTM_NEWLINK, RTM_NEWROUTE, RTN_UNICAST, RTPROT_BOOT,
-    VETH_INFO_PEER,
+    NLM_F_REPLACE, RT_TABLE_MAIN, RTA_GATEWAY, RTA_OIF, RTM_DELLINK, RTM_NEWLINK, RTM_NEWROUTE, RTN_UNICAST,
+    RTPROT_BOOT, VETH_INFO_PEER,
 };
 use super::netlink::{Attributes, Message};
+use super::{Endpoint, MacvlanMode, NetworkDriver};
 use crate::container::ContainerId;
 use crate::image::digest::Digest;
-
-/// Name of the interface in the container.
-pub(crate) const CONTAINER_INTERFACE: &str = "eth0";
 
 /// Index of the loopback interface, which is the first interface of every namespace.
 pub(crate) const LOOPBACK: u32 = 1;
@@ -34,37 +31,82 @@ pub(crate) const NAME_ATTEMPTS: u8 = 8;
 /// group takes 15 ms. Without the group, it would take 15 ms for each interface.
 pub(crate) const REMOVAL_GROUP: u32 = 0x736b;
 
-/// Returns a name for the host end: `sk` and a hash of the container id and the number of the
-/// attempt. The name has 13 bytes, and the kernel allows at most 15.
-pub(crate) fn host_name(id: &ContainerId, attempt: u8) -> String {
-    format!("sk{}", &Digest::of(format!("{id} {attempt}").as_bytes()).hex()[..11])
+/// Returns a name for the host end: `sk` and a hash of the container id, the network and the number
+/// of the attempt. The name has 13 bytes, and the kernel allows at most 15.
+pub(crate) fn host_name(id: &ContainerId, network: &str, attempt: u8) -> String {
+    format!("sk{}", &Digest::of(format!("{id} {network} {attempt}").as_bytes()).hex()[..11])
 }
 
 /// Returns the alias of a host end. With this text, a restarted daemon finds the container of the
 /// interface.
 pub(crate) fn alias(bridge: &str, id: &ContainerId) -> String {
-    format!("{}{id}", alias_prefix(bridge))
+    format!("skep {bridge} {id}")
 }
 
-/// Returns the common prefix of the aliases of all host ends of `bridge`.
-pub(crate) fn alias_prefix(bridge: &str) -> String {
-    format!("skep {bridge} ")
+/// Returns the bridge and the container of a host end, or `None` for other interfaces.
+pub(crate) fn owner(link: &Link) -> Option<(&str, ContainerId)> {
+    let (bridge, id) = link.alias.strip_prefix("skep ").filter(|_| link.kind == "veth")?.split_once(' ')?;
+    Some((bridge, ContainerId::new(id).ok()?))
 }
 
 /// Returns the request that creates the interface pair. The container's end is created in the
 /// container's namespace, because it would take 16 ms to move the end there later. Both ends are
 /// switched off at first, because the driver cannot switch on an end before the other end exists.
-pub(crate) fn create(name: &str, netns: BorrowedFd<'_>, lease: Lease, mtu: u32) -> Message {
+pub(crate) fn create(name: &str, netns: BorrowedFd<'_>, endpoint: &Endpoint, mtu: u32) -> Message {
     let inside = Attributes::new()
-        .text(IFLA_IFNAME, CONTAINER_INTERFACE)
+        .text(IFLA_IFNAME, &endpoint.interface)
         .u32(IFLA_MTU, mtu)
-        .bytes(IFLA_ADDRESS, &hardware_address(lease.address))
+        .bytes(IFLA_ADDRESS, &endpoint.mac)
         .u32(IFLA_NET_NS_FD, netns.as_raw_fd().cast_unsigned());
     let peer = [link::header(0, false).as_slice(), inside.as_bytes()].concat();
     let data = Attributes::new().bytes(VETH_INFO_PEER, &peer);
     let info = Attributes::new().text(IFLA_INFO_KIND, "veth").nest(IFLA_INFO_DATA, &data);
     let outside = Attributes::new().text(IFLA_IFNAME, name).u32(IFLA_MTU, mtu).nest(IFLA_LINKINFO, &info);
     Message::new(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, &link::header(0, false), &outside)
+}
+
+/// Returns the request that creates the macvlan or ipvlan interface of an endpoint in the
+/// container's namespace. `parent` is the index of the machine's interface.
+pub(crate) fn create_child(name: &str, netns: BorrowedFd<'_>, endpoint: &Endpoint, parent: u32) -> Message {
+    const PARENT: u16 = 5;
+    const MODE: u16 = 1;
+    let mut attributes = Attributes::new()
+        .text(IFLA_IFNAME, name)
+        .u32(PARENT, parent)
+        .u32(IFLA_NET_NS_FD, netns.as_raw_fd().cast_unsigned());
+    if let Some(mtu) = endpoint.network().mtu {
+        attributes = attributes.u32(IFLA_MTU, mtu);
+    }
+    let (kind, data) = if let NetworkDriver::Macvlan { mode, .. } = endpoint.network().driver {
+        attributes = attributes.bytes(IFLA_ADDRESS, &endpoint.mac);
+        let number = match mode {
+            MacvlanMode::Private => 1,
+            MacvlanMode::Vepa => 2,
+            MacvlanMode::Bridge => 4,
+            MacvlanMode::Passthru => 8,
+        };
+        ("macvlan", Attributes::new().u32(MODE, number))
+    } else {
+        // Mode 0 is the layer 2 mode. The number has 16 bits.
+        ("ipvlan", Attributes::new().bytes(MODE, &[0; 2]))
+    };
+    let info = Attributes::new().text(IFLA_INFO_KIND, kind).nest(IFLA_INFO_DATA, &data);
+    Message::new(
+        RTM_NEWLINK,
+        NLM_F_CREATE | NLM_F_EXCL,
+        &link::header(0, false),
+        &attributes.nest(IFLA_LINKINFO, &info),
+    )
+}
+
+/// Returns the request that renames an interface.
+pub(crate) fn rename(index: u32, name: &str) -> Message {
+    Message::new(RTM_NEWLINK, 0, &link::header(index, false), &Attributes::new().text(IFLA_IFNAME, name))
+}
+
+/// Returns the request that removes an interface. The kernel also removes the other end of a pair.
+pub(crate) fn delete(name: &str) -> Message {
+    Message::new(RTM_DELLINK, 0, &link::header(0, false), &Attributes::new().text(IFLA_IFNAME, name))
 }
 
 /// Returns the request that sets the alias and the `group` of the host end, connects this end to
@@ -87,11 +129,12 @@ pub(crate) fn enable_hairpin(index: u32) -> Message {
     Message::new(RTM_NEWLINK, 0, &link::header(index, false), &Attributes::new().nest(IFLA_LINKINFO, &info))
 }
 
-/// Returns the request that adds the default route of the container, through the bridge.
-pub(crate) fn default_route(gateway: Ipv4Addr, index: u32) -> Message {
-    let head = [AF_INET, 0, 0, 0, RT_TABLE_MAIN, RTPROT_BOOT, 0, RTN_UNICAST, 0, 0, 0, 0];
-    let attributes = Attributes::new().bytes(RTA_GATEWAY, &gateway.octets()).u32(RTA_OIF, index);
-    Message::new(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_EXCL, &head, &attributes)
+/// Returns the request that adds or replaces a default route of the container.
+pub(crate) fn default_route(gateway: IpAddr, index: u32) -> Message {
+    let family = if gateway.is_ipv4() { AF_INET } else { FAMILY_IPV6 };
+    let head = [family, 0, 0, 0, RT_TABLE_MAIN, RTPROT_BOOT, 0, RTN_UNICAST, 0, 0, 0, 0];
+    let attributes = Attributes::new().bytes(RTA_GATEWAY, &octets(gateway)).u32(RTA_OIF, index);
+    Message::new(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_REPLACE, &head, &attributes)
 }
 
 /// Returns the request that moves an interface to [`REMOVAL_GROUP`].
@@ -104,15 +147,6 @@ pub(crate) fn delete_marked() -> Message {
     Message::new(RTM_DELLINK, 0, &link::header(0, false), &Attributes::new().u32(IFLA_GROUP, REMOVAL_GROUP))
 }
 
-/// Returns the host ends that must be connected to `bridge` again, for example because somebody
-/// deleted the bridge and it was created again. Host ends in a wrong group are also returned.
-/// Interfaces that are being removed are not returned.
-pub(crate) fn detached_ports<'a>(links: &'a [Link], bridge: &'a Link, group: u32) -> impl Iterator<Item = &'a Link> {
-    let prefix = alias_prefix(&bridge.name);
-    let is_port = move |l: &Link| l.master == bridge.index && l.up && l.group == group;
-    links.iter().filter(move |l| l.alias.starts_with(&prefix) && l.group != REMOVAL_GROUP && !is_port(l))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -120,17 +154,17 @@ mod tests {
     #[test]
     fn network_interfaces_of_different_containers_have_different_names() {
         let id = |s: &str| ContainerId::new(s).unwrap();
-        let names = [host_name(&id("a"), 0), host_name(&id("a"), 1), host_name(&id("b"), 0)];
+        let names = [host_name(&id("a"), "n", 0), host_name(&id("a"), "n", 1), host_name(&id("b"), "n", 0)];
         assert!(names.iter().all(|n| n.len() <= 15 && n.starts_with("sk")));
         assert!(names[0] != names[1] && names[0] != names[2] && names[1] != names[2]);
     }
 
     #[test]
-    fn disconnected_interfaces_are_reconnected_to_their_own_bridge() {
-        let bridge = Link { index: 9, name: "br0".into(), ..Link::default() };
-        let port = |alias: &str, master| Link { alias: alias.into(), master, group: 5, up: true, ..Link::default() };
-        let links = [port("skep br0 a", 0), port("skep br0 b", 9), port("skep br01 c", 0), port("", 0)];
-        let found: Vec<_> = detached_ports(&links, &bridge, 5).map(|l| l.alias.as_str()).collect();
-        assert_eq!(found, ["skep br0 a"]);
+    fn host_end_is_recognised_by_its_alias() {
+        let id = ContainerId::new("a").unwrap();
+        let port = Link { alias: alias("br0", &id), kind: "veth".into(), ..Link::default() };
+        assert_eq!(owner(&port), Some(("br0", id)));
+        assert_eq!(owner(&Link { kind: "bridge".into(), ..port.clone() }), None);
+        assert_eq!(owner(&Link { alias: "uplink".into(), ..port }), None);
     }
 }

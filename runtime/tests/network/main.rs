@@ -9,6 +9,7 @@
 
 mod addresses;
 mod hostile;
+mod networks;
 mod support;
 
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};

@@ -25,6 +25,7 @@ fn run(status: ContainerStatus, paused: bool) -> ContainerInfo {
         paused,
         pid: None,
         address: None,
+        endpoints: Vec::new(),
         created_ms: 0,
         started_ms: None,
         ports: Vec::new(),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use skep_runtime::container::{ProgramStreams, StreamSelection};
+use skep_runtime::network::Endpoint;
 use skep_runtime::{ContainerId, PublishedPort};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -51,6 +52,7 @@ pub(super) struct Run {
     pub(super) number: u64,
     pub(super) pid: u32,
     pub(super) address: Option<Ipv4Addr>,
+    pub(super) endpoints: Vec<Endpoint>,
     pub(super) ports: Vec<PublishedPort>,
     /// Ends the health checks of this run.
     pub(super) checks: CancellationToken,
@@ -124,6 +126,7 @@ impl Container {
             restarts: lifecycle.restarts,
             health: current.health.clone(),
             address: run.address.filter(|_| is_running),
+            endpoints: if is_running { run.endpoints.clone() } else { Vec::new() },
             ports: if is_running { run.ports.clone() } else { Vec::new() },
             mounts: mounts::mount_points(record),
             execs: current.execs.iter().cloned().collect(),

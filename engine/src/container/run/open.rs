@@ -119,6 +119,7 @@ impl Engine {
             number: 0,
             pid: run.pid.unwrap_or_default(),
             address: run.address,
+            endpoints: run.endpoints,
             ports: run.ports,
             checks: self.stop.child_token(),
         }

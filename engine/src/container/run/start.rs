@@ -171,6 +171,7 @@ impl Engine {
                 number: current.run.number + 1,
                 pid: info.pid.unwrap_or_default(),
                 address: info.address,
+                endpoints: info.endpoints,
                 ports: info.ports,
                 checks: self.stop.child_token(),
             };

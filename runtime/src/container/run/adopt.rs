@@ -2,6 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "driver: reads the run directory")]
 
 use std::fs;
+use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -12,13 +13,13 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::create::{open_pidfd, pid, read_state};
+use super::endpoints::{self, Connections};
 use super::registry::{Container, ContainerDirs, ContainerRecord, LiveState, containers_dir};
 use super::runtime::Runtime;
 use super::shim_connection::ShimConnection;
 use super::{devices, end, host_setup, watch};
 use crate::cgroup;
 use crate::container::{ContainerId, PublishedPort, RuntimeError};
-use crate::network::Lease;
 use crate::shim::protocol::{SHIM_NAME, file};
 
 /// Adopts all complete containers, and removes the remains of all others.
@@ -29,6 +30,11 @@ pub(crate) fn adopt_all(runtime: &Arc<Runtime>) -> Result<(), RuntimeError> {
             Some(container) => {
                 tracing::info!(container.id = %container.id, status = ?container.status(), "container adopted");
                 runtime.registry.put(Arc::clone(&container));
+                if container.shim.is_some()
+                    && let Err(e) = endpoints::adopt(runtime, &container)
+                {
+                    tracing::warn!(container.id = %container.id, error = %e, "an adopted container cannot resolve names");
+                }
                 watch::watch_shim(runtime, &container);
             }
             None => remove_leftovers(runtime, &name),
@@ -54,7 +60,7 @@ fn names(dir: &Path) -> Vec<String> {
 fn adopt(runtime: &Arc<Runtime>, name: &str) -> Option<Arc<Container>> {
     let id = ContainerId::new(name).ok()?;
     let mut dirs = ContainerDirs::new(&runtime.config, name);
-    let record: ContainerRecord = serde_json::from_slice(&fs::read(dirs.run.join(file::RECORD)).ok()?).ok()?;
+    let mut record: ContainerRecord = serde_json::from_slice(&fs::read(dirs.run.join(file::RECORD)).ok()?).ok()?;
     if record.boot_id != runtime.boot_id {
         return None;
     }
@@ -64,12 +70,12 @@ fn adopt(runtime: &Arc<Runtime>, name: &str) -> Option<Arc<Container>> {
         // Adopt the container anyway, because it does not need the image store while it runs.
         tracing::warn!(container.id = %id, error = %e, "the image of a container cannot be pinned");
     }
-    runtime.backend.restore(&id, record.lease);
     let shim = open_pidfd(state.shim);
+    let connections = restore_endpoints(runtime, &id, &mut record, &dirs.run, shim.is_some());
     let ports: Option<Vec<PublishedPort>> =
         fs::read(dirs.run.join(file::PORTS)).ok().and_then(|text| serde_json::from_slice(&text).ok());
     if shim.is_some() && state.started_ms.is_some() {
-        publish_again(runtime, &id, record.lease, ports.as_ref().unwrap_or(&record.spec.ports));
+        publish_again(runtime, &id, connections.port_address(), ports.as_ref().unwrap_or(&record.spec.ports));
     }
     let connection = shim.as_ref().and_then(|_| ShimConnection::connect(&dirs.run).ok());
     let groups = devices::groups(runtime, name, &record.spec);
@@ -77,6 +83,7 @@ fn adopt(runtime: &Arc<Runtime>, name: &str) -> Option<Arc<Container>> {
         init: Some(state.init),
         started_ms: state.started_ms,
         ports,
+        connections,
         is_paused: cgroup::is_freeze_requested(&groups),
         ..LiveState::default()
     };
@@ -95,10 +102,30 @@ fn adopt(runtime: &Arc<Runtime>, name: &str) -> Option<Arc<Container>> {
     }))
 }
 
+/// Returns the networks of an adopted container, and stores them in the network component unless the
+/// container has ended. The addresses of an ended container may already belong to another one.
+fn restore_endpoints(
+    runtime: &Runtime,
+    id: &ContainerId,
+    record: &mut ContainerRecord,
+    run_dir: &Path,
+    is_alive: bool,
+) -> Connections {
+    let Some(network) = runtime.backend.network() else { return Connections::default() };
+    if record.connections.endpoints.is_empty() {
+        record.connections.endpoints.extend(record.lease.map(|lease| network.endpoint(lease)));
+    }
+    let connections = Connections::read(run_dir).unwrap_or_else(|| record.connections.clone());
+    if !connections.endpoints.is_empty() {
+        network.restore_endpoints(id, if is_alive { &connections.endpoints } else { &[] });
+    }
+    connections
+}
+
 /// Publishes the ports of an adopted container, because the network component of this daemon does
 /// not know them yet.
-fn publish_again(runtime: &Runtime, id: &ContainerId, lease: Option<Lease>, ports: &[PublishedPort]) {
-    if let Err(e) = runtime.backend.publish(id, lease, ports) {
+fn publish_again(runtime: &Runtime, id: &ContainerId, address: Option<Ipv4Addr>, ports: &[PublishedPort]) {
+    if let Err(e) = runtime.backend.publish(id, address, ports) {
         tracing::warn!(container.id = %id, error = %e, "the ports of an adopted container cannot be published");
     }
 }

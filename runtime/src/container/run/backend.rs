@@ -1,15 +1,16 @@
 //! Provides images and network to the containers.
 
-use std::os::fd::BorrowedFd;
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::endpoints;
 use super::runtime::Runtime;
 use crate::container::{ContainerId, PublishedPort, RuntimeConfig, RuntimeError};
 use crate::image::{Image, ImageStore};
-use crate::network::{Lease, Network, NetworkConfig};
+use crate::network::{Network, NetworkConfig};
 
 /// Normally the image store and the network. For tests and measurements, a single image without a
 /// network.
@@ -50,34 +51,14 @@ impl Backend {
         }
     }
 
-    pub(crate) fn lease(&self, id: &ContainerId) -> Result<Option<Lease>, RuntimeError> {
-        Ok(self.network().map(|n| n.lease(id)).transpose()?)
-    }
-
-    pub(crate) fn restore(&self, id: &ContainerId, lease: Option<Lease>) {
-        if let (Some(network), Some(lease)) = (self.network(), lease) {
-            network.restore(id, lease);
-        }
-    }
-
-    pub(crate) fn attach(
-        &self,
-        id: &ContainerId,
-        netns: BorrowedFd<'_>,
-        lease: Option<Lease>,
-    ) -> Result<(), RuntimeError> {
-        let (Some(network), Some(lease)) = (self.network(), lease) else { return Ok(()) };
-        Ok(network.attach(id, netns, lease)?)
-    }
-
     pub(crate) fn publish(
         &self,
         id: &ContainerId,
-        lease: Option<Lease>,
+        address: Option<Ipv4Addr>,
         ports: &[PublishedPort],
     ) -> Result<Vec<PublishedPort>, RuntimeError> {
-        match (self.network(), lease) {
-            (Some(network), Some(lease)) if !ports.is_empty() => Ok(network.publish(id, lease, ports)?),
+        match (self.network(), address) {
+            (Some(network), Some(address)) if !ports.is_empty() => Ok(network.publish_at(id, address, ports)?),
             _ => Ok(ports.to_vec()),
         }
     }
@@ -91,10 +72,6 @@ impl Backend {
 
     pub(crate) fn release(&self, id: &ContainerId) -> Result<(), RuntimeError> {
         Ok(self.network().map_or(Ok(()), |n| n.release(id))?)
-    }
-
-    pub(crate) fn reconcile(&self) -> Result<(), RuntimeError> {
-        Ok(self.network().map_or(Ok(()), Network::reconcile)?)
     }
 
     pub(crate) fn remove_all(&self) -> Result<(), RuntimeError> {
@@ -121,7 +98,7 @@ pub(crate) async fn reconcile_network(runtime: Weak<Runtime>) {
 /// Repairs the node's network. Returns whether this failed. `failing` is the result of the previous
 /// call. This function logs a message only if its result differs from `failing`.
 async fn reconcile_once(runtime: Arc<Runtime>, failing: bool) -> bool {
-    match Runtime::blocking(move || runtime.backend.reconcile()).await {
+    match Runtime::blocking(move || endpoints::reconcile(&runtime)).await {
         Ok(()) => {
             if failing {
                 tracing::info!("the node's network works again");

@@ -1,10 +1,10 @@
 //! Creates containers. Their programs are started later.
 #![expect(clippy::disallowed_methods, reason = "driver: makes directories and starts the shim")]
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::iter;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -12,15 +12,16 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
+use super::endpoints::{self, Connections};
 use super::environment::Environment;
 use super::registry::{Container, ContainerDirs, ContainerRecord, LiveState};
 use super::runtime::Runtime;
 use super::shim_connection::ShimConnection;
 use super::{devices, end, host_setup, limits, log_config, watch};
 use crate::cgroup::{DeviceAccess, Group, device_access};
-use crate::container::{ContainerId, ContainerSpec, NetworkMode, PublishedPort, RuntimeError, command, signal};
+use crate::container::{ContainerId, ContainerSpec, PublishedPort, RuntimeError, command, signal};
 use crate::image::Image;
-use crate::network::Lease;
+use crate::network::{DEFAULT_NETWORK, Lease};
 use crate::rootfs::{Overlay, targets};
 use crate::shim::options::ShimOptions;
 use crate::shim::protocol::{ProcessId, ShimConfig, ShimReply, ShimState, WatchdogConfig, file};
@@ -62,12 +63,11 @@ pub(crate) fn create(
 impl ContainerBuilder<'_> {
     fn build(&self, spec: ContainerSpec) -> Result<Arc<Container>, RuntimeError> {
         let image = self.runtime.backend.pin(&spec.image, self.id)?;
-        let has_address = spec.namespaces.network == NetworkMode::Bridge;
-        let lease = if has_address { self.runtime.backend.lease(self.id)? } else { None };
-        let environment = Environment::new(self.runtime, self.id, &spec, lease)?;
+        let connections = endpoints::lease(self.runtime, self.id, &spec)?;
+        let environment = Environment::new(self.runtime, self.id, &spec, &connections)?;
         let device_access = environment.device_access.clone();
         let shim_config = self.shim_config(&spec, &image, environment)?;
-        let record = self.record(spec, &image, &shim_config, lease)?;
+        let record = self.record(spec, &image, &shim_config, connections)?;
         let (connection, shim_end) = ShimConnection::pair().map_err(|source| self.spawn_failed(source))?;
         self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end).map_err(|source| self.spawn_failed(source))?;
         drop(shim_end);
@@ -151,14 +151,18 @@ impl ContainerBuilder<'_> {
         spec: ContainerSpec,
         image: &Image,
         shim_config: &ShimConfig,
-        lease: Option<Lease>,
+        connections: Connections,
     ) -> Result<ContainerRecord, RuntimeError> {
+        let bridge = self.runtime.config.bridge_address;
+        let default = connections.endpoints.iter().find(|endpoint| endpoint.network().id == DEFAULT_NETWORK);
+        let lease = default.map(|own| Lease { address: own.ipv4, prefix: bridge.prefix_len(), gateway: bridge.addr() });
         Ok(ContainerRecord {
             boot_id: self.runtime.boot_id.clone(),
             stop_signal: stop_signal(&spec, image)?,
             image_id: image.id.clone(),
             command: shim_config.command.clone(),
             lease,
+            connections,
             created_ms: watch::now_ms(),
             spec,
         })
@@ -181,7 +185,7 @@ impl ContainerBuilder<'_> {
         let text = serde_json::to_vec(record).expect("a container record can be written as JSON");
         let path = self.dirs.run.join("record.new");
         fs::write(&path, &text).map_err(file_error("write", &path))?;
-        self.wait_until_created(connection, record.lease)?;
+        self.wait_until_created(connection, record)?;
         self.finish()
     }
 
@@ -211,11 +215,13 @@ impl ContainerBuilder<'_> {
     /// Waits until the shim has created the container. Attaches the network as soon as the init
     /// process exists. If the network cannot be attached because the init process has failed, this
     /// function returns the error from the shim, because this error describes the cause.
-    fn wait_until_created(&self, connection: &ShimConnection, lease: Option<Lease>) -> Result<(), RuntimeError> {
+    fn wait_until_created(&self, connection: &ShimConnection, record: &ContainerRecord) -> Result<(), RuntimeError> {
         let mut attached = Ok(());
         loop {
             match connection.receive().map_err(|source| RuntimeError::Shim { id: self.id.clone(), source })? {
-                ShimReply::Cloned(pid) => attached = self.attach(pid, lease),
+                ShimReply::Cloned(pid) => {
+                    attached = endpoints::attach(self.runtime, (self.id, &record.spec), pid, &record.connections)
+                }
                 ShimReply::Created => return attached,
                 ShimReply::Failed(failure) => {
                     return Err(RuntimeError::Make { id: self.id.clone(), reason: failure.text });
@@ -223,15 +229,6 @@ impl ContainerBuilder<'_> {
                 ShimReply::Done | ShimReply::Running(_) | ShimReply::Ended(_) => {}
             }
         }
-    }
-
-    fn attach(&self, pid: u32, lease: Option<Lease>) -> Result<(), RuntimeError> {
-        if lease.is_none() {
-            return Ok(());
-        }
-        let path = format!("/proc/{pid}/ns/net");
-        let netns = File::open(&path).map_err(file_error("open", Path::new(&path)))?;
-        self.runtime.backend.attach(self.id, netns.as_fd(), lease)
     }
 
     /// Moves the record to its final path. This is the last step, because a restarted daemon treats
@@ -252,6 +249,7 @@ impl ContainerBuilder<'_> {
         connection: ShimConnection,
         pidfd: OwnedFd,
     ) -> Arc<Container> {
+        let live_state = LiveState { connections: record.connections.clone(), ..live_state };
         Arc::new(Container {
             id: self.id.clone(),
             dirs: self.dirs.clone(),

@@ -14,7 +14,7 @@ use tokio::sync::watch::error::RecvError;
 use super::create::file_error;
 use super::registry::{Container, ContainerDirs};
 use super::runtime::Runtime;
-use super::{limits, watch};
+use super::{endpoints, limits, watch};
 use crate::cgroup::{self, Group};
 use crate::container::{ContainerId, ContainerStatus, Exit, RuntimeError};
 use crate::disk::TempPath;
@@ -121,6 +121,7 @@ pub(crate) fn erase(
     dirs: &ContainerDirs,
     groups: &[Group],
 ) -> Result<(), RuntimeError> {
+    endpoints::unwire(runtime, id);
     // Remove the cgroups first, because this kills processes that may use the other parts. If one
     // part cannot be removed, the other parts are removed nevertheless.
     let results = [

@@ -9,6 +9,7 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat, openat2};
 
 use super::create::is_alive;
 use super::devices;
+use super::endpoints::Connections;
 use super::host_setup;
 use super::registry::containers_dir;
 use super::runtime::Runtime;
@@ -17,7 +18,6 @@ use crate::container::{
     ContainerId, ContainerSpec, ContainerStatus, Mount, MountAccess, MountSource, NamespaceMode, NetworkMode,
     OptionError, Propagation, RuntimeError, SeccompProfile, files, sysctl,
 };
-use crate::network::Lease;
 use crate::rootfs::mounts::FILES;
 use crate::rootfs::{RootExtras, targets};
 use crate::security::{CapabilitySet, ProcessLimit, profile};
@@ -26,7 +26,7 @@ use crate::shim::protocol::ProcessId;
 
 /// Maximum length of the default hostname, which consists of the first characters of the container
 /// id. *Source:* Docker.
-const HOSTNAME_LENGTH: usize = 12;
+pub(super) const HOSTNAME_LENGTH: usize = 12;
 
 /// Maximum length of a hostname in bytes. *Source:* gethostname(2).
 const HOSTNAME_MAX: usize = 64;
@@ -54,7 +54,7 @@ impl Environment {
         runtime: &Runtime,
         id: &ContainerId,
         spec: &ContainerSpec,
-        lease: Option<Lease>,
+        connections: &Connections,
     ) -> Result<Self, RuntimeError> {
         check_home(runtime, spec)?;
         let capabilities = match spec.privileged {
@@ -85,14 +85,15 @@ impl Environment {
             oom_score_adj: oom_score_adj(spec)?,
             namespaces,
         };
+        let addresses: Vec<_> = connections.endpoints.iter().flat_map(files::named_addresses).collect();
         let files = [
             format!("{hostname}\n"),
             match &network {
-                NetworkFiles::Generated => files::hosts(&hostname, lease.map(|l| l.address), spec),
+                NetworkFiles::Generated => files::hosts(&hostname, &addresses, spec),
                 NetworkFiles::Inherited { hosts, .. } => files::inherited_hosts(hosts, spec),
             },
             match &network {
-                NetworkFiles::Generated => host_setup::resolv_conf(runtime, spec),
+                NetworkFiles::Generated => host_setup::resolv_conf(runtime, spec, connections.has_name_server),
                 NetworkFiles::Inherited { resolv_conf, .. } => files::inherited_resolv_conf(spec, resolv_conf),
             },
         ];

@@ -161,8 +161,11 @@ fn resolver_texts() -> [String; 2] {
 
 /// Returns the text of `/etc/resolv.conf` for a container. If the text contains no name server,
 /// logs a warning, but only the first time.
-pub(super) fn resolv_conf(runtime: &Runtime, spec: &ContainerSpec) -> String {
+pub(super) fn resolv_conf(runtime: &Runtime, spec: &ContainerSpec, has_name_server: bool) -> String {
     let [own, upstream] = &resolver_texts();
+    if has_name_server {
+        return files::resolv_conf_with_names(spec, own);
+    }
     let text = files::resolv_conf(spec, [own, upstream]);
     let has_server = files::reachable(&text).next().is_some() || !spec.dns.is_empty();
     if !has_server && !runtime.warned_no_dns.swap(true, Ordering::Relaxed) {

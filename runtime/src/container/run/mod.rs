@@ -12,6 +12,8 @@
 //! - `fork_server.rs` starts shims. `shim_connection.rs` sends requests to a shim.
 //! - `backend.rs` provides images and network. `host_setup.rs` prepares directories, device rules
 //!   and name servers.
+//! - `endpoints.rs` connects containers to networks. `names.rs` gives their names to the DNS server,
+//!   and `name_files.rs` updates their files for name resolution.
 //! - `live.rs` contains the public functions for running containers. `streams.rs` connects clients
 //!   to the streams of a container, and starts exec programs in it.
 //! - `limits.rs` limits, pauses and continues containers. `usage.rs` reads their resource usage and
@@ -25,6 +27,7 @@ pub(crate) mod backend;
 pub(crate) mod create;
 pub(crate) mod devices;
 pub(crate) mod end;
+pub(crate) mod endpoints;
 pub(crate) mod environment;
 pub(crate) mod fork_server;
 pub(crate) mod host_setup;
@@ -32,6 +35,8 @@ pub(crate) mod limits;
 pub(crate) mod live;
 pub(crate) mod log_config;
 pub(crate) mod log_stream;
+pub(crate) mod name_files;
+pub(crate) mod names;
 pub(crate) mod purge;
 pub(crate) mod registry;
 pub(crate) mod runtime;

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use super::endpoints::Connections;
+use super::environment::HOSTNAME_LENGTH;
 use super::shim_connection::ShimConnection;
 use crate::cgroup::Group;
 use crate::container::{
@@ -30,7 +32,11 @@ pub(crate) struct ContainerRecord {
     pub(crate) image_id: String,
     pub(crate) command: Vec<String>,
     pub(crate) stop_signal: i32,
+    /// The address on the default network. Older versions know only this field.
     pub(crate) lease: Option<Lease>,
+    /// The networks at the time of the creation.
+    #[serde(default)]
+    pub(crate) connections: Connections,
     pub(crate) created_ms: u64,
 }
 
@@ -78,6 +84,8 @@ pub(crate) fn containers_dir(root: &Path) -> PathBuf {
 pub(crate) struct LiveState {
     pub(crate) init: Option<ProcessId>,
     pub(crate) started_ms: Option<u64>,
+    /// The current networks.
+    pub(crate) connections: Connections,
     /// Published ports, if the runtime chose any of their numbers. `None` if the ports in the
     /// container's spec are already complete.
     pub(crate) ports: Option<Vec<PublishedPort>>,
@@ -124,6 +132,15 @@ impl Container {
         }
     }
 
+    pub(crate) fn connections(&self) -> Connections {
+        self.live_state.lock().connections.clone()
+    }
+
+    /// Returns the hostname of a container that has its own network namespace.
+    pub(crate) fn hostname(&self) -> String {
+        self.record.spec.hostname.clone().unwrap_or_else(|| self.id.as_str().chars().take(HOSTNAME_LENGTH).collect())
+    }
+
     /// Sends a request to the shim and waits for the reply. After an error, the connection is
     /// closed, and the next request opens a new one. On the old connection, a late reply could be
     /// confused with the reply to the next request.
@@ -157,8 +174,10 @@ impl Container {
         if let Some(resources) = &live_state.resources {
             spec.resources.clone_from(resources);
         }
-        // A container that is not connected to the bridge has no published ports.
-        let has_ports = self.record.spec.namespaces.network == NetworkMode::Bridge;
+        // Ports need an address to which they lead. Only a bare runtime has no addresses at all.
+        let address = live_state.connections.port_address();
+        let is_bare = spec.namespaces.network == NetworkMode::Bridge && self.record.connections.endpoints.is_empty();
+        let has_ports = address.is_some() || is_bare;
         let ports = live_state.ports.as_ref().unwrap_or(&self.record.spec.ports);
         ContainerInfo {
             id: self.id.clone(),
@@ -168,7 +187,8 @@ impl Container {
             status,
             paused: alive && live_state.is_paused,
             pid: live_state.init.filter(|_| alive).map(|i| i.pid),
-            address: self.record.lease.map(|l| l.address),
+            address,
+            endpoints: live_state.connections.endpoints.clone(),
             created_ms: self.record.created_ms,
             started_ms: live_state.started_ms,
             ports: if has_ports { ports.clone() } else { Vec::new() },

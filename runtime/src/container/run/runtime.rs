@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 
 use super::backend::Backend;
 use super::fork_server::ForkServer;
+use super::names::ContainerNames;
 use super::registry::{Container, ContainerRegistry};
 use super::{adopt, backend, create, end, host_setup, log_stream, sys};
 use crate::cgroup::{self, DeviceProgram, Hierarchy, Version};
@@ -53,6 +54,8 @@ pub struct Runtime {
     pub(crate) remover: BackgroundRemover,
     /// Whether the warning about missing name servers was already logged.
     pub(crate) warned_no_dns: AtomicBool,
+    /// The DNS names of the containers.
+    pub(crate) container_names: ContainerNames,
     network_task: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -105,6 +108,7 @@ impl Runtime {
             discarded: AtomicU64::new(0),
             remover,
             warned_no_dns: AtomicBool::new(false),
+            container_names: ContainerNames::default(),
             network_task: Mutex::default(),
         });
         adopt::adopt_all(&runtime)?;
@@ -317,8 +321,13 @@ fn start(runtime: &Runtime, container: &Container) -> Result<(), RuntimeError> {
         return Err(RuntimeError::WrongState { id: id(), action: "start", status });
     }
     let ports = &container.record.spec.ports;
-    let published = runtime.backend.publish(&container.id, container.record.lease, ports)?;
+    let connections = container.connections();
+    let published = runtime.backend.publish(&container.id, connections.port_address(), ports)?;
+    runtime.container_names.publish(&container.id, &connections.endpoints);
     let result = create::save_ports(container, published).and_then(|()| execute(container));
+    if result.is_err() {
+        runtime.container_names.publish(&container.id, &[]);
+    }
     if result.is_err()
         && let Err(e) = runtime.backend.unpublish(&container.id, ports)
     {

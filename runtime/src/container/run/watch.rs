@@ -11,7 +11,7 @@ use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use super::create::{is_alive, pid};
 use super::registry::Container;
 use super::runtime::Runtime;
-use super::sys;
+use super::{endpoints, sys};
 use crate::cgroup;
 use crate::container::Exit;
 use crate::shim::protocol::ProcessId;
@@ -36,7 +36,7 @@ pub(crate) fn watch_shim(runtime: &Arc<Runtime>, container: &Arc<Container>) {
         wait_for(shim).await;
         let (Some(runtime), Some(container)) = (runtime.upgrade(), held.upgrade()) else { return };
         // This call does not need a separate thread, because it blocks only for a short time: it
-        // reads a small file and changes the firewall at most once.
+        // reads a small file and changes the firewall once for the ports and for each network.
         record_exit(&runtime, &container);
     });
     *container.watcher.lock() = Some(task);
@@ -56,8 +56,8 @@ pub(crate) fn record_exit(runtime: &Runtime, container: &Container) {
     let recorded = fs::read(container.dirs.exit()).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
     let exit: Exit = recorded.unwrap_or_else(|| exit_of_killed_shim(container));
     container.connection.lock().take();
-    if let Err(e) = runtime.backend.unpublish(&container.id, &container.record.spec.ports) {
-        tracing::warn!(container.id = %container.id, error = %e, "the ports of an ended container are still published");
+    if let Err(e) = endpoints::end(runtime, container) {
+        tracing::warn!(container.id = %container.id, error = %e, "the ports or addresses of an ended container are still in use");
     }
     tracing::info!(container.id = %container.id, exit.code = exit.code, "container has exited");
     container.exit.send_replace(Some(exit));

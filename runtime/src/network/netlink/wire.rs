@@ -20,10 +20,12 @@ pub(crate) const RTM_GETADDR: u16 = 22;
 pub(crate) const RTM_NEWROUTE: u16 = 24;
 pub(crate) const RTM_GETROUTE: u16 = 26;
 
-/// Multicast groups as bits of the socket address: changes of links, of IPv4 addresses, and of IPv4
-/// settings such as forwarding.
+/// Multicast groups as bits of the socket address: changes of links, of addresses, of IPv4 routes,
+/// and of IPv4 settings such as forwarding.
 pub(crate) const RTMGRP_LINK: u32 = 0x1;
 pub(crate) const RTMGRP_IPV4_IFADDR: u32 = 0x10;
+pub(crate) const RTMGRP_IPV4_ROUTE: u32 = 0x40;
+pub(crate) const RTMGRP_IPV6_IFADDR: u32 = 0x100;
 pub(crate) const RTMGRP_IPV4_NETCONF: u32 = 0x80_0000;
 
 pub(crate) const AF_INET: u8 = 2;

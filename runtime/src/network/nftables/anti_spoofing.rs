@@ -1,138 +1,236 @@
-//! Computes the second nftables table, which restricts each bridge port to its own address.
+//! Computes the table of the bridge family, which restricts each bridge port to its own addresses.
 //!
 //! A container with `CAP_NET_RAW`, which is in Docker's default set, can write any address into a
 //! frame. With the address of another container, it could receive the packets for that container,
-//! or send packets that seem to come from it. So each bridge port may use only the address of its
-//! own container. The table belongs to the bridge family, which also sees frames between
-//! containers. It contains one set with an element for each port:
+//! or send packets that seem to come from it. So each bridge port may use only the addresses of its
+//! own endpoint. A table of the bridge family also sees frames between containers. This table has one
+//! set for each kind of address, with an element for each port:
 //! ```text
 //! table bridge skep {
 //!   set own { type iface_index . ipv4_addr; elements = { 7 . 10.9.0.2, 9 . 10.9.0.3 } }
+//!   set own_ipv6 { … }
+//!   set own_hardware { … }
 //!   chain guard { hook prerouting: from one of our ports, with an address that is not its own: drop }
 //! }
 //! ```
+//!
+//! On a network that isolates its containers, the chain also drops frames that are not for the
+//! machine. The kernel's flag for isolated ports would be simpler. But with
+//! `bridge-nf-call-iptables`, it also drops connections to a published port on the same bridge.
 
-use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::bridge::Bridge;
+use ipnet::IpNet;
+
+use super::super::Endpoint;
+use super::super::bridge::{Bridge, octets};
 use super::super::netlink::wire::NLM_F_CREATE;
 use super::super::netlink::{Attributes, Message, attribute, attributes};
-use super::change::{Change, delete_table, encode, new_table};
-use super::rule::{AddressPlace, OWN_SET, Rule};
-use super::ruleset::Hook;
-use super::snapshot::list_rules;
+use super::rule::{
+    DIFFERENT, EQUAL, Expressions, META_IIFGROUP, META_L4PROTO, REGISTER, Rule, SECOND_WORD, SOURCE, SOURCE_IPV6,
+};
+use super::ruleset::{Chain, Hook};
 use super::wire::{
     NFT_MSG_DELSETELEM, NFT_MSG_GETSETELEM, NFT_MSG_NEWSET, NFT_MSG_NEWSETELEM, NFTA_DATA_VALUE, NFTA_LIST_ELEM,
     NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_SET_ELEM_LIST_SET, NFTA_SET_ELEM_LIST_TABLE, NFTA_SET_ID,
-    NFTA_SET_KEY_LEN, NFTA_SET_KEY_TYPE, NFTA_SET_NAME, NFTA_SET_TABLE, TYPE_PORT_ADDRESS, message, value,
+    NFTA_SET_KEY_LEN, NFTA_SET_KEY_TYPE, NFTA_SET_NAME, NFTA_SET_TABLE, TYPE_PORT_ADDRESS, TYPE_PORT_ADDRESS6,
+    TYPE_PORT_HARDWARE, message, value,
 };
 
 /// The nftables family for frames on a bridge. *Source:* `linux/netfilter.h`.
-const BRIDGE_FAMILY: u8 = 7;
+pub(crate) const BRIDGE_FAMILY: u8 = 7;
 
 /// Priority of the chain. With this value, it runs before all other chains of the bridge family.
 const FIRST: i32 = -300;
 
-/// Maximum number of elements in one message. Each element has 28 bytes, so all elements together
-/// are far below the limit of 64 KiB for an attribute.
+/// Maximum number of elements in one message. Each element has at most 32 bytes, so all elements
+/// together are far below the limit of 64 KiB for an attribute.
 const ELEMENTS_MAX: usize = 1000;
 
-/// The interface index of a port and the address that it may use, as an element of the set.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PortAddress([u8; 8]);
+const META_PROTOCOL: u32 = 1;
+const META_IIF: u32 = 4;
+const META_PKTTYPE: u32 = 19;
+/// The kinds of frames by their destination: for this machine, and for one other interface.
+const FOR_MACHINE: [u8; 1] = [0];
+const FOR_OTHER: [u8; 1] = [3];
+/// Protocol numbers in a frame.
+const IPV4: [u8; 2] = [0x08, 0x00];
+const ARP: [u8; 2] = [0x08, 0x06];
+const IPV6: [u8; 2] = [0x86, 0xdd];
+/// The protocol number of ICMP in IPv6, and its message type for neighbour advertisements.
+const ICMPV6: [u8; 1] = [58];
+const ADVERTISEMENT: [u8; 1] = [136];
 
-impl PortAddress {
-    /// Creates the element that allows the port with the interface index `index` to use `address`.
-    pub(crate) fn new(index: u32, address: Ipv4Addr) -> Self {
-        let mut bytes = [0; 8];
-        bytes[..4].copy_from_slice(&index.to_ne_bytes());
-        bytes[4..].copy_from_slice(&address.octets());
-        Self(bytes)
+/// A set of pairs of a port and an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum OwnSet {
+    Ipv4,
+    Ipv6,
+    Hardware,
+}
+
+impl OwnSet {
+    /// All sets of the table.
+    pub(crate) const ALL: [Self; 3] = [Self::Ipv4, Self::Ipv6, Self::Hardware];
+
+    /// Returns the name of the set, the type of its keys, and the length of an address in bytes.
+    const fn layout(self) -> (&'static str, u32, u32) {
+        match self {
+            Self::Ipv4 => ("own", TYPE_PORT_ADDRESS, 4),
+            Self::Ipv6 => ("own_ipv6", TYPE_PORT_ADDRESS6, 16),
+            Self::Hardware => ("own_hardware", TYPE_PORT_HARDWARE, 6),
+        }
+    }
+
+    /// Matches if the address at this offset of the header `base` does not belong to the port.
+    fn lacks(self, program: Expressions, base: u32, offset: u32) -> Expressions {
+        const NOT_IN_SET: u32 = 1;
+        let (name, _, length) = self.layout();
+        let lookup = Attributes::new().text(1, name).be32(2, REGISTER).be32(5, NOT_IN_SET);
+        program.meta(META_IIF).payload(SECOND_WORD, base, offset, length).then("lookup", &lookup)
     }
 }
 
-/// Returns the interface group of the ports of a bridge. The group is the network's address as a
-/// number, so each network has a different group.
-pub(crate) fn group(bridge: &Bridge) -> u32 {
-    u32::from(bridge.address.network())
+/// The interface index of a port and an address that it may use, as an element of a set.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PortAddress(OwnSet, Vec<u8>);
+
+impl PortAddress {
+    /// Returns the elements that allow the port with this index to use the endpoint's addresses.
+    pub(crate) fn of(index: u32, endpoint: &Endpoint) -> Vec<Self> {
+        let element = |set, address: &[u8]| Self(set, [&index.to_ne_bytes(), address].concat());
+        let addresses = [OwnSet::Ipv4, OwnSet::Ipv6].into_iter().zip(endpoint.addresses());
+        // Each part of a key is filled up to whole words.
+        let hardware = element(OwnSet::Hardware, &[&endpoint.mac[..], &[0; 2]].concat());
+        addresses.map(|(set, address)| element(set, &octets(address))).chain([hardware]).collect()
+    }
 }
 
-fn rules(bridge: &Bridge) -> [Rule; 3] {
-    let (network, mask) = (bridge.address.network(), u32::from(bridge.address.netmask()));
-    [AddressPlace::Hardware, AddressPlace::Packet, AddressPlace::Arp].map(|place| Rule::OwnAddress {
-        network,
-        mask,
-        place,
-    })
+/// Describes forbidden frames from the ports in an interface group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PortRule {
+    group: u32,
+    frame: ForbiddenFrame,
 }
 
-/// Returns the comments of the table's rules. Each comment identifies one rule.
-pub(crate) fn tags(bridge: &Bridge) -> Vec<String> {
-    rules(bridge).iter().map(Rule::tag).collect()
+/// A kind of forbidden frames. Source addresses outside the subnet are allowed, because a container
+/// may route packets of other networks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ForbiddenFrame {
+    /// The sender's hardware address is not that of the port.
+    Hardware,
+    /// The source of a packet is another address of the subnet.
+    Source(IpNet),
+    /// An ARP message or a neighbour advertisement claims another address of the subnet.
+    Claim(IpNet),
+    /// The frame is for another container.
+    ForContainer,
+    /// An IPv4 packet is for several receivers.
+    Broadcast,
+    /// An IPv6 packet is for several receivers, and is not needed to find the gateway.
+    Multicast,
 }
 
-/// Creates a request for the rules of the table.
-pub(crate) fn list_own_rules(table: &str) -> Message {
-    list_rules(table, None).with_family(BRIDGE_FAMILY)
+impl PortRule {
+    /// Returns the expressions that match the forbidden frames.
+    pub(super) fn condition(self) -> Expressions {
+        let port = Expressions::new().meta(META_IIFGROUP).compare(EQUAL, &self.group.to_ne_bytes());
+        let of = |port: Expressions, protocol: [u8; 2]| port.meta(META_PROTOCOL).compare(EQUAL, &protocol);
+        let foreign = |program: Expressions, base, offset, subnet: IpNet| {
+            let set = if subnet.addr().is_ipv4() { OwnSet::Ipv4 } else { OwnSet::Ipv6 };
+            set.lacks(program.address_in(base, offset, subnet), base, offset)
+        };
+        match self.frame {
+            ForbiddenFrame::Hardware => OwnSet::Hardware.lacks(port, 0, 6),
+            ForbiddenFrame::Source(subnet @ IpNet::V4(_)) => foreign(of(port, IPV4), 1, SOURCE, subnet),
+            ForbiddenFrame::Source(subnet) => foreign(of(port, IPV6), 1, SOURCE_IPV6, subnet),
+            ForbiddenFrame::Claim(subnet @ IpNet::V4(_)) => foreign(of(port, ARP), 1, 14, subnet),
+            ForbiddenFrame::Claim(subnet) => {
+                let control = of(port, IPV6).meta(META_L4PROTO).compare(EQUAL, &ICMPV6);
+                foreign(control.payload(REGISTER, 2, 0, 1).compare(EQUAL, &ADVERTISEMENT), 2, 8, subnet)
+            }
+            ForbiddenFrame::ForContainer => port.meta(META_PKTTYPE).compare(EQUAL, &FOR_OTHER),
+            ForbiddenFrame::Broadcast => of(port, IPV4).meta(META_PKTTYPE).compare(DIFFERENT, &FOR_MACHINE),
+            ForbiddenFrame::Multicast => {
+                let several = of(port, IPV6).meta(META_PKTTYPE).compare(DIFFERENT, &FOR_MACHINE);
+                several.meta(META_L4PROTO).compare(DIFFERENT, &ICMPV6)
+            }
+        }
+    }
 }
 
-/// Creates a request for the elements of the set.
-pub(crate) fn list_port_addresses(table: &str) -> Message {
-    let set = Attributes::new().text(NFTA_SET_ELEM_LIST_TABLE, table).text(NFTA_SET_ELEM_LIST_SET, OWN_SET);
-    message(NFT_MSG_GETSETELEM, 0, &set).with_family(BRIDGE_FAMILY)
+/// Returns the interface group of the ports of a bridge: a hash of its name (FNV-1a). The two
+/// highest bits keep it apart from the small numbers that people choose.
+pub(crate) fn group(bridge: &str) -> u32 {
+    let hash = bridge.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    (hash & 0x3fff_ffff) | 0x4000_0000
 }
 
-/// Returns the set elements in the body of one message.
-pub(crate) fn parse_port_addresses(body: &[u8]) -> Vec<PortAddress> {
-    let elements = attribute(body.get(4..).unwrap_or_default(), NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
-    let key = |element| attribute(attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?.first_chunk().copied();
-    attributes(elements).filter_map(|(_, element)| key(element).map(PortAddress)).collect()
-}
-
-/// Returns the messages that remove the table if it exists.
-pub(crate) fn remove(table: &str) -> [Message; 2] {
-    [new_table(table), delete_table(table)].map(|message| message.with_family(BRIDGE_FAMILY))
-}
-
-/// Returns the messages that create the table or replace an existing one.
-pub(crate) fn replace(table: &str, bridge: &Bridge, port_addresses: &BTreeSet<PortAddress>) -> Vec<Message> {
-    let set = Attributes::new()
-        .text(NFTA_SET_TABLE, table)
-        .text(NFTA_SET_NAME, OWN_SET)
-        .be32(NFTA_SET_KEY_TYPE, TYPE_PORT_ADDRESS)
-        .be32(NFTA_SET_KEY_LEN, 8)
-        .be32(NFTA_SET_ID, 1);
-    let set = message(NFT_MSG_NEWSET, NLM_F_CREATE, &set);
-    let hook = Hook { kind: "filter".to_owned(), number: 0, priority: FIRST, accepts: true };
-    let chain = || "guard".to_owned();
-    let add_chain = Change::AddChain { chain: chain(), hook: Some(hook) };
-    let add_rules = rules(bridge).map(|rule| Change::AddRule { chain: chain(), rule });
-    let changes = std::iter::once(&add_chain).chain(&add_rules).flat_map(|change| encode(table, change, 0));
-    let made = [new_table(table), set].into_iter().chain(changes).map(|message| message.with_family(BRIDGE_FAMILY));
-    let port_addresses: Vec<PortAddress> = port_addresses.iter().copied().collect();
-    let filled = port_addresses.chunks(ELEMENTS_MAX).map(|chunk| elements(NFT_MSG_NEWSETELEM, table, chunk));
-    remove(table).into_iter().chain(made).chain(filled).collect()
-}
-
-/// Returns the message that allows a port to use its address.
-pub(crate) fn add(table: &str, port_address: PortAddress) -> Message {
-    elements(NFT_MSG_NEWSETELEM, table, &[port_address])
-}
-
-/// Returns the message that removes a port and its address from the set.
-pub(crate) fn delete(table: &str, port_address: PortAddress) -> Message {
-    elements(NFT_MSG_DELSETELEM, table, &[port_address])
-}
-
-fn elements(kind: u16, table: &str, port_addresses: &[PortAddress]) -> Message {
-    let list = port_addresses.iter().fold(Attributes::new(), |list, port_address| {
-        list.nest(NFTA_LIST_ELEM, &Attributes::new().nest(NFTA_SET_ELEM_KEY, &value(&port_address.0)))
+/// Returns the chains of the table.
+pub(crate) fn chains(bridges: &[Bridge]) -> BTreeMap<String, Chain> {
+    let rules = bridges.iter().flat_map(|bridge| {
+        let mut frames = vec![ForbiddenFrame::Hardware];
+        for subnet in bridge.subnets.iter().map(IpNet::trunc) {
+            frames.extend([ForbiddenFrame::Source(subnet), ForbiddenFrame::Claim(subnet)]);
+        }
+        if bridge.isolates_containers {
+            frames.extend([ForbiddenFrame::ForContainer, ForbiddenFrame::Broadcast, ForbiddenFrame::Multicast]);
+        }
+        frames.into_iter().map(|frame| Rule::Port(PortRule { group: group(&bridge.name), frame }))
     });
-    let attributes = Attributes::new()
-        .text(NFTA_SET_ELEM_LIST_TABLE, table)
-        .text(NFTA_SET_ELEM_LIST_SET, OWN_SET)
-        .nest(NFTA_SET_ELEM_LIST_ELEMENTS, &list);
-    let flags = if kind == NFT_MSG_NEWSETELEM { NLM_F_CREATE } else { 0 };
-    message(kind, flags, &attributes).with_family(BRIDGE_FAMILY)
+    let hook = Hook { kind: "filter".to_owned(), number: 0, priority: FIRST, accepts: true };
+    BTreeMap::from([("guard".to_owned(), Chain { hook: Some(hook), rules: rules.collect() })])
+}
+
+/// Creates a request for the elements of a set.
+pub(crate) fn list_port_addresses(table: &str, set: OwnSet) -> Message {
+    let list = Attributes::new().text(NFTA_SET_ELEM_LIST_TABLE, table).text(NFTA_SET_ELEM_LIST_SET, set.layout().0);
+    message(NFT_MSG_GETSETELEM, 0, &list).with_family(BRIDGE_FAMILY)
+}
+
+/// Returns the elements of `set` in the body of one message.
+pub(crate) fn parse_port_addresses(set: OwnSet, body: &[u8]) -> Vec<PortAddress> {
+    let elements = attribute(body.get(4..).unwrap_or_default(), NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
+    let key = |element| attribute(attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE);
+    attributes(elements).filter_map(|(_, element)| Some(PortAddress(set, key(element)?.to_vec()))).collect()
+}
+
+/// Returns the messages that create the sets with these elements in an empty table.
+pub(crate) fn new_sets(table: &str, port_addresses: &BTreeSet<PortAddress>) -> Vec<Message> {
+    let sets = OwnSet::ALL.into_iter().zip(1..).map(|(set, number)| {
+        let (name, kind, length) = set.layout();
+        let attributes = Attributes::new()
+            .text(NFTA_SET_TABLE, table)
+            .text(NFTA_SET_NAME, name)
+            .be32(NFTA_SET_KEY_TYPE, kind)
+            .be32(NFTA_SET_KEY_LEN, 4 + length.next_multiple_of(4))
+            .be32(NFTA_SET_ID, number);
+        message(NFT_MSG_NEWSET, NLM_F_CREATE, &attributes).with_family(BRIDGE_FAMILY)
+    });
+    sets.chain(add(table, &port_addresses.iter().cloned().collect::<Vec<_>>())).collect()
+}
+
+/// Returns the messages that allow ports to use their addresses.
+pub(crate) fn add(table: &str, port_addresses: &[PortAddress]) -> Vec<Message> {
+    elements((NFT_MSG_NEWSETELEM, NLM_F_CREATE), table, port_addresses)
+}
+
+/// Returns the messages that remove ports and their addresses from the sets.
+pub(crate) fn delete(table: &str, port_addresses: &[PortAddress]) -> Vec<Message> {
+    elements((NFT_MSG_DELSETELEM, 0), table, port_addresses)
+}
+
+fn elements((kind, flags): (u16, u16), table: &str, port_addresses: &[PortAddress]) -> Vec<Message> {
+    let chunks = port_addresses.chunk_by(|one, next| one.0 == next.0).flat_map(|same| same.chunks(ELEMENTS_MAX));
+    let encode = |chunk: &[PortAddress]| {
+        let list = chunk.iter().fold(Attributes::new(), |list, PortAddress(_, key)| {
+            list.nest(NFTA_LIST_ELEM, &Attributes::new().nest(NFTA_SET_ELEM_KEY, &value(key)))
+        });
+        let attributes = Attributes::new()
+            .text(NFTA_SET_ELEM_LIST_TABLE, table)
+            .text(NFTA_SET_ELEM_LIST_SET, chunk[0].0.layout().0)
+            .nest(NFTA_SET_ELEM_LIST_ELEMENTS, &list);
+        message(kind, flags, &attributes).with_family(BRIDGE_FAMILY)
+    };
+    chunks.map(encode).collect()
 }

@@ -85,8 +85,15 @@ fn diff_base(base: &BTreeMap<String, Chain>, have: &Snapshot) -> Vec<Change> {
         let missing = PortMap::ALL.into_iter().filter(|map| !have.maps.contains(map));
         changes.extend(missing.map(|map| Change::AddMap { map }));
     }
-    changes.extend(base.iter().flat_map(|(name, want)| diff_chain(name, want, have.chains.get(name))));
+    changes.extend(diff_chains(base, have));
     changes
+}
+
+/// Returns the changes for these chains. Chains with a hook come last, because they jump to the
+/// others.
+pub(crate) fn diff_chains(chains: &BTreeMap<String, Chain>, have: &Snapshot) -> Vec<Change> {
+    let (hooked, plain): (Vec<_>, Vec<_>) = chains.iter().partition(|(_, chain)| chain.hook.is_some());
+    plain.into_iter().chain(hooked).flat_map(|(name, want)| diff_chain(name, want, have.chains.get(name))).collect()
 }
 
 /// Returns the changes for one port. The number of changes does not depend on the other ports. The
@@ -310,7 +317,7 @@ mod tests {
     use crate::container::{ContainerId, PublishedPort};
 
     fn base() -> BTreeMap<String, Chain> {
-        ruleset::base(&Bridge { name: "br0".into(), address: "10.9.0.1/24".parse().unwrap() }, None)
+        ruleset::base(&[Bridge::with_gateway("br0".into(), "10.9.0.1/24".parse().unwrap())], None)
     }
 
     /// Publishes ports of a container. Ports with an odd number are published only on 127.0.0.1.

@@ -20,14 +20,18 @@
 //!   chain output      { hook output, dstnat:     the same without the first rule }
 //!   chain postrouting { hook postrouting, srcnat: masquerade packets that leave the bridge, that return to it through a
 //!                                                published port, or that come from 127.0.0.1 }
-//!   chain forward     { hook forward, filter:    from the bridge, to a published port, or a reply: accept;
-//!                                                other packets to the bridge: drop;
+//!   chain to-skep0    { within the bridge, a reply, or to a published port: accept; other packets: drop }
+//!   chain forward     { hook forward, filter:    from an internal or overlay network: jump from-BRIDGE, which only drops;
+//!                                                to a bridge: jump to-BRIDGE;
 //!                                                within another bridge: accept;
 //!                                                between other interfaces: drop, unless the machine is a router }
 //!   chain tcp-8080    { meta l4proto tcp dnat ip to numgen inc mod 2 map { 0 : 10.9.0.2 . 80, 1 : 10.9.0.3 . 80 } }
 //!   chain tcp-127.0.0.1-8081 { … }
 //! }
-//! ``` The kernel finds the chain for a new connection with two hash lookups, even if thousands of ports are published. If the containers of a port change, one rule is replaced. The map of backends is part of this rule, so the number of backends is always equal to the modulus of `numgen`.
+//! ```
+//! The kernel finds the chain for a new connection with two hash lookups, even if thousands of ports
+//! are published. If the containers of a port change, one rule is replaced. The map of backends is
+//! part of this rule, so the number of backends is always equal to the modulus of `numgen`.
 //!
 //! [`anti_spoofing`] computes the second table, which prevents containers from using each other's
 //! addresses.
@@ -36,9 +40,9 @@
 //! kernel cannot be changed, but only replaced. So if a rule has the expected comment, it also has
 //! the expected content, and the code need not decode the expressions of the rule.
 //!
-//! **IPv6** is not in the table. Containers have no IPv6 address, and the kernel cannot translate
-//! between the two families. So the relay (`run/relay.rs`) serves the IPv6 addresses of the
-//! machine.
+//! **IPv6** has its own table with the same chains for the networks, but without published ports.
+//! These lead to IPv4 addresses, and the kernel cannot translate between the two families. So the
+//! relay (`run/relay.rs`) serves the IPv6 addresses of the machine.
 
 pub(crate) mod anti_spoofing;
 pub(crate) mod change;

@@ -3,15 +3,15 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::super::bridge::GROUP;
+use ipnet::{IpNet, Ipv4Net};
+
+use super::super::bridge::{GROUP, octets};
 use super::super::netlink::Attributes;
 use super::super::ports::{ANY, Backend, PortKey};
+use super::anti_spoofing::PortRule;
 use super::wire::{self, NFTA_LIST_ELEM, value, verdict};
 use crate::container::Protocol;
 use crate::image::digest::Digest;
-
-/// Name of the set that contains each bridge port and its address.
-pub(crate) const OWN_SET: &str = "own";
 
 /// A map from ports to their balancing chains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,14 +42,14 @@ impl PortMap {
 
 /// Number of the first 16-byte register. Its second and third words can also be used as separate
 /// 4-byte registers, which have their own numbers.
-const REGISTER: u32 = 1;
-const SECOND_WORD: u32 = 9;
+pub(super) const REGISTER: u32 = 1;
+pub(super) const SECOND_WORD: u32 = 9;
 const THIRD_WORD: u32 = 10;
 /// Number of the register for verdicts.
 const VERDICT: u32 = 0;
 /// Numbers of the comparison operators.
-const EQUAL: u32 = 0;
-const DIFFERENT: u32 = 1;
+pub(super) const EQUAL: u32 = 0;
+pub(super) const DIFFERENT: u32 = 1;
 /// Bits that describe a connection. The status bit means that the destination of the connection was
 /// rewritten. The state bits mean that the connection is established, or related to an established
 /// connection.
@@ -84,11 +84,11 @@ pub(crate) enum Rule {
     Balance { key: PortKey, backends: Vec<Backend> },
     /// Replaces the source address of packets that leave the container network by the address of
     /// this machine.
-    MasqueradeOut { bridge: String, network: Ipv4Addr, mask: u32 },
+    MasqueradeOut { bridge: String, subnet: IpNet },
     /// Replaces the source address of packets that a container sends to a container through a
     /// published port. The new source address is the address of this machine, so the replies return
     /// through the machine.
-    MasqueradeBack { bridge: String, network: Ipv4Addr, mask: u32 },
+    MasqueradeBack { bridge: String, subnet: IpNet },
     /// Replaces the source address of packets from 127.0.0.1 to a container by the address of the
     /// bridge, because a container cannot reply to 127.0.0.1.
     MasqueradeLoopback { bridge: String },
@@ -111,21 +111,19 @@ pub(crate) enum Rule {
     /// Drops packets between interfaces that are not Skep's bridges, because the machine must
     /// forward packets only for containers.
     DropForeign,
-    /// Drops frames from a port of the bridge if they contain the address of another port. `place`
-    /// selects the address field that is checked.
-    OwnAddress { network: Ipv4Addr, mask: u32, place: AddressPlace },
-}
-
-/// A place in a frame that contains an address of the sender.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AddressPlace {
-    /// The last four bytes of the hardware address. In Skep networks, they are equal to the IPv4
-    /// address.
-    Hardware,
-    /// The source address of an IPv4 packet.
-    Packet,
-    /// The sender address of an ARP message.
-    Arp,
+    /// Sends packets from a bridge to a chain. They return if the chain does not decide.
+    JumpFrom { bridge: String, chain: String },
+    /// Sends packets for a bridge to a chain.
+    JumpTo { bridge: String, chain: String },
+    /// Drops packets that go to another interface than this bridge.
+    DropLeaving { bridge: String },
+    /// Drops all packets from a bridge.
+    DropFrom { bridge: String },
+    /// Excludes the packets on a bridge from connection tracking, and so from all address
+    /// translation. Overlay networks can have the same addresses as networks of the machine.
+    DoNotTrack { bridge: String },
+    /// Drops forbidden frames from the ports of a bridge.
+    Port(PortRule),
 }
 
 impl Rule {
@@ -138,26 +136,20 @@ impl Rule {
     /// balancing rule's map.
     pub(crate) fn expressions(&self, map: &str, set: u32) -> Attributes {
         let program = match self {
-            Self::GuardLoopback { bridge } => {
-                drop_packet(address(interface(Expressions::new(), META_IIFNAME, EQUAL, bridge), DESTINATION, LOOPBACK))
-            }
+            Self::GuardLoopback { bridge } => drop_packet(from(bridge).address(DESTINATION, LOOPBACK)),
             Self::GuardSource { bridge } => drop_packet(has_forged_source(bridge)),
-            Self::IgnoreLoopback => accept(address(Expressions::new(), DESTINATION, LOOPBACK)),
+            Self::IgnoreLoopback => accept(Expressions::new().address(DESTINATION, LOOPBACK)),
             Self::DispatchAddress => dispatch(PortMap::OneAddress),
             Self::Dispatch => dispatch(PortMap::AnyAddress),
             Self::Balance { key, backends } => balance(*key, backends.len(), (map, set)),
-            Self::MasqueradeOut { bridge, network, mask } => {
-                let from = address(Expressions::new(), SOURCE, (*network, *mask));
-                masquerade(interface(from, META_OIFNAME, DIFFERENT, bridge))
+            Self::MasqueradeOut { bridge, subnet } => {
+                masquerade(interface(source(*subnet), META_OIFNAME, DIFFERENT, bridge))
             }
-            Self::MasqueradeBack { bridge, network, mask } => {
-                let from = address(Expressions::new(), SOURCE, (*network, *mask));
-                masquerade(connection(interface(from, META_OIFNAME, EQUAL, bridge), CT_STATUS, STATUS_DNAT))
+            Self::MasqueradeBack { bridge, subnet } => {
+                masquerade(connection(interface(source(*subnet), META_OIFNAME, EQUAL, bridge), CT_STATUS, STATUS_DNAT))
             }
-            Self::MasqueradeLoopback { bridge } => {
-                masquerade(interface(address(Expressions::new(), SOURCE, LOOPBACK), META_OIFNAME, EQUAL, bridge))
-            }
-            Self::AcceptFrom { bridge } => accept(interface(Expressions::new(), META_IIFNAME, EQUAL, bridge)),
+            Self::MasqueradeLoopback { bridge } => masquerade(interface(source(LOOPBACK), META_OIFNAME, EQUAL, bridge)),
+            Self::AcceptFrom { bridge } => accept(from(bridge)),
             Self::AcceptTo { bridge } => accept(to(bridge)),
             Self::AcceptPublished { bridge } => accept(connection(to(bridge), CT_STATUS, STATUS_DNAT)),
             Self::AcceptKnown { bridge } => accept(connection(to(bridge), CT_STATE, STATE_KNOWN)),
@@ -169,62 +161,82 @@ impl Rule {
                     program.meta(side).compare(DIFFERENT, &GROUP.to_ne_bytes())
                 }))
             }
-            Self::OwnAddress { network, mask, place } => drop_packet(has_foreign_address(*network, *mask, *place)),
+            Self::JumpFrom { bridge, chain } => jump(from(bridge), chain),
+            Self::JumpTo { bridge, chain } => jump(to(bridge), chain),
+            Self::DropLeaving { bridge } => drop_packet(interface(Expressions::new(), META_OIFNAME, DIFFERENT, bridge)),
+            Self::DropFrom { bridge } => drop_packet(from(bridge)),
+            Self::DoNotTrack { bridge } => from(bridge).then("notrack", &Attributes::new()),
+            Self::Port(rule) => drop_packet(rule.condition()),
         };
         program.0
     }
 }
 
-const META_PROTOCOL: u32 = 1;
-const META_IIF: u32 = 4;
 const META_IIFNAME: u32 = 6;
 const META_OIFNAME: u32 = 7;
-const META_L4PROTO: u32 = 16;
-const META_IIFGROUP: u32 = 21;
+pub(super) const META_L4PROTO: u32 = 16;
+pub(super) const META_IIFGROUP: u32 = 21;
 const META_OIFGROUP: u32 = 22;
 const CT_STATE: u32 = 0;
 const CT_STATUS: u32 = 2;
 /// Offsets of the source and destination addresses in the IPv4 header.
-const SOURCE: u32 = 12;
+pub(super) const SOURCE: u32 = 12;
 const DESTINATION: u32 = 16;
-const LOOPBACK: (Ipv4Addr, u32) = (Ipv4Addr::new(127, 0, 0, 0), 0xff00_0000);
+/// Offset of the source address in the IPv6 header.
+pub(super) const SOURCE_IPV6: u32 = 8;
+const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
 
 /// A list of encoded expressions.
-struct Expressions(Attributes);
+pub(super) struct Expressions(Attributes);
 
 impl Expressions {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self(Attributes::new())
     }
 
-    fn then(self, name: &str, data: &Attributes) -> Self {
+    pub(super) fn then(self, name: &str, data: &Attributes) -> Self {
         let expression = Attributes::new().text(1, name).nest(2, data);
         Self(self.0.nest(NFTA_LIST_ELEM, &expression))
     }
 
     /// Loads a property of the packet into a register.
-    fn meta(self, key: u32) -> Self {
+    pub(super) fn meta(self, key: u32) -> Self {
         self.then("meta", &Attributes::new().be32(1, REGISTER).be32(2, key))
     }
 
     /// Loads bytes of a header. `base` is 0 for the frame, 1 for the network header, and 2 for the
     /// transport header.
-    fn payload(self, register: u32, base: u32, offset: u32, length: u32) -> Self {
+    pub(super) fn payload(self, register: u32, base: u32, offset: u32, length: u32) -> Self {
         self.then("payload", &Attributes::new().be32(1, register).be32(2, base).be32(3, offset).be32(4, length))
     }
 
     /// Compares the register with these bytes. `how` is [`EQUAL`] or [`DIFFERENT`]. If the
     /// comparison fails, the rule does not apply to the packet.
-    fn compare(self, how: u32, bytes: &[u8]) -> Self {
+    pub(super) fn compare(self, how: u32, bytes: &[u8]) -> Self {
         self.then("cmp", &Attributes::new().be32(1, REGISTER).be32(2, how).nest(3, &value(bytes)))
     }
 
     /// Sets all bits of the register to zero that are not in `mask`. The mask has the same byte
     /// order as the register's value.
-    fn mask(self, mask: [u8; 4]) -> Self {
-        let attributes = Attributes::new().be32(1, REGISTER).be32(2, REGISTER).be32(3, 4);
-        self.then("bitwise", &attributes.nest(4, &value(&mask)).nest(5, &value(&[0; 4])))
+    fn mask(self, mask: &[u8]) -> Self {
+        let attributes = Attributes::new().be32(1, REGISTER).be32(2, REGISTER).be32(3, length(mask));
+        self.then("bitwise", &attributes.nest(4, &value(mask)).nest(5, &value(&vec![0; mask.len()])))
     }
+
+    /// Matches if the address at this offset of the network header is in `subnet`.
+    fn address(self, offset: u32, subnet: IpNet) -> Self {
+        self.address_in(1, offset, subnet)
+    }
+
+    /// Matches if the address at this offset of the header `base` is in `subnet`.
+    pub(super) fn address_in(self, base: u32, offset: u32, subnet: IpNet) -> Self {
+        let mask = octets(subnet.netmask());
+        self.payload(REGISTER, base, offset, length(&mask)).mask(&mask).compare(EQUAL, &octets(subnet.network()))
+    }
+}
+
+fn length(bytes: &[u8]) -> u32 {
+    u32::try_from(bytes.len()).unwrap_or(u32::MAX)
 }
 
 /// Compares the name of an interface. The name is filled up with zeros to the size of the register,
@@ -240,14 +252,18 @@ fn to(bridge: &str) -> Expressions {
     interface(Expressions::new(), META_OIFNAME, EQUAL, bridge)
 }
 
-fn address(program: Expressions, offset: u32, (network, mask): (Ipv4Addr, u32)) -> Expressions {
-    program.payload(REGISTER, 1, offset, 4).mask(mask.to_be_bytes()).compare(EQUAL, &network.octets())
+fn from(bridge: &str) -> Expressions {
+    interface(Expressions::new(), META_IIFNAME, EQUAL, bridge)
+}
+
+fn source(subnet: IpNet) -> Expressions {
+    Expressions::new().address(if subnet.addr().is_ipv4() { SOURCE } else { SOURCE_IPV6 }, subnet)
 }
 
 /// Matches if any of these bits is set in the connection's state or status.
 fn connection(program: Expressions, key: u32, bits: u32) -> Expressions {
     let loaded = program.then("ct", &Attributes::new().be32(1, REGISTER).be32(2, key));
-    loaded.mask(bits.to_ne_bytes()).compare(DIFFERENT, &[0; 4])
+    loaded.mask(&bits.to_ne_bytes()).compare(DIFFERENT, &[0; 4])
 }
 
 fn masquerade(program: Expressions) -> Expressions {
@@ -262,27 +278,9 @@ fn drop_packet(program: Expressions) -> Expressions {
     program.then("immediate", &Attributes::new().be32(1, VERDICT).nest(2, &verdict(wire::NF_DROP, None)))
 }
 
-/// Matches a frame from a port of the bridge if the address at `place` is not the address of this
-/// port. The ports are recognised by their interface group, which is the network's address.
-/// Addresses outside the network are allowed, because a container may route packets of other
-/// networks.
-fn has_foreign_address(network: Ipv4Addr, mask: u32, place: AddressPlace) -> Expressions {
-    const NOT_IN_SET: u32 = 1;
-    let (base, offset, protocol) = match place {
-        AddressPlace::Hardware => (0, 8, None),
-        AddressPlace::Packet => (1, SOURCE, Some([0x08, 0x00])),
-        AddressPlace::Arp => (1, 14, Some([0x08, 0x06])),
-    };
-    let port = Expressions::new().meta(META_IIFGROUP).compare(EQUAL, &u32::from(network).to_ne_bytes());
-    let program = match protocol {
-        None => port,
-        Some(protocol) => {
-            let kind = port.meta(META_PROTOCOL).compare(EQUAL, &protocol).payload(REGISTER, base, offset, 4);
-            kind.mask(mask.to_be_bytes()).compare(EQUAL, &network.octets())
-        }
-    };
-    let lookup = Attributes::new().text(1, OWN_SET).be32(2, REGISTER).be32(5, NOT_IN_SET);
-    program.meta(META_IIF).payload(SECOND_WORD, base, offset, 4).then("lookup", &lookup)
+fn jump(program: Expressions, chain: &str) -> Expressions {
+    const JUMP: i32 = -3;
+    program.then("immediate", &Attributes::new().be32(1, VERDICT).nest(2, &verdict(JUMP, Some(chain))))
 }
 
 /// Matches a packet that arrived from the bridge if an answer to its source address would not go to
@@ -291,7 +289,7 @@ fn has_forged_source(bridge: &str) -> Expressions {
     const INTERFACE: u32 = 1;
     const OF_SOURCE_AND_ARRIVAL: u32 = 1 | 8;
     let fib = Attributes::new().be32(1, REGISTER).be32(2, INTERFACE).be32(3, OF_SOURCE_AND_ARRIVAL);
-    interface(Expressions::new(), META_IIFNAME, EQUAL, bridge).then("fib", &fib).compare(EQUAL, &[0; 4])
+    from(bridge).then("fib", &fib).compare(EQUAL, &[0; 4])
 }
 
 /// Matches packets that are addressed to this machine, and sends them to the chain of their port.

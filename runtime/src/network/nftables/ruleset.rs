@@ -1,6 +1,8 @@
 //! Computes the desired state of the nftables table.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+use ipnet::IpNet;
 
 use super::super::bridge::Bridge;
 use super::super::error::protocol_name;
@@ -31,6 +33,9 @@ pub(crate) struct Chain {
     pub(crate) rules: Vec<Rule>,
 }
 
+/// Number of the hook for packets that are addressed to this machine.
+const INPUT: u32 = 1;
+
 /// Priority of chains that run before connection tracking.
 const RAW: i32 = -300;
 /// Priority of chains that rewrite destination addresses.
@@ -43,34 +48,90 @@ const SRCNAT: i32 = 100;
 /// Returns the chains that the table always has, even if no port is published. `foreign` describes
 /// the allowed traffic between interfaces that do not belong to Skep. `None` means that all this
 /// traffic is allowed, because the machine is a router.
-pub(crate) fn base(bridge: &Bridge, foreign: Option<&ForeignTraffic>) -> BTreeMap<String, Chain> {
-    let name = || bridge.name.clone();
-    let (network, mask) = (bridge.address.network(), u32::from(bridge.address.netmask()));
-    let masquerade = vec![
-        Rule::MasqueradeOut { bridge: name(), network, mask },
-        Rule::MasqueradeBack { bridge: name(), network, mask },
-        Rule::MasqueradeLoopback { bridge: name() },
-    ];
-    let mut forward = vec![
-        Rule::AcceptFrom { bridge: name() },
-        Rule::AcceptPublished { bridge: name() },
-        Rule::AcceptKnown { bridge: name() },
-        Rule::DropTo { bridge: name() },
-    ];
+pub(crate) fn base(bridges: &[Bridge], foreign: Option<&ForeignTraffic>) -> BTreeMap<String, Chain> {
+    let mut chains = for_bridges(bridges, false, foreign);
+    let arriving = vec![Rule::IgnoreLoopback, Rule::DispatchAddress, Rule::Dispatch];
+    chains.extend([
+        hooked("prerouting", "nat", (NF_INET_PRE_ROUTING, DSTNAT), arriving),
+        hooked("output", "nat", (NF_INET_LOCAL_OUT, DSTNAT), vec![Rule::DispatchAddress, Rule::Dispatch]),
+    ]);
+    chains
+}
+
+/// Returns the chains of the IPv6 table. There are none if the machine has no IPv6 address on a
+/// bridge. `foreign_bridges` is `None` if the machine is an IPv6 router.
+pub(crate) fn ipv6(bridges: &[Bridge], foreign_bridges: Option<&BTreeSet<String>>) -> BTreeMap<String, Chain> {
+    if !bridges.iter().any(Bridge::routes_ipv6) {
+        return BTreeMap::new();
+    }
+    let foreign = foreign_bridges.map(|names| ForeignTraffic { before: BTreeSet::new(), bridges: names.clone() });
+    for_bridges(bridges, true, foreign.as_ref())
+}
+
+/// Returns the chains of one address family that separate and masquerade the networks. A forwarded
+/// packet first passes the chain `from-` of its source, which can only drop it. The chain `to-` of
+/// its destination then decides. So no network can accept a packet for another one.
+fn for_bridges(bridges: &[Bridge], is_ipv6: bool, foreign: Option<&ForeignTraffic>) -> BTreeMap<String, Chain> {
+    let mut chains = BTreeMap::new();
+    let (mut guard, mut input, mut masquerade) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut leaving, mut arriving) = (Vec::new(), Vec::new());
+    for bridge in bridges {
+        let name = || bridge.name.clone();
+        let subnet = bridge.addresses().find(|address| address.addr().is_ipv6() == is_ipv6);
+        if bridge.is_overlay {
+            guard.push(Rule::DoNotTrack { bridge: name() });
+            input.push(Rule::DropFrom { bridge: name() });
+        } else if let Some(subnet) = subnet {
+            guard.extend((!is_ipv6).then(|| Rule::GuardLoopback { bridge: name() }));
+            guard.push(Rule::GuardSource { bridge: name() });
+            masquerade.extend(masquerade_rules(bridge, subnet.trunc()));
+        }
+        if bridge.is_closed {
+            let (chain, rules) = (format!("from-{}", bridge.name), vec![Rule::DropLeaving { bridge: name() }]);
+            leaving.push(Rule::JumpFrom { bridge: name(), chain: chain.clone() });
+            chains.insert(chain, Chain { hook: None, rules });
+        }
+        let chain = format!("to-{}", bridge.name);
+        arriving.push(Rule::JumpTo { bridge: name(), chain: chain.clone() });
+        chains.insert(chain, Chain { hook: None, rules: arrival_rules(bridge) });
+    }
+    let mut forward = [leaving, arriving].concat();
     if let Some(ForeignTraffic { before, bridges }) = foreign {
         forward.extend(bridges.iter().map(|name| Rule::AcceptWithin { bridge: name.clone() }));
         forward.extend(before.iter().map(|name| Rule::AcceptFrom { bridge: name.clone() }));
         forward.push(Rule::DropForeign);
     }
-    let guard = vec![Rule::GuardLoopback { bridge: name() }, Rule::GuardSource { bridge: name() }];
-    let arriving = vec![Rule::IgnoreLoopback, Rule::DispatchAddress, Rule::Dispatch];
-    BTreeMap::from([
+    chains.extend([
         hooked("guard", "filter", (NF_INET_PRE_ROUTING, RAW), guard),
-        hooked("prerouting", "nat", (NF_INET_PRE_ROUTING, DSTNAT), arriving),
-        hooked("output", "nat", (NF_INET_LOCAL_OUT, DSTNAT), vec![Rule::DispatchAddress, Rule::Dispatch]),
         hooked("postrouting", "nat", (NF_INET_POST_ROUTING, SRCNAT), masquerade),
         hooked("forward", "filter", (NF_INET_FORWARD, FILTER), forward),
-    ])
+    ]);
+    chains.extend((!input.is_empty()).then(|| hooked("input", "filter", (INPUT, FILTER), input)));
+    chains
+}
+
+/// Returns the rules for packets that the machine forwards to a bridge.
+fn arrival_rules(bridge: &Bridge) -> Vec<Rule> {
+    let name = || bridge.name.clone();
+    let mut rules = Vec::new();
+    rules.extend((!bridge.isolates_containers).then(|| Rule::AcceptWithin { bridge: name() }));
+    if !bridge.is_closed {
+        rules.extend([Rule::AcceptKnown { bridge: name() }, Rule::AcceptPublished { bridge: name() }]);
+    }
+    rules.push(Rule::DropTo { bridge: name() });
+    rules
+}
+
+fn masquerade_rules(bridge: &Bridge, subnet: IpNet) -> Vec<Rule> {
+    let name = || bridge.name.clone();
+    let mut rules = Vec::new();
+    if !bridge.is_closed && !bridge.keeps_source_address {
+        rules.push(Rule::MasqueradeOut { bridge: name(), subnet });
+    }
+    if !bridge.is_closed && subnet.addr().is_ipv4() {
+        rules.extend([Rule::MasqueradeBack { bridge: name(), subnet }, Rule::MasqueradeLoopback { bridge: name() }]);
+    }
+    rules
 }
 
 /// Returns the chain of a published port, or `None` if no container publishes it. IPv6 ports have

@@ -81,6 +81,8 @@ pub(crate) const TYPE_INTEGER: u32 = 4;
 pub(crate) const TYPE_PORTS_KEY: u32 = (12 << 6) | 13;
 pub(crate) const TYPE_ADDRESS_PORTS_KEY: u32 = (7 << 12) | TYPE_PORTS_KEY;
 pub(crate) const TYPE_PORT_ADDRESS: u32 = (20 << 6) | 7;
+pub(crate) const TYPE_PORT_ADDRESS6: u32 = (20 << 6) | 8;
+pub(crate) const TYPE_PORT_HARDWARE: u32 = (20 << 6) | 9;
 pub(crate) const TYPE_BACKEND: u32 = (7 << 6) | 13;
 
 /// Returns the fixed part of a netfilter message: family IPv4, version 0, and the resource.

@@ -1,327 +1,150 @@
-//! Manages the bridge and the containers' interface pairs in the kernel.
+//! Manages the interfaces of containers from the side of the machine.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::BorrowedFd;
 
-use super::super::bridge::{self, Bridge, MTU_DEFAULT};
-use super::super::forwarding::ForeignTraffic;
-use super::super::link::{self, Link};
-use super::super::net::{ChangeListener, Socket};
+use super::super::link::Link;
 use super::super::netlink::Message;
-use super::super::netlink::wire::{RTMGRP_IPV4_IFADDR, RTMGRP_IPV4_NETCONF, RTMGRP_LINK};
 use super::super::nftables::anti_spoofing;
-use super::super::sys::{self, Family};
-use super::super::{Lease, NetworkError, disk, forwarding, veth};
-use super::link_remover::{self, LinkRemover};
+use super::super::{Endpoint, NetworkDriver, NetworkError, veth};
+use super::bridges::{Bridges, FoundBridge};
+use super::link_remover::LinkRemover;
+use super::machine_links::MachineLinks;
 use crate::container::ContainerId;
 
-/// Maximum number of steps in one repair of the bridge. Four steps are enough to create a bridge:
-/// three changes and a final check. If more than six are needed, another program probably reverts
-/// the changes, so the repair stops and the next reconcile tries again.
-const REPAIR_STEPS: u32 = 6;
-
-/// The network interfaces of this network.
-#[derive(Debug)]
+/// The host ends of all interface pairs.
+#[derive(Debug, Default)]
 pub(super) struct Links {
-    bridge: Bridge,
-    socket: Option<Socket>,
-    listener: Option<ChangeListener>,
-    /// Index and maximum packet length of the bridge. `None` before they were read.
-    bridge_link: Option<(u32, u32)>,
-    /// All interfaces that the machine had at the last repair, except the loopback interface and
-    /// the interface pairs of containers.
-    others: Vec<Link>,
-    /// Interfaces that forwarded packets before this network switched forwarding on.
-    before: Option<BTreeSet<String>>,
-    attached: BTreeMap<ContainerId, u32>,
+    kernel: MachineLinks,
+    /// The index of each host end, by container and name of the bridge.
+    attached: BTreeMap<(ContainerId, String), u32>,
     remover: LinkRemover,
 }
 
 impl Links {
-    pub(super) fn new(bridge: Bridge) -> Self {
-        let (attached, remover) = (BTreeMap::new(), LinkRemover::default());
-        let (others, before) = (Vec::new(), None);
-        Self { bridge, socket: None, listener: None, bridge_link: None, others, before, attached, remover }
-    }
-
-    /// Returns whether links or addresses may have changed since the last repair. The first call
-    /// starts to listen for changes.
-    pub(super) fn changed(&mut self) -> Result<bool, NetworkError> {
-        let has_changed = match &self.listener {
-            Some(listener) => listener.changed(),
-            None => {
-                let groups = RTMGRP_LINK | RTMGRP_IPV4_IFADDR | RTMGRP_IPV4_NETCONF;
-                self.listener = Some(ChangeListener::open(groups).map_err(|source| NetworkError::Socket { source })?);
-                true
-            }
-        };
-        Ok(has_changed || self.bridge_link.is_none())
-    }
-
-    /// Creates or repairs the bridge, and connects containers to it again if they have lost their
-    /// connection.
-    pub(super) fn repair(&mut self) -> Result<(), NetworkError> {
-        self.bridge_link = None;
-        let mtu = self.mtu().unwrap_or(MTU_DEFAULT);
-        for _ in 0..REPAIR_STEPS {
-            let have = self.find_bridge()?;
-            if have.is_some() {
-                disk::harden_interface(&self.bridge.name)?;
-            }
-            let addresses = self.list(&bridge::list_addresses(), bridge::parse_address)?;
-            match (bridge::next_change(&self.bridge, have.as_ref(), &addresses, mtu), have) {
-                (Some(step), _) => self.change(step.action, &step.message)?,
-                (None, Some(have)) => {
-                    self.bridge_link = Some((have.index, mtu));
-                    return self.read_links(&have);
+    /// Finds the host ends among the interfaces of the machine, and connects them to their bridges
+    /// again if they have lost their connection.
+    pub(super) fn repair(&mut self, links: &[Link], bridges: &Bridges) -> Result<(), NetworkError> {
+        self.attached.clear();
+        let mut result = Ok(());
+        for link in links.iter().filter(|link| link.group != veth::REMOVAL_GROUP) {
+            let Some((name, id)) = veth::owner(link) else { continue };
+            let Some(bridge) = bridges.found(name) else { continue };
+            // The pair of a container's last run may still exist. The new pair has a higher index.
+            let index = self.attached.entry((id.clone(), name.to_owned())).or_default();
+            *index = link.index.max(*index);
+            if link.master != bridge.index || !link.up || link.group != anti_spoofing::group(name) {
+                match self.connect(&id, link.index, (name, bridge)) {
+                    Err(NetworkError::Veth { source, .. }) if super::super::net::is_missing(&source) => {}
+                    connected => result = result.and(connected),
                 }
-                (None, None) => break,
             }
         }
-        Err(self.bridge_error("set up", io::Error::other("another program keeps changing it")))
+        result
     }
 
-    /// Returns the allowed traffic between interfaces that do not belong to Skep, or `None` if the
-    /// machine is a router. Also stores the names of the interfaces that forwarded packets before
-    /// in the alias of the bridge.
-    pub(super) fn foreign_traffic(&mut self) -> Result<Option<ForeignTraffic>, NetworkError> {
-        let whole = disk::is_forwarding("all");
-        self.before =
-            if whole { None } else { Some(self.before.take().unwrap_or_else(|| self.find_forwarding_links())) };
-        let text = self.before.as_ref().map(forwarding::to_alias).unwrap_or_default();
-        let bridge = self.others.iter_mut().find(|link| link.name == self.bridge.name);
-        if let Some(bridge) = bridge.filter(|bridge| bridge.alias != text) {
-            bridge.alias.clone_from(&text);
-            let index = bridge.index;
-            self.change("set the alias of", &link::set_alias(index, &text))?;
-        }
-        let before = self.before.clone().filter(|names| !names.contains(forwarding::ALL));
-        let bridges = self.others.iter().filter(|link| link.kind == "bridge" && link.group != bridge::GROUP);
-        let bridges = bridges.map(|link| link.name.clone()).collect();
-        Ok(before.map(|before| ForeignTraffic { before, bridges }))
-    }
-
-    /// Returns the interfaces that forwarded packets before Skep switched forwarding on. Uses the
-    /// names in the alias of a Skep bridge, if there is one. Otherwise, reads the current settings
-    /// of the interfaces. If `default` has forwarding on, Skep has switched it on earlier, so the
-    /// settings no longer show the original state and the result is empty.
-    fn find_forwarding_links(&self) -> BTreeSet<String> {
-        let stored = self.others.iter().find_map(forwarding::from_alias);
-        stored.unwrap_or_else(|| {
-            let foreign =
-                self.others.iter().filter(|link| link.group != bridge::GROUP && !disk::is_forwarding("default"));
-            foreign.filter(|link| disk::is_forwarding(&link.name)).map(|link| link.name.clone()).collect()
-        })
-    }
-
-    /// Switches forwarding on for every existing and new interface, unless the machine is already a
-    /// router.
-    pub(super) fn enable_forwarding(&self) -> Result<(), NetworkError> {
-        if self.before.is_none() {
-            return Ok(());
-        }
-        let names = self.others.iter().map(|link| link.name.as_str()).chain(["default"]);
-        names.into_iter().try_for_each(|name| disk::set_forwarding(name, true))
-    }
-
-    /// Reverts [`Links::enable_forwarding`] if no other Skep network needs forwarding.
-    fn restore_forwarding(&self, links: &[Link]) -> Result<(), NetworkError> {
-        let bridge = links.iter().find(|link| link.name == self.bridge.name);
-        let Some(before) = bridge.and_then(forwarding::from_alias) else { return Ok(()) };
-        let needed = links.iter().filter(|link| forwarding::from_alias(link).is_some()).count() > 1;
-        if needed || before.contains(forwarding::ALL) || disk::is_forwarding("all") {
-            return Ok(());
-        }
-        let pairs = veth::alias_prefix(&self.bridge.name);
-        let others = links.iter().filter(|link| link.index != veth::LOOPBACK && !link.alias.starts_with(&pairs));
-        let names = others.map(|link| link.name.as_str()).chain(["default"]);
-        names.filter(|name| !before.contains(*name)).try_for_each(|name| disk::set_forwarding(name, false))
-    }
-
-    /// Creates the interface pair of a container and returns the index of its host end. The host
+    /// Creates the interface pair of an endpoint and returns the index of its host end. The host
     /// end is still switched off and not connected to the bridge.
     pub(super) fn make_pair(
         &mut self,
         id: &ContainerId,
         netns: BorrowedFd<'_>,
-        lease: Lease,
+        endpoint: &Endpoint,
+        mtu: u32,
     ) -> Result<u32, NetworkError> {
-        if self.bridge_link.is_none() {
-            self.repair()?;
-        }
-        let failed = |source| NetworkError::Veth { action: "create the interfaces", id: id.clone(), source };
-        let index = self.create(id, netns, lease).map_err(failed)?.index;
-        self.attached.insert(id.clone(), index);
+        let bridge = endpoint.network().bridge();
+        let name = self.create(id, &bridge, |name| veth::create(name, netns, endpoint, mtu));
+        let name = name.map_err(failed("create the interfaces", id))?;
+        let missing = || failed("create the interfaces", id)(io::Error::from_raw_os_error(libc::ENODEV));
+        let index = self.kernel.get(&name)?.ok_or_else(missing)?.index;
+        self.remember(id, &bridge, index);
         Ok(index)
     }
 
-    /// Connects the host end to the bridge and switches it on. The IP settings of the host end do
-    /// not matter, because a bridge port passes every frame to the bridge. [`configure`] sets up
-    /// the end inside the container, which needs no lock.
-    pub(super) fn connect(&mut self, id: &ContainerId, index: u32) -> Result<(), NetworkError> {
-        if self.join(id, index).is_err() {
-            // The bridge may have been deleted since the last check.
-            self.repair()?;
-            self.join(id, index).map_err(|source| NetworkError::Veth {
-                action: "connect the interface",
-                id: id.clone(),
-                source,
-            })?;
+    /// Stores the index of a host end. [`Self::repair`] finds only host ends that were connected.
+    pub(super) fn remember(&mut self, id: &ContainerId, bridge: &str, index: u32) {
+        self.attached.insert((id.clone(), bridge.to_owned()), index);
+    }
+
+    /// Creates the macvlan or ipvlan interface of an endpoint in the container's namespace, and
+    /// returns its name. This is not the final name, because the kernel would refuse a name that an
+    /// interface of the machine has.
+    pub(super) fn make_child(
+        &mut self,
+        id: &ContainerId,
+        netns: BorrowedFd<'_>,
+        endpoint: &Endpoint,
+        parent: &str,
+    ) -> Result<String, NetworkError> {
+        let network = endpoint.network();
+        let invalid = |reason| NetworkError::Invalid { network: network.name.clone(), reason };
+        let index = self.parent(&network.name, parent)?;
+        match self.create(id, &network.id, |name| veth::create_child(name, netns, endpoint, index)) {
+            Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
+                let kind = if matches!(network.driver, NetworkDriver::Ipvlan { .. }) { "ipvlan" } else { "macvlan" };
+                Err(invalid(format!("the kernel has no {kind} interfaces; load the module {kind}")))
+            }
+            created => created.map_err(failed("create the interface", id)),
         }
-        Ok(())
     }
 
-    /// Returns the interface index of each container's host end.
-    pub(super) fn ports(&self) -> impl Iterator<Item = (&ContainerId, u32)> {
-        self.attached.iter().map(|(id, index)| (id, *index))
+    /// Returns the index of the machine's interface on which a macvlan or ipvlan network lies.
+    pub(super) fn parent(&mut self, network: &str, name: &str) -> Result<u32, NetworkError> {
+        self.kernel.get(name)?.map(|link| link.index).ok_or_else(|| NetworkError::Invalid {
+            network: network.to_owned(),
+            reason: format!("this machine has no interface {name}; create it first, or use another parent"),
+        })
     }
 
-    /// Starts the removal of a container's interface pair in the background. Returns the index of
+    /// Connects a host end to its bridge and switches it on. The IP settings of the host end do not
+    /// matter, because a bridge port passes every frame to the bridge.
+    pub(super) fn connect(
+        &mut self,
+        id: &ContainerId,
+        index: u32,
+        (name, bridge): (&str, FoundBridge),
+    ) -> Result<(), NetworkError> {
+        let join = veth::join_bridge(index, (bridge.index, anti_spoofing::group(name)), &veth::alias(name, id));
+        let socket = self.kernel.socket();
+        let joined = socket.and_then(|s| s.request(&join).and_then(|()| s.request(&veth::enable_hairpin(index))));
+        joined.map_err(failed("connect the interface", id))
+    }
+
+    /// Returns the index of an endpoint's host end.
+    pub(super) fn port(&self, id: &ContainerId, endpoint: &Endpoint) -> Option<u32> {
+        self.attached.get(&(id.clone(), endpoint.network().bridge())).copied()
+    }
+
+    /// Starts the removal of an endpoint's interface pair in the background. Returns the index of
     /// the pair's host end.
-    pub(super) fn release(&mut self, id: &ContainerId) -> Result<Option<u32>, NetworkError> {
-        let index = match self.attached.remove(id) {
-            Some(index) => Some(index),
-            None => self.find_port(id)?,
-        };
-        index.into_iter().for_each(|index| self.remover.remove(index));
-        Ok(index)
+    pub(super) fn release(&mut self, id: &ContainerId, endpoint: &Endpoint) -> Option<u32> {
+        let index = self.attached.remove(&(id.clone(), endpoint.network().bridge()))?;
+        self.remover.remove(index);
+        Some(index)
     }
 
-    /// Removes the bridge and all its interface pairs, including those of an earlier daemon. Waits
-    /// until they are removed.
-    pub(super) fn remove_all(&mut self) -> Result<(), NetworkError> {
+    /// Waits until all released interface pairs are removed.
+    pub(super) fn finish(&self) {
         self.remover.finish();
-        let prefix = veth::alias_prefix(&self.bridge.name);
-        let links = self.list(&link::list(), link::parse)?;
-        let restored = self.restore_forwarding(&links);
-        let mut ours: BTreeSet<u32> = links.iter().filter(|l| l.alias.starts_with(&prefix)).map(|l| l.index).collect();
-        ours.extend(links.iter().filter(|l| l.name == self.bridge.name && l.kind == "bridge").map(|l| l.index));
-        link_remover::delete(&ours).map_err(|source| self.bridge_error("remove", source))?;
-        self.attached.clear();
-        (self.bridge_link, self.listener) = (None, None);
-        restored
     }
 
-    /// Returns the bridge as it exists in the kernel.
-    fn find_bridge(&mut self) -> Result<Option<Link>, NetworkError> {
-        let have = self.get(&link::get(&self.bridge.name.clone()))?;
-        match have {
-            Some(link) if link.kind != "bridge" => Err(NetworkError::NameTaken { bridge: self.bridge.name.clone() }),
-            other => Ok(other),
-        }
-    }
-
-    /// Returns the maximum packet length on the route to the Internet, or `None` if there is no
-    /// route.
-    fn mtu(&mut self) -> Option<u32> {
-        let route = self.socket().ok()?.get(&bridge::default_route(), bridge::parse_route).ok()??;
-        self.get(&link::get_index(route)).ok()?.map(|link| link.mtu)
-    }
-
-    fn read_links(&mut self, bridge: &Link) -> Result<(), NetworkError> {
-        let links = self.list(&link::list(), link::parse)?;
-        let group = anti_spoofing::group(&self.bridge);
-        for port in veth::detached_ports(&links, bridge, group) {
-            let join = veth::join_bridge(port.index, (bridge.index, group), &port.alias);
-            self.change("reconnect a container to", &join)?;
-            self.change("enable hairpin mode on a port of", &veth::enable_hairpin(port.index))?;
-        }
-        let prefix = veth::alias_prefix(&bridge.name);
-        let port = |link: &Link| Some((ContainerId::new(link.alias.strip_prefix(&prefix)?).ok()?, link.index));
-        self.attached = links.iter().filter_map(port).collect();
-        let is_other = |link: &Link| link.index != veth::LOOPBACK && !link.alias.starts_with(&prefix);
-        self.others = links.into_iter().filter(is_other).collect();
-        Ok(())
-    }
-
-    /// Creates the interface pair of a container. Tries several names until one is free. Returns
-    /// the host end.
-    fn create(&mut self, id: &ContainerId, netns: BorrowedFd<'_>, lease: Lease) -> io::Result<Link> {
-        let mtu = self.bridge_link.map_or(MTU_DEFAULT, |(_, mtu)| mtu);
-        let socket = self.socket()?;
+    /// Creates an interface. Tries several names until one is free, and returns this name.
+    fn create(&mut self, id: &ContainerId, network: &str, request: impl Fn(&str) -> Message) -> io::Result<String> {
+        let socket = self.kernel.socket()?;
         let mut refused = io::Error::from(io::ErrorKind::AlreadyExists);
-        for name in (0..veth::NAME_ATTEMPTS).map(|attempt| veth::host_name(id, attempt)) {
-            match socket.request(&veth::create(&name, netns, lease, mtu)) {
-                Ok(()) => {
-                    let created = socket.get(&link::get(&name), link::parse)?;
-                    return created.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV));
-                }
+        for name in (0..veth::NAME_ATTEMPTS).map(|attempt| veth::host_name(id, network, attempt)) {
+            match socket.request(&request(&name)) {
+                Ok(()) => return Ok(name),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => refused = error,
                 Err(error) => return Err(error),
             }
         }
         Err(refused)
     }
-
-    fn join(&mut self, id: &ContainerId, index: u32) -> io::Result<()> {
-        let bridge = (self.bridge_link.map_or(0, |(bridge, _)| bridge), anti_spoofing::group(&self.bridge));
-        let alias = veth::alias(&self.bridge.name, id);
-        let socket = self.socket()?;
-        socket.request(&veth::join_bridge(index, bridge, &alias))?;
-        socket.request(&veth::enable_hairpin(index))
-    }
-
-    /// Finds the host end of a container that an earlier daemon has attached.
-    fn find_port(&mut self, id: &ContainerId) -> Result<Option<u32>, NetworkError> {
-        let alias = veth::alias(&self.bridge.name, id);
-        for name in (0..veth::NAME_ATTEMPTS).map(|attempt| veth::host_name(id, attempt)) {
-            match self.get(&link::get(&name))? {
-                Some(link) if link.alias == alias => return Ok(Some(link.index)),
-                _ => {}
-            }
-        }
-        Ok(None)
-    }
-
-    fn get(&mut self, message: &Message) -> Result<Option<Link>, NetworkError> {
-        let found = self.socket().and_then(|socket| socket.get(message, link::parse));
-        found.map_err(|source| self.bridge_error("look up", source))
-    }
-
-    fn list<T>(&mut self, message: &Message, parse: fn(&[u8]) -> Option<T>) -> Result<Vec<T>, NetworkError> {
-        let found = self.socket().and_then(|socket| socket.list(message, parse));
-        found.map_err(|source| self.bridge_error("list the interfaces of", source))
-    }
-
-    fn change(&mut self, action: &'static str, message: &Message) -> Result<(), NetworkError> {
-        let done = self.socket().and_then(|socket| socket.request(message));
-        done.map_err(|source| self.bridge_error(action, source))
-    }
-
-    fn bridge_error(&self, action: &'static str, source: io::Error) -> NetworkError {
-        NetworkError::Bridge { action, bridge: self.bridge.name.clone(), source }
-    }
-
-    fn socket(&mut self) -> io::Result<&mut Socket> {
-        if self.socket.is_none() {
-            self.socket = Some(Socket::open(Family::Route)?);
-        }
-        self.socket.as_mut().ok_or_else(|| io::ErrorKind::NotConnected.into())
-    }
 }
 
-/// Prepares the network namespace of a container before it has any interfaces. Returns a socket in
-/// the namespace.
-pub(super) fn prepare_namespace(id: &ContainerId, netns: BorrowedFd<'_>) -> Result<Socket, NetworkError> {
-    let failed = |source| NetworkError::Veth { action: "enter the network namespace", id: id.clone(), source };
-    let (fd, hardened) = sys::netlink_in(netns, disk::harden_namespace).map_err(failed)?;
-    hardened.map(|()| Socket::from_fd(fd))
-}
-
-/// Configures the network inside the container: the address of `eth0`, the default route and the
-/// loopback interface.
-pub(super) fn configure(id: &ContainerId, mut socket: Socket, lease: Lease) -> Result<(), NetworkError> {
-    let failed = |action| move |source| NetworkError::Veth { action, id: id.clone(), source };
-    let inside = socket.get(&link::get(veth::CONTAINER_INTERFACE), link::parse).map_err(failed("find eth0"))?;
-    let index =
-        inside.map(|l| l.index).ok_or_else(|| failed("find eth0")(io::Error::from_raw_os_error(libc::ENODEV)))?;
-    let steps = [
-        ("switch on the loopback", link::switch_on(veth::LOOPBACK)),
-        ("add the address of eth0", bridge::add_address(index, lease.net())),
-        ("switch on eth0", link::switch_on(index)),
-        // The kernel accepts the route only after the two steps above.
-        ("add the default route", veth::default_route(lease.gateway, index)),
-    ];
-    steps.into_iter().try_for_each(|(action, message)| socket.request(&message).map_err(failed(action)))
+/// Returns a function that converts an error of the kernel about the interfaces of a container.
+pub(super) fn failed<'a>(action: &'static str, id: &'a ContainerId) -> impl FnOnce(io::Error) -> NetworkError + 'a {
+    move |source| NetworkError::Veth { action, id: id.clone(), source }
 }

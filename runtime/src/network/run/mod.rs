@@ -1,8 +1,9 @@
 //! Applies the desired state of the network to the kernel.
 //!
-//! - `network` contains the public calls.
-//! - `links` manages the bridge and the interface pairs. `link_remover` removes interface pairs in
-//!   the background.
+//! - `network` contains the public calls. `state` decides the order of the changes.
+//! - `bridges` manages the bridges and forwarding. `links` manages the host ends of interface pairs,
+//!   and `link_remover` removes them in the background. Both use `machine_links`.
+//! - `inside` configures the network namespace of a container.
 //! - `table` manages the nftables tables, and the rules in tables of other programs.
 //! - `reserved_ports` holds the sockets that reserve published ports. `relay` serves the ports on
 //!   IPv6 addresses.
@@ -10,11 +11,15 @@
 //! One lock protects the whole state of the network. The kernel has one lock for all changes of
 //! links and another one for all changes of tables, so several locks here would not be faster.
 
+mod bridges;
+mod inside;
 mod link_remover;
 mod links;
+mod machine_links;
 mod network;
 mod relay;
 mod reserved_ports;
+mod state;
 mod table;
 
 pub use network::{Network, NetworkConfig};

@@ -1,125 +1,262 @@
-//! The public calls of the network: addresses, interface pairs and published ports.
+//! The public calls of this component: networks, endpoints and published ports.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::BorrowedFd;
 
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use parking_lot::Mutex;
 
-use super::super::address::AddressPool;
-use super::super::bridge::Bridge;
-use super::super::conntrack::StaleConnections;
-use super::super::nftables::anti_spoofing::PortAddress;
-use super::super::ports::{PortKey, Ports, Publication, port_keys};
-use super::super::{Lease, NetworkError, disk};
-use super::links::{self, Links};
-use super::reserved_ports::ReservedPorts;
-use super::table::Table;
-use crate::container::{ContainerId, Protocol, PublishedPort};
+use super::super::ports::Publication;
+use super::super::{
+    DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, Lease, NetworkError, NetworkSpec, Subnet, bridge,
+};
+use super::inside::Inside;
+use super::machine_links::MachineLinks;
+use super::state::State;
+use crate::container::{ContainerId, PublishedPort};
 
-/// Names and addresses of the node-local network on this machine.
+/// Names and addresses of the default network on this machine.
 #[derive(Clone, Debug)]
 pub struct NetworkConfig {
     /// Name of the bridge, at most 15 bytes.
     pub bridge_name: String,
-    /// Address of the bridge and prefix length of the node-local network.
+    /// Address of the bridge and prefix length of the default network.
     pub bridge_address: Ipv4Net,
-    /// Name of the two nftables tables. Other programs must not use this name.
+    /// Name of the nftables tables. Other programs must not use this name.
     pub nft_table: String,
 }
 
-/// Manages the bridge, the addresses and the published ports of one node. Every call can block for
-/// a few milliseconds.
+impl NetworkConfig {
+    /// Returns the network for containers that name no other network.
+    #[must_use]
+    pub fn default_network(&self) -> NetworkSpec {
+        built_in(DEFAULT_NETWORK, self.bridge_name.clone(), self.bridge_address)
+    }
+
+    /// Returns the network that gives containers on overlay networks their default route and their
+    /// published ports. Its subnet has the size of the default network's and lies directly below it.
+    #[must_use]
+    pub fn gateway_network(&self) -> NetworkSpec {
+        let default = self.bridge_address;
+        let first = default.network().to_bits().wrapping_sub(default.hostmask().to_bits());
+        let address = Ipv4Net::new(first.into(), default.prefix_len()).unwrap_or(default);
+        let name: String = self.bridge_name.chars().take(12).chain("-gw".chars()).collect();
+        NetworkSpec { isolates_containers: true, ..built_in(GATEWAY_NETWORK, name, address) }
+    }
+}
+
+fn built_in(id: &str, bridge_name: String, address: Ipv4Net) -> NetworkSpec {
+    let ipv4 = Subnet { gateway: Some(address.addr().into()), ..Subnet::new(address.into()) };
+    NetworkSpec { id: id.into(), name: id.into(), ipv4, bridge_name: Some(bridge_name), ..NetworkSpec::default() }
+}
+
+/// Manages the networks, the endpoints and the published ports of one node. Every call can block
+/// for a few milliseconds.
 #[derive(Debug)]
 pub struct Network {
     config: NetworkConfig,
     state: Mutex<State>,
 }
 
-#[derive(Debug)]
-struct State {
-    pool: AddressPool,
-    ports: Ports,
-    reserved: ReservedPorts,
-    links: Links,
-    table: Table,
-    /// Whether the bridge and the tables should exist.
-    is_active: bool,
-    /// Whether the bridge and the tables were created or checked since the start of this daemon.
-    is_prepared: bool,
-    /// Whether the table and the forwarding settings match the current links.
-    is_settled: bool,
-    /// Containers that an earlier daemon has started. The set is empty after the first reconcile.
-    restored: BTreeSet<ContainerId>,
-}
-
+/// The calls for networks.
 impl Network {
-    /// Creates the state of the network. The bridge and the tables are created later, with the
-    /// first lease.
+    /// Creates the state of this component. The bridges and the tables are created later, when they
+    /// are first needed.
     #[must_use]
     pub fn new(config: NetworkConfig) -> Self {
         let state = Mutex::new(State::new(&config));
         Self { config, state }
     }
 
-    /// Leases a free address to container `id`. Returns the existing lease if the container already
-    /// has one. The first lease also creates the bridge and the tables.
-    ///
-    /// # Errors
-    /// Returns [`NetworkError::Exhausted`] if no address is free, or the error of the kernel.
-    pub fn lease(&self, id: &ContainerId) -> Result<Lease, NetworkError> {
-        let mut state = self.state.lock();
-        state.prepare(&self.config.bridge_name)?;
-        state.pool.lease(id)
+    /// Returns [`NetworkConfig::default_network`].
+    #[must_use]
+    pub fn default_network(&self) -> NetworkSpec {
+        self.config.default_network()
     }
 
-    /// Stores the lease of a container that an earlier daemon has started.
-    pub fn restore(&self, id: &ContainerId, lease: Lease) {
-        let mut state = self.state.lock();
-        state.pool.set_lease(id, lease);
-        state.restored.insert(id.clone());
-        state.is_active = true;
+    /// Returns [`NetworkConfig::gateway_network`].
+    #[must_use]
+    pub fn gateway_network(&self) -> NetworkSpec {
+        self.config.gateway_network()
     }
 
-    /// Creates the interface `eth0` with the leased address in `netns`, and switches on the
-    /// loopback interface in this namespace.
+    /// Creates a network now, and keeps it even while it has no endpoints. The call can be repeated,
+    /// and must be repeated after a restart of the daemon.
     ///
     /// # Errors
-    /// Returns the error of the kernel. In this case, the interface pair is removed.
-    pub fn attach(&self, id: &ContainerId, netns: BorrowedFd<'_>, lease: Lease) -> Result<(), NetworkError> {
-        // This step needs no lock, so other containers do not wait for it.
-        let inside = links::prepare_namespace(id, netns)?;
-        let made = self.state.lock().make_pair(id, netns, lease);
-        let result = made.and_then(|()| links::configure(id, inside, lease));
+    /// If the spec is invalid, or if the kernel refuses a change. Nothing of the network is left.
+    pub fn add_network(&self, spec: &NetworkSpec) -> Result<(), NetworkError> {
+        let mut state = self.state.lock();
+        state.add_network(spec)?;
+        state.endpoints.keep_network(&spec.id, true);
+        Ok(())
+    }
+
+    /// Removes a network. If it still has endpoints, it is removed after the last of them.
+    ///
+    /// # Errors
+    /// If the kernel refuses a change. The next reconcile tries again.
+    pub fn remove_network(&self, id: &str) -> Result<(), NetworkError> {
+        let mut state = self.state.lock();
+        state.endpoints.keep_network(id, id == DEFAULT_NETWORK);
+        state.remove_unused_networks()
+    }
+
+    /// Switches forwarding on, and lets the packets of an interface pass the machine's firewall.
+    /// The interface must be in the interface group of Skep. It need not exist yet.
+    ///
+    /// # Errors
+    /// If the kernel refuses a change.
+    pub fn allow_forwarding(&self, interface: &str) -> Result<(), NetworkError> {
+        self.state.lock().allow_forwarding(interface)
+    }
+
+    /// Returns the destinations of the machine's routes, except for default routes.
+    ///
+    /// # Errors
+    /// If the kernel does not answer.
+    pub fn machine_routes(&self) -> Result<Vec<IpNet>, NetworkError> {
+        MachineLinks::default().list(&bridge::list_routes(), bridge::parse_destination)
+    }
+
+    /// Repairs the bridges, the tables and the forwarding settings if they have changed.
+    ///
+    /// # Errors
+    /// If the kernel refuses a change.
+    pub fn reconcile(&self) -> Result<(), NetworkError> {
+        self.state.lock().reconcile()
+    }
+
+    /// Removes the bridges, the tables and all interface pairs, including those of an earlier daemon
+    /// with this configuration. Also removes all endpoints and ports.
+    ///
+    /// # Errors
+    /// If the kernel refuses a change. The other objects are removed nevertheless.
+    pub fn remove_all(&self) -> Result<(), NetworkError> {
+        let mut state = self.state.lock();
+        let removed = state.remove_all();
+        *state = State::new(&self.config);
+        removed
+    }
+}
+
+/// The calls for endpoints and ports.
+impl Network {
+    /// Adds endpoints to a container and chooses their addresses. Creates their networks if this
+    /// node does not have them yet.
+    ///
+    /// # Errors
+    /// If a spec is invalid, an address is in use or none is free, or the kernel refuses a change.
+    /// None of the endpoints is then added.
+    pub fn lease_endpoints(&self, id: &ContainerId, specs: &[EndpointSpec]) -> Result<Vec<Endpoint>, NetworkError> {
+        let mut state = self.state.lock();
+        let mut leased = Vec::new();
+        let result = specs.iter().try_for_each(|spec| {
+            state.add_network(&spec.network)?;
+            state.endpoints.lease(id, spec, specs).map(|endpoint| leased.push(endpoint))
+        });
+        if result.is_err() {
+            leased.iter().for_each(|endpoint| drop(state.endpoints.free(id, &endpoint.network().id)));
+        }
+        result.map(|()| leased)
+    }
+
+    /// Stores the endpoints of a container that an earlier daemon has started.
+    pub fn restore_endpoints(&self, id: &ContainerId, endpoints: &[Endpoint]) {
+        self.state.lock().restore(id, endpoints);
+    }
+
+    /// Creates the interfaces of leased endpoints in `netns`, and sets the default routes. Also
+    /// switches on the loopback interface in this namespace.
+    ///
+    /// # Errors
+    /// Returns the error of the kernel. In this case, the new interfaces are removed.
+    pub fn attach_endpoints(
+        &self,
+        id: &ContainerId,
+        netns: BorrowedFd<'_>,
+        new: &[Endpoint],
+    ) -> Result<(), NetworkError> {
+        let mut inside = Inside::enter(id, netns)?;
+        inside.switch_on_loopback()?;
+        let all = self.state.lock().endpoints.of(id).to_vec();
+        let is_old = |endpoint: &&Endpoint| new.iter().all(|new| new.interface != endpoint.interface);
+        let old: Vec<Endpoint> = all.iter().filter(is_old).cloned().collect();
+        let mut made = Vec::new();
+        let attached = new.iter().try_for_each(|endpoint| {
+            let name = self.state.lock().make_interface(id, netns, endpoint)?;
+            made.extend([name.clone(), endpoint.interface.clone()]);
+            inside.configure(endpoint, &name)
+        });
+        let result = attached.and_then(|()| inside.move_routes(&old, &all));
         if result.is_err() {
             // Return the original error, even if the cleanup fails, too.
-            let _ = self.state.lock().links.release(id);
+            made.iter().for_each(|name| drop(inside.remove(name)));
+            new.iter().for_each(|endpoint| drop(self.state.lock().release_interface(id, endpoint)));
+            let _ = inside.move_routes(&all, &old);
         }
         result
     }
 
-    /// Publishes `ports` of this machine for the container. Several containers can publish the same
-    /// port on the same address, and new connections are then distributed to all of them. Earlier
-    /// ports of container `id` are replaced. Returns the published ports. If `ports` contains port
-    /// 0, the result contains a free port instead.
+    /// Removes the endpoint of a container on one network, and moves the default routes to the other
+    /// endpoints. Does nothing if there is no such endpoint. The caller must move the published
+    /// ports first.
+    ///
+    /// # Errors
+    /// If the kernel refuses a change.
+    pub fn detach(&self, id: &ContainerId, netns: BorrowedFd<'_>, network_id: &str) -> Result<(), NetworkError> {
+        let before = self.state.lock().endpoints.of(id).to_vec();
+        let (leaving, after): (Vec<_>, Vec<_>) = before.iter().cloned().partition(|e| e.network().id == network_id);
+        let Some(endpoint) = leaving.first() else { return Ok(()) };
+        let mut inside = Inside::enter(id, netns)?;
+        inside.move_routes(&before, &after)?;
+        inside.remove(&endpoint.interface)?;
+        self.state.lock().release_endpoint(id, network_id)
+    }
+
+    /// Ends the lease of an endpoint that has no interface.
+    pub(crate) fn cancel_lease(&self, id: &ContainerId, network_id: &str) {
+        self.state.lock().endpoints.free(id, network_id);
+    }
+
+    /// Returns the containers that have lost an interface pair since the last call, for example
+    /// because somebody has deleted its host end. [`Self::reattach`] repairs them.
+    #[must_use]
+    pub fn take_damaged(&self) -> Vec<ContainerId> {
+        self.state.lock().take_damaged()
+    }
+
+    /// Creates the lost interface pairs of a container again.
+    ///
+    /// # Errors
+    /// Returns the error of the kernel.
+    pub fn reattach(&self, id: &ContainerId, netns: BorrowedFd<'_>) -> Result<(), NetworkError> {
+        let lost = self.state.lock().lost_endpoints(id);
+        if lost.is_empty() { Ok(()) } else { self.attach_endpoints(id, netns, &lost) }
+    }
+
+    /// Publishes `ports` of this machine for the container with this address. Several containers can
+    /// publish the same port on the same address, and new connections are then distributed to all of
+    /// them. Earlier ports of container `id` are replaced. Returns the published ports. If `ports`
+    /// contains port 0, the result contains a free port instead.
     ///
     /// # Errors
     /// If another process uses a port, if the machine does not have the requested address, or if
     /// the kernel refuses a change. After an error, the container keeps its earlier ports.
-    pub fn publish(
+    pub fn publish_at(
         &self,
         id: &ContainerId,
-        lease: Lease,
+        address: Ipv4Addr,
         ports: &[PublishedPort],
     ) -> Result<Vec<PublishedPort>, NetworkError> {
         let mut state = self.state.lock();
-        if let Some(taken) = ports.iter().find(|port| state.ports.is_taken(port, lease.address)) {
+        let own = state.ports.address(id).unwrap_or(address);
+        if let Some(taken) = ports.iter().find(|port| state.ports.is_taken(port, own)) {
             let address = taken.address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
             return Err(NetworkError::PortInUse { address, port: taken.published, protocol: taken.protocol });
         }
         let ports = state.reserved.reserve(ports)?;
-        state.publish(id, Some(Publication { address: lease.address, ports: ports.clone() }))?;
+        state.publish(id, Some(Publication { address, ports: ports.clone() }))?;
         Ok(ports)
     }
 
@@ -131,157 +268,60 @@ impl Network {
         self.state.lock().publish(id, None)
     }
 
-    /// Releases the ports, the interface pair and the address of container `id`. Does nothing if
-    /// the container is unknown. The interface pair is removed in the background.
+    /// Releases the ports, the interface pairs and the addresses of container `id`. Does nothing if
+    /// the container is unknown. The interface pairs are removed in the background.
     ///
     /// # Errors
     /// If the kernel refuses a change. The other resources of the container are released
     /// nevertheless.
     pub fn release(&self, id: &ContainerId) -> Result<(), NetworkError> {
-        let mut state = self.state.lock();
-        let unpublished = state.publish(id, None);
-        state.restored.remove(id);
-        // Release the address last. Otherwise, another container could get this address while a
-        // published port still leads to it.
-        let Some(lease) = state.pool.free(id) else { return unpublished };
-        let released = state.links.release(id).and_then(|port| {
-            port.map_or(Ok(()), |port| state.table.delete_port_address(PortAddress::new(port, lease.address)))
-        });
-        unpublished.and(released)
-    }
-
-    /// Repairs the bridge, the tables and the forwarding settings if they have changed.
-    ///
-    /// # Errors
-    /// If the kernel refuses a change.
-    pub fn reconcile(&self) -> Result<(), NetworkError> {
-        let mut state = self.state.lock();
-        if state.is_active { state.reconcile(&self.config.bridge_name) } else { Ok(()) }
-    }
-
-    /// Removes the bridge, the tables and all interface pairs, including those of an earlier daemon
-    /// with this configuration. Also removes all leases and ports.
-    ///
-    /// # Errors
-    /// If the kernel refuses a change. The other objects are removed nevertheless.
-    pub fn remove_all(&self) -> Result<(), NetworkError> {
-        let mut state = self.state.lock();
-        // Switch forwarding off before the rules that separate the interfaces are removed.
-        // Otherwise, the machine would be a router for a short time.
-        let links = state.links.remove_all();
-        let table = state.table.remove_all();
-        *state = State::new(&self.config);
-        table.and(links)
+        self.state.lock().release(id)
     }
 }
 
-impl State {
-    fn new(config: &NetworkConfig) -> Self {
-        let bridge = Bridge { name: config.bridge_name.clone(), address: config.bridge_address };
-        Self {
-            pool: AddressPool::new(config.bridge_address),
-            ports: Ports::default(),
-            reserved: ReservedPorts::default(),
-            table: Table::new(config.nft_table.clone(), &bridge),
-            links: Links::new(bridge),
-            is_active: false,
-            is_prepared: false,
-            is_settled: false,
-            restored: BTreeSet::new(),
-        }
+/// Shorter forms of the calls, for containers that have one endpoint on the default network.
+impl Network {
+    /// Leases a free address to container `id`.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Self::lease_endpoints`].
+    pub fn lease(&self, id: &ContainerId) -> Result<Lease, NetworkError> {
+        let spec = EndpointSpec { network: self.default_network(), ..EndpointSpec::default() };
+        let bridge = self.config.bridge_address;
+        let address = self.lease_endpoints(id, &[spec])?[0].ipv4;
+        Ok(Lease { address, prefix: bridge.prefix_len(), gateway: bridge.addr() })
     }
 
-    /// Creates the bridge and the tables for the first lease. Does not change existing tables until
-    /// all restored containers have published their ports. Otherwise, the rules of these ports
-    /// would be removed.
-    fn prepare(&mut self, bridge: &str) -> Result<(), NetworkError> {
-        if self.is_prepared {
-            return Ok(());
-        }
-        self.repair_links(bridge)?;
-        if self.restored.is_empty() {
-            self.repair_table()?;
-        }
-        (self.is_active, self.is_prepared) = (true, true);
-        Ok(())
+    /// Stores the lease of a container that an earlier daemon has started.
+    pub fn restore(&self, id: &ContainerId, lease: Lease) {
+        self.restore_endpoints(id, &[self.endpoint(lease)]);
     }
 
-    fn reconcile(&mut self, bridge: &str) -> Result<(), NetworkError> {
-        self.repair_links(bridge)?;
-        self.repair_table()?;
-        self.restored.clear();
-        self.is_prepared = true;
-        Ok(())
+    /// Creates the interface `eth0` with the leased address in `netns`.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Self::attach_endpoints`].
+    pub fn attach(&self, id: &ContainerId, netns: BorrowedFd<'_>, lease: Lease) -> Result<(), NetworkError> {
+        self.attach_endpoints(id, netns, &[self.endpoint(lease)])
     }
 
-    /// Repairs the bridge, and then its settings, because a new bridge has only the default
-    /// settings.
-    fn repair_links(&mut self, bridge: &str) -> Result<(), NetworkError> {
-        if self.links.changed()? {
-            self.is_settled = false;
-            self.links.repair()?;
-        }
-        disk::harden_interface(bridge)?;
-        disk::route_loopback(bridge)
+    /// Publishes `ports` for the leased address.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Self::publish_at`].
+    pub fn publish(
+        &self,
+        id: &ContainerId,
+        lease: Lease,
+        ports: &[PublishedPort],
+    ) -> Result<Vec<PublishedPort>, NetworkError> {
+        self.publish_at(id, lease.address, ports)
     }
 
-    /// Repairs the tables, and then the forwarding settings. In this order, forwarding is switched
-    /// on only after the table drops packets between other interfaces.
-    fn repair_table(&mut self) -> Result<(), NetworkError> {
-        if !self.is_settled {
-            self.table.restrict_forwarding(self.links.foreign_traffic()?.as_ref());
-        }
-        self.table.repair(&self.ports, || port_addresses(&self.links, &self.pool))?;
-        if !self.is_settled {
-            self.links.enable_forwarding()?;
-            self.is_settled = true;
-        }
-        Ok(())
+    /// Returns the endpoint that a lease stands for.
+    pub(crate) fn endpoint(&self, lease: Lease) -> Endpoint {
+        let spec = EndpointSpec { network: self.default_network(), ..EndpointSpec::default() };
+        let mac = bridge::hardware_address(lease.address);
+        Endpoint { spec, ipv4: lease.address, ipv6: None, mac, interface: "eth0".to_owned() }
     }
-
-    /// Creates the interface pair of a container. The address of the bridge port is stored in the
-    /// anti-spoofing table before the port is connected to the bridge. So even the first frame from
-    /// this port is checked.
-    fn make_pair(&mut self, id: &ContainerId, netns: BorrowedFd<'_>, lease: Lease) -> Result<(), NetworkError> {
-        let port = self.links.make_pair(id, netns, lease)?;
-        self.table
-            .add_port_address(PortAddress::new(port, lease.address), || port_addresses(&self.links, &self.pool))?;
-        self.links.connect(id, port)
-    }
-
-    /// Replaces the published ports of container `id` in memory and in the kernel, and frees unused
-    /// ports. The new ports must already be reserved. After an error, the container has its old
-    /// ports.
-    fn publish(&mut self, id: &ContainerId, publication: Option<Publication>) -> Result<(), NetworkError> {
-        let wanted = publication.iter().flat_map(port_keys);
-        let deferred = publication.is_some() && self.restored.contains(id);
-        let before = self.ports.set(id, publication.clone());
-        let touched: BTreeSet<PortKey> = before.iter().flat_map(port_keys).chain(wanted).collect();
-        let result = if deferred || touched.is_empty() { Ok(()) } else { self.table.update(&self.ports, &touched) };
-        if result.is_err() {
-            self.ports.set(id, before);
-            self.reserved.settle(&touched, &self.ports);
-            return result;
-        }
-        self.reserved.settle(&touched, &self.ports);
-        let stale = self.stale(before.as_ref(), publication.as_ref());
-        self.table.delete_connections(&stale)
-    }
-
-    /// Returns the connections that become stale when the published ports of a container change
-    /// from `before` to `after`. Only UDP connections become stale.
-    fn stale(&self, before: Option<&Publication>, after: Option<&Publication>) -> StaleConnections {
-        let is_udp = |key: &PortKey| key.protocol == Protocol::Udp;
-        let backends = before.into_iter().flat_map(Publication::backends).filter(|(key, _)| is_udp(key));
-        let removed_backends = backends.filter(|(key, backend)| !self.ports.has_backend(*key, *backend)).collect();
-        let is_new = |key: &PortKey| is_udp(key) && self.ports.backend_count(*key) == 1;
-        let new_ports = after.into_iter().flat_map(port_keys).filter(is_new).collect();
-        StaleConnections { removed_backends, new_ports }
-    }
-}
-
-/// Returns the address of each bridge port. Ports of released containers are not included, because
-/// they have no address any more.
-fn port_addresses(links: &Links, pool: &AddressPool) -> BTreeSet<PortAddress> {
-    links.ports().filter_map(|(id, port)| Some(PortAddress::new(port, pool.address(id)?))).collect()
 }

@@ -97,13 +97,16 @@ impl ReservedPorts {
 
     fn serve(&mut self, key: PortKey, backends: Vec<Backend>) {
         let reservation = match self.by_key.remove(&key) {
-            Some(Reservation::Socket(socket)) => match self.relay.serve(key.protocol, socket, backends) {
-                Ok(port) => Reservation::Relayed(port),
-                Err(error) => {
-                    tracing::warn!(port = key.port, %error, "a published port does not answer over IPv6");
-                    return;
+            Some(Reservation::Socket(socket)) => {
+                match socket.try_clone().and_then(|copy| self.relay.serve(key.protocol, copy, backends)) {
+                    Ok(port) => Reservation::Relayed(port),
+                    Err(error) => {
+                        tracing::warn!(port = key.port, %error, "a published port does not answer over IPv6");
+                        // The port stays reserved, and the next change of its backends tries again.
+                        Reservation::Socket(socket)
+                    }
                 }
-            },
+            }
             Some(Reservation::Relayed(port)) => {
                 port.set_backends(backends);
                 Reservation::Relayed(port)

@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, Instant};
 
-use super::super::bridge::Bridge;
+use super::super::bridge::{Bridge, FAMILY_IPV6};
 use super::super::conntrack::{self, StaleConnections};
 use super::super::forwarding::ForeignTraffic;
-use super::super::net::{Socket, is_missing};
+use super::super::net::{Socket, is_missing, is_unsupported};
 use super::super::netlink::Message;
-use super::super::nftables::anti_spoofing::{self, PortAddress};
+use super::super::netlink::wire::AF_INET;
+use super::super::nftables::anti_spoofing::{self, BRIDGE_FAMILY, OwnSet, PortAddress};
 use super::super::nftables::change::{self, Change};
 use super::super::nftables::rule::PortMap;
 use super::super::nftables::ruleset::{self, Chain};
@@ -25,36 +26,69 @@ use super::super::{NetworkError, disk, firewall};
 const LEGACY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Manages the tables, and remembers their last known state in the kernel.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Table {
     name: String,
-    bridge_name: String,
-    bridge: Bridge,
+    bridges: Vec<Bridge>,
+    /// Further interfaces that have rules in the machine's firewall.
+    allowed: BTreeSet<String>,
+    /// Interfaces whose rules must be removed from the machine's firewall.
+    forgotten: BTreeSet<String>,
+    foreign: Option<ForeignTraffic>,
+    /// Other bridges of the machine, or `None` if the machine is an IPv6 router.
+    foreign_ipv6: Option<BTreeSet<String>>,
     base_chains: BTreeMap<String, Chain>,
     socket: Option<Socket>,
     snapshot: Option<Snapshot>,
     /// The kernel's change counter for all tables at the time of `snapshot`.
     generation: u32,
     legacy_checked: Option<Instant>,
+    /// Whether the last repair succeeded, and the desired state has not changed since then.
+    is_repaired: bool,
     /// Whether the kernel lacks the module that is needed to restrict containers to their own
     /// addresses.
     lacks_bridge_filter: bool,
 }
 
 impl Table {
-    pub(super) fn new(name: String, bridge: &Bridge) -> Self {
-        let (base_chains, bridge_name) = (ruleset::base(bridge, None), bridge.name.clone());
-        Self {
-            name,
-            bridge_name,
-            bridge: bridge.clone(),
-            base_chains,
-            socket: None,
-            snapshot: None,
-            generation: 0,
-            legacy_checked: None,
-            lacks_bridge_filter: false,
+    pub(super) fn new(name: String) -> Self {
+        Self { name, ..Self::default() }
+    }
+
+    /// Replaces the bridges. The change takes effect at the next repair.
+    pub(super) fn set_bridges(&mut self, bridges: Vec<Bridge>) {
+        let old = std::mem::replace(&mut self.bridges, bridges);
+        self.forget(old.into_iter().map(|bridge| bridge.name).collect());
+        self.legacy_checked = None;
+        self.update_chains();
+    }
+
+    /// Lets the packets of an interface pass the machine's firewall, from the next repair on.
+    /// Returns `false` if they already pass it.
+    pub(super) fn allow(&mut self, interface: &str) -> bool {
+        let is_new = self.allowed.insert(interface.to_owned());
+        if is_new {
+            (self.is_repaired, self.legacy_checked) = (false, None);
         }
+        is_new
+    }
+
+    /// Makes the next repair remove the rules of these interfaces from the machine's firewall,
+    /// unless they are needed again by then.
+    pub(super) fn forget(&mut self, interfaces: Vec<String>) {
+        if !interfaces.is_empty() {
+            self.forgotten.extend(interfaces);
+            self.is_repaired = false;
+        }
+    }
+
+    fn update_chains(&mut self) {
+        (self.base_chains, self.is_repaired) = (ruleset::base(&self.bridges, self.foreign.as_ref()), false);
+    }
+
+    /// Returns the interfaces that need rules in the machine's firewall.
+    fn interfaces(&self) -> BTreeSet<String> {
+        self.bridges.iter().map(|bridge| &bridge.name).chain(&self.allowed).cloned().collect()
     }
 
     /// Repairs the tables. If no table has changed since the last call, this needs only one
@@ -64,20 +98,24 @@ impl Table {
         ports: &Ports,
         port_addresses: impl FnOnce() -> BTreeSet<PortAddress>,
     ) -> Result<(), NetworkError> {
-        if self.snapshot.is_none() || self.read_generation()? != self.generation {
+        if !self.is_repaired || self.snapshot.is_none() || self.read_generation()? != self.generation {
+            self.is_repaired = false;
             self.rebuild(ports)?;
             self.repair_port_addresses(&port_addresses())?;
+            self.repair_ipv6()?;
+            self.is_repaired = true;
         }
         self.repair_legacy()
     }
 
     /// Makes the table drop all packets between interfaces that do not belong to Skep, except for
     /// the traffic in `allowed`. If `allowed` is `None`, the table does not drop packets between
-    /// these interfaces. The change takes effect at the next repair.
-    pub(super) fn restrict_forwarding(&mut self, allowed: Option<&ForeignTraffic>) {
-        let base_chains = ruleset::base(&self.bridge, allowed);
-        if base_chains != self.base_chains {
-            (self.base_chains, self.snapshot) = (base_chains, None);
+    /// these interfaces. `ipv6` is the same for IPv6, and contains the allowed bridges. The change
+    /// takes effect at the next repair.
+    pub(super) fn restrict_forwarding(&mut self, allowed: Option<ForeignTraffic>, ipv6: Option<BTreeSet<String>>) {
+        if (&allowed, &ipv6) != (&self.foreign, &self.foreign_ipv6) {
+            (self.foreign, self.foreign_ipv6) = (allowed, ipv6);
+            self.update_chains();
         }
     }
 
@@ -129,26 +167,60 @@ impl Table {
     /// Removes the tables, and our rules in other tables.
     pub(super) fn remove_all(&mut self) -> Result<(), NetworkError> {
         (self.snapshot, self.legacy_checked) = (None, None);
-        // Create the table first, so that deleting it succeeds even if it did not exist.
-        let messages = [change::new_table(&self.name), change::delete_table(&self.name)].map(|m| (0, m));
-        self.send(&messages).map_err(|(_, source)| self.change_error("delete everything", source))?;
-        self.remove_port_addresses()?;
+        self.forgotten.extend(self.interfaces());
+        (self.bridges, self.allowed) = Default::default();
+        for family in [AF_INET, FAMILY_IPV6, BRIDGE_FAMILY] {
+            match self.replace(family, Vec::new(), &BTreeMap::new()) {
+                Err(error) if family == AF_INET || !is_unsupported(&error) => {
+                    return Err(self.change_error("delete everything", error));
+                }
+                _ => {}
+            }
+        }
         let chains = self.read()?;
         self.snapshot = None;
-        if firewall::has_forward_chain(&chains) {
-            self.change_firewall(firewall::remove)?;
+        self.repair_firewall(&chains)
+    }
+
+    /// Replaces the table of a family in one step by a table with these sets and chains. Without
+    /// chains, the table is removed.
+    fn replace(&mut self, family: u8, sets: Vec<Message>, chains: &BTreeMap<String, Chain>) -> io::Result<()> {
+        // Create the table first, so that deleting it succeeds even if it did not exist.
+        let mut messages = vec![change::new_table(&self.name), change::delete_table(&self.name)];
+        messages.extend((!chains.is_empty()).then(|| change::new_table(&self.name)));
+        messages.extend(sets);
+        let changes = change::diff_chains(chains, &Snapshot::default());
+        messages.extend(changes.iter().flat_map(|change| change::encode(&self.name, change, 0)));
+        self.send_all(messages.into_iter().map(|message| message.with_family(family)).collect())
+    }
+
+    /// Returns whether the table of a family has exactly the rules of these chains.
+    fn has_rules(&mut self, family: u8, chains: &BTreeMap<String, Chain>) -> bool {
+        let list = snapshot::list_rules(&self.name, None).with_family(family);
+        let found = self.socket().and_then(|s| s.list(&list, snapshot::parse_rule)).unwrap_or_default();
+        let mut found: Vec<_> =
+            found.into_iter().filter(|r| r.table == self.name).map(|r| (r.chain, r.comment)).collect();
+        found.sort_by(|one, other| one.0.cmp(&other.0));
+        let wanted = chains.iter().flat_map(|(name, chain)| chain.rules.iter().map(|rule| (name.clone(), rule.tag())));
+        wanted.eq(found)
+    }
+
+    fn repair_ipv6(&mut self) -> Result<(), NetworkError> {
+        let chains = ruleset::ipv6(&self.bridges, self.foreign_ipv6.as_ref());
+        if self.has_rules(FAMILY_IPV6, &chains) {
+            return Ok(());
         }
-        disk::remove_legacy(&self.bridge_name).map_err(|source| self.firewall_error(source))
+        self.replace(FAMILY_IPV6, Vec::new(), &chains).map_err(|source| self.change_error("set the IPv6 rules", source))
     }
 
     /// Updates the anti-spoofing table if it does not contain exactly the ports and addresses in
     /// `wanted`.
     fn repair_port_addresses(&mut self, wanted: &BTreeSet<PortAddress>) -> Result<(), NetworkError> {
-        if self.has_port_addresses(wanted) {
+        let chains = anti_spoofing::chains(&self.bridges);
+        if self.has_rules(BRIDGE_FAMILY, &chains) && self.read_port_addresses().is_ok_and(|found| found == *wanted) {
             return Ok(());
         }
-        let messages = anti_spoofing::replace(&self.name, &self.bridge, wanted);
-        match self.send_all(messages) {
+        match self.replace(BRIDGE_FAMILY, anti_spoofing::new_sets(&self.name, wanted), &chains) {
             Err(error) if is_unsupported(&error) => {
                 if !std::mem::replace(&mut self.lacks_bridge_filter, true) {
                     tracing::warn!(%error, "the kernel cannot filter frames on bridges, so a container can use the addresses of other containers");
@@ -159,45 +231,37 @@ impl Table {
         }
     }
 
-    fn has_port_addresses(&mut self, wanted: &BTreeSet<PortAddress>) -> bool {
-        let (rules, elements) =
-            (anti_spoofing::list_own_rules(&self.name), anti_spoofing::list_port_addresses(&self.name));
-        let Ok(rules) = self.socket().and_then(|s| s.list(&rules, snapshot::parse_rule)) else { return false };
-        let found =
-            self.socket().and_then(|s| s.list(&elements, |body| Some(anti_spoofing::parse_port_addresses(body))));
-        let Ok(found) = found else { return false };
-        let tags: Vec<String> = rules.into_iter().filter(|r| r.table == self.name).map(|r| r.comment).collect();
-        tags == anti_spoofing::tags(&self.bridge) && found.into_iter().flatten().collect::<BTreeSet<_>>() == *wanted
+    fn read_port_addresses(&mut self) -> io::Result<BTreeSet<PortAddress>> {
+        let mut found = BTreeSet::new();
+        for set in OwnSet::ALL {
+            let list = anti_spoofing::list_port_addresses(&self.name, set);
+            let parse = |body: &[u8]| Some(anti_spoofing::parse_port_addresses(set, body));
+            found.extend(self.socket()?.list(&list, parse)?.into_iter().flatten());
+        }
+        Ok(found)
     }
 
-    /// Adds a bridge port and its address to the anti-spoofing table. If the table is missing,
+    /// Adds a bridge port and its addresses to the anti-spoofing table. If the table is missing,
     /// creates it again with all ports from `all`.
-    pub(super) fn add_port_address(
+    pub(super) fn add_port_addresses(
         &mut self,
-        port_address: PortAddress,
+        port_addresses: &[PortAddress],
         all: impl FnOnce() -> BTreeSet<PortAddress>,
     ) -> Result<(), NetworkError> {
-        let message = anti_spoofing::add(&self.name, port_address);
-        if !self.lacks_bridge_filter && self.send_all(vec![message]).is_err() {
+        let messages = anti_spoofing::add(&self.name, port_addresses);
+        if !self.lacks_bridge_filter && self.send_all(messages).is_err() {
             return self.repair_port_addresses(&all());
         }
         Ok(())
     }
 
-    /// Removes a bridge port and its address from the anti-spoofing table. Does nothing if the
+    /// Removes a bridge port and its addresses from the anti-spoofing table. Does nothing if the
     /// table does not contain this port.
-    pub(super) fn delete_port_address(&mut self, port_address: PortAddress) -> Result<(), NetworkError> {
-        match self.send_all(vec![anti_spoofing::delete(&self.name, port_address)]) {
+    pub(super) fn delete_port_addresses(&mut self, port_addresses: &[PortAddress]) -> Result<(), NetworkError> {
+        match self.send_all(anti_spoofing::delete(&self.name, port_addresses)) {
             Err(error) if !is_missing(&error) && !is_unsupported(&error) => {
                 Err(self.change_error("remove the address of a container", error))
             }
-            _ => Ok(()),
-        }
-    }
-
-    fn remove_port_addresses(&mut self) -> Result<(), NetworkError> {
-        match self.send_all(anti_spoofing::remove(&self.name).into()) {
-            Err(error) if !is_unsupported(&error) => Err(self.change_error("delete everything", error)),
             _ => Ok(()),
         }
     }
@@ -245,7 +309,7 @@ impl Table {
     /// Reads the table again, and returns the chains of all tables. Reads the change counter first,
     /// so that the next call notices changes that happened during the read.
     fn read(&mut self) -> Result<Vec<ListedChain>, NetworkError> {
-        self.snapshot = None;
+        (self.snapshot, self.is_repaired) = (None, false);
         self.generation = self.read_generation()?;
         let table = self.name.clone();
         let chains = self.list(&snapshot::list_chains(), snapshot::parse_chain)?;
@@ -271,15 +335,35 @@ impl Table {
         found.map(Option::unwrap_or_default).map_err(|source| NetworkError::ReadTable { table, source })
     }
 
+    /// Updates our rules in the machine's firewall. `chains` are the chains of the IPv4 family.
     fn repair_firewall(&mut self, chains: &[ListedChain]) -> Result<(), NetworkError> {
-        if firewall::has_forward_chain(chains) { self.change_firewall(firewall::repair) } else { Ok(()) }
+        let wanted = self.interfaces();
+        let unwanted: Vec<String> = self.forgotten.difference(&wanted).cloned().collect();
+        if firewall::has_forward_chain(chains) {
+            self.change_firewall(AF_INET, wanted.iter().cloned().collect(), &unwanted)?;
+        }
+        let with_ipv6 = self.bridges.iter().filter(|bridge| bridge.subnets.len() > 1);
+        let with_ipv6: Vec<String> = with_ipv6.map(|bridge| bridge.name.clone()).collect();
+        if !with_ipv6.is_empty() || !unwanted.is_empty() {
+            let chains = self.list(&snapshot::list_chains().with_family(FAMILY_IPV6), snapshot::parse_chain)?;
+            if firewall::has_forward_chain(&chains) {
+                self.change_firewall(FAMILY_IPV6, with_ipv6, &unwanted)?;
+            }
+        }
+        unwanted.iter().try_for_each(|name| disk::remove_legacy(name).map_err(firewall_error(name)))?;
+        self.forgotten.clear();
+        Ok(())
     }
 
-    fn change_firewall(&mut self, plan: fn(&[snapshot::ListedRule], &str) -> Vec<Message>) -> Result<(), NetworkError> {
-        let list = snapshot::list_rules(firewall::TABLE, Some(firewall::CHAIN));
+    fn change_firewall(&mut self, family: u8, wanted: Vec<String>, unwanted: &[String]) -> Result<(), NetworkError> {
+        let list = snapshot::list_rules(firewall::TABLE, Some(firewall::CHAIN)).with_family(family);
         let rules = self.list(&list, snapshot::parse_rule)?;
-        let messages: Vec<_> = plan(&rules, &self.bridge_name).into_iter().map(|m| (0, m)).collect();
-        self.send(&messages).map_err(|(_, source)| self.firewall_error(source))
+        let added = wanted.iter().map(|name| (name, firewall::repair(&rules, name)));
+        for (name, messages) in added.chain(unwanted.iter().map(|name| (name, firewall::remove(&rules, name)))) {
+            let messages = messages.into_iter().map(|message| message.with_family(family)).collect();
+            self.send_all(messages).map_err(firewall_error(name))?;
+        }
+        Ok(())
     }
 
     fn repair_legacy(&mut self) -> Result<(), NetworkError> {
@@ -288,7 +372,7 @@ impl Table {
             return Ok(());
         }
         self.legacy_checked = Some(now);
-        disk::repair_legacy(&self.bridge_name).map_err(|source| self.firewall_error(source))
+        self.interfaces().iter().try_for_each(|name| disk::repair_legacy(name).map_err(firewall_error(name)))
     }
 
     fn list<T>(&mut self, message: &Message, parse: fn(&[u8]) -> Option<T>) -> Result<Vec<T>, NetworkError> {
@@ -300,10 +384,6 @@ impl Table {
         NetworkError::ChangeTable { change: change.to_owned(), table: self.name.clone(), source }
     }
 
-    fn firewall_error(&self, source: io::Error) -> NetworkError {
-        NetworkError::Firewall { bridge: self.bridge_name.clone(), source }
-    }
-
     fn socket(&mut self) -> io::Result<&mut Socket> {
         if self.socket.is_none() {
             self.socket = Some(Socket::open(Family::Netfilter)?);
@@ -312,8 +392,6 @@ impl Table {
     }
 }
 
-/// Returns whether the error means that the kernel does not support tables of the bridge family. In
-/// many distributions, they need a separate module.
-fn is_unsupported(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT | libc::ENOENT | libc::EPROTONOSUPPORT))
+fn firewall_error(bridge: &str) -> impl FnOnce(io::Error) -> NetworkError {
+    move |source| NetworkError::Firewall { bridge: bridge.to_owned(), source }
 }

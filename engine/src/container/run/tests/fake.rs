@@ -222,6 +222,7 @@ impl Machine for FakeMachine {
             paused: false,
             pid: Some(7),
             address: None,
+            endpoints: Vec::new(),
             created_ms: self.world.now_ms(),
             started_ms: None,
             ports: Vec::new(),

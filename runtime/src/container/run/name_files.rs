@@ -1,0 +1,54 @@
+//! Changes `/etc/hosts` and `/etc/resolv.conf` of a container that already exists.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, fstatfs, openat, openat2};
+
+use super::create::is_alive;
+use super::registry::Container;
+use crate::rootfs::targets;
+
+/// Maximum size of a file in bytes. A larger file is not changed.
+const FILE_MAX: u64 = 1 << 20;
+
+/// The type of a filesystem in memory. *Source:* statfs(2).
+const TMPFS: u64 = 0x0102_1994;
+
+/// Replaces the text of a generated file. Does nothing if the user has mounted another file there,
+/// or if the file is read-only. An error is only logged, because the container may have replaced the
+/// file on purpose.
+pub(super) fn edit(container: &Container, path: &str, change: impl FnOnce(String) -> String) {
+    let spec = &container.record.spec;
+    if spec.read_only || targets::is_covered(&spec.mounts, path) {
+        return;
+    }
+    let edited = open(container, path).and_then(|mut file| {
+        let mut text = String::new();
+        (&mut file).take(FILE_MAX).read_to_string(&mut text)?;
+        let text = change(text);
+        file.write_all_at(text.as_bytes(), 0)?;
+        file.set_len(text.len() as u64)
+    });
+    if let Err(error) = edited {
+        tracing::warn!(container.id = %container.id, path, %error, "a file for name resolution cannot be updated");
+    }
+}
+
+/// Opens a generated file. The container could have replaced it with a link or a device. So the
+/// kernel resolves the path within the container's root, and the file is checked before it is opened.
+fn open(container: &Container, path: &str) -> io::Result<File> {
+    let init = container.live_state.lock().init.ok_or(io::ErrorKind::NotFound)?;
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let root = openat(CWD, format!("/proc/{}/root", init.pid), flags | OFlags::DIRECTORY, Mode::empty())?;
+    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+    let found = File::from(openat2(&root, path, flags, Mode::empty(), resolve)?);
+    let metadata = found.metadata()?;
+    let is_in_memory = i128::from(fstatfs(&found)?.f_type) == i128::from(TMPFS);
+    if !is_alive(init) || !metadata.is_file() || metadata.len() > FILE_MAX || !is_in_memory {
+        return Err(io::Error::other("it is not the generated file"));
+    }
+    OpenOptions::new().read(true).write(true).open(format!("/proc/self/fd/{}", found.as_raw_fd()))
+}

@@ -1,0 +1,267 @@
+//! Stores the networks of this node and the endpoints of its containers. The desired state of the
+//! bridges and of the tables is computed from this data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use super::address::AddressPool;
+use super::bridge::{Bridge, hardware_address};
+use super::{Endpoint, EndpointSpec, NetworkError, NetworkSpec};
+use crate::container::ContainerId;
+
+/// A network that this node has.
+#[derive(Debug)]
+struct KnownNetwork {
+    spec: NetworkSpec,
+    ipv4: AddressPool,
+    ipv6: Option<AddressPool>,
+    /// The hardware address of each endpoint.
+    macs: BTreeSet<[u8; 6]>,
+    /// Whether the network stays even if it has no endpoints.
+    is_kept: bool,
+}
+
+/// All networks and endpoints of this node.
+#[derive(Debug, Default)]
+pub(crate) struct EndpointTable {
+    networks: BTreeMap<String, KnownNetwork>,
+    containers: BTreeMap<ContainerId, Vec<Endpoint>>,
+}
+
+impl EndpointTable {
+    /// Creates a table with one network, which stays even if it has no endpoints.
+    pub(crate) fn with_kept(spec: &NetworkSpec) -> Self {
+        let mut table = Self::default();
+        table.network(spec).is_kept = true;
+        table
+    }
+
+    /// Adds a network. Returns `false` if the node already has a network with this id.
+    pub(crate) fn add_network(&mut self, spec: &NetworkSpec) -> Result<bool, NetworkError> {
+        if self.networks.contains_key(&spec.id) {
+            return Ok(false);
+        }
+        spec.check()?;
+        let name = Bridge::of(spec).map(|bridge| bridge.name);
+        if let Some(other) = self.bridges().into_iter().find(|other| Some(&other.name) == name.as_ref()) {
+            let reason = format!("another network has the bridge {}; use another name", other.name);
+            return Err(NetworkError::Invalid { network: spec.name.clone(), reason });
+        }
+        self.network(spec);
+        Ok(true)
+    }
+
+    /// Decides whether a network stays when it has no endpoints.
+    pub(crate) fn keep_network(&mut self, id: &str, is_kept: bool) {
+        self.networks.get_mut(id).into_iter().for_each(|network| network.is_kept = is_kept);
+    }
+
+    /// Removes the networks that have no endpoints and are not kept. Returns whether there were any.
+    pub(crate) fn remove_unused(&mut self) -> bool {
+        let before = self.networks.len();
+        self.networks.retain(|_, network| network.is_kept || !network.macs.is_empty());
+        self.networks.len() < before
+    }
+
+    /// Returns the desired state of all bridges.
+    pub(crate) fn bridges(&self) -> Vec<Bridge> {
+        self.networks.values().filter_map(|network| Bridge::of(&network.spec)).collect()
+    }
+
+    /// Returns the endpoints of a container, oldest first.
+    pub(crate) fn of(&self, id: &ContainerId) -> &[Endpoint] {
+        self.containers.get(id).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns all endpoints, each with its container.
+    pub(crate) fn all(&self) -> impl Iterator<Item = (&ContainerId, &Endpoint)> {
+        self.containers.iter().flat_map(|(id, endpoints)| endpoints.iter().map(move |endpoint| (id, endpoint)))
+    }
+
+    /// Adds an endpoint to a container, and chooses its addresses and its interface name. The
+    /// endpoints in `later` will follow, so their interface names are not chosen. After an error,
+    /// nothing is leased.
+    pub(crate) fn lease(
+        &mut self,
+        id: &ContainerId,
+        spec: &EndpointSpec,
+        later: &[EndpointSpec],
+    ) -> Result<Endpoint, NetworkError> {
+        spec.check()?;
+        let conflict = |reason| NetworkError::Conflict { network: spec.network.name.clone(), reason };
+        if self.of(id).iter().any(|endpoint| endpoint.network().id == spec.network.id) {
+            return Err(conflict("the container is already connected to it".to_owned()));
+        }
+        let interface = self.interface(id, spec, later).map_err(conflict)?;
+        let network = self.network(&spec.network);
+        let ipv4 = take::<4, Ipv4Addr>(&mut network.ipv4, spec.ipv4.map(IpAddr::V4), &spec.network)?;
+        let mut endpoint = Endpoint {
+            spec: spec.clone(),
+            ipv4,
+            ipv6: None,
+            mac: spec.mac.unwrap_or(hardware_address(ipv4)),
+            interface,
+        };
+        if let Err(error) = network.complete(&mut endpoint) {
+            endpoint.addresses().for_each(|address| network.free(address));
+            return Err(error);
+        }
+        self.containers.entry(id.clone()).or_default().push(endpoint.clone());
+        Ok(endpoint)
+    }
+
+    /// Stores an endpoint that an earlier daemon has leased. Returns whether its network is new.
+    pub(crate) fn restore(&mut self, id: &ContainerId, endpoint: Endpoint) -> bool {
+        let is_new = !self.networks.contains_key(&endpoint.network().id);
+        self.free(id, &endpoint.network().id);
+        let network = self.network(endpoint.network());
+        network.ipv4.restore(endpoint.ipv4.into());
+        if let (Some(pool), Some(address)) = (&mut network.ipv6, endpoint.ipv6) {
+            pool.restore(address.into());
+        }
+        network.macs.insert(endpoint.mac);
+        self.containers.entry(id.clone()).or_default().push(endpoint);
+        is_new
+    }
+
+    /// Removes and returns the endpoint of a container on a network.
+    pub(crate) fn free(&mut self, id: &ContainerId, network_id: &str) -> Option<Endpoint> {
+        let endpoints = self.containers.get_mut(id)?;
+        let endpoint = endpoints.remove(endpoints.iter().position(|endpoint| endpoint.network().id == network_id)?);
+        if endpoints.is_empty() {
+            self.containers.remove(id);
+        }
+        let network = self.networks.get_mut(network_id)?;
+        endpoint.addresses().for_each(|address| network.free(address));
+        network.macs.remove(&endpoint.mac);
+        Some(endpoint)
+    }
+
+    /// Returns a network, and adds it first if it is unknown.
+    fn network(&mut self, spec: &NetworkSpec) -> &mut KnownNetwork {
+        self.networks.entry(spec.id.clone()).or_insert_with(|| KnownNetwork {
+            spec: spec.clone(),
+            ipv4: AddressPool::new(&spec.ipv4),
+            ipv6: spec.ipv6.as_ref().map(AddressPool::new),
+            macs: BTreeSet::new(),
+            is_kept: false,
+        })
+    }
+
+    fn interface(&self, id: &ContainerId, spec: &EndpointSpec, later: &[EndpointSpec]) -> Result<String, String> {
+        let is_used = |name: &String| self.of(id).iter().any(|endpoint| endpoint.interface == *name);
+        let is_wanted = |name: &String| later.iter().any(|spec| spec.interface.as_ref() == Some(name));
+        match &spec.interface {
+            Some(name) if is_used(name) => Err(format!("the container already has an interface {name}")),
+            Some(name) => Ok(name.clone()),
+            None => {
+                let mut names = (0..u32::MAX).map(|number| format!("eth{number}"));
+                names.find(|name| !is_used(name) && !is_wanted(name)).ok_or_else(|| "no interface name is free".into())
+            }
+        }
+    }
+}
+
+impl KnownNetwork {
+    /// Leases the IPv6 address and the hardware address of an endpoint.
+    fn complete(&mut self, endpoint: &mut Endpoint) -> Result<(), NetworkError> {
+        if let Some(pool) = &mut self.ipv6 {
+            endpoint.ipv6 = Some(take::<16, Ipv6Addr>(pool, endpoint.spec.ipv6.map(IpAddr::V6), &self.spec)?);
+        }
+        let is_of_bridge = Bridge::of(&self.spec).is_some_and(|bridge| bridge.mac() == endpoint.mac);
+        if is_of_bridge || !self.macs.insert(endpoint.mac) {
+            let reason = "another interface on it has the same MAC address; use another one".to_owned();
+            return Err(NetworkError::Conflict { network: self.spec.name.clone(), reason });
+        }
+        Ok(())
+    }
+
+    fn free(&mut self, address: IpAddr) {
+        match (address, &mut self.ipv6) {
+            (IpAddr::V6(_), Some(pool)) => pool.free(address),
+            _ => self.ipv4.free(address),
+        }
+    }
+}
+
+/// Leases the address `wanted`, or any free address. An address of the pool has `N` bytes.
+fn take<const N: usize, A: From<[u8; N]>>(
+    pool: &mut AddressPool,
+    wanted: Option<IpAddr>,
+    network: &NetworkSpec,
+) -> Result<A, NetworkError> {
+    let network = || network.name.clone();
+    let address = match wanted {
+        Some(address) if pool.take(address) => Some(address),
+        Some(address) => {
+            let reason = format!("the address {address} is already in use; use another one");
+            return Err(NetworkError::Conflict { network: network(), reason });
+        }
+        None => pool.lease(),
+    };
+    let bytes = address.and_then(|address| super::bridge::octets(address).try_into().ok());
+    bytes.map(A::from).ok_or_else(|| NetworkError::Exhausted { network: network() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::spec::tests::network;
+    use super::*;
+
+    fn id(n: usize) -> ContainerId {
+        ContainerId::new(format!("c{n}")).unwrap()
+    }
+
+    fn on(id: &str, gateway: &str) -> EndpointSpec {
+        EndpointSpec { network: network(id, gateway), ..EndpointSpec::default() }
+    }
+
+    #[test]
+    fn ten_thousand_containers_pass_through_one_small_subnet() {
+        let (mut table, spec) = (EndpointTable::default(), on("a", "10.9.0.1/24"));
+        for n in 0..10_000 {
+            assert!(n < 253 || table.free(&id(n - 253), "a").is_some());
+            table.lease(&id(n), &spec, &[]).unwrap();
+        }
+        assert!(matches!(table.lease(&id(0), &spec, &[]), Err(NetworkError::Exhausted { .. })));
+    }
+
+    #[test]
+    fn refused_endpoint_keeps_no_address() {
+        let (mut table, spec) = (EndpointTable::default(), on("a", "10.9.0.1/24"));
+        let first = table.lease(&id(0), &spec, &[]).unwrap();
+        let fixed = EndpointSpec { ipv4: Some([10, 9, 0, 7].into()), ..spec.clone() };
+        for (bad, reason) in [
+            (EndpointSpec { mac: Some(first.mac), ..fixed.clone() }, "same MAC address"),
+            (EndpointSpec { ipv4: Some(first.ipv4), ..spec.clone() }, "already in use"),
+            (EndpointSpec { ipv4: Some([10, 9, 0, 1].into()), ..spec.clone() }, "already in use"),
+            (EndpointSpec { ipv4: Some([10, 8, 0, 2].into()), ..spec.clone() }, "none of its subnets"),
+        ] {
+            let error = table.lease(&id(1), &bad, &[]).unwrap_err().to_string();
+            assert!(error.contains(reason), "{error}");
+        }
+        assert!(table.lease(&id(0), &fixed, &[]).unwrap_err().to_string().contains("already connected"));
+        table.lease(&id(1), &fixed, &[]).unwrap();
+    }
+
+    #[test]
+    fn chosen_interface_name_leaves_room_for_the_wanted_names() {
+        let mut table = EndpointTable::default();
+        let named = EndpointSpec { interface: Some("eth0".into()), ..on("b", "10.2.0.1/24") };
+        let specs = [on("a", "10.1.0.1/24"), named, on("c", "10.3.0.1/24")];
+        let names: Vec<_> = specs.iter().map(|spec| table.lease(&id(0), spec, &specs).unwrap().interface).collect();
+        assert_eq!(names, ["eth1", "eth0", "eth2"]);
+    }
+
+    #[test]
+    fn network_stays_while_it_is_kept_or_has_an_endpoint() {
+        let (mut table, spec) = (EndpointTable::default(), on("a", "10.9.0.1/24"));
+        table.lease(&id(0), &spec, &[]).unwrap();
+        assert!(!table.remove_unused());
+        table.keep_network("a", true);
+        table.free(&id(0), "a");
+        assert!(!table.remove_unused());
+        table.keep_network("a", false);
+        assert!(table.remove_unused() && table.bridges().is_empty());
+    }
+}

@@ -1,0 +1,278 @@
+//! Creates, repairs and removes the bridges, and switches forwarding on for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+
+use super::super::bridge::{self, Bridge, MTU_DEFAULT};
+use super::super::forwarding::{self, ForeignTraffic};
+use super::super::link::{self, Link};
+use super::super::net::ChangeListener;
+use super::super::netlink::wire::{
+    RTMGRP_IPV4_IFADDR, RTMGRP_IPV4_NETCONF, RTMGRP_IPV4_ROUTE, RTMGRP_IPV6_IFADDR, RTMGRP_LINK,
+};
+use super::super::{NetworkError, disk, veth};
+use super::link_remover;
+use super::machine_links::MachineLinks;
+
+/// Maximum number of steps in one repair of a bridge. Six steps are enough to create a bridge: five
+/// changes and a final check. If more than eight are needed, another program probably reverts the
+/// changes, so the repair stops and the next reconcile tries again.
+const REPAIR_STEPS: u32 = 8;
+
+/// A bridge that exists in the kernel.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FoundBridge {
+    pub(super) index: u32,
+    /// Maximum packet length for new interface pairs.
+    pub(super) mtu: u32,
+}
+
+/// The bridges of this node.
+#[derive(Debug)]
+pub(super) struct Bridges {
+    /// Name of the default network's bridge. The aliases of the other bridges contain it.
+    main: String,
+    wanted: Vec<Bridge>,
+    found: BTreeMap<String, FoundBridge>,
+    /// The reason why a bridge is not in `found`.
+    failures: BTreeMap<String, NetworkError>,
+    /// Names of removed bridges that may still have rules in the machine's firewall.
+    removed: Vec<String>,
+    kernel: MachineLinks,
+    listener: Option<ChangeListener>,
+    needs_repair: bool,
+    /// All interfaces that the machine had at the last repair, except the loopback interface and
+    /// the interface pairs of containers.
+    others: Vec<Link>,
+    /// Interfaces that forwarded packets before this component switched forwarding on.
+    before: Option<BTreeSet<String>>,
+    /// Whether the machine forwarded no IPv6 packets before a network needed this. `None` while no
+    /// network needs it.
+    was_ipv6_off: Option<bool>,
+}
+
+impl Bridges {
+    pub(super) fn new(main: String) -> Self {
+        Self {
+            main,
+            wanted: Vec::new(),
+            found: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            removed: Vec::new(),
+            kernel: MachineLinks::default(),
+            listener: None,
+            needs_repair: true,
+            others: Vec::new(),
+            before: None,
+            was_ipv6_off: None,
+        }
+    }
+
+    /// Replaces the desired state. The next repair applies it.
+    pub(super) fn want(&mut self, bridges: Vec<Bridge>) {
+        (self.wanted, self.needs_repair) = (bridges, true);
+    }
+
+    /// Returns a bridge, or `None` if the last repair could not create it.
+    pub(super) fn found(&self, name: &str) -> Option<FoundBridge> {
+        self.found.get(name).copied()
+    }
+
+    /// Returns the error of the last repair for a bridge, or for any bridge if `name` is `None`.
+    pub(super) fn take_failure(&mut self, name: Option<&str>) -> Result<(), NetworkError> {
+        let failure = match name {
+            Some(name) => self.failures.remove(name),
+            None => self.failures.pop_first().map(|(_, error)| error),
+        };
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// Returns the names of the bridges that were removed since the last call.
+    pub(super) fn take_removed(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.removed)
+    }
+
+    /// Returns whether links, addresses or routes may have changed since the last repair. The first
+    /// call starts to listen for changes.
+    pub(super) fn changed(&mut self) -> Result<bool, NetworkError> {
+        if self.listener.is_none() {
+            let groups =
+                RTMGRP_LINK | RTMGRP_IPV4_IFADDR | RTMGRP_IPV4_NETCONF | RTMGRP_IPV4_ROUTE | RTMGRP_IPV6_IFADDR;
+            self.listener = Some(ChangeListener::open(groups).map_err(|source| NetworkError::Socket { source })?);
+        }
+        self.needs_repair |= self.listener.as_ref().is_some_and(ChangeListener::changed);
+        Ok(self.needs_repair)
+    }
+
+    /// Creates or repairs the wanted bridges, and removes all others. Returns all interfaces of the
+    /// machine. A bridge that cannot be repaired does not affect the others, see
+    /// [`Self::take_failure`].
+    pub(super) fn repair(&mut self) -> Result<Vec<Link>, NetworkError> {
+        self.needs_repair = true;
+        let mut links = self.kernel.list(&link::list(), link::parse)?;
+        self.remove_unwanted(&mut links)?;
+        let mtu = self.kernel.mtu().unwrap_or(MTU_DEFAULT);
+        let mut addresses = self.kernel.list(&bridge::list_all_addresses(), bridge::parse_any_address)?;
+        (self.found, self.failures) = Default::default();
+        for want in self.wanted.clone() {
+            let have = links.iter().position(|link| link.name == want.name).map(|at| links.remove(at));
+            match self.repair_one(&want, have.clone(), &mut addresses, want.mtu(mtu)) {
+                Ok(link) => {
+                    self.found.insert(want.name.clone(), FoundBridge { index: link.index, mtu: want.mtu(mtu) });
+                    links.push(link);
+                }
+                Err(error) => {
+                    self.failures.insert(want.name, error);
+                    links.extend(have);
+                }
+            }
+        }
+        self.others = links.iter().filter(|link| is_other(link)).cloned().collect();
+        self.needs_repair = !self.failures.is_empty();
+        Ok(links)
+    }
+
+    fn repair_one(
+        &mut self,
+        want: &Bridge,
+        mut have: Option<Link>,
+        addresses: &mut Vec<(u32, IpAddr)>,
+        mtu: u32,
+    ) -> Result<Link, NetworkError> {
+        let has_mark = want.routes_ipv6() && self.was_ipv6_off == Some(true);
+        let alias = (want.name != self.main).then(|| bridge::alias(&self.main, has_mark));
+        for _ in 0..REPAIR_STEPS {
+            if let Some(have) = &have {
+                let is_ours = alias.is_none() || have.group == bridge::GROUP || bridge::belongs_to(have, &self.main);
+                if have.kind != "bridge" || !is_ours {
+                    return Err(NetworkError::NameTaken { bridge: want.name.clone() });
+                }
+                disk::configure_bridge(want)?;
+            }
+            match (bridge::next_change((want, alias.as_deref()), have.as_ref(), addresses, mtu), have) {
+                (Some(step), _) => self.kernel.change(step.action, &want.name, &step.message)?,
+                (None, Some(have)) => return self.repair_route(want, have.index).map(|()| have),
+                (None, None) => break,
+            }
+            have = self.kernel.get(&want.name)?;
+            *addresses = self.kernel.list(&bridge::list_all_addresses(), bridge::parse_any_address)?;
+        }
+        let source = io::Error::other("another program keeps changing it");
+        Err(NetworkError::Bridge { action: "set up", bridge: want.name.clone(), source })
+    }
+
+    /// Adds the route to the subnet of a bridge if somebody has deleted it.
+    fn repair_route(&mut self, want: &Bridge, index: u32) -> Result<(), NetworkError> {
+        let Some(message) = bridge::subnet_route(want, index) else { return Ok(()) };
+        match self.kernel.change("add the route of", &want.name, &message) {
+            Err(NetworkError::Bridge { source, .. }) if source.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Removes the bridges of networks that this node no longer has, from the kernel and from
+    /// `links`. Switches IPv6 forwarding off again if only these networks needed it.
+    fn remove_unwanted(&mut self, links: &mut Vec<Link>) -> Result<(), NetworkError> {
+        let is_ours = |link: &Link| bridge::belongs_to(link, &self.main);
+        let has_mark = links.iter().any(|link| is_ours(link) && bridge::has_ipv6_mark(link));
+        if self.wanted.iter().any(Bridge::routes_ipv6) {
+            self.was_ipv6_off.get_or_insert_with(|| has_mark || !disk::is_forwarding_ipv6());
+        } else if self.was_ipv6_off.take().unwrap_or(has_mark) {
+            disk::stop_forwarding_ipv6()?;
+        }
+        let is_unwanted = |link: &mut Link| is_ours(link) && !self.wanted.iter().any(|want| want.name == link.name);
+        let unwanted: Vec<Link> = links.extract_if(.., is_unwanted).collect();
+        self.removed.extend(unwanted.iter().map(|link| link.name.clone()));
+        self.delete(&unwanted.iter().map(|link| link.index).collect())
+    }
+
+    fn delete(&self, links: &BTreeSet<u32>) -> Result<(), NetworkError> {
+        let failed = |source| NetworkError::Bridge { action: "remove", bridge: self.main.clone(), source };
+        link_remover::delete(links).map_err(failed)
+    }
+
+    /// Returns whether the IPv6 table must drop packets between interfaces that do not belong to
+    /// Skep, because the machine was not a router.
+    pub(super) fn restricts_ipv6(&self) -> bool {
+        self.was_ipv6_off == Some(true)
+    }
+
+    /// Returns the allowed traffic between interfaces that do not belong to Skep, or `None` if the
+    /// machine is a router. Also stores the names of the interfaces that forwarded packets before
+    /// in the alias of the default network's bridge.
+    pub(super) fn foreign_traffic(&mut self) -> Result<Option<ForeignTraffic>, NetworkError> {
+        let whole = disk::is_forwarding("all");
+        self.before =
+            if whole { None } else { Some(self.before.take().unwrap_or_else(|| self.find_forwarding_links())) };
+        let text = self.before.as_ref().map(forwarding::to_alias).unwrap_or_default();
+        let bridge = self.others.iter_mut().find(|link| link.name == self.main);
+        if let Some(bridge) = bridge.filter(|bridge| bridge.alias != text) {
+            bridge.alias.clone_from(&text);
+            self.kernel.change("set the alias of", &self.main, &link::set_alias(bridge.index, &text))?;
+        }
+        let before = self.before.clone().filter(|names| !names.contains(forwarding::ALL));
+        Ok(before.map(|before| ForeignTraffic { before, bridges: self.foreign_bridges() }))
+    }
+
+    /// Returns the names of the bridges that do not belong to Skep.
+    pub(super) fn foreign_bridges(&self) -> BTreeSet<String> {
+        let bridges = self.others.iter().filter(|link| link.kind == "bridge" && link.group != bridge::GROUP);
+        bridges.map(|link| link.name.clone()).collect()
+    }
+
+    /// Returns the interfaces that forwarded packets before Skep switched forwarding on. Uses the
+    /// names in the alias of a Skep bridge, if there is one. Otherwise, reads the current settings
+    /// of the interfaces. If `default` has forwarding on, Skep has switched it on earlier, so the
+    /// settings no longer show the original state and the result is empty.
+    fn find_forwarding_links(&self) -> BTreeSet<String> {
+        let stored = self.others.iter().find_map(forwarding::from_alias);
+        stored.unwrap_or_else(|| {
+            let foreign =
+                self.others.iter().filter(|link| link.group != bridge::GROUP && !disk::is_forwarding("default"));
+            foreign.filter(|link| disk::is_forwarding(&link.name)).map(|link| link.name.clone()).collect()
+        })
+    }
+
+    /// Switches forwarding on for every existing and new interface, unless the machine is already a
+    /// router.
+    pub(super) fn enable_forwarding(&self) -> Result<(), NetworkError> {
+        let names = || self.others.iter().map(|link| link.name.as_str()).chain(["default"]);
+        if self.was_ipv6_off.is_some() {
+            disk::start_forwarding_ipv6(names())?;
+        }
+        if self.before.is_none() {
+            return Ok(());
+        }
+        names().try_for_each(|name| disk::set_forwarding(name, true))
+    }
+
+    /// Reverts [`Self::enable_forwarding`] for IPv4 if no other Skep daemon needs forwarding.
+    fn restore_forwarding(&self, links: &[Link]) -> Result<(), NetworkError> {
+        let bridge = links.iter().find(|link| link.name == self.main);
+        let Some(before) = bridge.and_then(forwarding::from_alias) else { return Ok(()) };
+        let needed = links.iter().filter(|link| forwarding::from_alias(link).is_some()).count() > 1;
+        if needed || before.contains(forwarding::ALL) || disk::is_forwarding("all") {
+            return Ok(());
+        }
+        let names = links.iter().filter(|link| is_other(link)).map(|link| link.name.as_str()).chain(["default"]);
+        names.filter(|name| !before.contains(*name)).try_for_each(|name| disk::set_forwarding(name, false))
+    }
+
+    /// Removes all bridges and their interface pairs, including those of an earlier daemon. Waits
+    /// until they are removed.
+    pub(super) fn remove_all(&mut self) -> Result<(), NetworkError> {
+        let wanted = std::mem::take(&mut self.wanted);
+        self.removed.extend(wanted.into_iter().map(|bridge| bridge.name));
+        let mut links = self.kernel.list(&link::list(), link::parse)?;
+        let restored = self.restore_forwarding(&links).and(self.remove_unwanted(&mut links));
+        let is_port = |link: &Link| veth::owner(link).is_some_and(|(of, _)| self.removed.iter().any(|name| name == of));
+        let ours = links.iter().filter(|link| is_port(link) || (link.name == self.main && link.kind == "bridge"));
+        self.delete(&ours.map(|link| link.index).collect()).and(restored)
+    }
+}
+
+/// Returns whether an interface is neither the loopback interface nor the host end of a container.
+fn is_other(link: &Link) -> bool {
+    link.index != veth::LOOPBACK && veth::owner(link).is_none()
+}

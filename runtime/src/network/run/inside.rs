@@ -1,0 +1,99 @@
+//! Configures the interfaces and routes inside the network namespace of a container. These steps
+//! need no lock, so other containers do not wait for them.
+#![expect(clippy::disallowed_methods, reason = "driver: waits for the kernel")]
+
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::time::Duration;
+
+use ipnet::IpNet;
+
+use super::super::net::Socket;
+use super::super::netlink::Message;
+use super::super::spec::way_out;
+use super::super::{Endpoint, NetworkError, NetworkSpec, Subnet, bridge, disk, link, sys, veth};
+use super::links::failed;
+use crate::container::ContainerId;
+
+/// A macvlan or ipvlan interface cannot use its addresses while the interface of the container's
+/// last run has them. The kernel removes that interface in the background. After this number of
+/// attempts, the caller gets the error "address already in use".
+const ATTEMPTS: u32 = 200;
+const ATTEMPT_PAUSE: Duration = Duration::from_millis(25);
+
+/// The network namespace of a container.
+pub(super) struct Inside<'a> {
+    id: &'a ContainerId,
+    netns: BorrowedFd<'a>,
+    socket: Socket,
+}
+
+impl<'a> Inside<'a> {
+    /// Opens a socket in the namespace, and prepares the namespace for new interfaces.
+    pub(super) fn enter(id: &'a ContainerId, netns: BorrowedFd<'a>) -> Result<Self, NetworkError> {
+        let entered = sys::netlink_in(netns, disk::harden_namespace);
+        let (fd, hardened) = entered.map_err(failed("enter the network namespace", id))?;
+        hardened.map(|()| Self { id, netns, socket: Socket::from_fd(fd) })
+    }
+
+    pub(super) fn switch_on_loopback(&mut self) -> Result<(), NetworkError> {
+        self.request("switch on the loopback", &link::switch_on(veth::LOOPBACK))
+    }
+
+    /// Gives the interface `name` the name and the addresses of the endpoint, and switches it on.
+    pub(super) fn configure(&mut self, endpoint: &Endpoint, name: &str) -> Result<(), NetworkError> {
+        let index = self.index(name)?;
+        if name != endpoint.interface {
+            self.request("rename the interface", &veth::rename(index, &endpoint.interface))?;
+        }
+        if endpoint.ipv6.is_some() {
+            let entered = sys::netlink_in(self.netns, || disk::enable_ipv6(&endpoint.interface));
+            entered.map_err(failed("enter the network namespace", self.id))?.1?;
+        }
+        for (address, subnet) in endpoint.addresses().zip(endpoint.network().subnets()) {
+            let net = IpNet::new(address, subnet.net.prefix_len()).unwrap_or(address.into());
+            self.request("add the address", &bridge::add_any_address(index, net))?;
+        }
+        self.request("switch on the interface", &link::switch_on(index))
+    }
+
+    /// Sets the default route of each address family, unless an endpoint in `before` already has it.
+    /// The interfaces must have their addresses and be switched on.
+    pub(super) fn move_routes(&mut self, before: &[Endpoint], after: &[Endpoint]) -> Result<(), NetworkError> {
+        let families: [fn(&NetworkSpec) -> Option<&Subnet>; 2] = [|n| Some(&n.ipv4), |n| n.ipv6.as_ref()];
+        for subnet in families {
+            let gateway = |network: &NetworkSpec| subnet(network)?.gateway;
+            let [old, new] = [before, after].map(|all| way_out(all, |network| gateway(network).is_some()));
+            if let Some((endpoint, gateway)) = new.filter(|_| new != old).and_then(|e| Some((e, gateway(e.network())?)))
+            {
+                let index = self.index(&endpoint.interface)?;
+                self.request("add the default route", &veth::default_route(gateway, index))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes an interface. Does nothing if it does not exist.
+    pub(super) fn remove(&mut self, name: &str) -> Result<(), NetworkError> {
+        match self.socket.request(&veth::delete(name)) {
+            Err(error) if !super::super::net::is_missing(&error) => Err(failed("remove the interface", self.id)(error)),
+            _ => Ok(()),
+        }
+    }
+
+    fn index(&mut self, name: &str) -> Result<u32, NetworkError> {
+        let found = self.socket.get(&link::get(name), link::parse);
+        let found = found.and_then(|link| link.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV)));
+        found.map(|link| link.index).map_err(failed("find the interface", self.id))
+    }
+
+    fn request(&mut self, action: &'static str, message: &Message) -> Result<(), NetworkError> {
+        for _ in 1..ATTEMPTS {
+            match self.socket.request(message) {
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => std::thread::sleep(ATTEMPT_PAUSE),
+                result => return result.map_err(failed(action, self.id)),
+            }
+        }
+        self.socket.request(message).map_err(failed(action, self.id))
+    }
+}

@@ -1,0 +1,47 @@
+//! Reads and changes the interfaces, addresses and routes in the namespace of the daemon.
+
+use std::io;
+
+use super::super::link::{self, Link};
+use super::super::net::Socket;
+use super::super::netlink::Message;
+use super::super::sys::Family;
+use super::super::{NetworkError, bridge};
+
+/// A netlink socket that is opened when it is first needed.
+#[derive(Debug, Default)]
+pub(super) struct MachineLinks(Option<Socket>);
+
+impl MachineLinks {
+    pub(super) fn socket(&mut self) -> io::Result<&mut Socket> {
+        if self.0.is_none() {
+            self.0 = Some(Socket::open(Family::Route)?);
+        }
+        self.0.as_mut().ok_or_else(|| io::ErrorKind::NotConnected.into())
+    }
+
+    /// Returns the interface with this name.
+    pub(super) fn get(&mut self, name: &str) -> Result<Option<Link>, NetworkError> {
+        let found = self.socket().and_then(|socket| socket.get(&link::get(name), link::parse));
+        found.map_err(|source| NetworkError::ReadLinks { source })
+    }
+
+    pub(super) fn list<T>(&mut self, message: &Message, parse: fn(&[u8]) -> Option<T>) -> Result<Vec<T>, NetworkError> {
+        let found = self.socket().and_then(|socket| socket.list(message, parse));
+        found.map_err(|source| NetworkError::ReadLinks { source })
+    }
+
+    /// Sends a request that concerns a bridge. `action` names it in the error.
+    pub(super) fn change(&mut self, action: &'static str, bridge: &str, message: &Message) -> Result<(), NetworkError> {
+        let done = self.socket().and_then(|socket| socket.request(message));
+        done.map_err(|source| NetworkError::Bridge { action, bridge: bridge.to_owned(), source })
+    }
+
+    /// Returns the maximum packet length on the route to the Internet, or `None` if there is no
+    /// route.
+    pub(super) fn mtu(&mut self) -> Option<u32> {
+        let socket = self.socket().ok()?;
+        let index = socket.get(&bridge::default_route(), bridge::parse_route).ok()??;
+        socket.get(&link::get_index(index), link::parse).ok()?.map(|link| link.mtu)
+    }
+}

@@ -1,0 +1,305 @@
+//! The state behind the lock of this component, and the order in which it changes the kernel.
+
+use std::collections::BTreeSet;
+use std::os::fd::BorrowedFd;
+
+use super::super::bridge::Bridge;
+use super::super::conntrack::StaleConnections;
+use super::super::endpoints::EndpointTable;
+use super::super::nftables::anti_spoofing::PortAddress;
+use super::super::ports::{PortKey, Ports, Publication, port_keys};
+use super::super::{Endpoint, GATEWAY_NETWORK, NetworkDriver, NetworkError, NetworkSpec, disk};
+use super::bridges::{Bridges, FoundBridge};
+use super::links::Links;
+use super::network::NetworkConfig;
+use super::reserved_ports::ReservedPorts;
+use super::table::Table;
+use crate::container::{ContainerId, Protocol};
+
+#[derive(Debug)]
+pub(super) struct State {
+    pub(super) endpoints: EndpointTable,
+    pub(super) ports: Ports,
+    pub(super) reserved: ReservedPorts,
+    /// The bridge of the default network. It exists whenever any other network exists.
+    main: Bridge,
+    bridges: Bridges,
+    links: Links,
+    table: Table,
+    /// Whether the bridges and the tables should exist.
+    is_active: bool,
+    /// Whether the bridges and the tables were created or checked since the start of this daemon.
+    is_prepared: bool,
+    /// Whether the table and the forwarding settings match the current links.
+    is_settled: bool,
+    /// Whether the links were read since the last search for lost interface pairs.
+    has_new_links: bool,
+    /// Containers that an earlier daemon has started. The set is empty after the first reconcile.
+    restored: BTreeSet<ContainerId>,
+}
+
+impl State {
+    pub(super) fn new(config: &NetworkConfig) -> Self {
+        let mut state = Self {
+            endpoints: EndpointTable::with_kept(&config.default_network()),
+            ports: Ports::default(),
+            reserved: ReservedPorts::default(),
+            main: Bridge::with_gateway(config.bridge_name.clone(), config.bridge_address),
+            bridges: Bridges::new(config.bridge_name.clone()),
+            links: Links::default(),
+            table: Table::new(config.nft_table.clone()),
+            is_active: false,
+            is_prepared: false,
+            is_settled: false,
+            has_new_links: false,
+            restored: BTreeSet::new(),
+        };
+        state.update_bridges();
+        state
+    }
+
+    /// Computes the desired bridges after a change of the networks.
+    fn update_bridges(&mut self) {
+        let bridges = self.endpoints.bridges();
+        self.table.set_bridges(bridges.clone());
+        self.bridges.want(bridges);
+    }
+
+    /// Creates a network and its rules. Costs nothing if the node already has the network.
+    pub(super) fn add_network(&mut self, spec: &NetworkSpec) -> Result<(), NetworkError> {
+        if !self.endpoints.add_network(spec)? {
+            return self.prepare();
+        }
+        let created = match &spec.driver {
+            NetworkDriver::Macvlan { parent, .. } | NetworkDriver::Ipvlan { parent } => {
+                self.links.parent(&spec.name, parent).map(drop)
+            }
+            NetworkDriver::Bridge | NetworkDriver::Overlay => {
+                self.update_bridges();
+                self.repair().and_then(|()| self.bridges.take_failure(Some(&spec.bridge())))
+            }
+        };
+        // Tasks come and go all the time, so the bridge of the gateway network stays.
+        self.endpoints.keep_network(&spec.id, created.is_ok() && spec.id == GATEWAY_NETWORK);
+        if created.is_err() {
+            // Return the original error, even if the cleanup fails, too.
+            let _ = self.remove_unused_networks();
+        }
+        created
+    }
+
+    /// Removes the networks that have no endpoints and are not kept.
+    pub(super) fn remove_unused_networks(&mut self) -> Result<(), NetworkError> {
+        if !self.endpoints.remove_unused() {
+            return Ok(());
+        }
+        self.update_bridges();
+        if self.is_active { self.repair() } else { Ok(()) }
+    }
+
+    pub(super) fn allow_forwarding(&mut self, interface: &str) -> Result<(), NetworkError> {
+        if self.table.allow(interface) || !self.is_prepared { self.repair() } else { Ok(()) }
+    }
+
+    pub(super) fn restore(&mut self, id: &ContainerId, endpoints: &[Endpoint]) {
+        for endpoint in endpoints {
+            if self.endpoints.restore(id, endpoint.clone()) {
+                self.endpoints.keep_network(GATEWAY_NETWORK, true);
+                self.update_bridges();
+            }
+        }
+        self.is_active = true;
+        self.restored.insert(id.clone());
+    }
+
+    /// Creates the bridges and the tables for the first lease. Does not change existing tables until
+    /// all restored containers have published their ports. Otherwise, the rules of these ports
+    /// would be removed.
+    fn prepare(&mut self) -> Result<(), NetworkError> {
+        if self.is_prepared {
+            return Ok(());
+        }
+        self.repair_links()?;
+        if self.restored.is_empty() {
+            self.repair_table()?;
+        }
+        (self.is_active, self.is_prepared) = (true, true);
+        Ok(())
+    }
+
+    pub(super) fn reconcile(&mut self) -> Result<(), NetworkError> {
+        if self.endpoints.remove_unused() {
+            self.update_bridges();
+        }
+        if self.is_active { self.repair().and_then(|()| self.bridges.take_failure(None)) } else { Ok(()) }
+    }
+
+    fn repair(&mut self) -> Result<(), NetworkError> {
+        self.is_active = true;
+        self.repair_links()?;
+        self.repair_table()?;
+        self.restored.clear();
+        self.is_prepared = true;
+        Ok(())
+    }
+
+    /// Repairs the bridges and their ports. The kernel does not report changes of some settings, so
+    /// the settings of the default network's bridge are read each time.
+    fn repair_links(&mut self) -> Result<(), NetworkError> {
+        if !self.bridges.changed()? {
+            return disk::configure_bridge(&self.main);
+        }
+        self.read_links()?;
+        self.bridges.take_failure(Some(&self.main.name))
+    }
+
+    fn read_links(&mut self) -> Result<(), NetworkError> {
+        (self.is_settled, self.has_new_links) = (false, true);
+        let links = self.bridges.repair()?;
+        self.table.forget(self.bridges.take_removed());
+        self.links.repair(&links, &self.bridges)
+    }
+
+    /// Repairs the tables, and then the forwarding settings. In this order, forwarding is switched
+    /// on only after the table drops packets between other interfaces.
+    fn repair_table(&mut self) -> Result<(), NetworkError> {
+        if !self.is_settled {
+            let ipv6 = self.bridges.restricts_ipv6().then(|| self.bridges.foreign_bridges());
+            self.table.restrict_forwarding(self.bridges.foreign_traffic()?, ipv6);
+        }
+        self.table.repair(&self.ports, || port_addresses(&self.links, &self.endpoints))?;
+        if !self.is_settled {
+            self.bridges.enable_forwarding()?;
+            self.is_settled = true;
+        }
+        Ok(())
+    }
+
+    /// Creates the interface of an endpoint in `netns`, and returns its current name there.
+    pub(super) fn make_interface(
+        &mut self,
+        id: &ContainerId,
+        netns: BorrowedFd<'_>,
+        endpoint: &Endpoint,
+    ) -> Result<String, NetworkError> {
+        match &endpoint.network().driver {
+            NetworkDriver::Macvlan { parent, .. } | NetworkDriver::Ipvlan { parent } => {
+                self.links.make_child(id, netns, endpoint, parent)
+            }
+            NetworkDriver::Bridge | NetworkDriver::Overlay => {
+                self.make_pair(id, netns, endpoint).map(|()| endpoint.interface.clone())
+            }
+        }
+    }
+
+    /// Creates the interface pair of an endpoint. The addresses of the bridge port are stored in the
+    /// anti-spoofing table before the port is connected to the bridge. So even the first frame from
+    /// this port is checked.
+    fn make_pair(&mut self, id: &ContainerId, netns: BorrowedFd<'_>, endpoint: &Endpoint) -> Result<(), NetworkError> {
+        let name = endpoint.network().bridge();
+        let bridge = self.bridges.found(&name).map_or_else(|| self.find_again(&name), Ok)?;
+        let port = self.links.make_pair(id, netns, endpoint, bridge.mtu)?;
+        let all = || port_addresses(&self.links, &self.endpoints);
+        self.table.add_port_addresses(&PortAddress::of(port, endpoint), all)?;
+        if self.links.connect(id, port, (&name, bridge)).is_ok() {
+            return Ok(());
+        }
+        // The bridge may have been deleted since the last check.
+        let bridge = self.find_again(&name);
+        self.links.remember(id, &name, port);
+        self.links.connect(id, port, (&name, bridge?))
+    }
+
+    /// Repairs the bridges, and returns one of them.
+    fn find_again(&mut self, name: &str) -> Result<FoundBridge, NetworkError> {
+        self.read_links()?;
+        self.bridges.take_failure(Some(name))?;
+        let source = std::io::ErrorKind::NotFound.into();
+        self.bridges.found(name).ok_or(NetworkError::Bridge { action: "find", bridge: name.to_owned(), source })
+    }
+
+    pub(super) fn take_damaged(&mut self) -> Vec<ContainerId> {
+        if !std::mem::take(&mut self.has_new_links) {
+            return Vec::new();
+        }
+        let lost = self.endpoints.all().filter(|(id, endpoint)| self.is_lost(id, endpoint));
+        let mut damaged: Vec<ContainerId> = lost.map(|(id, _)| id.clone()).collect();
+        damaged.dedup();
+        damaged
+    }
+
+    pub(super) fn lost_endpoints(&self, id: &ContainerId) -> Vec<Endpoint> {
+        self.endpoints.of(id).iter().filter(|endpoint| self.is_lost(id, endpoint)).cloned().collect()
+    }
+
+    fn is_lost(&self, id: &ContainerId, endpoint: &Endpoint) -> bool {
+        self.links.port(id, endpoint).is_none() && self.bridges.found(&endpoint.network().bridge()).is_some()
+    }
+
+    /// Releases the ports and all endpoints of a container.
+    pub(super) fn release(&mut self, id: &ContainerId) -> Result<(), NetworkError> {
+        // Release the addresses last. Otherwise, another container could get an address while a
+        // published port still leads to it.
+        let unpublished = self.publish(id, None);
+        self.restored.remove(id);
+        let networks: Vec<String> = self.endpoints.of(id).iter().map(|e| e.network().id.clone()).collect();
+        let released: Vec<_> = networks.iter().map(|network| self.release_endpoint(id, network)).collect();
+        unpublished.and(released.into_iter().collect())
+    }
+
+    pub(super) fn release_endpoint(&mut self, id: &ContainerId, network_id: &str) -> Result<(), NetworkError> {
+        let Some(endpoint) = self.endpoints.free(id, network_id) else { return Ok(()) };
+        self.release_interface(id, &endpoint)
+    }
+
+    pub(super) fn release_interface(&mut self, id: &ContainerId, endpoint: &Endpoint) -> Result<(), NetworkError> {
+        let port = self.links.release(id, endpoint);
+        port.map_or(Ok(()), |port| self.table.delete_port_addresses(&PortAddress::of(port, endpoint)))
+    }
+
+    pub(super) fn remove_all(&mut self) -> Result<(), NetworkError> {
+        self.links.finish();
+        // Switch forwarding off before the rules that separate the interfaces are removed.
+        // Otherwise, the machine would be a router for a short time.
+        let links = self.bridges.remove_all();
+        self.table.forget(self.bridges.take_removed());
+        self.table.remove_all().and(links)
+    }
+
+    /// Replaces the published ports of container `id` in memory and in the kernel, and frees unused
+    /// ports. The new ports must already be reserved. After an error, the container has its old
+    /// ports.
+    pub(super) fn publish(&mut self, id: &ContainerId, publication: Option<Publication>) -> Result<(), NetworkError> {
+        let wanted = publication.iter().flat_map(port_keys);
+        let deferred = publication.is_some() && self.restored.contains(id);
+        let before = self.ports.set(id, publication.clone());
+        let touched: BTreeSet<PortKey> = before.iter().flat_map(port_keys).chain(wanted).collect();
+        let result = if deferred || touched.is_empty() { Ok(()) } else { self.table.update(&self.ports, &touched) };
+        if result.is_err() {
+            self.ports.set(id, before);
+            self.reserved.settle(&touched, &self.ports);
+            return result;
+        }
+        self.reserved.settle(&touched, &self.ports);
+        let stale = self.stale(before.as_ref(), publication.as_ref());
+        self.table.delete_connections(&stale)
+    }
+
+    /// Returns the connections that become stale when the published ports of a container change
+    /// from `before` to `after`. Only UDP connections become stale.
+    fn stale(&self, before: Option<&Publication>, after: Option<&Publication>) -> StaleConnections {
+        let is_udp = |key: &PortKey| key.protocol == Protocol::Udp;
+        let backends = before.into_iter().flat_map(Publication::backends).filter(|(key, _)| is_udp(key));
+        let removed_backends = backends.filter(|(key, backend)| !self.ports.has_backend(*key, *backend)).collect();
+        let is_new = |key: &PortKey| is_udp(key) && self.ports.backend_count(*key) == 1;
+        let new_ports = after.into_iter().flat_map(port_keys).filter(is_new).collect();
+        StaleConnections { removed_backends, new_ports }
+    }
+}
+
+/// Returns the addresses of each bridge port. Ports of released containers are not included, because
+/// they have no address any more.
+fn port_addresses(links: &Links, endpoints: &EndpointTable) -> BTreeSet<PortAddress> {
+    let ports = endpoints.all().filter_map(|(id, endpoint)| Some((links.port(id, endpoint)?, endpoint)));
+    ports.flat_map(|(port, endpoint)| PortAddress::of(port, endpoint)).collect()
+}

@@ -1,0 +1,196 @@
+//! Tests several networks on one machine, and containers with several endpoints.
+
+use std::net::{IpAddr, UdpSocket};
+use std::os::fd::AsFd;
+
+use ipnet::IpNet;
+use skep_runtime::ContainerId;
+use skep_runtime::network::{Endpoint, EndpointSpec, Network, NetworkDriver, NetworkSpec, Subnet};
+
+use super::support::{Netns, call_tcp, call_udp, enter_test_machine, network, run, serve, tcp, wait_for};
+use super::{HOST, OUTSIDE};
+
+fn subnet(gateway: &str) -> Subnet {
+    let net: IpNet = gateway.parse().unwrap();
+    Subnet { gateway: Some(net.addr()), ..Subnet::new(net) }
+}
+
+/// Returns a bridge network with the subnet 10.`number`.0.0/24.
+fn bridge(number: u8) -> NetworkSpec {
+    let id = format!("n{number}");
+    NetworkSpec { name: id.clone(), id, ipv4: subnet(&format!("10.{number}.0.1/24")), ..NetworkSpec::default() }
+}
+
+fn on(network: &NetworkSpec) -> EndpointSpec {
+    EndpointSpec { network: network.clone(), ..EndpointSpec::default() }
+}
+
+/// A container with servers on port 80 that reply with its name.
+struct Member {
+    id: ContainerId,
+    netns: Netns,
+    endpoints: Vec<Endpoint>,
+}
+
+impl Member {
+    fn start(network: &Network, name: &'static str, specs: &[EndpointSpec]) -> Self {
+        let mut member = Self { id: ContainerId::new(name).unwrap(), netns: Netns::new(), endpoints: Vec::new() };
+        member.connect(network, specs);
+        member.netns.inside(|| serve(name));
+        member
+    }
+
+    fn connect(&mut self, network: &Network, specs: &[EndpointSpec]) {
+        let new = network.lease_endpoints(&self.id, specs).unwrap();
+        network.attach_endpoints(&self.id, self.netns.0.as_fd(), &new).unwrap();
+        self.endpoints.extend(new);
+    }
+
+    fn address(&self) -> IpAddr {
+        self.endpoints[0].ipv4.into()
+    }
+
+    fn assert_reaches(&self, address: impl Into<IpAddr>, port: u16, name: &str) {
+        let address = address.into();
+        let what = format!("an answer of {name} at {address} to {}", self.id);
+        wait_for(&what, || self.netns.inside(|| call_tcp(address, port)).as_deref() == Some(name));
+    }
+
+    fn assert_cannot_reach(&self, address: impl Into<IpAddr>) {
+        let address = address.into();
+        let answer = self.netns.inside(|| call_udp(&UdpSocket::bind("0.0.0.0:0").unwrap(), address, 80));
+        assert_eq!(answer, None, "{} reaches {address}", self.id);
+    }
+}
+
+#[test]
+fn networks_reach_each_other_only_through_published_ports() {
+    for bridged in [0, 1] {
+        if !enter_test_machine() {
+            return;
+        }
+        run(&format!("echo {bridged} > /proc/sys/net/bridge/bridge-nf-call-iptables; iptables -P FORWARD DROP"));
+        let (network, outside) = (network(), Netns::outside());
+        outside.inside(|| serve("outside"));
+        let (open, internal) = (bridge(1), NetworkSpec { is_internal: true, ..bridge(2) });
+        let gateway = network.gateway_network();
+        let a = Member::start(&network, "a", &[on(&open)]);
+        let b = Member::start(&network, "b", &[on(&internal)]);
+        let both = Member::start(&network, "both", &[on(&internal), on(&open)]);
+        let (c, d) = (Member::start(&network, "c", &[on(&gateway)]), Member::start(&network, "d", &[on(&gateway)]));
+        network.publish_at(&d.id, d.endpoints[0].ipv4, &[tcp(8080)]).unwrap();
+        both.assert_reaches(a.address(), 80, "a");
+        both.assert_reaches(b.address(), 80, "b");
+        for member in [&a, &both, &c, &d] {
+            member.assert_reaches(OUTSIDE, 80, "outside");
+            member.assert_reaches(HOST, 8080, "d");
+        }
+        b.netns.inside(|| run("ip route add default via 10.2.0.1"));
+        b.assert_cannot_reach(OUTSIDE);
+        a.assert_cannot_reach(b.address());
+        a.assert_cannot_reach(c.address());
+        c.assert_cannot_reach(d.address());
+        c.netns.inside(|| run(&format!("ip route add {} via 10.98.255.1", d.address())));
+        c.assert_cannot_reach(d.address());
+        network.remove_all().unwrap();
+        assert_eq!(run("iptables -S FORWARD"), "-P FORWARD DROP\n");
+    }
+}
+
+#[test]
+fn overlay_network_does_not_reach_the_machine_even_if_it_has_the_same_addresses() {
+    if !enter_test_machine() {
+        return;
+    }
+    let (network, _outside) = (network(), Netns::outside());
+    serve("host");
+    let ipv4 = Subnet::new("192.168.77.0/24".parse().unwrap());
+    let overlay = NetworkSpec { driver: NetworkDriver::Overlay, ipv4, ..bridge(1) };
+    let at = |last| EndpointSpec { ipv4: Some([192, 168, 77, last].into()), ..on(&overlay) };
+    let a = Member::start(&network, "a", &[at(5), on(&network.gateway_network())]);
+    let b = Member::start(&network, "b", &[at(1)]);
+    a.assert_reaches(HOST, 80, "b");
+    assert!(a.netns.inside(|| run("ip link show eth0")).contains("mtu 1450"));
+    b.netns.inside(|| run("ip route add 10.99.0.1 dev eth0; ip neigh add 10.99.0.1 lladdr 02:53:c0:a8:4d:00 dev eth0"));
+    run("ip route add 192.168.77.9 dev sk-n1; ip neigh add 192.168.77.9 lladdr 02:53:c0:a8:4d:01 dev sk-n1");
+    b.assert_cannot_reach([10, 99, 0, 1]);
+    network.release(&a.id).unwrap();
+    network.release(&b.id).unwrap();
+    network.reconcile().unwrap();
+    assert!(!run("ip -o link show type bridge; nft list ruleset").contains("sk-n1"));
+    network.remove_all().unwrap();
+}
+
+#[test]
+fn default_route_follows_the_endpoint_with_the_highest_priority() {
+    if !enter_test_machine() {
+        return;
+    }
+    let network = network();
+    let mut a = Member::start(&network, "a", &[on(&bridge(1))]);
+    let route = |member: &Member| member.netns.inside(|| run("ip route show default")).trim().to_owned();
+    a.connect(&network, &[on(&bridge(2))]);
+    assert_eq!(route(&a), "default via 10.1.0.1 dev eth0");
+    let (mac, interface) = (Some([2, 0, 0, 0, 0, 7]), Some("wan".to_owned()));
+    a.connect(&network, &[EndpointSpec { gateway_priority: 1, mac, interface, ..on(&bridge(3)) }]);
+    assert_eq!(route(&a), "default via 10.3.0.1 dev wan");
+    wait_for("an answer from the chosen MAC address", || call_tcp([10, 3, 0, 2], 80).is_some());
+    network.detach(&a.id, a.netns.0.as_fd(), "n3").unwrap();
+    network.detach(&a.id, a.netns.0.as_fd(), "n1").unwrap();
+    assert_eq!(route(&a), "default via 10.2.0.1 dev eth1");
+    assert_eq!(a.netns.inside(|| run("ip -o link")).lines().count(), 2);
+    network.remove_all().unwrap();
+}
+
+#[test]
+fn restarted_daemon_repairs_deleted_interfaces_and_removes_unknown_bridges() {
+    if !enter_test_machine() {
+        return;
+    }
+    let state = || run("ip -o link; nft list ruleset");
+    let (old, before) = (network(), state());
+    let (a, b) = (Member::start(&old, "a", &[on(&bridge(1))]), Member::start(&old, "b", &[on(&bridge(1))]));
+    old.add_network(&bridge(2)).unwrap();
+    drop(old);
+    let new = network();
+    [&a, &b].iter().for_each(|member| new.restore_endpoints(&member.id, &member.endpoints));
+    let first_port = "ip link del $(ls_ports | head -1)";
+    for damage in ["ip link del sk-n1", "nft flush ruleset", "ip route del 10.1.0.0/24", first_port] {
+        run(&format!("ls_ports() {{ ip -br link show master sk-n1 | cut -d@ -f1; }}; {damage}"));
+        new.reconcile().unwrap();
+        for id in new.take_damaged() {
+            new.reattach(&id, if id == a.id { a.netns.0.as_fd() } else { b.netns.0.as_fd() }).unwrap();
+        }
+        a.assert_reaches(b.address(), 80, "b");
+        wait_for(damage, || call_tcp(a.address(), 80).is_some());
+    }
+    assert!(!state().contains("sk-n2"));
+    network().remove_all().unwrap();
+    assert_eq!(state(), before);
+}
+
+#[test]
+fn dual_stack_network_masquerades_ipv6_and_keeps_other_networks_out() {
+    if !enter_test_machine() {
+        return;
+    }
+    let (network, outside) = (network(), Netns::outside());
+    run("ip addr add fd77::1/64 dev out77 nodad");
+    outside.inside(|| run("ip addr add fd77::2/64 dev eth0 nodad"));
+    let settings = || run("cat /proc/sys/net/ipv6/conf/all/forwarding");
+    let dual = |number| NetworkSpec { ipv6: Some(subnet(&format!("fd0{number}::1/64"))), ..bridge(number) };
+    let (a, b) = (Member::start(&network, "a", &[on(&dual(1))]), Member::start(&network, "b", &[on(&dual(2))]));
+    let listen = |netns: &Netns| netns.inside(|| std::net::TcpListener::bind("[::]:81").unwrap());
+    let (server, _other) = (listen(&outside), listen(&b.netns));
+    let connects = |to: &str, wait_ms| {
+        let (to, wait) = (to.parse().unwrap(), std::time::Duration::from_millis(wait_ms));
+        a.netns.inside(|| std::net::TcpStream::connect_timeout(&to, wait).is_ok())
+    };
+    wait_for("a connection to the outside", || connects("[fd77::2]:81", 3000));
+    assert_eq!(server.accept().unwrap().1.ip().to_string(), "fd77::1");
+    assert_eq!(b.endpoints[0].ipv6.unwrap().to_string(), "fd02::2");
+    assert!(!connects("[fd02::2]:81", 500));
+    assert_eq!(settings(), "1\n");
+    network.remove_all().unwrap();
+    assert_eq!((settings(), run("nft list ruleset")), ("0\n".to_owned(), String::new()));
+}
