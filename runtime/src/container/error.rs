@@ -9,6 +9,7 @@ use crate::dns::DnsError;
 use crate::image::ImageError;
 use crate::logs::LogOptionError;
 use crate::network::NetworkError;
+use crate::network::mesh::MeshError;
 use crate::security::UnknownCapability;
 
 /// An error of an operation on containers.
@@ -123,6 +124,9 @@ pub enum RuntimeError {
     /// A network operation failed.
     #[error(transparent)]
     Network(#[from] NetworkError),
+    /// An operation for the connections to other machines failed.
+    #[error(transparent)]
+    Mesh(#[from] MeshError),
     /// The DNS server cannot answer in the network namespace of the container.
     #[error("start the name server of container {id}")]
     NameServer {

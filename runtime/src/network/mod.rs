@@ -89,6 +89,7 @@ mod error;
 mod firewall;
 mod forwarding;
 mod link;
+pub mod mesh;
 mod net;
 mod netlink;
 mod nftables;

@@ -83,11 +83,19 @@ impl Socket {
     /// processed the batch when `send` returns, so an empty receive queue means success.
     fn batch_error(&mut self) -> Option<(u32, io::Error)> {
         let mut first = None;
-        while let Ok(count) = sys::receive(&self.fd, &mut self.buffer, false) {
-            let mut refused = replies(&self.buffer[..count]).filter_map(|r| Some((r.sequence, r.end()?.err()?)));
-            first = first.or_else(|| refused.next());
+        let mut overflow = None;
+        loop {
+            match sys::receive(&self.fd, &mut self.buffer, false) {
+                Ok(count) => {
+                    let mut refused =
+                        replies(&self.buffer[..count]).filter_map(|r| Some((r.sequence, r.end()?.err()?)));
+                    first = first.or_else(|| refused.next());
+                }
+                // The batch had more errors than the queue can hold.
+                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => overflow = Some((0, error)),
+                Err(_) => return first.or(overflow),
+            }
         }
-        first
     }
 
     fn exchange(&mut self, message: &Message, flags: u16, mut each: impl FnMut(&[u8])) -> io::Result<()> {

@@ -10,25 +10,33 @@ use super::endpoints;
 use super::runtime::Runtime;
 use crate::container::{ContainerId, PublishedPort, RuntimeConfig, RuntimeError};
 use crate::image::{Image, ImageStore};
+use crate::network::mesh::Mesh;
 use crate::network::{Network, NetworkConfig};
 
 /// Normally the image store and the network. For tests and measurements, a single image without a
 /// network.
 #[derive(Debug)]
 pub(crate) enum Backend {
-    Full { images: ImageStore, network: Box<Network> },
+    Full { images: ImageStore, network: Arc<Network>, mesh: Mesh },
     Bare(Box<Image>),
 }
 
 impl Backend {
     pub(crate) fn full(config: &RuntimeConfig) -> Result<Self, RuntimeError> {
         let images = ImageStore::open(&config.data_dir, &config.builtin_executable)?;
-        let network = Network::new(NetworkConfig {
+        let network = Arc::new(Network::new(NetworkConfig {
             bridge_name: config.bridge_name.clone(),
             bridge_address: config.bridge_address,
             nft_table: config.nft_table.clone(),
-        });
-        Ok(Self::Full { images, network: Box::new(network) })
+        }));
+        Ok(Self::Full { images, mesh: Mesh::new(Arc::clone(&network)), network })
+    }
+
+    pub(crate) fn mesh(&self) -> Option<&Mesh> {
+        match self {
+            Self::Full { mesh, .. } => Some(mesh),
+            Self::Bare(_) => None,
+        }
     }
 
     pub(crate) fn network(&self) -> Option<&Network> {
@@ -75,7 +83,9 @@ impl Backend {
     }
 
     pub(crate) fn remove_all(&self) -> Result<(), RuntimeError> {
-        Ok(self.network().map_or(Ok(()), Network::remove_all)?)
+        let mesh = self.mesh().map_or(Ok(()), Mesh::remove_all);
+        self.network().map_or(Ok(()), Network::remove_all)?;
+        Ok(mesh?)
     }
 }
 

@@ -292,12 +292,15 @@ fn wire(
         let served = runtime.container_names.serve(id, netns, spec, &connections.endpoints);
         served.map_err(|source| RuntimeError::NameServer { id: id.clone(), source })?;
     }
-    Ok(())
+    let networks = connections.endpoints.iter().map(Endpoint::network);
+    let overlays: Vec<_> = networks.filter(|n| n.driver == NetworkDriver::Overlay).map(|n| n.id.clone()).collect();
+    Ok(runtime.backend.mesh().map_or(Ok(()), |mesh| mesh.attach(id, netns, &overlays))?)
 }
 
 /// Ends the services of [`wire`], and removes the names of the container.
 pub(crate) fn unwire(runtime: &Runtime, id: &ContainerId) {
     runtime.container_names.remove(id);
+    runtime.backend.mesh().into_iter().for_each(|mesh| mesh.detach(id));
 }
 
 /// Continues to serve an adopted container that has not ended.

@@ -26,6 +26,7 @@ use crate::disk::BackgroundRemover;
 use crate::image::{Image, ImageStore};
 use crate::logs::{LogItem, LogQuery};
 use crate::network::Network;
+use crate::network::mesh::Mesh;
 use crate::shim::protocol::{Failure, ShimReply, ShimRequest};
 use crate::watchdog;
 
@@ -163,6 +164,15 @@ impl Runtime {
     #[must_use]
     pub fn base_layer(&self) -> PathBuf {
         host_setup::base_layer(&self.config.data_dir)
+    }
+
+    /// Returns the connections of this machine to its peers.
+    ///
+    /// # Panics
+    /// If the runtime is bare.
+    #[must_use]
+    pub fn mesh(&self) -> &Mesh {
+        self.backend.mesh().expect("a bare runtime has no network")
     }
 
     /// Returns the network of the node.

@@ -17,7 +17,7 @@ mod link_remover;
 mod links;
 mod machine_links;
 mod network;
-mod relay;
+pub(super) mod relay;
 mod reserved_ports;
 mod state;
 mod table;

@@ -68,6 +68,10 @@ impl Network {
         Self { config, state }
     }
 
+    pub(crate) const fn config(&self) -> &NetworkConfig {
+        &self.config
+    }
+
     /// Returns [`NetworkConfig::default_network`].
     #[must_use]
     pub fn default_network(&self) -> NetworkSpec {

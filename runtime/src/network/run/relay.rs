@@ -67,11 +67,11 @@ const EVENTS_MAX: usize = 64;
 
 /// Starts and owns the thread of the relay.
 #[derive(Debug, Default)]
-pub(super) struct Relay(Option<(Runtime, Arc<PortTable>)>);
+pub(crate) struct Relay(Option<(Runtime, Arc<PortTable>)>);
 
 impl Relay {
     /// Starts the thread, unless it already runs.
-    pub(super) fn start(&mut self) -> io::Result<()> {
+    pub(crate) fn start(&mut self) -> io::Result<()> {
         if self.0.is_some() {
             return Ok(());
         }
@@ -86,7 +86,7 @@ impl Relay {
 
     /// Relays the clients of a bound IPv6 socket to the backends in turn. The thread must already
     /// run.
-    pub(super) fn serve(&self, protocol: Protocol, socket: OwnedFd, backends: Vec<Backend>) -> io::Result<RelayedPort> {
+    pub(crate) fn serve(&self, protocol: Protocol, socket: OwnedFd, backends: Vec<Backend>) -> io::Result<RelayedPort> {
         let (_, table) = self.0.as_ref().ok_or(io::ErrorKind::NotConnected)?;
         let socket = if protocol == Protocol::Udp { PortSocket::Udp(socket) } else { PortSocket::Tcp(socket.into()) };
         let free = Arc::new(Semaphore::new(CONNECTIONS_MAX));
@@ -110,14 +110,14 @@ impl Drop for Relay {
 /// A port that the relay serves until this value is dropped. TCP connections that are open at this
 /// time continue.
 #[derive(Debug)]
-pub(super) struct RelayedPort {
+pub(crate) struct RelayedPort {
     table: Arc<PortTable>,
     number: u64,
 }
 
 impl RelayedPort {
     /// Replaces the backends for new connections.
-    pub(super) fn set_backends(&self, backends: Vec<Backend>) {
+    pub(crate) fn set_backends(&self, backends: Vec<Backend>) {
         if let Some(port) = self.table.ports.lock().get_mut(&self.number) {
             port.backends = backends;
         }

@@ -1,0 +1,156 @@
+//! Creates and parses the forwarding and neighbour entries of VXLAN devices. *Source:*
+//! `linux/neighbour.h`.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use super::model::{Hardware, OverlayEndpoint, address_from, octets};
+use super::routing::{AF_UNSPEC, family};
+use crate::network::link;
+use crate::network::netlink::wire::{NLM_F_CREATE, NLM_F_REPLACE};
+use crate::network::netlink::{Attributes, Message, attribute, number};
+
+pub(super) const RTM_NEWNEIGH: u16 = 28;
+pub(super) const RTM_DELNEIGH: u16 = 29;
+const RTM_GETNEIGH: u16 = 30;
+const AF_BRIDGE: u8 = 7;
+const NDA_DST: u16 = 1;
+const NDA_LLADDR: u16 = 2;
+const NDA_VLAN: u16 = 5;
+const NDA_IFINDEX: u16 = 8;
+const NTF_SELF: u8 = 0x2;
+const NTF_MASTER: u8 = 0x4;
+const NUD_NOARP: u16 = 0x40;
+const NUD_PERMANENT: u16 = 0x80;
+
+/// Identifies an entry of a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum EntryKey {
+    /// The device sends frames for this address to a peer.
+    Forward(Hardware),
+    /// The bridge sends frames for this address to the device.
+    Port(Hardware),
+    /// The hardware address of this IP address.
+    Neighbour(IpAddr),
+}
+
+/// The content of an entry. The variants belong to the variants of [`EntryKey`], in the same order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum EntryValue {
+    Peer(IpAddr),
+    Present,
+    Hardware(Hardware),
+}
+
+/// The interface on another peer to which an entry leads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Remote {
+    pub(super) hardware: Hardware,
+    /// Number of the peer. `None` if no peer has the interface.
+    pub(super) peer: Option<u16>,
+}
+
+impl Remote {
+    /// Returns the content of the entry. `locate` returns the address of a peer. An interface on an
+    /// unknown peer has no entries.
+    pub(super) fn value(&self, key: EntryKey, locate: impl Fn(u16) -> Option<IpAddr>) -> Option<EntryValue> {
+        let Some(peer) = self.peer else { return Some(EntryValue::Hardware(self.hardware)) };
+        let address = locate(peer)?;
+        Some(match key {
+            EntryKey::Forward(_) => EntryValue::Peer(address),
+            EntryKey::Port(_) => EntryValue::Present,
+            EntryKey::Neighbour(_) => EntryValue::Hardware(self.hardware),
+        })
+    }
+}
+
+/// Returns the entries that lead to these containers.
+pub(super) fn of_endpoints(endpoints: &[OverlayEndpoint]) -> BTreeMap<EntryKey, Remote> {
+    let mut entries = BTreeMap::new();
+    for OverlayEndpoint { addresses, hardware, peer } in endpoints {
+        let keys = addresses.iter().copied().map(EntryKey::Neighbour);
+        let keys = keys.chain([EntryKey::Forward(*hardware), EntryKey::Port(*hardware)]);
+        entries.extend(keys.map(|key| (key, Remote { hardware: *hardware, peer: Some(*peer) })));
+    }
+    entries
+}
+
+/// An entry in the kernel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct KernelEntry {
+    /// Index of the device.
+    pub(super) device: u32,
+    pub(super) key: EntryKey,
+    /// The content, or `None` for an entry that the kernel manages itself.
+    pub(super) value: Option<EntryValue>,
+}
+
+/// Parses the body of a neighbour message.
+pub(super) fn parse(body: &[u8]) -> Option<KernelEntry> {
+    let (head, list) = body.split_at_checked(12)?;
+    let state = u16::from_ne_bytes([head[8], head[9]]);
+    let hardware = attribute(list, NDA_LLADDR).and_then(|bytes| Hardware::try_from(bytes).ok());
+    let address = attribute(list, NDA_DST).and_then(address_from);
+    let (key, value) = if head[0] != AF_BRIDGE {
+        (EntryKey::Neighbour(address?), hardware.filter(|_| state & NUD_PERMANENT != 0).map(EntryValue::Hardware))
+    } else if head[10] & NTF_SELF != 0 {
+        (EntryKey::Forward(hardware?), address.map(EntryValue::Peer))
+    } else if attribute(list, NDA_VLAN).is_none() {
+        (EntryKey::Port(hardware?), (state == NUD_NOARP).then_some(EntryValue::Present))
+    } else {
+        return None;
+    };
+    Some(KernelEntry { device: number(&head[4..])?, key, value })
+}
+
+/// Returns the requests for all entries of a device.
+pub(super) fn lists(device: u32) -> [Message; 2] {
+    let neighbours = Attributes::new().u32(NDA_IFINDEX, device);
+    [
+        Message::new(RTM_GETNEIGH, 0, &link::header(device, false), &Attributes::new()).with_family(AF_BRIDGE),
+        Message::new(RTM_GETNEIGH, 0, &[0; 12], &neighbours).with_family(AF_UNSPEC),
+    ]
+}
+
+/// Returns the request that sets an entry, or that deletes it if `value` is `None`. `tunnel` is the
+/// index of the interface through which the device reaches the peers, if it must use one.
+pub(super) fn change(device: u32, key: EntryKey, value: Option<EntryValue>, tunnel: Option<u32>) -> Message {
+    let list = Attributes::new();
+    let (family, state, flags, list) = match key {
+        EntryKey::Forward(hardware) => (AF_BRIDGE, NUD_PERMANENT, NTF_SELF, list.bytes(NDA_LLADDR, &hardware)),
+        EntryKey::Port(hardware) => (AF_BRIDGE, NUD_NOARP, NTF_MASTER, list.bytes(NDA_LLADDR, &hardware)),
+        EntryKey::Neighbour(address) => (family(address), NUD_PERMANENT, 0, list.bytes(NDA_DST, &octets(address))),
+    };
+    let list = match (value, tunnel) {
+        (Some(EntryValue::Peer(address)), None) => list.bytes(NDA_DST, &octets(address)),
+        (Some(EntryValue::Peer(address)), Some(tunnel)) => {
+            list.bytes(NDA_DST, &octets(address)).u32(NDA_IFINDEX, tunnel)
+        }
+        (Some(EntryValue::Hardware(hardware)), _) => list.bytes(NDA_LLADDR, &hardware),
+        (Some(EntryValue::Present) | None, _) => list,
+    };
+    let head = [&[family, 0, 0, 0][..], &device.to_ne_bytes(), &state.to_ne_bytes(), &[flags, 0]].concat();
+    match value {
+        Some(_) => Message::new(RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE, &head, &list),
+        None => Message::new(RTM_DELNEIGH, 0, &head, &list),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::netlink::replies;
+
+    #[test]
+    fn entries_of_an_endpoint_are_unchanged_after_encoding_and_parsing() {
+        let addresses = vec!["10.0.0.5".parse().unwrap(), "fd00::5".parse().unwrap()];
+        let entries = of_endpoints(&[OverlayEndpoint { addresses, hardware: [2, 0, 0, 0, 0, 5], peer: 3 }]);
+        assert_eq!(entries.len(), 4);
+        for (key, remote) in entries {
+            assert_eq!(remote.value(key, |_| None), None);
+            let value = remote.value(key, |_| Some([192, 168, 0, 3].into()));
+            let bytes = change(7, key, value, None).to_bytes(1, 0);
+            assert_eq!(parse(replies(&bytes).next().unwrap().body), Some(KernelEntry { device: 7, key, value }));
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Defines the errors of the mesh.
+
+use std::error::Error;
+use std::io;
+
+use crate::network::NetworkError;
+
+/// An operation of the mesh that failed. The text completes "failed to …".
+#[derive(Debug, thiserror::Error)]
+pub enum MeshError {
+    /// The kernel refused to read or change an nftables table.
+    #[error("update the nftables table {table}")]
+    Table {
+        /// Name of the table.
+        table: String,
+        /// The kernel's error.
+        #[source]
+        source: io::Error,
+    },
+    /// The kernel refused to read or change a device, its entries or its routes.
+    #[error("set up the network device {name}")]
+    Device {
+        /// Name of the device.
+        name: String,
+        /// The kernel's error.
+        #[source]
+        source: io::Error,
+    },
+    /// A device must wait for another part, which has failed.
+    #[error("connect this machine to the others, because {missing} is not in place")]
+    Dependency {
+        /// Description of the other part.
+        missing: &'static str,
+    },
+    /// A netlink socket cannot be opened, or does not answer.
+    #[error("read the state of the network from the kernel")]
+    Netlink {
+        /// The kernel's error.
+        #[source]
+        source: io::Error,
+    },
+    /// The thread that repairs the mesh cannot be started.
+    #[error("start the thread that repairs the network")]
+    Thread {
+        /// The kernel's error.
+        #[source]
+        source: io::Error,
+    },
+    /// The virtual addresses of a container cannot be set up.
+    #[error("set up the virtual addresses of the container: {problem}")]
+    Attach {
+        /// The reason, as a sentence.
+        problem: String,
+    },
+    /// Test packets cannot be sent.
+    #[error("send test packets to the other machines")]
+    Probe {
+        /// The kernel's error.
+        #[source]
+        source: io::Error,
+    },
+    /// A port cannot be reserved, or a setting cannot be changed.
+    #[error(transparent)]
+    Machine(#[from] NetworkError),
+}
+
+impl MeshError {
+    /// Returns the error and its causes as one sentence.
+    pub(super) fn sentence(&self) -> String {
+        let causes = std::iter::successors(self.source(), |&cause| cause.source());
+        causes.fold(format!("failed to {self}"), |text, cause| format!("{text}: {cause}"))
+    }
+}

@@ -1,0 +1,70 @@
+//! Reads and deletes the UDP flows in the kernel's connection tracking.
+//!
+//! A UDP client with a fixed source port keeps its backend as long as it sends. So its flow must be
+//! deleted when this backend leaves. *Source:* `linux/netfilter/nfnetlink_conntrack.h`.
+
+use std::net::SocketAddr;
+
+use super::model::address_from;
+use crate::network::netlink::wire::NLA_F_NESTED;
+use crate::network::netlink::{Attributes, Message, attribute};
+
+const IPCTNL_MSG_CT_GET: u16 = 0x101;
+const IPCTNL_MSG_CT_DELETE: u16 = 0x102;
+const IPCTNL_MSG_CT_GET_STATS: u16 = 0x105;
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_ZONE: u16 = 18;
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_PROTO_NUM: u16 = 1;
+const CTA_STATS_GLOBAL_ENTRIES: u16 = 1;
+const UDP: u8 = 17;
+
+/// The attributes of the IPv4 address, the IPv6 address and the port of one side of a flow.
+const SOURCE: [u16; 3] = [1, 3, 2];
+const DESTINATION: [u16; 3] = [2, 4, 3];
+
+/// A UDP flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Flow {
+    /// The destination to which the client sends.
+    pub(super) called: SocketAddr,
+    /// The destination after address translation.
+    pub(super) reached: SocketAddr,
+}
+
+/// Returns the request for the connections of both families.
+pub(super) fn list() -> Message {
+    Message::new(IPCTNL_MSG_CT_GET, 0, &[0; 4], &Attributes::new())
+}
+
+/// Returns the request for the number of connections. It is much cheaper than [`list`], which walks
+/// through the connections of all namespaces.
+pub(super) fn count() -> Message {
+    Message::new(IPCTNL_MSG_CT_GET_STATS, 0, &[0; 4], &Attributes::new())
+}
+
+/// Parses the body of the reply to [`count`].
+pub(super) fn parse_count(body: &[u8]) -> Option<u32> {
+    attribute(body.get(4..)?, CTA_STATS_GLOBAL_ENTRIES)?.first_chunk().map(|bytes| u32::from_be_bytes(*bytes))
+}
+
+/// Returns the request that deletes the connection in `body`, if it is a stale UDP flow.
+pub(super) fn delete_if(body: &[u8], is_stale: impl Fn(Flow) -> bool) -> Option<Message> {
+    let (head, list) = body.split_at_checked(4)?;
+    let original = attribute(list, CTA_TUPLE_ORIG)?;
+    let flow = Flow { called: side(original, DESTINATION)?, reached: side(attribute(list, CTA_TUPLE_REPLY)?, SOURCE)? };
+    is_stale(flow).then(|| {
+        let tuple = Attributes::new().bytes(CTA_TUPLE_ORIG | NLA_F_NESTED, original);
+        let zoned = attribute(list, CTA_ZONE).into_iter().fold(tuple, |tuple, zone| tuple.bytes(CTA_ZONE, zone));
+        Message::new(IPCTNL_MSG_CT_DELETE, 0, &[head[0], 0, 0, 0], &zoned)
+    })
+}
+
+fn side(tuple: &[u8], [ipv4, ipv6, port]: [u16; 3]) -> Option<SocketAddr> {
+    let (addresses, ports) = (attribute(tuple, CTA_TUPLE_IP)?, attribute(tuple, CTA_TUPLE_PROTO)?);
+    attribute(ports, CTA_PROTO_NUM).filter(|protocol| *protocol == [UDP])?;
+    let address = address_from(attribute(addresses, ipv4).or_else(|| attribute(addresses, ipv6))?)?;
+    Some(SocketAddr::new(address, u16::from_be_bytes(*attribute(ports, port)?.first_chunk()?)))
+}

@@ -1,0 +1,167 @@
+//! Defines the values that describe the desired state, and the names and addresses that follow from
+//! them.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::ops::Range;
+
+use crate::container::Protocol;
+use crate::network::NetworkConfig;
+
+/// The standard UDP port of VXLAN. *Source:* RFC 7348.
+pub const DEFAULT_PORT: u16 = 4789;
+
+/// The VXLAN network identifier of the ingress device. Overlays must use other numbers.
+pub const INGRESS_VNI: u32 = 4096;
+
+/// Source ports of our VXLAN packets. Only root can bind these ports, so the receiver can recognize
+/// packets that an ordinary user of a peer has forged.
+pub(super) const SOURCE_PORTS: Range<u16> = 512..1024;
+
+/// Network of the ingress devices. It is in the reserved range 240.0.0.0/4, which Linux routes like
+/// any other. So it does not overlap the networks of the operator.
+pub(super) const INGRESS_NETWORK: (Ipv4Addr, u8) = (Ipv4Addr::new(247, 90, 0, 0), 15);
+
+/// Next hop of all answers to other peers, and its hardware address. No peer has these addresses:
+/// a rule replaces the hardware address when the answer leaves.
+pub(super) const ANSWER_HOP: (Ipv4Addr, Hardware) = (Ipv4Addr::new(247, 91, 0, 1), [2, 0x5b, 0, 1, 0, 1]);
+
+/// Packet mark of answers to other peers, and its mask. The low 16 bits are the peer's number.
+pub(super) const ANSWER_MARK: (u32, u32) = (0x5b5b_0000, 0xffff_0000);
+
+/// An Ethernet address.
+pub(super) type Hardware = [u8; 6];
+
+/// The protocol and number of a published port.
+pub(super) type PortId = (Protocol, u16);
+
+/// This machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LocalPeer {
+    /// Number of this machine, from 1. No other peer may have the same number.
+    pub number: u16,
+    /// The address at which the other peers reach this machine.
+    pub address: IpAddr,
+    /// UDP port of VXLAN. All peers must use the same port.
+    pub port: u16,
+}
+
+/// Another machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Peer {
+    /// The address at which this machine reaches the peer.
+    pub address: IpAddr,
+    /// The peer's public key. Encrypted overlays do not reach a peer without a key.
+    pub public_key: Option<[u8; 32]>,
+}
+
+/// A network across peers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Overlay {
+    /// The VXLAN network identifier, below 2^24.
+    pub vni: u32,
+    /// Name of the bridge to which the local containers are connected. It need not exist yet.
+    pub bridge: String,
+    /// Whether packets between peers are encrypted.
+    pub is_encrypted: bool,
+}
+
+/// A container on an overlay.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OverlayEndpoint {
+    /// The container's addresses on the overlay.
+    pub addresses: Vec<IpAddr>,
+    /// The container's hardware address on the overlay.
+    pub hardware: [u8; 6],
+    /// Number of the peer on which the container runs.
+    pub peer: u16,
+}
+
+/// A virtual address, which spreads new connections over its backends.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Balancer {
+    /// The virtual address.
+    pub address: IpAddr,
+    /// Addresses of the backends. Addresses of the other family are ignored. Without a backend,
+    /// connections are refused immediately.
+    pub backends: Vec<IpAddr>,
+}
+
+/// A port that answers on every peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct IngressPort {
+    /// The port answers only on this address. `None` means all addresses of both families.
+    pub address: Option<IpAddr>,
+    /// Whether connections must stay on the peer at which they arrive.
+    pub is_local_only: bool,
+    /// The backends on this machine.
+    pub backends: Vec<SocketAddrV4>,
+    /// The other peers with backends: the peer's number, and how many backends it has. They get
+    /// connections only if this machine has no backend.
+    pub peers: Vec<(u16, u32)>,
+}
+
+/// Returns the address of a peer on the ingress device.
+pub(super) fn ingress_address(peer: u16) -> Ipv4Addr {
+    Ipv4Addr::from(INGRESS_NETWORK.0.to_bits() | u32::from(peer))
+}
+
+/// Returns the hardware address of a peer's ingress device.
+pub(super) fn ingress_hardware(peer: u16) -> Hardware {
+    let [high, low] = peer.to_be_bytes();
+    [2, 0x5b, 0, 0, high, low]
+}
+
+/// Returns the bytes of an address in network order.
+pub(super) fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    }
+}
+
+/// Returns the address that consists of these 4 or 16 bytes.
+pub(super) fn address_from(bytes: &[u8]) -> Option<IpAddr> {
+    <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+}
+
+/// Returns the number of bytes that VXLAN adds to a packet between addresses of this family.
+pub(super) const fn vxlan_overhead(address: IpAddr) -> u32 {
+    if address.is_ipv4() { 50 } else { 70 }
+}
+
+/// The names of all interfaces and tables of one mesh.
+#[derive(Clone, Debug)]
+pub(super) struct MeshNames {
+    /// Start of all interface names. It has at most 7 bytes, because a name has at most 15.
+    prefix: String,
+    table: String,
+}
+
+impl MeshNames {
+    pub(super) fn new(config: &NetworkConfig) -> Self {
+        let prefix = config.bridge_name.chars().filter(char::is_ascii).take(7).collect();
+        Self { prefix, table: config.nft_table.clone() }
+    }
+
+    pub(super) fn ingress_device(&self) -> String {
+        format!("{}-in", self.prefix)
+    }
+
+    pub(super) fn tunnel_device(&self) -> String {
+        format!("{}-wg", self.prefix)
+    }
+
+    pub(super) fn overlay_device(&self, vni: u32) -> String {
+        format!("{}-v{vni:x}", self.prefix)
+    }
+
+    /// Returns whether an interface name has the form of [`Self::overlay_device`].
+    pub(super) fn is_overlay_device(&self, name: &str) -> bool {
+        let vni = name.strip_prefix(&self.prefix).and_then(|rest| rest.strip_prefix("-v"));
+        vni.is_some_and(|vni| u32::from_str_radix(vni, 16).is_ok())
+    }
+
+    pub(super) fn table(&self, purpose: &str) -> String {
+        format!("{}-{purpose}", self.table)
+    }
+}

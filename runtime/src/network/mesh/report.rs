@@ -1,0 +1,60 @@
+//! Defines the result of an examination of the mesh.
+
+use std::net::IpAddr;
+use std::time::SystemTime;
+
+/// The state of the mesh on this machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MeshReport {
+    /// Whether the desired state is known. If not, the mesh leaves the kernel as it is.
+    pub is_complete: bool,
+    /// The devices, tables and ports that should exist.
+    pub parts: Vec<MeshPart>,
+    /// The most recent repairs, the oldest first.
+    pub repairs: Vec<MeshRepair>,
+    /// The paths to the peers with which this machine exchanges packets.
+    pub paths: Vec<PeerPath>,
+}
+
+/// A device, a table or a port.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MeshPart {
+    /// For example `device skep0-in`.
+    pub name: String,
+    /// Id of the overlay to which the part belongs, if any.
+    pub network_id: Option<String>,
+    /// Number of objects that should be in the kernel: the part itself, and its entries or rules.
+    pub wanted: usize,
+    /// Number of these objects that the examination found in the kernel.
+    pub found: usize,
+    /// The reason why the part does not work.
+    pub problem: Option<String>,
+}
+
+/// A change that another program made, and that the mesh has undone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MeshRepair {
+    /// Time of the repair.
+    pub time: SystemTime,
+    /// Name of the repaired part.
+    pub part: String,
+    /// Description of the damage.
+    pub damage: String,
+}
+
+/// The result of test packets to one peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerPath {
+    /// Number of the peer.
+    pub peer: u16,
+    /// Address of the peer.
+    pub address: IpAddr,
+    /// The UDP port that was tested.
+    pub port: u16,
+    /// Whether the packets used the encrypted tunnel.
+    pub is_encrypted: bool,
+    /// Size in bytes of the largest packet that should pass.
+    pub wanted_size: u32,
+    /// Size in bytes of the largest packet that was answered, or 0.
+    pub passed_size: u32,
+}

@@ -1,0 +1,111 @@
+//! Creates the requests for addresses, routes and routing rules. *Source:* `linux/rtnetlink.h`,
+//! `linux/fib_rules.h`.
+
+use std::net::IpAddr;
+
+use super::model::{ANSWER_HOP, ANSWER_MARK, INGRESS_NETWORK, address_from, ingress_address, octets};
+use crate::network::netlink::wire::{
+    AF_INET, IFA_ADDRESS, IFA_LOCAL, NLM_F_CREATE, NLM_F_EXCL, RT_TABLE_MAIN, RTA_DST, RTA_GATEWAY, RTA_OIF,
+    RTM_GETADDR, RTM_GETROUTE, RTM_NEWADDR, RTM_NEWROUTE, RTN_UNICAST, RTPROT_BOOT,
+};
+use crate::network::netlink::{Attributes, Message, attribute, number};
+
+pub(super) const AF_UNSPEC: u8 = 0;
+const AF_INET6: u8 = 10;
+const RTM_NEWRULE: u16 = 32;
+const RTM_DELRULE: u16 = 33;
+const IFA_F_NODAD: u8 = 0x2;
+const RT_SCOPE_LINK: u8 = 253;
+const RTNH_F_ONLINK: u32 = 4;
+const RTA_PREFSRC: u16 = 7;
+const RTA_TABLE: u16 = 15;
+const FRA_IIFNAME: u16 = 3;
+const FRA_PRIORITY: u16 = 6;
+const FRA_FWMARK: u16 = 10;
+const FRA_TABLE: u16 = 15;
+const FRA_FWMASK: u16 = 16;
+const FR_ACT_TO_TBL: u8 = 1;
+
+/// Multicast groups for changes of links, neighbours, addresses of both families, and IPv4 routes
+/// and rules.
+pub(super) const NOTIFICATIONS: u32 = 0x1 | 0x4 | 0x10 | 0x100 | 0x40 | 0x80;
+
+/// Number of the routing table for answers to other peers.
+const ANSWER_TABLE: u32 = 0x5b5b;
+
+/// Priority of the first of our two routing rules.
+const RULE_PRIORITY: u32 = 99;
+
+/// With these flags, a request fails with "file exists" if the object is already there.
+const IF_MISSING: u16 = NLM_F_CREATE | NLM_F_EXCL;
+
+/// Returns the kernel's number for the family of an address.
+pub(super) const fn family(address: IpAddr) -> u8 {
+    if address.is_ipv4() { AF_INET } else { AF_INET6 }
+}
+
+/// Returns the request for all addresses of both families.
+pub(super) fn list_addresses() -> Message {
+    Message::new(RTM_GETADDR, 0, &[0; 8], &Attributes::new())
+}
+
+/// Parses the body of an address message. Returns the index of the interface and the address.
+pub(super) fn parse_address(body: &[u8]) -> Option<(u32, IpAddr)> {
+    let (head, list) = body.split_at_checked(8)?;
+    let address = attribute(list, IFA_LOCAL).or_else(|| attribute(list, IFA_ADDRESS))?;
+    Some((number(&head[4..])?, address_from(address)?))
+}
+
+/// Returns the request for the route to the Internet in the family of `like`. It asks for an
+/// address that is reserved for documentation (RFC 5737, RFC 3849).
+pub(super) fn default_route(like: IpAddr) -> Message {
+    let (target, bits) = match like {
+        IpAddr::V4(_) => (IpAddr::from([192, 0, 2, 1]), 32),
+        IpAddr::V6(_) => (IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1]), 128),
+    };
+    let head = [family(like), bits, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    Message::new(RTM_GETROUTE, 0, &head, &Attributes::new().bytes(RTA_DST, &octets(target)))
+}
+
+/// Returns the request that adds an address if it is missing.
+pub(super) fn add_address(device: u32, address: IpAddr, prefix_len: u8) -> Message {
+    let head = [[family(address), prefix_len, IFA_F_NODAD, 0], device.to_ne_bytes()].concat();
+    let bytes = octets(address);
+    Message::new(RTM_NEWADDR, IF_MISSING, &head, &Attributes::new().bytes(IFA_LOCAL, &bytes).bytes(IFA_ADDRESS, &bytes))
+}
+
+/// Returns the requests that add the address and the routes of the ingress device if they are
+/// missing, each with a description.
+pub(super) fn ingress_routes(device: u32, name: &str, local: u16) -> [(&'static str, Message); 5] {
+    let (network, prefix_len) = INGRESS_NETWORK;
+    let own = ingress_address(local);
+    let route = |prefix_len, scope, flags: u32, list: Attributes| {
+        let head = [AF_INET, prefix_len, 0, 0, RT_TABLE_MAIN, RTPROT_BOOT, scope, RTN_UNICAST];
+        Message::new(RTM_NEWROUTE, IF_MISSING, &[&head[..], &flags.to_ne_bytes()].concat(), &list.u32(RTA_OIF, device))
+    };
+    let peers = Attributes::new().bytes(RTA_DST, &network.octets()).bytes(RTA_PREFSRC, &own.octets());
+    let answers = Attributes::new().bytes(RTA_GATEWAY, &ANSWER_HOP.0.octets()).u32(RTA_TABLE, ANSWER_TABLE);
+    let [arriving, marked] = rules(RTM_NEWRULE, IF_MISSING, name);
+    [
+        ("the address", add_address(device, own.into(), prefix_len)),
+        ("the route to the other machines", route(prefix_len, RT_SCOPE_LINK, 0, peers)),
+        ("the route for answers", route(0, 0, RTNH_F_ONLINK, answers)),
+        ("the routing rule for arriving packets", arriving),
+        ("the routing rule for answers", marked),
+    ]
+}
+
+/// Returns the requests that remove the routing rules. The routes disappear with the device.
+pub(super) fn delete_rules(name: &str) -> [Message; 2] {
+    rules(RTM_DELRULE, 0, name)
+}
+
+/// Arriving packets have the mark of their connection too, so that the reverse path filter accepts
+/// them. The first rule keeps them on the normal routes.
+fn rules(kind: u16, flags: u16, name: &str) -> [Message; 2] {
+    let arriving = Attributes::new().text(FRA_IIFNAME, name).u32(FRA_TABLE, RT_TABLE_MAIN.into());
+    let marked = Attributes::new().u32(FRA_FWMARK, ANSWER_MARK.0).u32(FRA_FWMASK, ANSWER_MARK.1);
+    let head = [AF_INET, 0, 0, 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
+    [(arriving, RULE_PRIORITY), (marked.u32(FRA_TABLE, ANSWER_TABLE), RULE_PRIORITY + 1)]
+        .map(|(list, priority)| Message::new(kind, flags, &head, &list.u32(FRA_PRIORITY, priority)))
+}

@@ -1,0 +1,246 @@
+//! Keeps one VXLAN device and its entries in their desired state.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+
+use super::super::claims::Claims;
+use super::super::device::{self, DeviceRole, DeviceSpec, VXLAN};
+use super::super::entry::{self, EntryKey, EntryValue, Remote};
+use super::super::model::vxlan_overhead;
+use super::super::tables::listing::Tally;
+use super::super::{MeshError, MeshPart};
+use super::notices::Notices;
+use super::pass::{PartStatus, Pass};
+use crate::network::link::{self, Link};
+use crate::network::net::{Socket, is_missing};
+
+/// Returns the address at which a device reaches a peer, or `None` if it cannot reach the peer.
+pub(super) type Locate<'a> = &'a dyn Fn(u16) -> Option<IpAddr>;
+
+/// The access to the kernel's links during one pass.
+#[derive(Debug)]
+pub(super) struct LinkAccess<'a> {
+    pub(super) socket: &'a mut Socket,
+    pub(super) notices: &'a Notices,
+}
+
+/// A device as this process has last set it up.
+#[derive(Debug, PartialEq, Eq)]
+struct Installed {
+    spec: DeviceSpec,
+    /// Index of the device, or `None` while its bridge is missing.
+    index: Option<u32>,
+}
+
+/// A VXLAN device in the kernel.
+#[derive(Debug)]
+pub(super) struct Device {
+    name: String,
+    pub(super) entries: Claims<EntryKey, Remote>,
+    installed: Option<Installed>,
+    /// Whether the device is known not to exist.
+    is_absent: bool,
+    status: PartStatus,
+}
+
+impl Device {
+    pub(super) fn new(name: String) -> Self {
+        Self { name, entries: Claims::default(), installed: None, is_absent: false, status: PartStatus::default() }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the name in logs and reports.
+    pub(super) fn part(&self) -> String {
+        format!("device {}", self.name)
+    }
+
+    pub(super) fn index(&self) -> Option<u32> {
+        self.installed.as_ref()?.index
+    }
+
+    pub(super) fn problem(&self) -> Option<&String> {
+        self.status.problem.as_ref()
+    }
+
+    pub(super) fn report(&self, network_id: Option<&str>) -> Option<MeshPart> {
+        self.status.report(self.part(), network_id)
+    }
+
+    /// Updates the device. It is removed if `spec` is `None`, and also if `spec` is an error: a
+    /// device must not exist without the parts that protect it.
+    pub(super) fn update(
+        &mut self,
+        spec: Result<Option<DeviceSpec>, MeshError>,
+        locate: Locate<'_>,
+        access: &mut LinkAccess<'_>,
+        pass: &mut Pass<'_>,
+    ) {
+        let (spec, refusal) = match spec {
+            Ok(spec) => (spec, Ok(())),
+            Err(error) => (None, Err(error)),
+        };
+        let result = match spec {
+            Some(spec) => self.install(spec, locate, access, pass),
+            None => self.remove(access.socket),
+        };
+        let result = result.map_err(|source| MeshError::Device { name: self.name.clone(), source });
+        pass.finish(&self.part(), &mut self.status, result.and(refusal));
+    }
+
+    fn remove(&mut self, socket: &mut Socket) -> io::Result<()> {
+        self.entries.take_changed();
+        (self.installed, self.status.tally) = (None, Tally::default());
+        if !self.is_absent {
+            let found = socket.get(&link::get(&self.name), link::parse)?;
+            found.filter(|link| link.kind == VXLAN).map_or(Ok(()), |link| delete(socket, link.index))?;
+            self.is_absent = true;
+        }
+        Ok(())
+    }
+
+    /// After an error, `installed` is `None`, so that the next pass compares everything.
+    fn install(
+        &mut self,
+        spec: DeviceSpec,
+        locate: Locate<'_>,
+        access: &mut LinkAccess<'_>,
+        pass: &mut Pass<'_>,
+    ) -> io::Result<()> {
+        let before = self.installed.take().filter(|before| before.spec == spec).map(|before| before.index);
+        let has_bridge_notice = matches!(&spec.role, DeviceRole::Port { bridge } if access.notices.has_link(bridge));
+        let is_suspect = pass.is_thorough || has_bridge_notice || access.notices.has_link(&self.name);
+        let (index, damage) = match before {
+            Some(index) if !is_suspect => (index, None),
+            _ => self.install_link(&spec, access.socket)?,
+        };
+        let changed = self.entries.take_changed();
+        if let Some(index) = index {
+            let entries = DeviceEntries { claims: &self.entries, index, tunnel: spec.transport.tunnel, locate };
+            let was_installed = before.flatten().is_some();
+            if was_installed && damage.is_none() {
+                entries.send(access.socket, changed)?;
+            }
+            if !was_installed || damage.is_some() || pass.is_thorough || entries.is_suspect(access.notices) {
+                let tally = entries.repair(access.socket)?;
+                let found = tally.found + usize::from(damage.is_none());
+                self.status.tally = Tally { wanted: tally.wanted + 1, found, ..tally };
+                if let Some(damage) = damage.map(str::to_owned).or(tally.damage("entries")).filter(|_| was_installed) {
+                    pass.repaired(&self.part(), damage);
+                }
+            }
+        }
+        self.installed = Some(Installed { spec, index });
+        Ok(())
+    }
+
+    /// Creates or repairs the link. Returns its index, and what was wrong with it.
+    fn install_link(
+        &mut self,
+        spec: &DeviceSpec,
+        socket: &mut Socket,
+    ) -> io::Result<(Option<u32>, Option<&'static str>)> {
+        let Some((mtu, bridge)) = placement(spec, socket)? else { return self.remove(socket).map(|()| (None, None)) };
+        self.is_absent = false;
+        let (link, mut damage) = match socket.get(&link::get(&self.name), device::parse)? {
+            Some(found) if spec.is_met_by(&found) => (found.link, None),
+            Some(found) if found.link.kind == VXLAN => {
+                delete(socket, found.link.index)?;
+                (create(spec, socket)?, Some("the device had other settings"))
+            }
+            _ => (create(spec, socket)?, Some("the device was missing")),
+        };
+        if (link.mtu, link.master) != (mtu, bridge) {
+            socket.request(&device::place(link.index, mtu, bridge))?;
+            damage = damage.or(Some("the device had another bridge or MTU"));
+        }
+        if bridge != 0 && (damage.is_some() || !link.up) {
+            socket.request(&device::without_learning(link.index))?;
+        }
+        if !link.up {
+            socket.request(&link::switch_on(link.index))?;
+            damage = damage.or(Some("the device was switched off"));
+        }
+        Ok((Some(link.index), damage))
+    }
+}
+
+/// Returns the MTU of a device and the index of its bridge, or `None` if the bridge is missing.
+fn placement(spec: &DeviceSpec, socket: &mut Socket) -> io::Result<Option<(u32, u32)>> {
+    let bridge = match &spec.role {
+        DeviceRole::Routed { mtu, .. } => return Ok(Some((*mtu, 0))),
+        DeviceRole::Port { bridge } => socket.get(&link::get(bridge), link::parse)?,
+    };
+    // The kernel refuses an MTU that does not fit into the tunnel.
+    let tunnel = spec.transport.tunnel.map(|index| socket.get(&link::get_index(index), link::parse)).transpose()?;
+    let limit =
+        tunnel.flatten().map_or(u32::MAX, |link| link.mtu.saturating_sub(vxlan_overhead(spec.transport.source)));
+    Ok(bridge.map(|bridge| (bridge.mtu.min(limit), bridge.index)))
+}
+
+fn create(spec: &DeviceSpec, socket: &mut Socket) -> io::Result<Link> {
+    socket.request(&spec.create())?;
+    let link = socket.get(&link::get(&spec.name), link::parse)?.ok_or(io::ErrorKind::NotFound)?;
+    // The request fails if the kernel has no IPv6, and is not needed then.
+    let _ = socket.request(&device::without_automatic_address(link.index));
+    Ok(link)
+}
+
+/// Removes a device, unless it has already disappeared.
+pub(super) fn delete(socket: &mut Socket, index: u32) -> io::Result<()> {
+    socket.request(&device::delete(index)).or_else(|error| if is_missing(&error) { Ok(()) } else { Err(error) })
+}
+
+/// The desired entries of a device that exists.
+struct DeviceEntries<'a> {
+    claims: &'a Claims<EntryKey, Remote>,
+    index: u32,
+    tunnel: Option<u32>,
+    locate: Locate<'a>,
+}
+
+impl DeviceEntries<'_> {
+    fn wanted(&self, key: EntryKey) -> Option<EntryValue> {
+        self.claims.get(&key)?.value(key, self.locate)
+    }
+
+    /// Returns whether a notification contradicts the desired entries. Our own changes do not.
+    fn is_suspect(&self, notices: &Notices) -> bool {
+        let mut own = notices.entries.get(&self.index).into_iter().flatten();
+        notices.is_incomplete || own.any(|entry| entry.value != self.wanted(entry.key))
+    }
+
+    /// Sets or deletes these entries. A refused entry does not stop the others.
+    fn send(&self, socket: &mut Socket, keys: impl IntoIterator<Item = EntryKey>) -> io::Result<()> {
+        let mut result = Ok(());
+        for key in keys {
+            let value = self.wanted(key);
+            match socket.request(&entry::change(self.index, key, value, self.tunnel)) {
+                Err(error) if value.is_none() && is_missing(&error) => {}
+                sent => result = result.and(sent),
+            }
+        }
+        result
+    }
+
+    /// Compares all entries with the kernel, and repairs the differences.
+    fn repair(&self, socket: &mut Socket) -> io::Result<Tally> {
+        let mut kernel = BTreeMap::new();
+        for request in entry::lists(self.index) {
+            let entries = socket.list(&request, entry::parse)?.into_iter().filter(|entry| entry.device == self.index);
+            kernel.extend(entries.filter_map(|entry| Some((entry.key, entry.value?))));
+        }
+        let (mut tally, mut wrong) = (Tally::default(), Vec::new());
+        for (key, remote) in self.claims.iter() {
+            let Some(value) = remote.value(key, self.locate) else { continue };
+            tally.wanted += 1;
+            if kernel.remove(&key) == Some(value) { tally.found += 1 } else { wrong.push(key) }
+        }
+        tally.foreign = kernel.len();
+        self.send(socket, kernel.into_keys().chain(wrong))?;
+        Ok(tally)
+    }
+}

@@ -1,0 +1,228 @@
+//! The public calls of the mesh, and the thread that repairs it.
+#![expect(clippy::disallowed_methods, reason = "driver: its thread ends when the mesh is dropped")]
+
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+
+use super::super::model::{Balancer, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
+use super::super::tables::layout::TableFamily;
+use super::super::{MeshError, MeshReport, entry};
+use super::probe;
+use super::state::MeshState;
+use super::table::KernelTable;
+use crate::container::{ContainerId, Protocol};
+use crate::network::Network;
+use crate::network::net::Socket;
+use crate::network::sys::{self, Family};
+
+/// Time between two checks. A repair must be finished within a second.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Maximum number of paths that one examination tests. Further peers are left out.
+const PATHS_MAX: usize = 256;
+
+/// Connects the containers of this machine with those of its peers. Clones share their state.
+///
+/// The `set_*` calls can be made in any order, and only store their arguments. Every call can block
+/// for some milliseconds, because one lock protects the state. All calls must be made in the same
+/// network namespace.
+#[derive(Clone, Debug)]
+pub struct Mesh(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    state: Mutex<MeshState>,
+    has_thread: Mutex<bool>,
+}
+
+impl Mesh {
+    /// Creates a mesh that changes nothing until [`Self::set_complete`]. `network` provides the
+    /// bridges, and the forwarding between interfaces.
+    #[must_use]
+    pub fn new(network: Arc<Network>) -> Self {
+        let state = Mutex::new(MeshState::new(network));
+        Self(Arc::new(Shared { state, has_thread: Mutex::new(false) }))
+    }
+
+    fn change(&self) -> MutexGuard<'_, MeshState> {
+        let mut state = self.0.state.lock();
+        state.is_changed = true;
+        state
+    }
+
+    /// Describes this machine.
+    pub fn set_local(&self, local: LocalPeer) {
+        self.change().set_local(local);
+    }
+
+    /// Sets or removes a peer. The number of this machine is ignored. A port works only between
+    /// peers that know each other.
+    pub fn set_peer(&self, number: u16, peer: Option<Peer>) {
+        self.change().set_peer(number, peer);
+    }
+
+    /// Sets an overlay, or removes it with its endpoints and balancers.
+    pub fn set_overlay(&self, network_id: &str, overlay: Option<Overlay>) {
+        let state = &mut *self.change();
+        state.overlays.set(network_id, overlay, &state.names, &mut state.guard.1);
+    }
+
+    /// Replaces the endpoints of one owner on an overlay. The caller chooses the owners. Endpoints
+    /// on this machine are ignored.
+    pub fn set_endpoints(&self, network_id: &str, owner: &str, endpoints: Vec<OverlayEndpoint>) {
+        let entries = entry::of_endpoints(&endpoints);
+        let overlays = &mut self.change().overlays;
+        if !entries.is_empty() || overlays.by_id.contains_key(network_id) {
+            overlays.entry(network_id).device.entries.set(owner, entries);
+        }
+    }
+
+    /// Replaces the virtual addresses of one owner on an overlay.
+    pub fn set_balancers(&self, network_id: &str, owner: &str, balancers: Vec<Balancer>) {
+        let overlays = &mut self.change().overlays;
+        if !balancers.is_empty() || overlays.by_id.contains_key(network_id) {
+            let backends = balancers.into_iter().map(|balancer| (balancer.address, balancer.backends));
+            overlays.entry(network_id).balancers.set(owner, backends.collect());
+        }
+    }
+
+    /// Sets or removes a port that answers on every peer.
+    pub fn set_port(&self, protocol: Protocol, published: u16, port: Option<IngressPort>) {
+        self.change().ingress.ports.set((protocol, published), port);
+    }
+
+    /// Declares that the whole desired state has been set. Before this call, the mesh leaves the
+    /// objects of an earlier process as they are. After it, the mesh removes what is not desired.
+    pub fn set_complete(&self) {
+        self.change().is_complete = true;
+    }
+
+    /// Sends the changes to the kernel, and starts the repairs. Does nothing before
+    /// [`Self::set_complete`].
+    ///
+    /// # Errors
+    /// Returns the first error. All other parts are updated nevertheless, and the failed parts are
+    /// tried again every second.
+    pub fn apply(&self) -> Result<(), MeshError> {
+        let mut state = self.0.state.lock();
+        if !state.is_complete {
+            return Ok(());
+        }
+        let started = self.start_thread().map_err(|source| MeshError::Thread { source });
+        state.update(false).and(started)
+    }
+
+    fn start_thread(&self) -> io::Result<()> {
+        let mut has_thread = self.0.has_thread.lock();
+        if !*has_thread {
+            let shared = Arc::downgrade(&self.0);
+            std::thread::Builder::new().name("skep:mesh".into()).spawn(move || check_regularly(&shared))?;
+            *has_thread = true;
+        }
+        Ok(())
+    }
+
+    /// Returns the reason why a port does not work on this machine after the last update.
+    #[must_use]
+    pub fn port_problem(&self, protocol: Protocol, published: u16) -> Option<String> {
+        self.0.state.lock().ingress.problem((protocol, published)).cloned()
+    }
+
+    /// Returns the reason why an overlay does not reach the peers after the last update.
+    #[must_use]
+    pub fn overlay_problem(&self, network_id: &str) -> Option<String> {
+        self.0.state.lock().overlays.by_id.get(network_id)?.device.problem().cloned()
+    }
+
+    /// Returns the largest MTU of an overlay whose packets fit into the network between the peers.
+    #[must_use]
+    pub fn overlay_mtu(&self, is_encrypted: bool) -> u32 {
+        let underlay = self.0.state.lock().underlay();
+        if is_encrypted { underlay.encrypted_mtu() } else { underlay.clear_mtu() }
+    }
+
+    /// Returns the public key that the peers need for encrypted overlays, or `None` if this machine
+    /// cannot encrypt.
+    #[must_use]
+    pub fn public_key(&self) -> Option<[u8; 32]> {
+        None
+    }
+
+    /// Gives a container the virtual addresses of these overlays, instead of its earlier ones.
+    /// `netns` is its network namespace, which stays alive until [`Self::detach`].
+    ///
+    /// # Errors
+    /// If the kernel refuses the rules.
+    pub fn attach(&self, id: &ContainerId, netns: BorrowedFd<'_>, network_ids: &[String]) -> Result<(), MeshError> {
+        let mut state = self.0.state.lock();
+        if network_ids.is_empty() && !state.overlays.is_attached(id) {
+            return Ok(());
+        }
+        let table = KernelTable::new(TableFamily::Inet, state.names.table("balancer"));
+        let open =
+            || Ok(table.in_container(id.as_str(), sys::netlink_in(netns, || Socket::open(Family::Netfilter))?.1?));
+        let attached = state.overlays.attach(id, network_ids.iter().cloned().collect(), open);
+        attached.map_err(|source| MeshError::Netlink { source })?;
+        if state.is_complete {
+            // Errors of other parts do not concern this container.
+            let _ = state.update(false);
+        }
+        let problem = state.overlays.client_problem(id).cloned();
+        problem.map_or(Ok(()), |problem| Err(MeshError::Attach { problem }))
+    }
+
+    /// Forgets a container. Does nothing if it is not attached.
+    pub fn detach(&self, id: &ContainerId) {
+        let client = self.0.state.lock().overlays.detach(id);
+        // The kernel can take a while to close the socket, so this happens without the lock.
+        drop(client);
+    }
+
+    /// Compares all parts with the kernel, repairs them, and sends test packets to the peers. Takes
+    /// up to six seconds if packets are lost.
+    ///
+    /// # Errors
+    /// If test packets cannot be sent. Problems of the parts are in the report.
+    pub fn examine(&self) -> Result<MeshReport, MeshError> {
+        let mut state = self.0.state.lock();
+        if !state.is_complete {
+            return Ok(MeshReport::default());
+        }
+        // The first pass creates new parts, so that the second one does not report them as missing.
+        let _ = (state.update(false), state.update(true));
+        let (report, paths) = (state.report(), state.paths());
+        drop(state);
+        let (mut clear, mut encrypted): (Vec<_>, Vec<_>) =
+            paths.into_iter().take(PATHS_MAX).partition(|(path, _)| !path.is_encrypted);
+        let measured = std::thread::scope(|scope| {
+            let other = scope.spawn(|| probe::measure(&mut encrypted));
+            probe::measure(&mut clear).and(other.join().unwrap_or_else(|_| Err(io::ErrorKind::Other.into())))
+        });
+        measured.map_err(|source| MeshError::Probe { source })?;
+        Ok(MeshReport { paths: clear.into_iter().chain(encrypted).map(|(path, _)| path).collect(), ..report })
+    }
+
+    /// Forgets the desired state, and removes all objects from the kernel, including those of an
+    /// earlier process. The mesh can be used again afterwards.
+    ///
+    /// # Errors
+    /// If the kernel refuses a change. The other objects are removed nevertheless.
+    pub fn remove_all(&self) -> Result<(), MeshError> {
+        self.0.state.lock().remove_all()
+    }
+}
+
+fn check_regularly(shared: &Weak<Shared>) {
+    loop {
+        std::thread::sleep(CHECK_INTERVAL);
+        let Some(shared) = shared.upgrade() else { return };
+        let mut state = shared.state.lock();
+        if state.is_complete {
+            state.check();
+        }
+    }
+}

@@ -1,0 +1,23 @@
+//! Applies the desired state of the mesh to the kernel.
+//!
+//! - `mesh` contains the public calls and the thread that repairs.
+//! - `state` holds all parts, and updates them in the right order. One such update is a `pass`.
+//! - `underlay` finds the interface towards the peers. `notices` reads the kernel's notifications.
+//! - `table` and `device` keep one nftables table or one VXLAN device in its desired state.
+//! - `overlays` manages the devices of overlays, and the virtual addresses in containers.
+//! - `ingress` manages the ingress device and its tables. `ports` reserves the published ports.
+//! - `probe` sends test packets to the peers.
+
+mod device;
+mod ingress;
+mod mesh;
+mod notices;
+mod overlays;
+mod pass;
+mod ports;
+mod probe;
+mod state;
+mod table;
+mod underlay;
+
+pub use mesh::Mesh;

@@ -1,0 +1,233 @@
+//! Manages the devices of the overlays, and the virtual addresses in their containers.
+#![expect(clippy::disallowed_methods, reason = "driver: limits the time for the deletion of flows")]
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use super::super::claims::Claims;
+use super::super::device::{DeviceRole, DeviceSpec, Transport, VXLAN};
+use super::super::model::{MeshNames, Overlay};
+use super::super::tables::content::{ContentChanges, TableContent};
+use super::super::tables::{balancer, guard};
+use super::super::{MeshError, MeshPart};
+use super::device::{self, Device, LinkAccess, Locate};
+use super::pass::Pass;
+use super::table::{KernelTable, WantedTable};
+use crate::container::ContainerId;
+use crate::network::link;
+use crate::network::net::Socket;
+
+/// Maximum time that one call spends on stale flows. The remaining containers wait for the next
+/// call. Each container takes a few milliseconds, because the kernel walks through the connections
+/// of all namespaces.
+const FLOWS_TIME_MAX: Duration = Duration::from_millis(50);
+
+/// One overlay.
+#[derive(Debug)]
+pub(super) struct OverlayState {
+    /// `None` if only endpoints or balancers were set so far.
+    pub(super) spec: Option<Overlay>,
+    pub(super) device: Device,
+    /// The backends of each virtual address.
+    pub(super) balancers: Claims<IpAddr, Vec<IpAddr>>,
+    content: TableContent,
+}
+
+/// A local container on at least one overlay.
+#[derive(Debug)]
+pub(super) struct Client {
+    network_ids: BTreeSet<String>,
+    table: KernelTable,
+    /// The virtual addresses that can have stale flows in this container.
+    stale: BTreeSet<IpAddr>,
+}
+
+/// The way to the peers for overlays with or without encryption.
+pub(super) struct PeerRoute<'a> {
+    /// The transport, `None` if there are no peers, or a description of the part that is missing.
+    pub(super) transport: Result<Option<Transport>, &'static str>,
+    pub(super) locate: Locate<'a>,
+}
+
+/// All overlays and their containers.
+#[derive(Debug, Default)]
+pub(super) struct Overlays {
+    pub(super) by_id: BTreeMap<String, OverlayState>,
+    clients: BTreeMap<ContainerId, Client>,
+    /// The containers with stale flows, in the order in which they get their turn.
+    waiting: VecDeque<ContainerId>,
+    /// Whether the kernel is known to have no devices of other overlays.
+    is_swept: bool,
+}
+
+impl Overlays {
+    pub(super) fn entry(&mut self, id: &str) -> &mut OverlayState {
+        self.by_id.entry(id.to_owned()).or_insert_with(|| OverlayState {
+            spec: None,
+            device: Device::new(String::new()),
+            balancers: Claims::default(),
+            content: TableContent::default(),
+        })
+    }
+
+    pub(super) fn specs(&self) -> impl Iterator<Item = &Overlay> {
+        self.by_id.values().filter_map(|overlay| overlay.spec.as_ref())
+    }
+
+    /// Sets or removes an overlay, and updates the identifiers in the content of the guard.
+    pub(super) fn set(&mut self, id: &str, spec: Option<Overlay>, names: &MeshNames, guard: &mut TableContent) {
+        let overlay = self.entry(id);
+        let old = std::mem::replace(&mut overlay.spec, spec.clone());
+        match &spec {
+            Some(_) if spec == old => return,
+            Some(spec) => {
+                let entries = std::mem::take(&mut overlay.device.entries);
+                overlay.device = Device::new(names.overlay_device(spec.vni));
+                overlay.device.entries = entries;
+            }
+            None => {
+                self.by_id.remove(id);
+                let clients = self.clients.values_mut().filter(|client| client.network_ids.contains(id));
+                clients.for_each(|client| client.table.forget());
+            }
+        }
+        self.is_swept &= old.is_none();
+        for Overlay { vni, is_encrypted, .. } in old.into_iter().chain(spec) {
+            let is_used = self.specs().any(|other| (other.vni, other.is_encrypted) == (vni, is_encrypted));
+            guard::set_vni(guard, vni, is_encrypted, is_used);
+        }
+    }
+
+    /// Forgets all overlays. The containers lose their virtual addresses in the next pass.
+    pub(super) fn clear(&mut self) {
+        (self.by_id, self.is_swept) = (BTreeMap::new(), false);
+        self.clients.values_mut().for_each(|client| client.table.forget());
+    }
+
+    /// Sets the overlays of a container. `table` is called only for a new container.
+    pub(super) fn attach(
+        &mut self,
+        id: &ContainerId,
+        network_ids: BTreeSet<String>,
+        table: impl FnOnce() -> io::Result<KernelTable>,
+    ) -> io::Result<()> {
+        let mut table = self.clients.remove(id).map_or_else(table, |client| Ok(client.table))?;
+        table.forget();
+        self.clients.insert(id.clone(), Client { network_ids, table, stale: BTreeSet::new() });
+        Ok(())
+    }
+
+    pub(super) fn is_attached(&self, id: &ContainerId) -> bool {
+        self.clients.contains_key(id)
+    }
+
+    pub(super) fn detach(&mut self, id: &ContainerId) -> Option<Client> {
+        self.clients.remove(id)
+    }
+
+    pub(super) fn client_problem(&self, id: &ContainerId) -> Option<&String> {
+        self.clients.get(id)?.table.problem()
+    }
+
+    /// Removes the devices of overlays that no longer exist, also those of an earlier process.
+    pub(super) fn sweep(&mut self, names: &MeshNames, socket: &mut Socket) -> Result<(), MeshError> {
+        if self.is_swept {
+            return Ok(());
+        }
+        let wanted: BTreeSet<&str> = self.by_id.values().map(|overlay| overlay.device.name()).collect();
+        for link in socket.list(&link::list(), link::parse).map_err(|source| MeshError::Netlink { source })? {
+            if link.kind == VXLAN && names.is_overlay_device(&link.name) && !wanted.contains(link.name.as_str()) {
+                device::delete(socket, link.index).map_err(|source| MeshError::Device { name: link.name, source })?;
+            }
+        }
+        self.is_swept = true;
+        Ok(())
+    }
+
+    /// Updates the devices. `routes` contains the way without encryption first.
+    pub(super) fn update_devices(
+        &mut self,
+        routes: &[PeerRoute<'_>; 2],
+        access: &mut LinkAccess<'_>,
+        pass: &mut Pass<'_>,
+    ) {
+        for OverlayState { spec, device, .. } in self.by_id.values_mut() {
+            let Some(Overlay { vni, bridge, is_encrypted }) = spec else { continue };
+            let route = &routes[usize::from(*is_encrypted)];
+            let (name, role) = (device.name().to_owned(), DeviceRole::Port { bridge: bridge.clone() });
+            let spec =
+                route.transport.map(|found| found.map(|transport| DeviceSpec { name, vni: *vni, transport, role }));
+            device.update(spec.map_err(|missing| MeshError::Dependency { missing }), route.locate, access, pass);
+        }
+    }
+
+    /// Returns whether another program may have changed the table of a container.
+    pub(super) fn is_suspect(&mut self) -> bool {
+        self.clients.values_mut().any(|client| client.table.is_suspect())
+    }
+
+    /// Sends the changes of the virtual addresses to the containers on their overlays.
+    pub(super) fn update_clients(&mut self, pass: &mut Pass<'_>) {
+        let changed = self.take_changes();
+        for (id, client) in &mut self.clients {
+            let own: Vec<_> = client.network_ids.iter().filter_map(|network| changed.get(network)).collect();
+            if own.is_empty() && !pass.is_thorough && client.table.is_installed() && !client.table.is_suspect() {
+                continue;
+            }
+            let overlays = client.network_ids.iter().filter_map(|network| self.by_id.get(network));
+            let contents: Vec<&TableContent> = overlays.clone().map(|overlay| &overlay.content).collect();
+            let changes: Vec<&ContentChanges> = own.iter().map(|(changes, _)| changes).collect();
+            let was_waiting = !client.stale.is_empty();
+            if client.table.is_installed() {
+                client.stale.extend(own.iter().flat_map(|(_, stale)| stale));
+            } else {
+                client.stale.extend(overlays.flat_map(|overlay| overlay.balancers.iter().map(|(address, _)| address)));
+            }
+            if !was_waiting && !client.stale.is_empty() {
+                self.waiting.push_back(id.clone());
+            }
+            let layout = balancer::layout(&contents);
+            client.table.update(Some(WantedTable { layout, contents: &contents, changes: &changes }), pass);
+        }
+    }
+
+    /// Returns the changes of each overlay, and its addresses that can have stale flows.
+    fn take_changes(&mut self) -> BTreeMap<String, (ContentChanges, Vec<IpAddr>)> {
+        let mut changed = BTreeMap::new();
+        for (id, OverlayState { balancers, content, .. }) in &mut self.by_id {
+            let mut stale: Vec<IpAddr> = balancers.take_changed().into_iter().collect();
+            stale.retain(|address| balancer::set(content, *address, balancers.get(address).map(Vec::as_slice)));
+            let changes = content.take_changes();
+            if !changes.is_empty() {
+                changed.insert(id.clone(), (changes, stale));
+            }
+        }
+        changed
+    }
+
+    /// Deletes the UDP flows to backends that have left.
+    pub(super) fn delete_stale_flows(&mut self) {
+        let start = Instant::now();
+        while start.elapsed() < FLOWS_TIME_MAX {
+            let Some(id) = self.waiting.pop_front() else { return };
+            let Some(Client { network_ids, table, stale }) = self.clients.get_mut(&id) else { continue };
+            let stale = std::mem::take(stale);
+            let backends = |address| {
+                network_ids.iter().find_map(|id| self.by_id.get(id)?.balancers.get(&address)).map(Vec::as_slice)
+            };
+            let deleted = table.delete_flows(|flow| {
+                stale.contains(&flow.called.ip()) && balancer::is_stale(flow, backends(flow.called.ip()))
+            });
+            if let Err(error) = deleted {
+                tracing::warn!(container = %id, %error, "UDP flows to removed backends cannot be deleted");
+            }
+        }
+    }
+
+    pub(super) fn report(&self) -> impl Iterator<Item = MeshPart> {
+        let devices = self.by_id.iter().filter_map(|(id, overlay)| overlay.device.report(Some(id)));
+        devices.chain(self.clients.values().filter_map(|client| client.table.report()))
+    }
+}

@@ -1,0 +1,68 @@
+//! Collects the errors and repairs of one update of all parts.
+#![expect(clippy::disallowed_methods, reason = "driver: reads the clock for the time of a repair")]
+
+use std::collections::VecDeque;
+use std::time::SystemTime;
+
+use super::super::tables::listing::Tally;
+use super::super::{MeshError, MeshPart, MeshRepair};
+
+/// Maximum number of stored repairs. A further repair replaces the oldest one.
+const REPAIRS_MAX: usize = 100;
+
+/// The state of one part after its last update.
+#[derive(Debug, Default)]
+pub(super) struct PartStatus {
+    pub(super) problem: Option<String>,
+    /// The result of the last comparison with the kernel.
+    pub(super) tally: Tally,
+}
+
+impl PartStatus {
+    /// Describes the part, unless it neither should exist nor has a problem.
+    pub(super) fn report(&self, name: String, network_id: Option<&str>) -> Option<MeshPart> {
+        let Tally { wanted, found, .. } = self.tally;
+        let (network_id, problem) = (network_id.map(str::to_owned), self.problem.clone());
+        (wanted > 0 || problem.is_some()).then_some(MeshPart { name, network_id, wanted, found, problem })
+    }
+}
+
+/// One update of all parts. A failed part does not stop the others.
+#[derive(Debug)]
+pub(super) struct Pass<'a> {
+    /// Whether all parts are compared with the kernel, even without a sign of a change.
+    pub(super) is_thorough: bool,
+    /// Whether a part must be tried again later.
+    pub(super) needs_retry: bool,
+    pub(super) first_error: Option<MeshError>,
+    pub(super) repairs: &'a mut VecDeque<MeshRepair>,
+}
+
+impl Pass<'_> {
+    /// Stores the result of a part's update. Logs a problem only when it begins and when it ends.
+    pub(super) fn finish(&mut self, part: &str, status: &mut PartStatus, result: Result<(), MeshError>) {
+        let problem = result.as_ref().err().map(MeshError::sentence);
+        match &problem {
+            _ if problem == status.problem => {}
+            Some(problem) => tracing::warn!(part, problem, "a part of the network does not work"),
+            None => tracing::info!(part, "a part of the network works again"),
+        }
+        status.problem = problem;
+        self.fail_if(result);
+    }
+
+    /// Stores an error that belongs to no single part.
+    pub(super) fn fail_if(&mut self, result: Result<(), MeshError>) {
+        self.needs_retry |= result.is_err();
+        self.first_error = self.first_error.take().or(result.err());
+    }
+
+    /// Records that a part had to be repaired.
+    pub(super) fn repaired(&mut self, part: &str, damage: String) {
+        tracing::warn!(part, damage, "repairing a part of the network");
+        if self.repairs.len() == REPAIRS_MAX {
+            self.repairs.pop_front();
+        }
+        self.repairs.push_back(MeshRepair { time: SystemTime::now(), part: part.to_owned(), damage });
+    }
+}

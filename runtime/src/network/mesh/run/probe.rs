@@ -1,0 +1,117 @@
+//! Sends ICMP echo requests to the peers, and finds the largest packet that each of them answers.
+//! *Source:* RFC 792, RFC 4443.
+#![expect(clippy::disallowed_methods, reason = "driver: waits for answers")]
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
+
+use rustix::net::sockopt::{Timeout, set_socket_recv_buffer_size_force, set_socket_timeout};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto};
+
+use super::super::PeerPath;
+
+/// Size in bytes of the smallest test packet.
+const SIZE_MIN: u32 = 64;
+
+/// Maximum time to wait for the answer to the smallest and to the largest packet. It is long,
+/// because a missing answer is reported as a fault.
+const FIRST_WAIT: Duration = Duration::from_millis(1500);
+
+/// Maximum time to wait for an answer during the search between these sizes.
+const SEARCH_WAIT: Duration = Duration::from_millis(300);
+
+/// Number of times that a request is sent during one wait, because single packets can be lost.
+const ATTEMPTS: u32 = 3;
+
+/// Size of the receive buffer, which must hold the answers of all peers.
+const BUFFER_BYTES: usize = 4 << 20;
+
+/// The range in which the size of the largest passing packet lies.
+struct Search {
+    target: SocketAddr,
+    passed: u32,
+    failed: u32,
+}
+
+/// Tests paths of one address family, and sets their `passed_size`.
+pub(super) fn measure(paths: &mut [(PeerPath, SocketAddr)]) -> io::Result<()> {
+    let Some((_, first)) = paths.first() else { return Ok(()) };
+    let socket = EchoSocket::open(first.is_ipv4())?;
+    let limits = paths.iter().flat_map(|(path, target)| [(*target, SIZE_MIN), (*target, path.wanted_size)]);
+    let answered = socket.ask(limits.collect(), FIRST_WAIT)?;
+    let start = |(path, target): &(PeerPath, SocketAddr)| match [path.wanted_size, SIZE_MIN] {
+        [size, _] if answered.contains(&(*target, size)) => Search { target: *target, passed: size, failed: size },
+        [failed, passed] if answered.contains(&(*target, passed)) => Search { target: *target, passed, failed },
+        _ => Search { target: *target, passed: 0, failed: 0 },
+    };
+    let mut searches: Vec<Search> = paths.iter().map(start).collect();
+    let next = |search: &Search| (search.failed > search.passed + 1).then(|| search.passed.midpoint(search.failed));
+    while searches.iter().any(|search| next(search).is_some()) {
+        let questions = searches.iter().filter_map(|search| Some((search.target, next(search)?)));
+        let answered = socket.ask(questions.collect(), SEARCH_WAIT)?;
+        for search in &mut searches {
+            let Some(size) = next(search) else { continue };
+            *(if answered.contains(&(search.target, size)) { &mut search.passed } else { &mut search.failed }) = size;
+        }
+    }
+    paths.iter_mut().zip(searches).for_each(|((path, _), search)| path.passed_size = search.passed);
+    Ok(())
+}
+
+/// A raw ICMP socket of one family.
+struct EchoSocket {
+    fd: OwnedFd,
+    is_ipv4: bool,
+}
+
+impl EchoSocket {
+    fn open(is_ipv4: bool) -> io::Result<Self> {
+        let (family, protocol) =
+            if is_ipv4 { (AddressFamily::INET, ipproto::ICMP) } else { (AddressFamily::INET6, ipproto::ICMPV6) };
+        let fd = rustix::net::socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol))?;
+        set_socket_timeout(&fd, Timeout::Recv, Some(Duration::from_millis(20)))?;
+        set_socket_recv_buffer_size_force(&fd, BUFFER_BYTES)?;
+        Ok(Self { fd, is_ipv4 })
+    }
+
+    /// Sends a packet of each size to its target. Returns the questions that were answered.
+    fn ask(&self, mut open: BTreeSet<(SocketAddr, u32)>, wait: Duration) -> io::Result<BTreeSet<(SocketAddr, u32)>> {
+        let mut answered = BTreeSet::new();
+        let mut buffer = vec![0; 1 << 16];
+        for _ in 0..ATTEMPTS {
+            for (target, size) in &open {
+                // An error, such as a missing route, has the same result as a lost packet.
+                let _ = rustix::net::sendto(&self.fd, &self.request(*size), SendFlags::DONTWAIT, target);
+            }
+            let end = Instant::now() + wait / ATTEMPTS;
+            while !open.is_empty() && Instant::now() < end {
+                let answer = self.receive(&mut buffer)?;
+                answered.extend(answer.and_then(|answer| open.take(&answer)));
+            }
+        }
+        Ok(answered)
+    }
+
+    /// Returns an echo request that makes a packet of `size` bytes. Only its type is not zero, so
+    /// the checksum of IPv4 is constant. For IPv6, the kernel computes the checksum.
+    fn request(&self, size: u32) -> Vec<u8> {
+        let (mut bytes, header) = if self.is_ipv4 { (vec![8, 0, 0xf7, 0xff], 20) } else { (vec![128, 0, 0, 0], 40) };
+        bytes.resize(size.saturating_sub(header).max(8) as usize, 0);
+        bytes
+    }
+
+    /// Returns the sender and the size of the next packet, if it is an echo reply.
+    fn receive(&self, buffer: &mut [u8]) -> io::Result<Option<(SocketAddr, u32)>> {
+        let (count, _, sender) = match rustix::net::recvfrom(&self.fd, &mut *buffer, RecvFlags::empty()) {
+            Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => return Ok(None),
+            received => received?,
+        };
+        // An IPv4 socket receives the IP header, and an IPv6 socket does not.
+        let (is_reply, size) = if self.is_ipv4 { (buffer[20] == 0, count) } else { (buffer[0] == 129, count + 40) };
+        let sender = sender.and_then(|sender| SocketAddr::try_from(sender).ok());
+        Ok(sender.zip(u32::try_from(size).ok()).filter(|_| is_reply))
+    }
+}

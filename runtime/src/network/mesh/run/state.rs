@@ -1,0 +1,247 @@
+//! Holds all parts of the mesh, and updates them in the right order.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use super::super::model::{DEFAULT_PORT, INGRESS_VNI, LocalPeer, MeshNames, Peer, ingress_address};
+use super::super::tables::content::TableContent;
+use super::super::tables::guard;
+use super::super::tables::layout::TableFamily;
+use super::super::{MeshError, MeshRepair, MeshReport, PeerPath};
+use super::device::LinkAccess;
+use super::ingress::Ingress;
+use super::notices::{NoticeQueue, Notices};
+use super::overlays::{Overlays, PeerRoute};
+use super::pass::Pass;
+use super::table::{KernelTable, WantedTable};
+use super::underlay::Underlay;
+use crate::network::Network;
+use crate::network::net::Socket;
+use crate::network::sys::Family;
+
+/// Stands for this machine until the caller has described it. It reaches no peers.
+const ALONE: LocalPeer = LocalPeer { number: 0, address: IpAddr::V4(Ipv4Addr::LOCALHOST), port: DEFAULT_PORT };
+
+/// Number of checks after which a failed part is tried again.
+const RETRY_CHECKS: u64 = 4;
+
+/// Number of checks after which all parts are compared with the kernel. The kernel sends no
+/// notification for some changes, for example of settings.
+const THOROUGH_CHECKS: u64 = 240;
+
+/// The desired state, and the knowledge about the kernel.
+#[derive(Debug)]
+pub(super) struct MeshState {
+    pub(super) names: MeshNames,
+    pub(super) overlays: Overlays,
+    pub(super) ingress: Ingress,
+    pub(super) guard: (KernelTable, TableContent),
+    pub(super) is_complete: bool,
+    /// Whether the desired state may have changed since the last pass.
+    pub(super) is_changed: bool,
+    local: LocalPeer,
+    peers: BTreeMap<u16, Peer>,
+    /// The peers by address. A machine that has joined again can have two numbers for a while.
+    addresses: BTreeSet<(IpAddr, u16)>,
+    changed_peers: BTreeSet<u16>,
+    /// `None` if the underlay must be read again.
+    underlay: Option<Underlay>,
+    sockets: Option<(Socket, NoticeQueue)>,
+    repairs: VecDeque<MeshRepair>,
+    needs_retry: bool,
+    checks: u64,
+}
+
+impl MeshState {
+    pub(super) fn new(network: Arc<Network>) -> Self {
+        let names = MeshNames::new(network.config());
+        Self {
+            overlays: Overlays::default(),
+            ingress: Ingress::new(&names, network),
+            guard: (KernelTable::new(TableFamily::Inet, names.table("vxlan")), TableContent::default()),
+            names,
+            is_complete: false,
+            is_changed: false,
+            local: ALONE,
+            peers: BTreeMap::new(),
+            addresses: BTreeSet::new(),
+            changed_peers: BTreeSet::new(),
+            underlay: None,
+            sockets: None,
+            repairs: VecDeque::new(),
+            needs_retry: false,
+            checks: 0,
+        }
+    }
+
+    pub(super) fn set_local(&mut self, local: LocalPeer) {
+        if std::mem::replace(&mut self.local, local) != local {
+            self.underlay = None;
+            self.changed_peers.extend(self.peers.keys());
+        }
+    }
+
+    pub(super) fn set_peer(&mut self, number: u16, peer: Option<Peer>) {
+        if self.peers.get(&number) == peer.as_ref() {
+            return;
+        }
+        if let Some(Peer { address, .. }) = self.peers.remove(&number) {
+            self.addresses.remove(&(address, number));
+            let is_shared = self.addresses.range((address, 0)..=(address, u16::MAX)).next().is_some();
+            guard::set_peer(&mut self.guard.1, address, is_shared);
+            self.ingress.set_peer(number, address, false);
+        }
+        if let Some(peer) = peer {
+            self.peers.insert(number, peer);
+            self.addresses.insert((peer.address, number));
+            guard::set_peer(&mut self.guard.1, peer.address, true);
+            self.ingress.set_peer(number, peer.address, true);
+        }
+        self.changed_peers.insert(number);
+    }
+
+    /// Forgets the desired state, and removes all objects from the kernel.
+    pub(super) fn remove_all(&mut self) -> Result<(), MeshError> {
+        self.overlays.clear();
+        self.ingress.clear(&self.names);
+        (self.peers, self.addresses, self.guard.1) = Default::default();
+        self.set_local(ALONE);
+        let result = self.update(false);
+        (self.is_complete, self.sockets) = (false, None);
+        self.repairs.clear();
+        result
+    }
+
+    /// Returns the properties of the underlay. Assumes usual ones if the kernel does not answer.
+    pub(super) fn underlay(&self) -> Underlay {
+        let read = || Socket::open(Family::Route).and_then(|mut socket| Underlay::read(&mut socket, self.local)).ok();
+        self.underlay.clone().or_else(read).unwrap_or(Underlay::assumed(self.local))
+    }
+
+    /// Does the regular check: repairs changes of other programs, and tries failed parts again.
+    pub(super) fn check(&mut self) {
+        self.checks += 1;
+        let notices = self.sockets.as_ref().map(|(_, queue)| queue.take()).unwrap_or_default();
+        let is_thorough = self.checks.is_multiple_of(THOROUGH_CHECKS);
+        let is_retry = self.needs_retry && self.checks.is_multiple_of(RETRY_CHECKS);
+        if self.is_changed || is_thorough || is_retry || !notices.is_empty() || self.is_suspect() {
+            // Each part logs its own problem.
+            let _ = self.run_pass(&notices, is_thorough);
+        }
+        self.overlays.delete_stale_flows();
+    }
+
+    fn is_suspect(&mut self) -> bool {
+        self.guard.0.is_suspect() || self.ingress.is_suspect() || self.overlays.is_suspect()
+    }
+
+    /// Updates all parts, and returns the first error.
+    pub(super) fn update(&mut self, is_thorough: bool) -> Result<(), MeshError> {
+        let notices = self.sockets.as_ref().map(|(_, queue)| queue.take()).unwrap_or_default();
+        self.run_pass(&notices, is_thorough)
+    }
+
+    fn run_pass(&mut self, notices: &Notices, is_thorough: bool) -> Result<(), MeshError> {
+        (self.is_changed, self.needs_retry) = (false, true);
+        let open = || Ok((Socket::open(Family::Route)?, NoticeQueue::open()?));
+        let (mut socket, queue) =
+            self.sockets.take().map_or_else(open, Ok).map_err(|source| MeshError::Netlink { source })?;
+        let mut repairs = std::mem::take(&mut self.repairs);
+        let mut pass = Pass { is_thorough, needs_retry: false, first_error: None, repairs: &mut repairs };
+        self.update_parts(&mut LinkAccess { socket: &mut socket, notices }, &mut pass);
+        let Pass { needs_retry, first_error, .. } = pass;
+        (self.sockets, self.repairs, self.needs_retry) = (Some((socket, queue)), repairs, needs_retry);
+        first_error.map_or(Ok(()), Err)
+    }
+
+    /// Devices are removed before the guard forgets them, and created after it knows them.
+    fn update_parts(&mut self, access: &mut LinkAccess<'_>, pass: &mut Pass<'_>) {
+        let underlay = self.update_underlay(access, pass);
+        self.touch_changed_peers();
+        pass.fail_if(self.overlays.sweep(&self.names, access.socket));
+        let has_users =
+            self.ingress.is_used || !self.ingress.ports.is_empty() || self.overlays.specs().next().is_some();
+        let is_connected = has_users && self.peers.keys().any(|peer| locate(&self.peers, self.local, *peer).is_some());
+        if is_connected {
+            self.update_guard(Some(&underlay), pass);
+        }
+        let transport = match (is_connected, self.guard.0.is_installed()) {
+            (false, _) => Ok(None),
+            (true, true) => Ok(Some(underlay.transport())),
+            (true, false) => Err("the protection against forged VXLAN packets"),
+        };
+        let (peers, local) = (&self.peers, self.local);
+        let clear = PeerRoute { transport, locate: &|peer| locate(peers, local, peer) };
+        self.ingress.update(&underlay, &clear, access, pass);
+        let encrypted = PeerRoute { transport: Err("encryption"), locate: &|_| None };
+        self.overlays.update_devices(&[clear, encrypted], access, pass);
+        self.overlays.update_clients(pass);
+        if !is_connected {
+            self.update_guard(None, pass);
+        }
+    }
+
+    fn update_underlay(&mut self, access: &mut LinkAccess<'_>, pass: &mut Pass<'_>) -> Underlay {
+        let is_suspect = pass.is_thorough || access.notices.has_routing;
+        if self.underlay.as_ref().is_none_or(|known| is_suspect || access.notices.has_link(&known.interface)) {
+            let read = Underlay::read(access.socket, self.local).map(|underlay| self.underlay = Some(underlay));
+            pass.fail_if(read.map_err(|source| MeshError::Netlink { source }));
+        }
+        self.underlay.clone().unwrap_or(Underlay::assumed(self.local))
+    }
+
+    /// Marks the entries and ports that depend on changed peers.
+    fn touch_changed_peers(&mut self) {
+        let changed = std::mem::take(&mut self.changed_peers);
+        if changed.is_empty() {
+            return;
+        }
+        let overlays = self.overlays.by_id.values_mut().map(|overlay| &mut overlay.device);
+        for device in overlays.chain([&mut self.ingress.device]) {
+            device.entries.touch(|remote| remote.peer.is_some_and(|peer| changed.contains(&peer)));
+        }
+        self.ingress.ports.touch_all();
+    }
+
+    fn update_guard(&mut self, underlay: Option<&Underlay>, pass: &mut Pass<'_>) {
+        let (table, content) = &mut self.guard;
+        guard::set_vni(content, INGRESS_VNI, false, true);
+        let changes = content.take_changes();
+        let (contents, changes) = (&[&*content], &[&changes]);
+        let layout =
+            underlay.map(|found| guard::layout(found.local, found.is_own_address, &self.names.tunnel_device()));
+        table.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
+    }
+
+    /// Describes all parts as the last thorough pass has found them.
+    pub(super) fn report(&self) -> MeshReport {
+        let parts = self.guard.0.report().into_iter().chain(self.ingress.report()).chain(self.overlays.report());
+        let repairs = self.repairs.iter().cloned().collect();
+        MeshReport { is_complete: self.is_complete, parts: parts.collect(), repairs, paths: Vec::new() }
+    }
+
+    /// Returns the paths to test, each with the address that answers test packets. Only peers that
+    /// share a port or an overlay with this machine are sure to answer. The list starts after the
+    /// number of this machine, so that different machines test different peers first.
+    pub(super) fn paths(&self) -> Vec<(PeerPath, SocketAddr)> {
+        let entries = self.overlays.by_id.values().flat_map(|overlay| overlay.device.entries.iter());
+        let shared: BTreeSet<u16> = entries.filter_map(|(_, remote)| remote.peer).collect();
+        let has_ports = !self.ingress.ports.is_empty();
+        let (local, wanted_size) = (self.local, self.underlay().clear_mtu());
+        let peers = self.peers.range(local.number..).chain(self.peers.range(..local.number));
+        let peers = peers.filter(|(number, _)| **number != local.number && (has_ports || shared.contains(number)));
+        let path = |(&peer, &Peer { address, .. }): (&u16, &Peer)| {
+            let path = PeerPath { peer, address, port: local.port, is_encrypted: false, wanted_size, passed_size: 0 };
+            (path, SocketAddr::from((ingress_address(peer), 0)))
+        };
+        peers.map(path).collect()
+    }
+}
+
+/// Returns the address of a peer if this machine can send VXLAN packets to it.
+fn locate(peers: &BTreeMap<u16, Peer>, local: LocalPeer, number: u16) -> Option<IpAddr> {
+    let address = peers.get(&number)?.address;
+    let is_other = number != local.number && address != local.address;
+    (is_other && local != ALONE && address.is_ipv4() == local.address.is_ipv4()).then_some(address)
+}

@@ -1,0 +1,75 @@
+//! Finds the interface through which this machine reaches its peers.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use super::super::device::Transport;
+use super::super::model::{LocalPeer, vxlan_overhead};
+use super::super::routing;
+use crate::network::net::Socket;
+use crate::network::{bridge, link};
+
+/// The MTU of Ethernet. It is used if no interface leads to other machines.
+const USUAL_MTU: u32 = 1500;
+
+/// Name of the loopback interface, whose MTU says nothing about the way to other machines.
+const LOOPBACK: &str = "lo";
+
+/// The properties of the network between the peers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Underlay {
+    pub(super) local: LocalPeer,
+    /// Whether an interface has the address of `local`. If not, a router translates the address.
+    pub(super) is_own_address: bool,
+    /// Name of the interface, or an empty text.
+    pub(super) interface: String,
+    pub(super) mtu: u32,
+}
+
+impl Underlay {
+    /// Returns the properties that are assumed without information from the kernel.
+    pub(super) const fn assumed(local: LocalPeer) -> Self {
+        Self { local, is_own_address: false, interface: String::new(), mtu: USUAL_MTU }
+    }
+
+    /// Uses the interface with the local address, or else the interface of the default route.
+    pub(super) fn read(socket: &mut Socket, local: LocalPeer) -> io::Result<Self> {
+        let addresses = socket.list(&routing::list_addresses(), routing::parse_address)?;
+        let own = addresses.iter().find(|(_, address)| *address == local.address).map(|(index, _)| *index);
+        // The request fails if the machine has no default route.
+        let default = socket.get(&routing::default_route(local.address), bridge::parse_route).unwrap_or_default();
+        let assumed = Self { is_own_address: own.is_some(), ..Self::assumed(local) };
+        for index in own.into_iter().chain(default) {
+            if let Some(link) = socket.get(&link::get_index(index), link::parse)?.filter(|link| link.name != LOOPBACK) {
+                return Ok(Self { interface: link.name, mtu: link.mtu, ..assumed });
+            }
+        }
+        Ok(assumed)
+    }
+
+    /// Returns the transport of devices without encryption.
+    pub(super) fn transport(&self) -> Transport {
+        let source = match self.local.address {
+            address if self.is_own_address => address,
+            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        Transport { source, port: self.local.port, tunnel: None }
+    }
+
+    /// Returns the MTU of the encrypted tunnel. WireGuard adds 32 bytes, a UDP header and an IP
+    /// header.
+    pub(super) const fn tunnel_mtu(&self) -> u32 {
+        self.mtu.saturating_sub(if self.local.address.is_ipv4() { 60 } else { 80 })
+    }
+
+    /// Returns the MTU of devices with encryption, which use IPv6 inside the tunnel.
+    pub(super) const fn encrypted_mtu(&self) -> u32 {
+        self.tunnel_mtu().saturating_sub(vxlan_overhead(IpAddr::V6(Ipv6Addr::UNSPECIFIED)))
+    }
+
+    /// Returns the MTU of devices without encryption.
+    pub(super) const fn clear_mtu(&self) -> u32 {
+        self.mtu.saturating_sub(vxlan_overhead(self.local.address))
+    }
+}

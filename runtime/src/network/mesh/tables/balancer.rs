@@ -1,0 +1,101 @@
+//! Defines the table for virtual addresses in the network namespace of a container.
+//!
+//! This example shows one virtual address with two backends, and one without backends:
+//! ```text
+//! table inet skep-balancer {
+//!   set virtual4_with_0 { 10.0.1.9 }
+//!   set virtual4_with_2 { 10.0.1.2 }
+//!   map backends4       { 10.0.1.2 . 0 : 10.0.1.3, 10.0.1.2 . 1 : 10.0.1.4 }
+//!   chain output { hook output, dstnat:
+//!     ip daddr @virtual4_with_0 reject
+//!     ip daddr @virtual4_with_2 dnat to ip daddr . numgen random mod 2 map @backends4 }
+//! }
+//! ```
+//! The table has one rule for each number of backends in use, and no jumps. The kernel checks all
+//! jumps of a table after each new one, so a chain for each address would make each further address
+//! more expensive. The choice is random, because addresses with the same number of backends share a
+//! rule. With a shared counter, a client that calls two addresses in turn would always get the same
+//! backends.
+
+use std::net::IpAddr;
+
+use super::super::flows::Flow;
+use super::super::model::octets;
+use super::content::TableContent;
+use super::layout::{DSTNAT, IpVersion, MeshChain, OUTPUT, Set, TableLayout};
+use super::rule::{Field, destination, rule};
+
+/// Returns the layout for a container on the overlays with these contents.
+pub(crate) fn layout(contents: &[&TableContent]) -> TableLayout {
+    let mut layout = TableLayout::default();
+    layout.sets.extend([Set::Backends(IpVersion::V4), Set::Backends(IpVersion::V6)]);
+    layout.sets.extend(contents.iter().flat_map(|content| content.elements.keys()));
+    let mut rules = Vec::new();
+    for set in layout.sets() {
+        let Set::Virtual(version, count) = set else { continue };
+        let called = rule().version(version).load(&[destination(version)]).within(set);
+        if count == 0 {
+            rules.extend([called.clone().reset(), called.refuse(version)]);
+        } else {
+            let backend = called.load(&[destination(version), Field::Random(count)]).map(Set::Backends(version));
+            rules.push(backend.translate(version));
+        }
+    }
+    layout.chains.insert("output", MeshChain::hooked(OUTPUT, DSTNAT, rules));
+    layout
+}
+
+/// Sets the backends of a virtual address, or removes the address. Returns whether UDP flows can
+/// have become stale, because a backend has left or because the address is new.
+pub(crate) fn set(content: &mut TableContent, address: IpAddr, backends: Option<&[IpAddr]>) -> bool {
+    let (version, key) = (IpVersion::of(address), octets(address));
+    let usable = backends.unwrap_or_default().iter().filter(|backend| IpVersion::of(**backend) == version);
+    let mut values: Vec<_> = usable.map(|backend| octets(*backend)).collect();
+    values.sort_unstable();
+    let old = content.list(Set::Backends(version), &key);
+    let has_stale_flows = old.is_empty() || old.iter().any(|value| values.binary_search(value).is_err());
+    let count = u32::try_from(values.len()).unwrap_or(u32::MAX);
+    let old_count = content.put_list(Set::Backends(version), &key, values);
+    content.include(Set::Virtual(version, old_count), key.clone(), false);
+    content.include(Set::Virtual(version, count), key, backends.is_some());
+    has_stale_flows
+}
+
+/// Returns whether a flow to a virtual address does not lead to one of its current backends.
+pub(crate) fn is_stale(flow: Flow, backends: Option<&[IpAddr]>) -> bool {
+    !backends.unwrap_or_default().contains(&flow.reached.ip())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(number: u16) -> IpAddr {
+        let [high, low] = number.to_be_bytes();
+        [10, 0, high, low].into()
+    }
+
+    #[test]
+    fn thousandth_virtual_address_needs_the_same_changes_as_the_second() {
+        let mut content = TableContent::default();
+        set(&mut content, address(0), Some(&[address(1), address(2)]));
+        content.take_changes();
+        let first = layout(&[&content]);
+        for number in 1..1000 {
+            set(&mut content, address(3 * number), Some(&[address(3 * number + 1), address(3 * number + 2)]));
+            assert_eq!(content.take_changes().elements.len(), 3);
+        }
+        assert_eq!(layout(&[&content]), first);
+    }
+
+    #[test]
+    fn removed_virtual_address_leaves_nothing_behind() {
+        let mut content = TableContent::default();
+        assert!(set(&mut content, address(1), Some(&[address(2)])));
+        assert!(!set(&mut content, address(1), Some(&[address(3), address(2)])));
+        assert!(set(&mut content, address(1), Some(&[])));
+        assert_eq!(content.elements.keys().collect::<Vec<_>>(), [&Set::Virtual(IpVersion::V4, 0)]);
+        set(&mut content, address(1), None);
+        assert!(content.elements.is_empty());
+    }
+}

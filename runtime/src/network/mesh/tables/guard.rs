@@ -1,0 +1,71 @@
+//! Defines the table that drops forged VXLAN packets.
+//!
+//! VXLAN has no authentication, so the table checks where a packet comes from:
+//! - The source address must be the address of a peer. This stops other machines, unless the
+//!   network between the machines allows forged source addresses.
+//! - The source port must be below 1024. This stops ordinary users of a peer.
+//! - A container can use such a port, and gets the address of its machine through masquerading. So
+//!   each peer drops the VXLAN packets that its containers send to other peers.
+//! - Packets of an encrypted overlay must come out of the tunnel.
+//!
+//! The table checks only the identifiers of our devices, so other programs can use the same port.
+//! It also keeps our packets out of connection tracking. Each inner connection has its own source
+//! port and would need a second entry there.
+
+use std::net::IpAddr;
+
+use super::super::model::{LocalPeer, SOURCE_PORTS, octets};
+use super::content::TableContent;
+use super::layout::{FILTER, FORWARD, INPUT, IpVersion, MeshChain, OUTPUT, PREROUTING, RAW, Set, TableLayout};
+use super::rule::{
+    Compare, DESTINATION_PORT, Field, INPUT_GROUP, INPUT_NAME, PROTOCOL, SOURCE_PORT, UDP, destination, rule, source,
+};
+use crate::network::bridge::GROUP;
+
+/// The 24 bits of the network identifier, and the reserved byte after them.
+const VNI: Field = Field::Header(2, 12, 4);
+
+/// Returns the layout. `is_own_address` is false if a router translates the address of this
+/// machine. `tunnel` is the name of the encrypted tunnel.
+pub(crate) fn layout(local: LocalPeer, is_own_address: bool, tunnel: &str) -> TableLayout {
+    let version = IpVersion::of(local.address);
+    let peers = Set::Peers(version);
+    let vxlan = || rule().equal(PROTOCOL, &[UDP]).equal(DESTINATION_PORT, &local.port.to_be_bytes());
+    let ours = |set| vxlan().load(&[VNI]).mask(&[255, 255, 255, 0]).within(set);
+    let untracked = || vec![ours(Set::ClearVnis).untracked(), ours(Set::EncryptedVnis).untracked()];
+    let from_user = || rule().load(&[SOURCE_PORT]).compare(Compare::AtLeast, &SOURCE_PORTS.end.to_be_bytes()).discard();
+
+    // A rule that uses connection tracking also makes the kernel join fragments before this table.
+    let mut clear = vec![from_user(), rule().translated().discard()];
+    if is_own_address {
+        clear.push(rule().version(version).sent_to(Compare::Different, local.address).discard());
+    }
+    clear.extend([rule().version(version).load(&[source(version)]).within(peers).accept(), rule().discard()]);
+    let encrypted = vec![from_user(), rule().interface(INPUT_NAME, tunnel).accept(), rule().discard()];
+    let input = vec![ours(Set::ClearVnis).goto("clear"), ours(Set::EncryptedVnis).goto("encrypted")];
+    let from_container = vxlan().equal(INPUT_GROUP, &GROUP.to_ne_bytes()).version(version);
+    let to_peer = from_container.load(&[destination(version)]).within(peers).load(&[source(version)]).outside(peers);
+    TableLayout {
+        sets: [Set::Peers(IpVersion::V4), Set::Peers(IpVersion::V6), Set::ClearVnis, Set::EncryptedVnis].into(),
+        chains: [
+            ("arriving", MeshChain::hooked(PREROUTING, RAW, untracked())),
+            ("leaving", MeshChain::hooked(OUTPUT, RAW, untracked())),
+            ("input", MeshChain::hooked(INPUT, FILTER, input)),
+            ("forward", MeshChain::hooked(FORWARD, FILTER, vec![to_peer.discard()])),
+            ("clear", MeshChain::plain(clear)),
+            ("encrypted", MeshChain::plain(encrypted)),
+        ]
+        .into(),
+    }
+}
+
+/// Allows or forbids VXLAN packets from an address.
+pub(crate) fn set_peer(content: &mut TableContent, address: IpAddr, is_peer: bool) {
+    content.include(Set::Peers(IpVersion::of(address)), octets(address), is_peer);
+}
+
+/// Starts or ends the checks for a network identifier.
+pub(crate) fn set_vni(content: &mut TableContent, vni: u32, is_encrypted: bool, is_used: bool) {
+    let set = if is_encrypted { Set::EncryptedVnis } else { Set::ClearVnis };
+    content.include(set, (vni << 8).to_be_bytes().to_vec(), is_used);
+}

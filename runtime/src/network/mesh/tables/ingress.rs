@@ -1,0 +1,225 @@
+//! Defines the tables for ports that answer on every peer.
+//!
+//! A connection from a client to peer 3, with the backend on peer 1, takes this way:
+//! 1. Peer 3 translates the destination to the ingress address of peer 1, and keeps the port.
+//! 2. Peer 1 finds the conntrack zone 3 for the hardware address of the sender. The zone keeps two
+//!    connections apart if a client uses the same source port at two peers.
+//! 3. Peer 1 translates the destination to one of its backends.
+//! 4. The zone gives the answers a mark, and a routing rule sends them to the ingress device.
+//! 5. The table of this device replaces their hardware address by the address of peer 3. So one
+//!    routing rule serves all peers. The kernel checks routing rules one after the other, so a rule
+//!    for each peer would slow down every packet of the machine.
+//!
+//! Each port has a chain with one rule, so that its backends get the connections in turn.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+
+use super::super::model::{ANSWER_MARK, IngressPort, PortId, ingress_address, ingress_hardware};
+use super::content::{Bytes, TableContent};
+use super::layout::{
+    ChainHook, DSTNAT, FILTER, FORWARD, INPUT, IpVersion, MANGLE, MeshChain, OUTPUT, POSTROUTING, PREROUTING, RAW,
+    REROUTE, SRCNAT, Set, TableLayout,
+};
+use super::rule::{
+    Compare, DESTINATION_HARDWARE, DESTINATION_PORT, DIRECTION, Field, ICMP, INPUT_NAME, MARK, MeshRule, OUTPUT_NAME,
+    PROTOCOL, SOURCE_HARDWARE, STATE, TCP, UDP, destination, rule, source,
+};
+use crate::container::Protocol;
+use crate::network::error::protocol_name;
+
+const SOURCE: Field = source(IpVersion::V4);
+const DESTINATION: Field = destination(IpVersion::V4);
+const PORT: [Field; 2] = [PROTOCOL, DESTINATION_PORT];
+
+/// The states of connections that are established, or related to an established one.
+const KNOWN: u32 = 0x6;
+
+/// Size of the headers of IPv4 and TCP in bytes.
+const HEADERS: u32 = 40;
+
+/// Maximum number of elements for one peer in the list of a port. If a peer has more backends, the
+/// shares of all peers are rounded.
+const SHARES_MAX: u32 = 8;
+
+/// Returns the layout of the main table. `local` is the number of this machine.
+pub(crate) fn layout(device: &str, local: u16, mtu: u32) -> TableLayout {
+    let from_peer = || rule().interface(INPUT_NAME, device);
+    let to_peer = || rule().interface(OUTPUT_NAME, device);
+    let mark = |rule: MeshRule| rule.load(&[Field::Zone]).map(Set::Marks).store(MARK);
+    let zone = vec![
+        from_peer().loopback(SOURCE).discard(),
+        from_peer().loopback(DESTINATION).discard(),
+        from_peer().load(&[SOURCE_HARDWARE]).map(Set::Zones).store(Field::Zone),
+    ];
+    let dispatch = [
+        rule().for_this_machine().load(&[DESTINATION, PROTOCOL, DESTINATION_PORT]).dispatch(Set::OneAddress),
+        rule().for_this_machine().load(&PORT).dispatch(Set::AnyAddress),
+    ];
+    let mut arriving = vec![
+        from_peer().sent_to(Compare::Equal, ingress_address(local).into()).load(&PORT).dispatch(Set::Served),
+        from_peer().accept(),
+        // Other machines must not reach a port that is published on 127.0.0.1.
+        rule().loopback(DESTINATION).accept(),
+    ];
+    arriving.extend(dispatch.clone());
+    let input = vec![
+        from_peer().any_bit(STATE, &KNOWN.to_ne_bytes()).accept(),
+        from_peer().equal(PROTOCOL, &[ICMP]).accept(),
+        from_peer().reset(),
+        from_peer().discard(),
+    ];
+    let forward = vec![
+        // Many networks drop the ICMP errors that report a smaller MTU.
+        to_peer().limit_segments(u16::try_from(mtu.saturating_sub(HEADERS)).unwrap_or(u16::MAX)),
+        rule().translated().accept(),
+        to_peer().discard(),
+        from_peer().discard(),
+    ];
+    let masquerade = vec![
+        // A peer drops packets with its own address as the source.
+        to_peer().load(&[SOURCE, DESTINATION]).within(Set::Returning).masquerade(),
+        to_peer().loopback(SOURCE).masquerade(),
+    ];
+    let sets = [Set::Zones, Set::Marks, Set::Returning, Set::AnyAddress, Set::OneAddress, Set::Served];
+    TableLayout {
+        sets: sets.into_iter().chain([Set::PortBackends]).collect(),
+        chains: [
+            ("set_zone", MeshChain::hooked(PREROUTING, RAW, zone)),
+            ("set_mark", MeshChain::hooked(PREROUTING, MANGLE, vec![mark(rule())])),
+            // ICMP errors for a backend belong to the original direction, and must stay here.
+            ("mark_own_answers", MeshChain::hooked(OUTPUT, REROUTE, vec![mark(rule().equal(DIRECTION, &[1]))])),
+            ("prerouting", MeshChain::hooked(PREROUTING, DSTNAT, arriving)),
+            ("output", MeshChain::hooked(OUTPUT, DSTNAT, dispatch.into())),
+            ("input", MeshChain::hooked(INPUT, FILTER, input)),
+            ("forward", MeshChain::hooked(FORWARD, FILTER, forward)),
+            ("postrouting", MeshChain::hooked(POSTROUTING, SRCNAT, masquerade)),
+        ]
+        .into(),
+    }
+}
+
+/// Returns the layout of the table that sends answers to the peer from which their connection came.
+/// It also clears the mark, because VXLAN would route the outer packet by this mark.
+pub(crate) fn answers_layout(device: &str) -> TableLayout {
+    const EGRESS: u32 = 1;
+    let addressed = rule().load(&[MARK]).map(Set::Hardware).store(DESTINATION_HARDWARE);
+    let hook = ChainHook { kind: "filter", number: EGRESS, priority: 0, device: Some(device.to_owned()) };
+    let chain = MeshChain { hook: Some(hook), rules: vec![addressed.constant(&[0; 4]).store(MARK)] };
+    TableLayout { sets: [Set::Hardware].into(), chains: [("answers", chain)].into() }
+}
+
+/// Adds the elements of a peer to both tables, or removes them.
+pub(crate) fn set_peer([main, answers]: [&mut TableContent; 2], number: u16, address: IpAddr, is_peer: bool) {
+    let hardware = ingress_hardware(number).to_vec();
+    let (zone, mark) = (number.to_ne_bytes().to_vec(), (ANSWER_MARK.0 | u32::from(number)).to_ne_bytes().to_vec());
+    main.put(Set::Zones, hardware.clone(), is_peer.then(|| zone.clone()));
+    main.put(Set::Marks, zone, is_peer.then(|| mark.clone()));
+    answers.put(Set::Hardware, mark, is_peer.then_some(hardware));
+    if let IpAddr::V4(address) = address {
+        main.include(Set::Returning, [address.octets(), ingress_address(number).octets()].concat(), is_peer);
+    }
+}
+
+/// Returns the destinations of a port's new connections. A destination appears several times if it
+/// should get a larger share. Peers for which `is_known` returns false get no connections.
+pub(crate) fn targets(published: u16, port: &IngressPort, is_known: impl Fn(u16) -> bool) -> Vec<SocketAddrV4> {
+    if port.is_local_only || !port.backends.is_empty() {
+        return port.backends.clone();
+    }
+    let usable = port.peers.iter().filter(|(peer, count)| *count > 0 && is_known(*peer));
+    let counts: BTreeMap<u16, u32> = usable.copied().collect();
+    let unit = counts.values().max().map_or(1, |most| most.div_ceil(SHARES_MAX));
+    let rounds = (0..SHARES_MAX).flat_map(|round| counts.iter().filter(move |(_, count)| count.div_ceil(unit) > round));
+    rounds.map(|(peer, _)| SocketAddrV4::new(ingress_address(*peer), published)).collect()
+}
+
+/// The rules that a port needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PortRules {
+    /// The address on which the port answers. 0.0.0.0 means all addresses, and `None` no address.
+    pub(crate) address: Option<Ipv4Addr>,
+    /// Whether other peers may send connections to this port.
+    pub(crate) is_served: bool,
+    pub(crate) targets: Vec<SocketAddrV4>,
+}
+
+/// Replaces the rules of a port. `None` means that the port has no rules.
+pub(crate) fn set_port(content: &mut TableContent, id: PortId, old: Option<&PortRules>, new: Option<&PortRules>) {
+    let (key, chain) = (port_key(id), format!("{}-{}", protocol_name(id.0), id.1));
+    for (rules, value) in [(old, None), (new, Some(chain.clone().into_bytes()))] {
+        let Some(rules) = rules else { continue };
+        match rules.address {
+            Some(Ipv4Addr::UNSPECIFIED) => content.put(Set::AnyAddress, key.clone(), value.clone()),
+            Some(address) => content.put(Set::OneAddress, [&address.octets()[..], &key].concat(), value.clone()),
+            None => {}
+        }
+        content.put(Set::Served, key.clone(), value.filter(|_| rules.is_served));
+    }
+    let encode = |target: &SocketAddrV4| [&target.ip().octets()[..], &target.port().to_be_bytes(), &[0, 0]].concat();
+    content.put_list(Set::PortBackends, &key, new.iter().flat_map(|rules| &rules.targets).map(encode).collect());
+    content.put_chain(chain, new.map(|rules| choose(id.0, rules.targets.len())));
+}
+
+fn choose(protocol: Protocol, targets: usize) -> MeshRule {
+    match (u32::try_from(targets).unwrap_or(u32::MAX), protocol) {
+        (0, Protocol::Tcp) => rule().reset(),
+        (0, _) => rule().refuse(IpVersion::V4),
+        (count, _) => {
+            let key = [PROTOCOL, DESTINATION_PORT, Field::Counter(count)];
+            rule().equal(PROTOCOL, &[protocol_number(protocol)]).load(&key).map(Set::PortBackends).translate_with_port()
+        }
+    }
+}
+
+fn port_key((protocol, port): PortId) -> Bytes {
+    let [high, low] = port.to_be_bytes();
+    vec![protocol_number(protocol), 0, 0, 0, high, low, 0, 0]
+}
+
+const fn protocol_number(protocol: Protocol) -> u8 {
+    match protocol {
+        Protocol::Tcp => TCP,
+        Protocol::Udp => UDP,
+        Protocol::Sctp => 132,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shares(port: &IngressPort) -> Vec<u8> {
+        targets(80, port, |peer| peer != 9).iter().map(|target| target.ip().octets()[3]).collect()
+    }
+
+    #[test]
+    fn other_peers_get_connections_only_if_this_machine_has_no_backend() {
+        let remote = IngressPort { peers: vec![(1, 2), (2, 1), (3, 0), (9, 5)], ..IngressPort::default() };
+        assert_eq!(shares(&remote), [1, 2, 1]);
+        assert_eq!(shares(&IngressPort { backends: vec!["172.29.0.7:80".parse().unwrap()], ..remote.clone() }), [7]);
+        assert!(shares(&IngressPort { is_local_only: true, ..remote }).is_empty());
+    }
+
+    #[test]
+    fn shares_of_peers_with_many_backends_are_rounded() {
+        let port = IngressPort { peers: vec![(1, 800), (2, 200), (3, 1)], ..IngressPort::default() };
+        assert_eq!(shares(&port), [1, 2, 3, 1, 2, 1, 1, 1, 1, 1, 1]);
+    }
+
+    #[test]
+    fn port_that_moves_to_another_address_leaves_no_old_elements() {
+        let (id, mut content) = ((Protocol::Udp, 53), TableContent::default());
+        let old = PortRules {
+            address: Some(Ipv4Addr::UNSPECIFIED),
+            is_served: true,
+            targets: vec!["172.29.0.7:53".parse().unwrap()],
+        };
+        let new = PortRules { address: Some([127, 0, 0, 1].into()), is_served: false, targets: vec![] };
+        set_port(&mut content, id, None, Some(&old));
+        set_port(&mut content, id, Some(&old), Some(&new));
+        assert_eq!(content.elements.keys().collect::<Vec<_>>(), [&Set::OneAddress]);
+        set_port(&mut content, id, Some(&new), None);
+        assert!(content.elements.is_empty() && content.chains.is_empty());
+    }
+}

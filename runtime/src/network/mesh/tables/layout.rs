@@ -1,0 +1,193 @@
+//! Defines the sets and chains of a table.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::rule::MeshRule;
+use crate::network::nftables::wire::NFT_DATA_VERDICT;
+
+/// The family of a table, with the kernel's number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TableFamily {
+    /// IPv4 and IPv6 packets.
+    Inet = 1,
+    /// IPv4 packets.
+    Ip = 2,
+    /// Frames of one device.
+    Netdev = 5,
+}
+
+impl TableFamily {
+    /// Returns the name that the program `nft` uses.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Inet => "inet",
+            Self::Ip => "ip",
+            Self::Netdev => "netdev",
+        }
+    }
+}
+
+/// The version of an IP address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum IpVersion {
+    V4 = 4,
+    V6 = 6,
+}
+
+impl IpVersion {
+    pub(crate) const fn of(address: IpAddr) -> Self {
+        if address.is_ipv4() { Self::V4 } else { Self::V6 }
+    }
+
+    const fn address(self) -> DataType {
+        match self {
+            Self::V4 => IPV4,
+            Self::V6 => IPV6,
+        }
+    }
+}
+
+/// The number by which the program `nft` knows a type, and the length of a value in bytes.
+pub(super) type DataType = (u32, u32);
+
+const IPV4: DataType = (7, 4);
+const IPV6: DataType = (8, 16);
+const HARDWARE: DataType = (9, 6);
+const PROTOCOL: DataType = (12, 1);
+const PORT: DataType = (13, 2);
+/// The type of marks, which `nft` can print as a number without further information.
+const NUMBER: DataType = (19, 4);
+/// A number of 16 bits, which `nft` prints like a port.
+const ZONE: DataType = PORT;
+pub(super) const VERDICT: DataType = (NFT_DATA_VERDICT, 0);
+
+/// Returns the type of a concatenation. Each part is padded to four bytes.
+fn joined(parts: &[DataType]) -> DataType {
+    parts
+        .iter()
+        .fold((0, 0), |(kinds, total), (kind, length)| ((kinds << 6) | kind, total + length.next_multiple_of(4)))
+}
+
+/// A set or a map.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Set {
+    /// The addresses of the peers.
+    Peers(IpVersion),
+    /// The identifiers of the VXLAN devices without encryption.
+    ClearVnis,
+    /// The identifiers of the VXLAN devices with encryption.
+    EncryptedVnis,
+    /// Maps the hardware address of a peer to its conntrack zone.
+    Zones,
+    /// Maps the zone of a peer to its packet mark.
+    Marks,
+    /// Maps the packet mark of a peer to its hardware address.
+    Hardware,
+    /// The pairs of a peer's own address and its ingress address.
+    Returning,
+    /// Maps the ports on all addresses to their chains.
+    AnyAddress,
+    /// Maps the ports on one address to their chains.
+    OneAddress,
+    /// Maps the ports that other peers may use to their chains.
+    Served,
+    /// Maps a port and an index to an address and a port.
+    PortBackends,
+    /// Maps a virtual address and an index to an address.
+    Backends(IpVersion),
+    /// The virtual addresses with this number of backends.
+    Virtual(IpVersion, u32),
+}
+
+impl Set {
+    pub(crate) fn name(self) -> String {
+        match self {
+            Self::Peers(version) => format!("peers{}", version as u8),
+            Self::ClearVnis => "clear_vnis".into(),
+            Self::EncryptedVnis => "encrypted_vnis".into(),
+            Self::Zones => "zones".into(),
+            Self::Marks => "marks".into(),
+            Self::Hardware => "hardware".into(),
+            Self::Returning => "returning".into(),
+            Self::AnyAddress => "ports".into(),
+            Self::OneAddress => "address_ports".into(),
+            Self::Served => "served".into(),
+            Self::PortBackends => "backends".into(),
+            Self::Backends(version) => format!("backends{}", version as u8),
+            Self::Virtual(version, count) => format!("virtual{}_with_{count}", version as u8),
+        }
+    }
+
+    /// Returns the type of the keys, and for a map the type of the values.
+    pub(super) fn types(self) -> (DataType, Option<DataType>) {
+        match self {
+            Self::Peers(version) | Self::Virtual(version, _) => (version.address(), None),
+            Self::ClearVnis | Self::EncryptedVnis => (NUMBER, None),
+            Self::Zones => (HARDWARE, Some(ZONE)),
+            Self::Marks => (ZONE, Some(NUMBER)),
+            Self::Hardware => (NUMBER, Some(HARDWARE)),
+            Self::Returning => (joined(&[IPV4, IPV4]), None),
+            Self::AnyAddress | Self::Served => (joined(&[PROTOCOL, PORT]), Some(VERDICT)),
+            Self::OneAddress => (joined(&[IPV4, PROTOCOL, PORT]), Some(VERDICT)),
+            Self::PortBackends => (joined(&[PROTOCOL, PORT, NUMBER]), Some(joined(&[IPV4, PORT]))),
+            Self::Backends(version) => (joined(&[version.address(), NUMBER]), Some(version.address())),
+        }
+    }
+}
+
+/// The place where the kernel runs a chain.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ChainHook {
+    /// `filter`, `nat` or `route`.
+    pub(super) kind: &'static str,
+    pub(super) number: u32,
+    pub(super) priority: i32,
+    /// The device of a chain in the family [`TableFamily::Netdev`].
+    pub(super) device: Option<String>,
+}
+
+pub(super) const PREROUTING: u32 = 0;
+pub(super) const INPUT: u32 = 1;
+pub(super) const FORWARD: u32 = 2;
+pub(super) const OUTPUT: u32 = 3;
+pub(super) const POSTROUTING: u32 = 4;
+
+/// The types and priorities of chains, with the names that `nft` uses for the priorities.
+pub(super) const RAW: (&str, i32) = ("filter", -300);
+pub(super) const MANGLE: (&str, i32) = ("filter", -150);
+pub(super) const REROUTE: (&str, i32) = ("route", -150);
+pub(super) const DSTNAT: (&str, i32) = ("nat", -100);
+pub(super) const FILTER: (&str, i32) = ("filter", 0);
+pub(super) const SRCNAT: (&str, i32) = ("nat", 100);
+
+/// A chain with its rules.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct MeshChain {
+    /// `None` for a chain that runs only after a jump.
+    pub(super) hook: Option<ChainHook>,
+    pub(super) rules: Vec<MeshRule>,
+}
+
+impl MeshChain {
+    pub(super) fn hooked(number: u32, (kind, priority): (&'static str, i32), rules: Vec<MeshRule>) -> Self {
+        Self { hook: Some(ChainHook { kind, number, priority, device: None }), rules }
+    }
+
+    pub(super) const fn plain(rules: Vec<MeshRule>) -> Self {
+        Self { hook: None, rules }
+    }
+}
+
+/// The sets and the fixed chains of a table. A chain with a given name always has the same hook.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct TableLayout {
+    pub(super) sets: BTreeSet<Set>,
+    pub(super) chains: BTreeMap<&'static str, MeshChain>,
+}
+
+impl TableLayout {
+    pub(crate) fn sets(&self) -> impl Iterator<Item = Set> {
+        self.sets.iter().copied()
+    }
+}
