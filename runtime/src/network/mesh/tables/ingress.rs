@@ -31,6 +31,8 @@ use crate::network::error::protocol_name;
 const SOURCE: Field = source(IpVersion::V4);
 const DESTINATION: Field = destination(IpVersion::V4);
 const PORT: [Field; 2] = [PROTOCOL, DESTINATION_PORT];
+const ICMP_TYPE: Field = Field::Header(2, 0, 1);
+const ECHO_REQUEST: u8 = 8;
 
 /// The states of connections that are established, or related to an established one.
 const KNOWN: u32 = 0x6;
@@ -50,6 +52,8 @@ pub(crate) fn layout(device: &str, local: u16, mtu: u32) -> TableLayout {
     let zone = vec![
         from_peer().loopback(SOURCE).discard(),
         from_peer().loopback(DESTINATION).discard(),
+        // Test packets come from the peer itself, so their answers take the normal route.
+        from_peer().equal(PROTOCOL, &[ICMP]).equal(ICMP_TYPE, &[ECHO_REQUEST]).accept(),
         from_peer().load(&[SOURCE_HARDWARE]).map(Set::Zones).store(Field::Zone),
     ];
     let dispatch = [

@@ -1,0 +1,49 @@
+//! Tests that forged VXLAN packets do not enter an overlay.
+
+use std::net::{IpAddr, UdpSocket};
+
+use skep_runtime::network::mesh::DEFAULT_PORT;
+
+use crate::machines::{VNI, ipv4, machines, wait_for};
+use crate::pair;
+
+/// Returns a VXLAN packet with a UDP datagram from container 11 to port 7 of container 12. The
+/// datagram contains one byte.
+fn packet(byte: u8) -> Vec<u8> {
+    let vxlan = [[8, 0, 0, 0], (VNI << 8).to_be_bytes()].concat();
+    let ethernet = [2, 0x53, 10, 5, 0, 12, 2, 0x53, 10, 5, 0, 11, 8, 0];
+    let ip = [0x45, 0, 0, 29, 0, 0, 0, 0, 64, 17, 0x66, 0xb0, 10, 5, 0, 11, 10, 5, 0, 12];
+    [&vxlan[..], &ethernet, &ip, &[0, 7, 0, 7, 0, 9, 0, 0, byte]].concat()
+}
+
+/// Sends the packet from a port of the thread's network namespace.
+pub(crate) fn send(byte: u8, source_port: u16, target: IpAddr) {
+    UdpSocket::bind(("::", source_port)).unwrap().send_to(&packet(byte), (target, DEFAULT_PORT)).unwrap();
+}
+
+/// Returns the next byte that has arrived at a socket.
+pub(crate) fn received(socket: &UdpSocket) -> Option<u8> {
+    let mut byte = [0];
+    socket.set_nonblocking(true).unwrap();
+    socket.recv(&mut byte).ok().map(|_| byte[0])
+}
+
+#[test]
+fn only_the_root_of_a_peer_can_send_into_an_overlay() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let (a, b) = pair(&one, &two);
+    let server = b.namespace.inside(|| UdpSocket::bind("0.0.0.0:7").unwrap());
+    let mut arrived = Vec::new();
+    // Several rounds make sure that no forged packet is still on its way.
+    wait_for("the genuine packets", || {
+        send(1, 600, ipv4(2));
+        one.namespace.inside(|| send(2, 40_000, ipv4(2)));
+        two.namespace.inside(|| send(3, 40_000, ipv4(2)));
+        a.namespace.inside(|| send(4, 600, ipv4(2)));
+        b.namespace.inside(|| send(5, 600, ipv4(2)));
+        one.namespace.inside(|| send(0, 601, ipv4(2)));
+        arrived.extend(std::iter::from_fn(|| received(&server)));
+        arrived.len() >= 5
+    });
+    assert!(arrived.iter().all(|byte| *byte == 0), "{arrived:?}");
+}

@@ -1,0 +1,154 @@
+//! Tests ports that answer on every machine.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
+
+use skep_runtime::Protocol;
+use skep_runtime::network::mesh::IngressPort;
+
+use crate::examine;
+use crate::machines::{
+    Container, Machine, ask, ask_udp, echo, ipv4, ipv6, is_refused, machines, open, run, udp_socket, wait_for,
+    wait_for_udp,
+};
+
+const LOCALHOST: Ipv4Addr = Ipv4Addr::LOCALHOST;
+
+/// Publishes port 8080 for TCP and UDP on all machines.
+fn publish(machines: &[&Machine], backends: &[&Container], options: &IngressPort) {
+    for machine in machines {
+        let (own, others): (Vec<&Container>, _) =
+            backends.iter().partition(|c| c.endpoint.peer == u16::from(machine.number));
+        let (backends, peers) =
+            (own.iter().map(|c| c.backend()).collect(), others.iter().map(|c| (c.endpoint.peer, 1)));
+        let port = IngressPort { backends, peers: peers.collect(), ..options.clone() };
+        machine.change(|mesh| {
+            [Protocol::Tcp, Protocol::Udp].into_iter().for_each(|p| mesh.set_port(p, 8080, Some(port.clone())))
+        });
+    }
+}
+
+#[test]
+fn backend_sees_the_address_of_the_client_on_every_machine() {
+    for underlay in [ipv4, ipv6] {
+        let Some([one, two, three]) = machines(underlay) else { return };
+        [&one, &three].iter().for_each(|m| drop(m.namespace.run("echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter")));
+        let (a, b) = (one.start(11), two.start(12));
+        publish(&[&one, &two, &three], &[&a, &b], &IngressPort::default());
+        assert_eq!(ask(ipv4(1), 8080).unwrap(), "11 sees 10.92.0.99");
+        for backend in [11, 12, 11] {
+            let (answer, stream) = open(ipv4(3), 8080).unwrap();
+            assert_eq!(answer, format!("{backend} sees 10.92.0.99"));
+            echo(&stream);
+        }
+        // One source port leads to the same backend through two machines.
+        publish(&[&one, &two, &three], &[&a], &IngressPort::default());
+        let socket = udp_socket();
+        for entry in [2, 3, 2] {
+            socket.connect((ipv4(entry), 8080)).unwrap();
+            wait_for_udp(&socket, ipv4(entry), 8080, "11 sees 10.92.0.99");
+        }
+        assert_eq!(examine(&three).repairs, []);
+    }
+}
+
+#[test]
+fn port_answers_to_machines_and_containers_and_over_ipv6() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let (a, b) = (one.start(11), two.start(12));
+    publish(&[&one, &two], &[&a], &IngressPort::default());
+    let is_answered = |answer: std::io::Result<String>| answer.as_ref().is_ok_and(|text| text.starts_with("11 sees"));
+    for (name, client) in [("1", &one.namespace), ("2", &two.namespace), ("a", &a.namespace), ("b", &b.namespace)] {
+        for entry in [ipv4(1), ipv4(2)] {
+            assert!(is_answered(client.ask(entry, 8080)), "from {name} to {entry}");
+        }
+    }
+    for machine in [&one, &two] {
+        assert!(is_answered(machine.namespace.ask(LOCALHOST, 8080)));
+        assert!(is_answered(machine.namespace.ask(Ipv6Addr::LOCALHOST, 8080)));
+        assert!(is_answered(ask(ipv6(machine.number), 8080)));
+    }
+    assert_eq!(two.namespace.ask(ipv4(2), 8080).unwrap(), "11 sees 10.92.0.2");
+}
+
+#[test]
+fn port_is_open_only_where_it_was_asked_for() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let (a, both) = (one.start(11), [&one, &two]);
+    publish(&both, &[&a], &IngressPort { is_local_only: true, ..IngressPort::default() });
+    assert!(ask(ipv4(1), 8080).is_ok() && is_refused(ask(ipv4(2), 8080)) && is_refused(ask(ipv6(2), 8080)));
+
+    publish(&both, &[&a], &IngressPort { address: Some(LOCALHOST.into()), ..IngressPort::default() });
+    assert!(two.namespace.ask(LOCALHOST, 8080).is_ok());
+    assert!([ipv4(1), ipv4(2), ipv6(2)].into_iter().all(|entry| is_refused(ask(entry, 8080))));
+
+    // Only the machine without a backend has this address.
+    publish(&both, &[&a], &IngressPort { address: Some(ipv4(2)), ..IngressPort::default() });
+    assert!(ask(ipv4(2), 8080).is_ok() && is_refused(ask(ipv4(1), 8080)));
+
+    // The ingress device leads neither from outside to a peer, nor to other ports of a peer.
+    let _server = one.namespace.inside(|| TcpListener::bind("0.0.0.0:22").unwrap());
+    assert!(is_refused(two.namespace.ask([247, 90, 0, 1], 22)));
+    run("ip route add 247.90.0.0/15 via 10.92.0.2");
+    for peer in [1, 2] {
+        let target = SocketAddr::from(([247, 90, 0, peer], 8080));
+        assert!(TcpStream::connect_timeout(&target, Duration::from_millis(200)).is_err(), "{target}");
+    }
+}
+
+#[test]
+fn port_of_another_program_is_taken_only_after_it_is_free() {
+    let Some([alone]) = machines(|_| LOCALHOST.into()) else { return };
+    let a = alone.start(11);
+    alone.namespace.inside(|| {
+        let server = TcpListener::bind("0.0.0.0:8080").unwrap();
+        let port = IngressPort { backends: vec![a.backend()], ..IngressPort::default() };
+        alone.mesh.set_port(Protocol::Tcp, 8080, Some(port));
+        assert!(alone.mesh.apply().is_err());
+        assert!(alone.mesh.port_problem(Protocol::Tcp, 8080).unwrap().contains("8080"));
+        let client = TcpStream::connect((LOCALHOST, 8080)).unwrap();
+        assert_eq!(server.accept().unwrap().1, client.local_addr().unwrap());
+        drop((client, server));
+        wait_for("the port", || alone.mesh.port_problem(Protocol::Tcp, 8080).is_none());
+        assert!(ask(LOCALHOST, 8080).is_ok() && TcpListener::bind("0.0.0.0:8080").is_err());
+        alone.mesh.set_port(Protocol::Tcp, 8080, None);
+        alone.mesh.apply().unwrap();
+        wait_for("the free port", || TcpListener::bind("0.0.0.0:8080").is_ok());
+    });
+}
+
+#[test]
+fn udp_flow_follows_the_backends_of_a_port() {
+    let Some([one, two, three]) = machines(ipv4) else { return };
+    let (a, b, socket) = (one.start(11), two.start(12), udp_socket());
+    three.change(|mesh| mesh.set_port(Protocol::Tcp, 1, Some(IngressPort::default())));
+    assert_eq!(ask_udp(&socket, ipv4(3), 8080), None);
+    for (backend, name) in [(&a, 11), (&b, 12), (&one.start(13), 13), (&a, 11)] {
+        publish(&[&one, &two, &three], &[backend], &IngressPort::default());
+        wait_for_udp(&socket, ipv4(3), 8080, &format!("{name} sees 10.92.0.99"));
+    }
+}
+
+#[test]
+fn deleted_device_routes_and_rules_are_repaired() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let a = one.start(11);
+    publish(&[&one, &two], &[&a], &IngressPort::default());
+    let entry: IpAddr = ipv4(2);
+    for (machine, damage) in [
+        (&one, "ip link del sk0-in"),
+        (&one, "ip rule del pref 100"),
+        (&one, "ip route flush table 23387"),
+        (&one, "ip addr flush dev sk0-in"),
+        (&two, "ip route del 247.90.0.0/15"),
+        (&two, "ip link del sk0-in"),
+    ] {
+        machine.namespace.run(damage);
+        // A connected socket ignores answers that do not return through the second machine.
+        let socket = udp_socket();
+        socket.connect((entry, 8080)).unwrap();
+        wait_for(damage, || ask_udp(&socket, entry, 8080).is_some());
+        machine.wait_until_idle();
+    }
+    assert!(examine(&one).repairs.iter().any(|repair| repair.part == "ingress routes"));
+}

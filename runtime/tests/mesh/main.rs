@@ -1,0 +1,172 @@
+//! Tests overlays, virtual addresses and ingress with the real kernel. Each test has its own
+//! machines, which are network namespaces (see `machines.rs`).
+
+#![expect(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "a test fails by panicking, and drives a real machine"
+)]
+
+mod forged;
+mod ingress;
+mod machines;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use machines::{
+    Container, Machine, OVERLAY, announce, ask, ask_udp, echo, ipv4, ipv6, is_refused, machines, open,
+    overlay_addresses, run, udp_socket, wait_for, wait_for_udp,
+};
+use skep_runtime::network::mesh::{Balancer, MeshReport};
+
+/// Starts the containers 11 and 12 on two machines.
+fn pair(one: &Machine, two: &Machine) -> (Container, Container) {
+    let (a, b) = (one.start(11), two.start(12));
+    announce(&[one, two], &[&a, &b]);
+    (a, b)
+}
+
+/// Lets the virtual addresses with the last part `host` lead to the containers `backends`.
+fn balance(machine: &Machine, host: u8, backends: &[u8]) {
+    let backends: Vec<IpAddr> = backends.iter().copied().flat_map(overlay_addresses).collect();
+    let balancers = overlay_addresses(host).map(|address| Balancer { address, backends: backends.clone() });
+    machine.change(|mesh| mesh.set_balancers(OVERLAY, &host.to_string(), balancers.into()));
+}
+
+/// Examines a machine, and checks that the kernel has all desired objects.
+fn examine(machine: &Machine) -> MeshReport {
+    let report = machine.namespace.inside(|| machine.mesh.examine()).unwrap();
+    assert!(report.parts.iter().all(|part| part.problem.is_none() && part.wanted == part.found), "{report:#?}");
+    report
+}
+
+#[test]
+fn containers_on_two_machines_reach_each_other_over_both_kinds_of_underlay() {
+    for (address, mtu) in [(ipv4 as fn(u8) -> IpAddr, 1450), (ipv6, 1430)] {
+        let Some([one, two]) = machines(address) else { return };
+        let (a, _b) = pair(&one, &two);
+        for (client, server) in overlay_addresses(11).into_iter().zip(overlay_addresses(12)) {
+            let (answer, stream) = a.namespace.inside(|| open(server, 80)).unwrap();
+            assert_eq!(answer, format!("12 sees {client}"));
+            echo(&stream);
+        }
+        assert_eq!(one.mesh.overlay_mtu(false), mtu);
+        assert_eq!(examine(&one).repairs, []);
+    }
+}
+
+#[test]
+fn machine_without_peers_balances_without_a_vxlan_device() {
+    let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
+    let (a, _b) = pair(&alone, &alone);
+    balance(&alone, 2, &[12]);
+    assert_eq!(a.namespace.ask([10, 5, 0, 2], 80).unwrap(), "12 sees 10.5.0.11");
+    assert_eq!(alone.namespace.run("ip link show type vxlan"), "");
+    assert_eq!(alone.mesh.overlay_mtu(false), 1450);
+}
+
+#[test]
+fn virtual_address_leads_only_to_its_current_backends() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let (a, _b) = pair(&one, &two);
+    for (client, balancer) in overlay_addresses(11).into_iter().zip(overlay_addresses(2)) {
+        let answers = || a.namespace.inside(|| (0..40).map(|_| ask(balancer, 80).unwrap()).collect::<BTreeSet<_>>());
+        balance(&one, 2, &[11, 12]);
+        assert_eq!(answers(), [format!("11 sees {client}"), format!("12 sees {client}")].into());
+        balance(&one, 2, &[12]);
+        assert_eq!(answers(), [format!("12 sees {client}")].into());
+        let (_, stream) = a.namespace.inside(|| open(balancer, 80)).unwrap();
+        balance(&one, 2, &[]);
+        assert!(is_refused(a.namespace.ask(balancer, 80)));
+        echo(&stream);
+    }
+    assert_eq!(examine(&one).repairs, []);
+}
+
+#[test]
+fn udp_flow_to_a_virtual_address_moves_when_its_backend_leaves() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let (a, _b) = pair(&one, &two);
+    let socket = a.namespace.inside(udp_socket);
+    for (client, balancer) in overlay_addresses(11).into_iter().zip(overlay_addresses(2)) {
+        for backend in [12, 11] {
+            balance(&one, 2, &[backend]);
+            wait_for_udp(&socket, balancer, 80, &format!("{backend} sees {client}"));
+        }
+    }
+}
+
+#[test]
+fn address_that_moves_to_another_machine_is_reached_there() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let (a, b) = pair(&one, &two);
+    let (_, stream) = a.namespace.inside(|| open([10, 5, 0, 12], 80)).unwrap();
+    echo(&stream);
+    b.namespace.run("ip link set eth0 down");
+    let successor = one.start(12);
+    announce(&[&one, &two], &[&a, &successor]);
+    assert_eq!(a.namespace.ask([10, 5, 0, 12], 80).unwrap(), "12 sees 10.5.0.11");
+    assert!(!one.namespace.run("bridge fdb show dev sk0-v1001").contains("02:53"));
+}
+
+#[test]
+fn deleted_devices_and_entries_are_repaired() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let (a, _b) = pair(&one, &two);
+    let damages = [
+        "ip link del sk0-v1001",
+        "ip link set sk0-v1001 nomaster",
+        "ip link set sk0-v1001 down",
+        "bridge fdb del 02:53:0a:05:00:0c dev sk0-v1001 self",
+        "bridge fdb replace 02:53:0a:05:00:0c dev sk0-v1001 self dst 10.92.0.77",
+        "ip neigh del 10.5.0.12 dev sk0-v1001",
+    ];
+    for damage in damages {
+        one.namespace.run(damage);
+        a.namespace.run("ip neigh flush all");
+        let socket = a.namespace.inside(udp_socket);
+        wait_for(damage, || ask_udp(&socket, [10, 5, 0, 12], 80).is_some());
+        one.wait_until_idle();
+    }
+    assert!(examine(&one).repairs.iter().any(|repair| repair.part == "device sk0-v1001"));
+}
+
+#[test]
+fn new_process_keeps_the_traffic_flowing_and_removes_leftovers_when_its_state_is_complete() {
+    let Some([mut one, two]) = machines(ipv4) else { return };
+    let (a, b) = pair(&one, &two);
+    balance(&one, 2, &[12]);
+    let (_, stream) = a.namespace.inside(|| open([10, 5, 0, 2], 80)).unwrap();
+    let device = one.namespace.run("ip -o link show sk0-v1001 | cut -d: -f1");
+    one.restart();
+    one.namespace.run("ip link add sk0-v2002 type vxlan id 8194 dstport 4789");
+    one.change(|mesh| one.set_peers(mesh));
+    assert_eq!(a.namespace.ask([10, 5, 0, 2], 80).unwrap(), "12 sees 10.5.0.11");
+
+    one.namespace.inside(|| {
+        one.set_overlay(false);
+        one.mesh.set_endpoints(OVERLAY, "all", vec![b.endpoint.clone()]);
+        one.mesh.set_complete();
+    });
+    // The thread of the old mesh can still own the tables for a moment.
+    one.wait_until_idle();
+    echo(&stream);
+    assert_eq!(one.namespace.run("ip -o link show sk0-v1001 | cut -d: -f1"), device);
+    assert!(!one.namespace.run("ip link").contains("sk0-v2002"));
+
+    one.namespace.inside(|| one.mesh.remove_all()).unwrap();
+    assert_eq!(one.namespace.run("ip link show type vxlan; ip rule show pref 99; ip rule show pref 100"), "");
+}
+
+#[test]
+fn examination_finds_lost_and_shortened_packets() {
+    let Some([one, two, three]) = machines(ipv4) else { return };
+    let (a, b, c) = (one.start(11), two.start(12), three.start(13));
+    announce(&[&one, &two, &three], &[&a, &b, &c]);
+    let sizes = || examine(&one).paths.iter().map(|path| (path.peer, path.passed_size)).collect::<Vec<_>>();
+    wait_for("both paths", || sizes() == [(2, 1450), (3, 1450)]);
+    // An interface accepts four bytes more than its MTU, for the tag of a VLAN.
+    run("ip link set port2 mtu 1400 && ip link set port3 down");
+    wait_for("the faults", || matches!(sizes()[..], [(2, 1300..=1354), (3, 0)]));
+}
