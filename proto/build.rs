@@ -3,8 +3,20 @@
 use std::error::Error;
 use std::path::Path;
 
-const FILES: &[&str] =
-    &["types", "container", "objects", "network", "store", "dispatcher", "logs", "ca", "control", "local", "raft"];
+const FILES: &[&str] = &[
+    "types",
+    "container",
+    "objects",
+    "network",
+    "store",
+    "dispatcher",
+    "logs",
+    "ca",
+    "control",
+    "local",
+    "raft",
+    "access",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let paths: Vec<String> = FILES.iter().map(|name| format!("skep/v1/{name}.proto")).collect();

@@ -45,6 +45,13 @@ const PING_AFTER: Duration = Duration::from_secs(30);
 /// Maximum time to wait for the answer to a ping.
 const PING_MAX: Duration = Duration::from_secs(30);
 
+/// Maximum number of bytes that the manager may send in one call before the agent reads them.
+const CALL_WINDOW: u32 = 1 << 20;
+
+/// Maximum number of unread bytes in all calls. It has room for all tunnels of the node, so a
+/// container that does not read its input cannot delay the messages of the session.
+const CONNECTION_WINDOW: u32 = 256 * CALL_WINDOW;
+
 /// The reason why a manager was not reached.
 pub type ConnectError = Box<dyn Error + Send + Sync>;
 
@@ -161,6 +168,7 @@ async fn bounded(address: String, config: Arc<ClientConfig>) -> Result<TokioIo<T
 
 fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
+    let endpoint = endpoint.initial_stream_window_size(CALL_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
     Ok(endpoint.http2_keep_alive_interval(PING_AFTER).keep_alive_timeout(PING_MAX).keep_alive_while_idle(true))
 }
 

@@ -354,7 +354,7 @@ impl NodeMachine {
                 WorkerEffect::Wait(task) => out.push(NodeEffect::Wait(task)),
                 _ if stopping => {}
                 WorkerEffect::Prepare(order) => out.push(NodeEffect::Prepare(order)),
-                WorkerEffect::CancelPrepare(task) => out.push(NodeEffect::CancelPrepare(task)),
+                WorkerEffect::CancelStep(task) => out.push(NodeEffect::CancelStep(task)),
                 WorkerEffect::Start(task) => out.extend(self.start(task)),
                 WorkerEffect::Stop(task, grace) => out.push(NodeEffect::Stop(task, grace)),
                 WorkerEffect::Remove(task) => out.push(NodeEffect::Remove(task)),

@@ -89,6 +89,8 @@ pub struct Exited {
 pub enum Recovered {
     /// The container exists, but was never started.
     Created,
+    /// The program is running, but it may not have passed its hooks and its health check yet.
+    Starting(Started),
     /// The program is running.
     Running(Started),
     /// The program has ended while the daemon was not running.

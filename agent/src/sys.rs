@@ -26,7 +26,7 @@ pub trait Executor: Send + Sync + 'static {
     /// If the machine's data cannot be read.
     async fn describe(&self) -> Result<NodeDescription, ExecError>;
 
-    /// Makes sure that this node has the image of a task, and pulls it if necessary. This can take
+    /// Makes sure that this node has the images, secrets and configs of a task. This can take
     /// minutes. The agent drops the call if the task is no longer wanted.
     ///
     /// # Errors
@@ -48,7 +48,21 @@ pub trait Executor: Send + Sync + 'static {
     /// If the program could not be executed. The container stays until it is removed.
     async fn start(&self, task: TaskId) -> Result<Started, ExecError>;
 
-    /// Waits until a started task has ended. Returns immediately if it has already ended.
+    /// Waits until a started task has passed its post-start hooks and its first health check. The
+    /// agent drops the call if the task is no longer wanted.
+    ///
+    /// # Errors
+    /// If the program has ended, or has failed and was stopped.
+    async fn wait_until_ready(&self, _task: TaskId) -> Result<(), Exited> {
+        Ok(())
+    }
+
+    /// Uses the connection of a new session to get secrets and to serve users. The agent drops the
+    /// call when the session ends.
+    async fn serve_session(&self, _channel: tonic::transport::Channel) {}
+
+    /// Waits until a started task has ended. Stops it if it becomes unhealthy. Returns immediately
+    /// if it has already ended.
     async fn wait(&self, task: TaskId) -> Exited;
 
     /// Asks the program to stop, and kills it after `grace`. Returns after the program has ended,

@@ -37,8 +37,8 @@ pub const IDLE_TEMPLATES_MAX: usize = 256;
 pub enum WorkerEffect {
     /// Fetch the image and create the container.
     Prepare(TaskOrder),
-    /// Stop fetching the image.
-    CancelPrepare(TaskId),
+    /// End the wait in the prepare or start step of a task.
+    CancelStep(TaskId),
     /// Start the program.
     Start(TaskId),
     /// Wait for the end of the program, then send [`TaskInput::Exited`].
@@ -248,7 +248,7 @@ impl Worker {
         }
         Some(match effect {
             TaskEffect::Prepare => return self.prepare(id),
-            TaskEffect::CancelPrepare => WorkerEffect::CancelPrepare(id),
+            TaskEffect::CancelStep => WorkerEffect::CancelStep(id),
             TaskEffect::Start => WorkerEffect::Start(id),
             TaskEffect::Wait => WorkerEffect::Wait(id),
             TaskEffect::Stop(hurry) => WorkerEffect::Stop(id, self.grace(id, hurry)),

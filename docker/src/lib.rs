@@ -36,4 +36,4 @@ mod status;
 
 pub use model::swarm as json;
 pub use node::{DaemonSettings, ManagerAddress, NodeInfo, SwarmState, SwarmStatus};
-pub use server::{ApiConfig, ClientStream, DockerApi};
+pub use server::{ApiConfig, ClientStream, DockerApi, Guest};

@@ -14,7 +14,8 @@
 //! - [`scheduler`] assigns tasks to nodes.
 //! - [`dispatcher`] sends each agent its tasks and receives its reports.
 //!
-//! [`ca`] issues the certificates that identify nodes.
+//! [`ca`] issues the certificates that identify nodes. [`access`] gives nodes the secrets of their
+//! tasks, and connects users with tasks.
 //!
 //! # Dependencies
 //! Each component makes its decisions in files without I/O. It does I/O in `run.rs` or
@@ -31,6 +32,7 @@
 //!
 //! The daemon uses [`Manager`].
 
+pub mod access;
 pub mod allocator;
 pub mod api;
 pub mod ca;

@@ -64,6 +64,21 @@ pub const FILES_RESERVED: usize = 1_024;
 /// its session and one for log requests, one for each user who reads its logs, and a few others.
 pub const STREAMS_MAX: u32 = 1_024;
 
+/// Maximum number of bytes that a node may send in one call before the manager reads them.
+pub const CALL_WINDOW: u32 = 1 << 20;
+
+/// Maximum number of unread bytes in all calls of a node's connection. The manager does not read
+/// the log lines or the tunnel of a slow user. A node has at most 64 readers of logs and
+/// [`TUNNELS_MAX`] tunnels, so these calls can never use up the window that its heartbeats need.
+pub const CONNECTION_WINDOW: u32 = 256 * CALL_WINDOW;
+
+/// Maximum number of open connections between users and tasks. A command such as `exec` needs one
+/// or two.
+pub const TUNNELS_MAX: usize = 128;
+
+/// Maximum size in bytes of a message in a tunnel. Both ends send at most 32 KiB at once.
+pub const TUNNEL_MESSAGE_BYTES_MAX: usize = 64 << 10;
+
 /// Maximum number of concurrent calls on a connection without a certificate. A machine that joins
 /// makes one call after the other.
 pub const ANONYMOUS_STREAMS_MAX: u32 = 4;

@@ -9,6 +9,7 @@ use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
 use skep_proto::reason::Reason;
 use tonic::{Code, Status};
 
+use crate::access::AccessError;
 use crate::api::ApiError;
 use crate::api::lookup::LookupError;
 use crate::ca::CaError;
@@ -17,7 +18,7 @@ use crate::dispatcher::DispatchError;
 use crate::forward::ForwardError;
 use crate::logs::LogError;
 use crate::membership::MembershipError;
-use crate::store::{ProposeError, Refusal};
+use crate::store::{FileError, ProposeError, Refusal};
 
 /// Creates a gRPC status. Its message is shortened, because gRPC sends it in a header of limited
 /// size, and the message can contain a long text from the caller.
@@ -53,6 +54,8 @@ fn refusal_code(refusal: &Refusal) -> Code {
         Refusal::Exists(_) | Refusal::NameTaken { .. } | Refusal::PortTaken { .. } | Refusal::ObjectExists { .. } => {
             Code::AlreadyExists
         }
+        Refusal::File(FileError::InUse { .. } | FileError::VersionsFull { .. }) => Code::FailedPrecondition,
+        Refusal::File(_) => Code::InvalidArgument,
         Refusal::ObjectsFull { .. } => Code::ResourceExhausted,
         Refusal::Token(_) | Refusal::NoToken => Code::PermissionDenied,
         Refusal::Immutable { .. } => Code::InvalidArgument,
@@ -132,6 +135,21 @@ impl From<ApiError> for Status {
             | ApiError::RemoveVoter { .. }
             | ApiError::Demote { .. } => Code::FailedPrecondition,
             ApiError::Write(error) => propose_code(error),
+        };
+        status(code, &error)
+    }
+}
+
+impl From<AccessError> for Status {
+    fn from(error: AccessError) -> Self {
+        let code = match &error {
+            AccessError::Caller(error) => return (*error).into(),
+            AccessError::Id(_) | AccessError::NoStart => Code::InvalidArgument,
+            AccessError::File(_) | AccessError::NotOnNode { .. } => Code::FailedPrecondition,
+            AccessError::NoTask { .. } => Code::NotFound,
+            AccessError::NoContainer { .. } => Code::OutOfRange,
+            AccessError::Full { .. } => Code::ResourceExhausted,
+            AccessError::Silent { .. } => Code::Unavailable,
         };
         status(code, &error)
     }

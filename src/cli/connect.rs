@@ -8,6 +8,7 @@ use hyper_util::rt::TokioIo;
 use skep_proto::pb::authority_client::AuthorityClient;
 use skep_proto::pb::control_client::ControlClient;
 use skep_proto::pb::local_client::LocalClient;
+use skep_proto::pb::tunnels_client::TunnelsClient;
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
@@ -67,6 +68,11 @@ impl Daemon {
     /// Returns a client for calls about the cluster's root certificate.
     pub(crate) fn authority(&self) -> AuthorityClient<Channel> {
         AuthorityClient::new(self.channel.clone())
+    }
+
+    /// Returns a client that opens tunnels to tasks.
+    pub(crate) fn tunnels(&self) -> TunnelsClient<Channel> {
+        TunnelsClient::new(self.channel.clone())
     }
 
     /// Returns a client for calls about this machine.

@@ -13,8 +13,10 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
-use skep_docker::{DockerApi, NodeInfo, SwarmStatus};
+use skep_agent::executor::tunnel::GuestApi;
+use skep_docker::{DockerApi, Guest, NodeInfo, SwarmStatus};
 use tokio::net::{TcpListener, UnixListener};
+use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -62,6 +64,22 @@ pub(crate) struct DockerListeners {
 pub(crate) struct DockerServer {
     api: DockerApi,
     _tasks: Vec<AbortOnDropHandle<()>>,
+}
+
+/// Returns the Docker API for users who connect to a task, and the sender that provides it. The
+/// agent starts before the API exists, so its first guests wait.
+pub(super) fn guest_api() -> (watch::Sender<Option<DockerApi>>, GuestApi) {
+    let (sender, receiver) = watch::channel(None::<DockerApi>);
+    let api = GuestApi(Arc::new(move |stream, task, user| {
+        let mut receiver = receiver.clone();
+        Box::pin(async move {
+            let api = receiver.wait_for(Option::is_some).await.ok().and_then(|api| api.clone());
+            if let Some(api) = api {
+                api.serve_guest(stream, Guest { container: task.to_string(), user }).await;
+            }
+        })
+    }));
+    (sender, api)
 }
 
 impl DockerOptions {

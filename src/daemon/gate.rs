@@ -90,6 +90,28 @@ impl Service<http::Request<Body>> for AuthorityGate {
     }
 }
 
+/// The same gate for tunnels to tasks, which belong to a separate gRPC service.
+#[derive(Clone, Debug)]
+pub(crate) struct TunnelGate(pub Gate);
+
+impl NamedService for TunnelGate {
+    const NAME: &'static str = skep_proto::pb::tunnels_server::SERVICE_NAME;
+}
+
+impl Service<http::Request<Body>> for TunnelGate {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.0.poll_ready(context)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        self.0.call(request)
+    }
+}
+
 impl Service<http::Request<Body>> for Gate {
     type Response = http::Response<Body>;
     type Error = Infallible;

@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use skep_agent::executor::RuntimeExecutor;
+use skep_agent::executor::{RuntimeExecutor, TaskSettings};
 use skep_agent::identity::{self, Identity};
 use skep_agent::sys::Executor;
 use skep_agent::vault::Vault;
@@ -88,6 +88,8 @@ pub(crate) struct MembershipConfig {
     pub containers: Containers,
     /// Pulls the images of tasks.
     pub registries: Registries,
+    /// The other parts of the daemon that tasks need.
+    pub tasks: TaskSettings,
     /// New address of this node, `IP|INTERFACE[:PORT]`, if the node has moved.
     pub advertise: Option<String>,
     /// Addresses of managers from the command line, HOST:PORT. The node tries them in addition to
@@ -245,7 +247,7 @@ impl Membership {
 
     fn executor(&self) -> RuntimeExecutor {
         let MembershipConfig { hostname, containers, registries, .. } = &self.config;
-        RuntimeExecutor::new(containers.clone(), registries.clone(), Some(hostname.clone()))
+        RuntimeExecutor::new(containers.clone(), registries.clone(), Some(hostname.clone()), self.config.tasks.clone())
     }
 
     async fn activate(&self, swarm: SwarmFile, identity: Identity, manager: Option<Manager>) -> anyhow::Result<State> {

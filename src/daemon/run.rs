@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use ipnet::Ipv4Net;
+use skep_agent::executor::TaskSettings;
 use skep_docker::{ApiConfig, DaemonSettings, DockerApi};
 use skep_engine::container::{Containers, ContainersConfig};
 use skep_engine::event::Events;
@@ -28,8 +29,8 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Server;
 
 use super::address::{self, Candidate};
-use super::docker::SwarmInfo;
-use super::gate::{AuthorityGate, Gate};
+use super::docker::{SwarmInfo, guest_api};
+use super::gate::{AuthorityGate, Gate, TunnelGate};
 use super::membership::{Membership, MembershipConfig, STOP_TIME_MAX};
 use super::options::DaemonOptions;
 use super::service::local::LocalService;
@@ -122,7 +123,9 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
     let engine = Engine::open(options, &runtime, registries.clone()).await?;
     let docker = options.docker.listen(&options.run_dir).await?;
     let gate = Gate::closed("this daemon is starting");
+    let (publish_api, api) = guest_api();
     let config = MembershipConfig {
+        tasks: TaskSettings { dir: options.run_dir.join("tasks"), gateway: BRIDGE_ADDRESS.addr(), api },
         data_dir: options.data_dir.clone(),
         run_dir: options.run_dir.clone(),
         hostname: options.node_name()?,
@@ -143,7 +146,9 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
         Some(address) => Some(metrics::serve(address, Arc::clone(&membership), stop.clone()).await?),
         None => None,
     };
-    let docker = docker.serve(&engine.api(options, &runtime, &membership)?);
+    let api = engine.api(options, &runtime, &membership)?;
+    let docker = docker.serve(&api);
+    publish_api.send_replace(Some(api));
     let local = LocalService { runtime: Arc::clone(&runtime), registries, membership: Arc::clone(&membership) };
     let mut serving = tokio::spawn(essential("the local socket", serve(socket, local, gate, stop.clone())));
     tracing::info!(data_dir = %options.data_dir.display(), "the node is up");
@@ -306,8 +311,9 @@ pub(super) async fn delay_after_error<T>(accepted: std::io::Result<T>) -> std::i
 
 async fn serve(socket: UnixListener, local: LocalService, gate: Gate, stop: CancellationToken) {
     let authority = AuthorityGate(gate.clone());
+    let tunnels = TunnelGate(gate.clone());
     let local = LocalServer::new(local).max_decoding_message_size(MESSAGE_LEN_MAX);
-    let server = Server::builder().add_service(local).add_service(gate).add_service(authority);
+    let server = Server::builder().add_service(local).add_service(gate).add_service(authority).add_service(tunnels);
     let connections = UnixListenerStream::new(socket).then(delay_after_error);
     let stopped = server.serve_with_incoming_shutdown(connections, stop.cancelled()).await;
     if let Err(error) = stopped {

@@ -375,7 +375,7 @@ impl Control for FakeService {
         let refused = |error: &dyn std::fmt::Display| Status::invalid_argument(format!("failed to {error}"));
         let checked = ObjectSpec::try_from(spec.clone()).map_err(|error| refused(&error))?;
         checked.check().map_err(|error| refused(&error))?;
-        let created = pb::Object { meta: Some(meta(&spec.name)), spec: Some(spec) };
+        let created = pb::Object { meta: Some(meta(&spec.name)), spec: Some(spec), content_updates: 0 };
         self.state().objects.push(created.clone());
         Ok(Response::new(object_reply(created)))
     }
@@ -399,6 +399,13 @@ impl Control for FakeService {
     }
 
     async fn update_object(&self, _: Request<pb::UpdateObjectRequest>) -> Result<Response<pb::ObjectReply>, Status> {
+        not_implemented()
+    }
+
+    async fn add_object_version(
+        &self,
+        _: Request<pb::AddObjectVersionRequest>,
+    ) -> Result<Response<pb::AddObjectVersionReply>, Status> {
         not_implemented()
     }
 
@@ -463,9 +470,11 @@ impl Local for FakeService {
 
     async fn resolve_image(
         &self,
-        _: Request<pb::ResolveImageRequest>,
+        request: Request<pb::ResolveImageRequest>,
     ) -> Result<Response<pb::ResolveImageReply>, Status> {
-        Ok(Response::new(pb::ResolveImageReply { digest: format!("sha256:{}", "ab".repeat(32)) }))
+        let name = request.get_ref().reference.split(':').next().unwrap_or_default();
+        let content = format!("{name}@sha256:{}", "ab".repeat(32));
+        Ok(Response::new(pb::ResolveImageReply { content, warning: String::new() }))
     }
 
     /// Accepts only the password `secret`.

@@ -211,7 +211,7 @@ impl SimAgent {
                 NodeEffect::Prepare(order) => self.executor.prepare(ctx, order),
                 // A cancelled step may still succeed. So the simulated executor ignores the
                 // cancellation.
-                NodeEffect::CancelPrepare(_) => {}
+                NodeEffect::CancelStep(_) => {}
                 NodeEffect::Start(task) => self.executor.start(ctx, task),
                 NodeEffect::Wait(task) => self.executor.wait(ctx, task),
                 NodeEffect::Stop(task, grace) => self.executor.stop(ctx, task, grace),

@@ -1,6 +1,7 @@
 //! Runs tasks as containers of this node's engine. So Docker clients see these containers, too.
 //!
-//! The executor has no state of its own: the files of the engine and its runtime contain all state.
+//! The executor has no state of its own: the files of the engine, of its runtime and of the tasks
+//! (`task_dir.rs`) contain all state.
 //! The id of a container is the id of its task. So a restarted daemon finds the container of each
 //! task without a separate table, which could get lost. Containers whose id is not a task id were
 //! not created by the agent and are ignored.
@@ -11,13 +12,25 @@
 //!   new one is created. A started container is never created again.
 //! - The node publishes both host-mode ports and ingress ports. A task fails if its host-mode port
 //!   is already in use, and the error of the task says so.
+//! - The executor asks the manager for secrets, configs and registry logins when it needs them
+//!   (`manager.rs`), and keeps no copy. So a task that needs them waits for a session.
+//! - A task is ready after its post-start hooks and its first successful health check. A task that
+//!   fails there or becomes unhealthy later is stopped before its end is reported
+//!   (`supervisor.rs`).
 //!
+//! [`options`] converts mounts and other options, and [`tunnel`] serves users of the managers.
 //! [`template`] expands templates, [`container`] converts a task into a container, [`describe`]
 //! describes the machine, and [`run`] calls the runtime.
 
 pub mod container;
 pub mod describe;
+mod manager;
+pub mod options;
 pub mod run;
+mod supervisor;
+mod task_dir;
 pub mod template;
+pub mod tunnel;
 
 pub use run::RuntimeExecutor;
+pub use supervisor::TaskSettings;

@@ -8,16 +8,21 @@ use futures_util::StreamExt;
 use skep_engine::container::{ContainerConfig, ContainerError, Containers, NewContainer, RemoveRequest, StopRequest};
 use skep_engine::registry::{PullRequest, Registries, RegistryError};
 use skep_image_reference::ImageReference;
-use skep_proto::model::{ContainerSpec, Moment, NodeDescription, TaskId};
+use skep_proto::model::spec::STOP_GRACE_DEFAULT;
+use skep_proto::model::{ContainerSpec, Moment, MountKind, NodeDescription, TaskId};
+use skep_runtime::container::LogTarget;
 use skep_runtime::image::{ImageError, parse_reference};
 use skep_runtime::logs::{self, LogQuery, Stream};
-use skep_runtime::{Runtime, RuntimeError};
+use skep_runtime::{ContainerStatus, Runtime, RuntimeError};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
 
 use super::container::{container_id, exited, recovered, spec, started, task_id};
 use super::describe::{describe, read_machine_facts};
+use super::supervisor::{Supervisor, TaskSettings};
 use crate::order::{Exited, FaultKind, Recovered, Started, TaskOrder};
 use crate::sys::{ExecError, Executor, LogItem, LogLine, LogOptions, LogStream};
+use crate::task::RETRY_DELAY;
 
 /// Exit code of a task whose real exit code is unknown. Docker uses the same code for its own
 /// failures.
@@ -31,14 +36,21 @@ pub struct RuntimeExecutor {
     runtime: Arc<Runtime>,
     registries: Registries,
     hostname: Option<String>,
+    supervisor: Supervisor,
 }
 
 impl RuntimeExecutor {
     /// Creates an executor. `hostname` replaces the machine's hostname in `{{.Node.Hostname}}`.
     #[must_use]
-    pub fn new(containers: Containers, registries: Registries, hostname: Option<String>) -> Self {
+    pub fn new(
+        containers: Containers,
+        registries: Registries,
+        hostname: Option<String>,
+        settings: TaskSettings,
+    ) -> Self {
         let runtime = Arc::clone(containers.runtime());
-        Self { containers, runtime, registries, hostname }
+        let supervisor = Supervisor::new(containers.clone(), settings);
+        Self { containers, runtime, registries, hostname, supervisor }
     }
 
     fn hostname(&self) -> Result<String, ExecError> {
@@ -59,14 +71,86 @@ impl RuntimeExecutor {
             let name = parse_reference(&spec.image).map_or_else(|_| spec.image.clone(), |name| name.familiar());
             spec.image = format!("{name}@{digest}");
         }
-        let request = NewContainer {
-            name: spec.name.clone(),
-            id: Some(container_id(order.task).to_string()),
-            config: ContainerConfig { spec, ..ContainerConfig::default() },
-            is_transient: true,
-        };
+        let name = spec.name.clone();
+        let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
+        self.supervisor.configure(&mut config, order, &self.hostname()?)?;
+        let request = NewContainer { name, id: Some(container_id(order.task).to_string()), config, is_transient: true };
         let created = self.containers.create(request).await;
         created.map(drop).map_err(|error| container_failed("create the container", error))
+    }
+
+    async fn remove_container(&self, task: TaskId) -> Result<(), ExecError> {
+        let request = RemoveRequest { force: true, volumes: true };
+        match self.containers.remove(container_id(task).as_str(), request).await {
+            Ok(()) | Err(ContainerError::NotFound { .. }) => Ok(()),
+            Err(error) => Err(container_failed("remove the container", error)),
+        }
+    }
+
+    /// Makes sure that this node has an image of a task. Does not pull an image that this node
+    /// already has, so tasks with this image need no registry. If the pull fails, uses an older
+    /// local image with the same name.
+    async fn fetch_one_image(&self, task: TaskId, container: &ContainerSpec) -> Result<(), ExecError> {
+        let images = self.runtime.images();
+        let has_name = images.contains(&container.image);
+        let Some(name) = image_to_pull(container, has_name) else { return Ok(()) };
+        if images.contains(&container.image_digest) {
+            return Ok(());
+        }
+        let failed = |kind, source| ExecError { action: "pull the image", kind, source };
+        let name = name.map_err(|error| failed(FaultKind::Task, Box::new(error)))?;
+        tracing::info!(task.id = %task, image = %name, "this node has no such image; pulling it");
+        match self.pull(task, name).await {
+            Ok(()) => Ok(()),
+            Err(error) if has_name => {
+                let error = skep_proto::chain::chain(&error).to_string();
+                tracing::warn!(task.id = %task, %error, "the image cannot be pulled; using the local one with the same name");
+                Ok(())
+            }
+            Err(error) => Err(failed(FaultKind::Node, Box::new(MissingImage(error)))),
+        }
+    }
+
+    /// Pulls an image with the newest login of the task's service. Without a session, tries it
+    /// without a login first, so that a public image needs no manager.
+    async fn pull(&self, task: TaskId, name: ImageReference) -> Result<(), RegistryError> {
+        let manager = &self.supervisor.manager;
+        let pull = |credentials| self.registries.pull(PullRequest { name: name.clone(), platform: None, credentials });
+        if !manager.has_session() && pull(None).finish().await.is_ok() {
+            return Ok(());
+        }
+        let credentials = manager.login(task, name.registry()).await;
+        pull(credentials).finish().await.map(drop)
+    }
+
+    /// Waits for the end of a program.
+    async fn exit(&self, task: TaskId) -> Exited {
+        let exit = self.runtime.wait(&container_id(task)).await.map_or_else(
+            |error| Exited {
+                code: CODE_UNKNOWN,
+                oom: false,
+                error: Some(skep_proto::chain::chain(&error).to_string()),
+            },
+            exited,
+        );
+        Exited { error: self.supervisor.ended(task).or(exit.error), ..exit }
+    }
+
+    /// Stops a task that has failed although its program still runs. Returns only after the end of
+    /// the program, because the managers must not replace a task that still runs.
+    async fn fail(&self, task: TaskId, reason: String) -> Exited {
+        let id = container_id(task);
+        if !self.runtime.inspect(&id).is_ok_and(|info| info.status == ContainerStatus::Running) {
+            // The engine also calls an ended container unhealthy.
+            return self.exit(task).await;
+        }
+        self.supervisor.note_failure(task, &reason);
+        let grace = self.containers.get(id.as_str()).ok().and_then(|container| container.config.stop_timeout);
+        while let Err(error) = self.stop(task, grace.unwrap_or(STOP_GRACE_DEFAULT)).await {
+            tracing::warn!(task.id = %task, error = %skep_proto::chain::chain(&error), "a failed task cannot be stopped; will try again");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Exited { error: Some(reason), ..self.exit(task).await }
     }
 }
 
@@ -103,59 +187,66 @@ impl Executor for RuntimeExecutor {
         machine()
     }
 
-    /// Does not pull an image that this node already has, so tasks with this image need no
-    /// registry. If the pull fails, uses an older local image with the same name.
     async fn fetch_image(&self, order: &TaskOrder) -> Result<(), ExecError> {
-        let (images, container) = (self.runtime.images(), &order.template.spec.container);
-        let has_name = images.contains(&container.image);
-        let Some(name) = image_to_pull(container, has_name) else { return Ok(()) };
-        if images.contains(&container.image_digest) {
-            return Ok(());
+        let container = &order.template.spec.container;
+        self.fetch_one_image(order.task, container).await?;
+        for mount in container.mounts.iter().filter(|mount| mount.kind == MountKind::Image) {
+            let mounted = ContainerSpec { image: mount.source.clone(), ..ContainerSpec::default() };
+            self.fetch_one_image(order.task, &mounted).await?;
         }
-        let failed = |kind, source| ExecError { action: "pull the image", kind, source };
-        let name = name.map_err(|error| failed(FaultKind::Task, Box::new(error)))?;
-        tracing::info!(task.id = %order.task, image = %name, "this node has no such image; pulling it");
-        match self.registries.pull(PullRequest { name, platform: None, credentials: None }).finish().await {
-            Ok(_) => Ok(()),
-            Err(error) if has_name => {
-                let error = skep_proto::chain::chain(&error).to_string();
-                tracing::warn!(task.id = %order.task, %error, "the image cannot be pulled; using the local one with the same name");
-                Ok(())
-            }
-            Err(error) => Err(failed(FaultKind::Node, Box::new(MissingImage(error)))),
-        }
+        self.supervisor.fetch_files(order).await
     }
 
     async fn prepare(&self, order: &TaskOrder) -> Result<(), ExecError> {
-        if self.containers.get(container_id(order.task).as_str()).is_ok() {
-            self.remove(order.task).await?;
-        }
-        self.create(order).await
+        let creating = async {
+            self.remove_container(order.task).await?;
+            self.create(order).await
+        };
+        let created = creating.await;
+        self.supervisor.created(order.task, created.is_ok());
+        created
     }
 
     async fn start(&self, task: TaskId) -> Result<Started, ExecError> {
         let id = container_id(task);
-        self.containers.start(id.as_str()).await.map_err(|error| container_failed("start the container", error))?;
+        // After a restart of the daemon, the program may already have run. It must not run twice.
+        if !self.runtime.inspect(&id).is_ok_and(|info| info.started_ms.is_some()) {
+            self.containers.start(id.as_str()).await.map_err(|error| container_failed("start the container", error))?;
+        }
         let info = self.runtime.inspect(&id).map_err(|error| failed("start the container", error))?;
         Ok(started(&info))
     }
 
-    async fn wait(&self, task: TaskId) -> Exited {
-        match self.runtime.wait(&container_id(task)).await {
-            Ok(exit) => exited(exit),
-            Err(error) => {
-                let error = skep_proto::chain::chain(&error).to_string();
-                Exited { code: CODE_UNKNOWN, oom: false, error: Some(error) }
-            }
+    async fn wait_until_ready(&self, task: TaskId) -> Result<(), Exited> {
+        let ready = tokio::select! {
+            biased;
+            ready = self.supervisor.until_ready(task) => ready,
+            exit = self.exit(task) => return Err(exit),
+        };
+        match ready {
+            Ok(()) => Ok(()),
+            Err(reason) => Err(self.fail(task, reason).await),
         }
+    }
+
+    async fn wait(&self, task: TaskId) -> Exited {
+        let reason = tokio::select! {
+            biased;
+            exit = self.exit(task) => return exit,
+            reason = Box::pin(self.supervisor.until_unhealthy(task)) => reason,
+        };
+        Box::pin(self.fail(task, reason)).await
     }
 
     /// Returns the exit code, or `None` if the container was never started. Such a container
     /// already has a waiting process, which ends when the container is removed.
     async fn stop(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
         let id = container_id(task);
-        let request = StopRequest { signal: None, timeout: Some(grace) };
-        match self.containers.stop(id.as_str(), request).await {
+        let is_running = self.runtime.inspect(&id).is_ok_and(|info| info.status == ContainerStatus::Running);
+        let grace = if is_running { self.supervisor.before_stop(task, grace).await } else { grace };
+        let stopped = self.containers.stop(id.as_str(), StopRequest { signal: None, timeout: Some(grace) }).await;
+        self.supervisor.ended(task);
+        match stopped {
             Ok(_) => Ok(self.runtime.inspect(&id).ok().and_then(|info| info.exit).map(exited)),
             Err(ContainerError::NotFound { .. }) => Ok(None),
             Err(error) => Err(container_failed("stop the container", error)),
@@ -163,11 +254,12 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn remove(&self, task: TaskId) -> Result<(), ExecError> {
-        let request = RemoveRequest { force: true, volumes: true };
-        match self.containers.remove(container_id(task).as_str(), request).await {
-            Ok(()) | Err(ContainerError::NotFound { .. }) => Ok(()),
-            Err(error) => Err(container_failed("remove the container", error)),
-        }
+        self.remove_container(task).await?;
+        self.supervisor.remove(task)
+    }
+
+    async fn serve_session(&self, channel: Channel) {
+        match self.supervisor.manager.serve(channel, &self.supervisor.settings.api).await {}
     }
 
     fn keep_contact(&self, contact: Duration) -> Result<(), ExecError> {
@@ -179,11 +271,16 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn recover(&self) -> Result<Vec<(TaskId, Recovered)>, ExecError> {
-        let all = self.runtime.list().into_iter();
-        Ok(all.filter_map(|info| Some((task_id(&info)?, recovered(info)))).collect())
+        self.supervisor.recover();
+        let all = self.runtime.list().into_iter().filter_map(|info| Some((task_id(&info)?, recovered(info))));
+        Ok(all.map(|(task, found)| (task, self.supervisor.complete(task, found))).collect())
     }
 
     async fn logs(&self, task: TaskId, options: LogOptions) -> Result<LogStream, ExecError> {
+        if self.runtime.inspect(&container_id(task)).is_ok_and(|info| info.spec.log == LogTarget::None) {
+            let source = "its service has the log driver none, so its output is not stored".into();
+            return Err(ExecError { action: "read the container's log", kind: FaultKind::Task, source });
+        }
         let lines = self.runtime.logs(&container_id(task), query(options));
         let lines = lines.map_err(|error| failed("read the container's log", error))?;
         Ok(ReceiverStream::new(lines).map(|item| Ok(log_item(item))).boxed())

@@ -1,6 +1,6 @@
 //! Replaces Docker's placeholders in environments and hostnames, such as `{{.Task.Slot}}`.
 
-use skep_proto::model::template::{Piece, Placeholder, TemplateError, pieces};
+use skep_proto::model::template::{TaskValues, TemplateError};
 
 use crate::order::TaskOrder;
 
@@ -9,25 +9,18 @@ use crate::order::TaskOrder;
 /// # Errors
 /// If a placeholder is unknown or not closed.
 pub fn expand(text: &str, order: &TaskOrder, hostname: &str) -> Result<String, TemplateError> {
-    let filled = pieces(text)?.into_iter().map(|piece| match piece {
-        Piece::Text(text) => text,
-        Piece::Value(placeholder) => value(&placeholder, order, hostname),
-    });
-    Ok(filled.collect())
-}
-
-fn value(placeholder: &Placeholder, order: &TaskOrder, hostname: &str) -> String {
     let template = &order.template;
-    match placeholder {
-        Placeholder::ServiceId => template.service.to_string(),
-        Placeholder::ServiceName => template.service_name.clone(),
-        Placeholder::ServiceLabel(key) => template.service_labels.get(key).cloned().unwrap_or_default(),
-        Placeholder::NodeId => order.node.to_string(),
-        Placeholder::NodeHostname => hostname.to_owned(),
-        Placeholder::TaskId => order.task.to_string(),
-        Placeholder::TaskName => order.name(),
-        Placeholder::TaskSlot => order.slot_text(),
-    }
+    let values = TaskValues {
+        service: template.service,
+        service_name: &template.service_name,
+        service_labels: &template.service_labels,
+        node: order.node,
+        hostname,
+        architecture: std::env::consts::ARCH,
+        task: order.task,
+        slot: order.slot,
+    };
+    values.expand(text)
 }
 
 #[cfg(test)]

@@ -41,8 +41,8 @@ pub enum NodeEffect {
     InvalidAssignments(ConvertError),
     /// Fetch the image and create the container of a task.
     Prepare(TaskOrder),
-    /// Stop fetching the image of a task.
-    CancelPrepare(TaskId),
+    /// End the wait in the prepare or start step of a task.
+    CancelStep(TaskId),
     /// Start a task.
     Start(TaskId),
     /// Wait for the end of a task, then pass the result to

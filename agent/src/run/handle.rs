@@ -42,7 +42,7 @@ impl Driver {
             }
             Command::UseIdentity(identity) => self.renewal.use_identity(now, *identity, &*self.connector),
             Command::Stop(answer) => {
-                self.steps.cancel_downloads();
+                self.steps.cancel_all_steps();
                 let effects = self.machine.stop(now);
                 self.end(now, answer, effects);
             }
@@ -202,7 +202,7 @@ impl Driver {
                     tracing::error!(%error, "received an invalid assignment; requesting a complete new set");
                 }
                 NodeEffect::Prepare(order) => self.steps.prepare(order),
-                NodeEffect::CancelPrepare(task) => self.steps.cancel_prepare(task),
+                NodeEffect::CancelStep(task) => self.steps.cancel_step(task),
                 NodeEffect::Start(task) => self.steps.start(task),
                 NodeEffect::Wait(task) => self.steps.wait(task),
                 NodeEffect::Stop(task, grace) => self.steps.stop(task, grace),

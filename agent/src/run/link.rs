@@ -118,10 +118,15 @@ impl Link {
         }
     }
 
-    /// Starts the listener for log subscriptions on the same connection.
+    /// Starts the listener for log subscriptions on the same connection, and gives the connection
+    /// to the executor.
     pub(crate) fn serve_logs(&mut self, node: NodeId, executor: Arc<dyn Executor>) {
         if let State::Open(stream) = &mut self.state {
-            let listener = tokio::spawn(logs::run::serve(stream.channel.clone(), node, executor));
+            let channel = stream.channel.clone();
+            let logs = logs::run::serve(channel.clone(), node, Arc::clone(&executor));
+            let listener = tokio::spawn(async move {
+                tokio::join!(logs, executor.serve_session(channel));
+            });
             stream.logs = Some(AbortOnDropHandle::new(listener));
         }
     }

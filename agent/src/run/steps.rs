@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::order::{Fault, FaultKind, TaskOrder};
+use crate::order::{Exited, Fault, FaultKind, Started, TaskOrder};
 use crate::sys::{ExecError, Executor};
 use crate::task::TaskInput;
 
@@ -32,44 +32,59 @@ pub(crate) struct Steps {
     running: JoinSet<Outcome>,
     waits: FuturesUnordered<BoxFuture<'static, Outcome>>,
     prepares: Arc<Semaphore>,
-    /// For each task in a prepare step: the token that cancels the download of its image.
-    downloads: BTreeMap<TaskId, CancellationToken>,
+    /// For each task in a prepare or start step: the token that ends its wait for downloads, or for
+    /// its hooks and its health check.
+    cancels: BTreeMap<TaskId, CancellationToken>,
 }
 
 impl Steps {
     pub(crate) fn new(executor: Arc<dyn Executor>) -> Self {
         let prepares = Arc::new(Semaphore::new(PREPARES_MAX));
-        let downloads = BTreeMap::new();
-        Self { executor, running: JoinSet::new(), waits: FuturesUnordered::new(), prepares, downloads }
+        let cancels = BTreeMap::new();
+        Self { executor, running: JoinSet::new(), waits: FuturesUnordered::new(), prepares, cancels }
     }
 
     pub(crate) fn prepare(&mut self, order: TaskOrder) {
         let (executor, prepares) = (Arc::clone(&self.executor), Arc::clone(&self.prepares));
         let (task, cancelled) = (order.task, CancellationToken::new());
-        self.downloads.insert(task, cancelled.clone());
+        self.cancels.insert(task, cancelled.clone());
         self.spawn(task, TaskInput::Prepared, async move {
             // Fetch the image before the permit is acquired. A download can take minutes, and must
             // not delay the preparation of other tasks.
             let fetched = cancelled.run_until_cancelled(executor.fetch_image(&order)).await;
-            fetched.unwrap_or_else(|| Err(cancelled_download()))?;
+            fetched.unwrap_or_else(|| Err(cancellation("fetch the image")))?;
             let _permit = prepares.acquire().await.expect("the semaphore is never closed");
             executor.prepare(&order).await
         });
     }
 
-    /// Cancels the download of a task's image.
-    pub(crate) fn cancel_prepare(&self, task: TaskId) {
-        self.downloads.get(&task).iter().for_each(|download| download.cancel());
+    /// Ends the wait in the prepare or start step of a task.
+    pub(crate) fn cancel_step(&self, task: TaskId) {
+        self.cancels.get(&task).iter().for_each(|token| token.cancel());
     }
 
-    /// Cancels all downloads of images, because the agent stops.
-    pub(crate) fn cancel_downloads(&self) {
-        self.downloads.values().for_each(CancellationToken::cancel);
+    /// Ends the waits of all prepare and start steps, because the agent stops.
+    pub(crate) fn cancel_all_steps(&self) {
+        self.cancels.values().for_each(CancellationToken::cancel);
     }
 
     pub(crate) fn start(&mut self, task: TaskId) {
         let executor = Arc::clone(&self.executor);
-        self.spawn(task, TaskInput::Started, async move { executor.start(task).await });
+        let cancelled = CancellationToken::new();
+        self.cancels.insert(task, cancelled.clone());
+        let input = |result: Result<Result<Started, Exited>, Fault>| match result {
+            Ok(Ok(started)) => TaskInput::Started(Ok(started)),
+            Ok(Err(exit)) => TaskInput::EndedAtStart(exit),
+            Err(fault) => TaskInput::Started(Err(fault)),
+        };
+        self.spawn(task, input, async move {
+            let started = executor.start(task).await?;
+            tokio::select! {
+                biased;
+                ready = executor.wait_until_ready(task) => Ok(ready.map(|()| started)),
+                () = cancelled.cancelled() => Err(cancellation("wait until the task is ready")),
+            }
+        });
     }
 
     pub(crate) fn stop(&mut self, task: TaskId, grace: Duration) {
@@ -115,8 +130,8 @@ impl Steps {
         tokio::select! {
             Some(done) = self.running.join_next() => {
                 let (task, input) = done.expect("steps catch their panics and are not aborted");
-                if matches!(input, TaskInput::Prepared(_)) {
-                    self.downloads.remove(&task);
+                if matches!(input, TaskInput::Prepared(_) | TaskInput::Started(_) | TaskInput::EndedAtStart(_)) {
+                    self.cancels.remove(&task);
                 }
                 (task, input)
             }
@@ -131,10 +146,10 @@ impl Steps {
     }
 }
 
-/// Returns the error of a cancelled download. It counts as temporary, so that a task is not
-/// rejected if only its agent stops. The next agent prepares the task again.
-fn cancelled_download() -> ExecError {
-    ExecError { action: "fetch the image", kind: FaultKind::Temporary, source: "the download was cancelled".into() }
+/// Returns the error of a cancelled wait. It counts as temporary, so that a task does not fail if
+/// only its agent stops. The next agent repeats the step.
+fn cancellation(action: &'static str) -> ExecError {
+    ExecError { action, kind: FaultKind::Temporary, source: "the wait was cancelled".into() }
 }
 
 /// Logs all details of a failed step. Returns the failure for the task's status, which contains

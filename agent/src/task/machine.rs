@@ -1,6 +1,7 @@
 //! The decisions for one task.
 
 mod disconnect;
+mod start;
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use skep_proto::model::{DesiredState, Moment, TaskState, TaskStatus};
 
 use super::message::{TaskEffect, TaskInput};
 use super::status::{exit_reason, state_text};
-use crate::order::{Exited, Fault, FaultKind, Recovered, Started};
+use crate::order::{Exited, Fault, FaultKind, Started};
 
 /// Maximum number of repetitions after a temporary failure, such as a failed fork. Ten repetitions
 /// take ten seconds. Then the task fails, and the managers replace it.
@@ -136,8 +137,8 @@ impl TaskMachine {
     pub fn step(&mut self, now: Moment, input: TaskInput) -> Vec<TaskEffect> {
         let (state, desired, was_wanted) = (self.state, self.desired, !self.should_stop());
         let mut effects = self.take(now, input);
-        let is_cancelled = was_wanted && self.should_stop() && self.step == Some(Step::Prepare);
-        effects.extend(is_cancelled.then_some(TaskEffect::CancelPrepare));
+        let is_cancelled = was_wanted && self.should_stop() && matches!(self.step, Some(Step::Prepare | Step::Start));
+        effects.extend(is_cancelled.then_some(TaskEffect::CancelStep));
         self.choose_step(now, &mut effects);
         assert!(self.state >= state, "the state of a task went back from {state:?} to {:?}", self.state);
         if self.state != state {
@@ -166,6 +167,7 @@ impl TaskMachine {
             TaskInput::Refused(reason) => self.refuse(now, reason),
             TaskInput::Prepared(result) => return self.prepared(now, result),
             TaskInput::Started(result) => return self.started(now, result),
+            TaskInput::EndedAtStart(exit) => self.ended_at_start(now, &exit),
             TaskInput::Exited(exit) if self.state == TaskState::Running => self.ended(now, &exit),
             TaskInput::Exited(_) => {}
             TaskInput::Stopped(result) => return self.stopped(now, result),
@@ -212,22 +214,6 @@ impl TaskMachine {
             Err(fault) => return self.failed(now, fault, TaskState::Rejected),
         }
         Vec::new()
-    }
-
-    fn started(&mut self, now: Moment, result: Result<Started, Fault>) -> Vec<TaskEffect> {
-        if !self.finish(Step::Start) {
-            return Vec::new();
-        }
-        match result {
-            Ok(started) => self.running(now, started),
-            Err(fault) => self.failed(now, fault, TaskState::Failed),
-        }
-    }
-
-    fn running(&mut self, now: Moment, started: Started) -> Vec<TaskEffect> {
-        self.run = Some(Box::new(started));
-        self.set_state(now, TaskState::Running);
-        vec![TaskEffect::Wait]
     }
 
     /// Handles a failed prepare or start step. The failure has no effect if the task should stop.
@@ -288,32 +274,6 @@ impl TaskMachine {
             return self.retry(now, RETRY_DELAY);
         }
         vec![TaskEffect::Forgotten]
-    }
-
-    fn recovered(&mut self, now: Moment, found: Option<Recovered>) -> Vec<TaskEffect> {
-        match found {
-            Some(Recovered::Running(_)) if self.state.is_terminal() => self.may_still_run = true,
-            Some(Recovered::Running(started)) if self.state == TaskState::Running => {
-                self.run = Some(Box::new(started));
-                return vec![TaskEffect::Wait, TaskEffect::Report];
-            }
-            Some(Recovered::Running(started)) => return self.running(now, started),
-            Some(Recovered::Exited(exit)) => self.ended(now, &exit),
-            Some(Recovered::Created) if self.state < TaskState::Ready => self.set_state(now, TaskState::Ready),
-            Some(Recovered::Created) if self.state == TaskState::Starting => {}
-            Some(Recovered::Created) | None => self.lost(now),
-        }
-        vec![TaskEffect::Report]
-    }
-
-    /// Handles a missing container. If the task was not started yet, the container is created
-    /// again. Otherwise the task ends as SHUTDOWN: the program did not fail, so its replacement
-    /// must not count as a restart.
-    fn lost(&mut self, now: Moment) {
-        if (TaskState::Starting..=TaskState::Running).contains(&self.state) {
-            let reason = "the container is gone: the machine was restarted, or the container was removed";
-            self.end(now, TaskState::Shutdown, reason.into());
-        }
     }
 
     /// Chooses the next step, unless a step or a delay is in progress.

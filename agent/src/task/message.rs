@@ -18,6 +18,8 @@ pub enum TaskInput {
     Prepared(Result<(), Fault>),
     /// Result of a start step.
     Started(Result<Started, Fault>),
+    /// Result of a start step whose program has ended before it was ready.
+    EndedAtStart(Exited),
     /// The program has ended.
     Exited(Exited),
     /// Result of a stop step, with the exit information if the program ever ran.
@@ -41,9 +43,9 @@ pub enum TaskInput {
 pub enum TaskEffect {
     /// Fetch the image and create the container.
     Prepare,
-    /// Stop fetching the image, because the task is no longer wanted. The prepare step then ends
-    /// with an error, unless the image is already complete.
-    CancelPrepare,
+    /// End the wait for the image or for the first health check, because the task is no longer
+    /// wanted. The step then ends with an error, unless it is already complete.
+    CancelStep,
     /// Start the program.
     Start,
     /// Wait for the end of the program.

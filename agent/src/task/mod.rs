@@ -12,6 +12,7 @@
 //!   goes back either, and an assignment with an older generation is ignored.
 //! - A container is removed only after the task has stopped and the managers no longer need it.
 //!   Until then its log can be read.
+//! - The start step lasts until the task is ready, so RUNNING means healthy.
 //! - A task runs only once. A restart creates a new task.
 //!
 //! [`message`] contains the inputs and effects, [`machine`] the decisions, and [`status`] the texts

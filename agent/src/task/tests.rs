@@ -166,10 +166,27 @@ fn task_can_be_stopped_in_every_state_that_is_not_final() {
 fn preparation_is_cancelled_when_the_managers_stop_or_remove_the_task() {
     for input in [TaskInput::Desired(DesiredState::Shutdown, 6), TaskInput::Forget(false)] {
         let mut task = at(TaskState::Preparing);
-        assert_eq!(task.step(NOW, input.clone()).first(), Some(&TaskEffect::CancelPrepare), "{input:?}");
-        assert!(!task.step(NOW, TaskInput::Forget(true)).contains(&TaskEffect::CancelPrepare), "only once");
+        assert_eq!(task.step(NOW, input.clone()).first(), Some(&TaskEffect::CancelStep), "{input:?}");
+        assert!(!task.step(NOW, TaskInput::Forget(true)).contains(&TaskEffect::CancelStep), "only once");
         let effects = task.step(NOW, TaskInput::Prepared(Err(fault(FaultKind::Temporary))));
         assert!(matches!(effects[..], [TaskEffect::Stop(_)]), "{effects:?}");
+    }
+}
+
+#[test]
+fn task_that_waits_for_its_health_check_can_be_stopped() {
+    let mut task = at(TaskState::Starting);
+    assert_eq!(task.step(NOW, TaskInput::Desired(DesiredState::Shutdown, 6)).first(), Some(&TaskEffect::CancelStep));
+    assert_eq!(task.step(NOW, TaskInput::Started(Err(fault(FaultKind::Temporary)))), [TaskEffect::Stop(false)]);
+}
+
+#[test]
+fn task_that_ends_before_it_is_ready_never_counts_as_running() {
+    let unhealthy = Exited { error: Some("unhealthy container".into()), ..exit(0) };
+    for (exit, state) in [(exit(0), TaskState::Complete), (unhealthy, TaskState::Failed)] {
+        let mut task = at(TaskState::Starting);
+        assert_eq!(task.step(NOW, TaskInput::EndedAtStart(exit)), [TaskEffect::Persist(true), TaskEffect::Report]);
+        assert_eq!(task.state(), state);
     }
 }
 
@@ -290,6 +307,9 @@ fn restored_task_gets_its_state_from_its_container() {
         (Starting, Some(Recovered::Created), Starting, TaskEffect::Start),
         (Accepted, Some(Recovered::Running(started())), Running, TaskEffect::Wait),
         (Running, Some(Recovered::Running(started())), Running, TaskEffect::Wait),
+        (Accepted, Some(Recovered::Starting(started())), Starting, TaskEffect::Start),
+        (Running, Some(Recovered::Starting(started())), Running, TaskEffect::Wait),
+        (Failed, Some(Recovered::Starting(started())), Failed, TaskEffect::Stop(true)),
         (Running, Some(Recovered::Exited(exit(0))), Complete, TaskEffect::Report),
         (Running, Some(Recovered::Exited(exit(9))), Failed, TaskEffect::Report),
         (Running, None, Shutdown, TaskEffect::Report),

@@ -12,6 +12,7 @@ use tokio_util::task::TaskTracker;
 
 use super::client::ClientStream;
 use super::connection;
+use super::guest::Guest;
 use super::machine::now_ns;
 use crate::node::{DaemonSettings, NodeInfo};
 
@@ -68,7 +69,13 @@ impl DockerApi {
     /// machine. So the caller must first check that this client may connect.
     pub async fn serve(&self, stream: impl ClientStream) {
         let state = Arc::clone(&self.state);
-        self.state.tasks.track_future(connection::serve(state, stream)).await;
+        self.state.tasks.track_future(connection::serve(state, stream, None)).await;
+    }
+
+    /// Does the same as [`Self::serve`] for a client that may use only one container.
+    pub async fn serve_guest(&self, stream: impl ClientStream, guest: Guest) {
+        let state = Arc::clone(&self.state);
+        self.state.tasks.track_future(connection::serve(state, stream, Some(guest))).await;
     }
 
     /// Returns the containers that the API serves.

@@ -15,7 +15,8 @@ use tokio::sync::mpsc;
 use super::api::ApiState;
 use super::client::{ClientConnection, ClientStream, hang_up};
 use super::dispatch::dispatch;
-use super::reply::{ReplyBody, Takeover};
+use super::guest::Guest;
+use super::reply::{Reply, ReplyBody, Takeover};
 
 /// Maximum time to wait for the head of the next request. So idle connections are closed after this
 /// time, as in Docker. Clients then connect again automatically.
@@ -27,11 +28,11 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// Serves requests until the client disconnects, the API closes, or a call needs the connection
 /// itself.
-pub(super) async fn serve(api: Arc<ApiState>, stream: impl ClientStream) {
+pub(super) async fn serve(api: Arc<ApiState>, stream: impl ClientStream, guest: Option<Guest>) {
     let (takeovers, mut taken) = mpsc::channel(1);
     let state = Arc::clone(&api);
-    let service = service_fn(move |request| answer(Arc::clone(&state), request, takeovers.clone()));
     let gone = hang_up(stream.socket());
+    let service = service_fn(move |request| answer(Arc::clone(&state), request, takeovers.clone(), guest.clone()));
     let mut connection = http1::Builder::new()
         .half_close(true)
         .timer(TokioTimer::new())
@@ -62,8 +63,14 @@ async fn answer(
     api: Arc<ApiState>,
     request: Request<Incoming>,
     takeovers: mpsc::Sender<Takeover>,
+    guest: Option<Guest>,
 ) -> Result<Response<ReplyBody>, Infallible> {
-    match dispatch(&api, request).await.into_response() {
+    let admitted = guest.map(|guest| guest.admit(&api.config.containers, request.method(), request.uri().path()));
+    let reply = match admitted {
+        Some(Err(error)) => Reply::error(&error),
+        Some(Ok(())) | None => dispatch(&api, request).await,
+    };
+    match reply.into_response() {
         Ok(response) => Ok(response),
         Err(takeover) => {
             // This fails only if the connection has ended.

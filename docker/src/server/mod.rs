@@ -34,6 +34,7 @@ mod call;
 mod client;
 mod connection;
 mod dispatch;
+mod guest;
 mod machine;
 mod reply;
 mod request_body;
@@ -43,6 +44,7 @@ mod websocket;
 
 pub use api::{ApiConfig, DockerApi};
 pub use client::ClientStream;
+pub use guest::Guest;
 
 pub(crate) use attach::{AttachEnd, AttachOptions, attach};
 pub(crate) use call::Call;

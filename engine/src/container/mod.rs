@@ -62,6 +62,7 @@ mod execs;
 mod health;
 mod index;
 mod lifecycle;
+mod log_driver;
 mod mounts;
 mod name;
 mod policy;
@@ -74,6 +75,7 @@ pub use details::{
     WaitedExit,
 };
 pub use error::ContainerError;
+pub use log_driver::{log_fields, log_target};
 pub use name::generated as generated_name;
 pub use run::{
     CommitRequest, Containers, ContainersConfig, FoundFiles, RemoveRequest, StopRequest, UpdateRequest, WaitCondition,

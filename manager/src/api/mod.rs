@@ -19,6 +19,7 @@
 //! two running tasks in one slot. [`service`] implements the RPCs.
 
 pub mod error;
+pub mod login;
 pub mod lookup;
 pub mod network;
 pub mod node_progress;
@@ -28,6 +29,7 @@ pub mod service_progress;
 pub mod single_writer;
 pub mod tokens;
 pub mod validate;
+pub mod version;
 
 pub use error::ApiError;
 pub use service::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};

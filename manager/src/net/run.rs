@@ -28,8 +28,8 @@ use super::tls::TlsSlot;
 use crate::caller::{Caller, CertifiedNode, PeerAddress};
 use crate::limits::{
     ANONYMOUS_CALLS_FREE, ANONYMOUS_IDLE_MAX, ANONYMOUS_LIFE_MAX, ANONYMOUS_PAUSE, ANONYMOUS_STREAMS_MAX,
-    ANONYMOUS_WINDOW, CONNECTIONS_PER_NODE_MAX, HANDSHAKE_BYTES_MAX, HANDSHAKE_TIME_MAX, HEADERS_BYTES_MAX,
-    STREAMS_MAX,
+    ANONYMOUS_WINDOW, CALL_WINDOW, CONNECTION_WINDOW, CONNECTIONS_PER_NODE_MAX, HANDSHAKE_BYTES_MAX,
+    HANDSHAKE_TIME_MAX, HEADERS_BYTES_MAX, STREAMS_MAX,
 };
 use crate::sys;
 
@@ -369,6 +369,8 @@ fn node_builder() -> http2::Builder<TokioExecutor> {
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .initial_stream_window_size(CALL_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
         .max_header_list_size(HEADERS_BYTES_MAX)
         .max_concurrent_streams(STREAMS_MAX);
     builder

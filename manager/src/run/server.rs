@@ -9,19 +9,22 @@ use skep_proto::pb::control_server::ControlServer;
 use skep_proto::pb::dispatcher_server::DispatcherServer;
 use skep_proto::pb::log_broker_server::LogBrokerServer;
 use skep_proto::pb::membership_server::MembershipServer;
+use skep_proto::pb::task_access_server::TaskAccessServer;
+use skep_proto::pb::tunnels_server::TunnelsServer;
 use skep_proto::sys::essential;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::services::{LocalApi, ServiceSet, Services};
+use crate::access::AccessService;
 use crate::api::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};
 use crate::ca::{CaService, NodeIdentity};
 use crate::dispatcher::Dispatcher;
 use crate::forward::{Forward, ForwardContext};
 use crate::group::{Leadership, Reachability};
 use crate::leader::{self, lead};
-use crate::limits::LOG_MESSAGE_BYTES_MAX;
+use crate::limits::{LOG_MESSAGE_BYTES_MAX, TUNNEL_MESSAGE_BYTES_MAX};
 use crate::logs::LogBroker;
 use crate::membership::MembershipService;
 use crate::net::{Dialer, Listener, NetError, TlsSlot, client_config, server_config};
@@ -74,7 +77,10 @@ impl ManagerServer {
         let control = ControlService::new(store.clone(), log_reader(&logs), *node, peer_status);
         let membership = MembershipService::new(store.clone(), Arc::clone(&consensus), dialer.clone(), *node);
         let ca = CaService::new(store.clone());
+        let access = AccessService::new(store.clone(), *node, stop.clone());
         let services = Services(Arc::new(ServiceSet {
+            access: TaskAccessServer::new(access.clone()).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX),
+            tunnels: TunnelsServer::new(access).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX),
             authority: AuthorityServer::new(ca.clone()),
             ca: CaServer::new(ca),
             control: ControlServer::new(control),

@@ -1,7 +1,7 @@
 //! Sends each call to the gRPC service that is named at the start of its path.
 //!
 //! A general HTTP router would need more time for each call than the service itself. Here, all
-//! paths have the same form, and there are only seven services.
+//! paths have the same form, and there are only a few services.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -16,10 +16,13 @@ use skep_proto::pb::dispatcher_server::{self, DispatcherServer};
 use skep_proto::pb::log_broker_server::{self, LogBrokerServer};
 use skep_proto::pb::membership_server::{self, MembershipServer};
 use skep_proto::pb::raft_server::{self, RaftServer};
+use skep_proto::pb::task_access_server::{self, TaskAccessServer};
+use skep_proto::pb::tunnels_server::{self, TunnelsServer};
 use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
+use crate::access::AccessService;
 use crate::api::ControlService;
 use crate::ca::CaService;
 use crate::dispatcher::Dispatcher;
@@ -38,6 +41,8 @@ pub type LocalApi = LocalCalls<Services>;
 /// One server for each gRPC service.
 #[derive(Debug)]
 pub(super) struct ServiceSet {
+    pub(super) access: TaskAccessServer<AccessService>,
+    pub(super) tunnels: TunnelsServer<AccessService>,
     pub(super) authority: AuthorityServer<CaService>,
     pub(super) ca: CaServer<CaService>,
     pub(super) control: ControlServer<ControlService>,
@@ -60,12 +65,14 @@ impl Service<Request<Body>> for Services {
     }
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
-        let ServiceSet { authority, ca, control, dispatcher, logs, membership, raft } = &*self.0;
+        let ServiceSet { access, tunnels, authority, ca, control, dispatcher, logs, membership, raft } = &*self.0;
         match (service_of(request.uri().path()), raft) {
             (control_server::SERVICE_NAME, _) => control.clone().call(request),
             (dispatcher_server::SERVICE_NAME, _) => dispatcher.clone().call(request),
             (raft_server::SERVICE_NAME, Some(raft)) => raft.clone().call(request),
             (log_broker_server::SERVICE_NAME, _) => logs.clone().call(request),
+            (task_access_server::SERVICE_NAME, _) => access.clone().call(request),
+            (tunnels_server::SERVICE_NAME, _) => tunnels.clone().call(request),
             (membership_server::SERVICE_NAME, _) => membership.clone().call(request),
             (ca_server::SERVICE_NAME, _) => ca.clone().call(request),
             (authority_server::SERVICE_NAME, _) => authority.clone().call(request),

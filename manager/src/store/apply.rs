@@ -122,6 +122,8 @@ impl<'a> ApplyContext<'a> {
         match change {
             Change::PutCluster(cluster) => self.put_cluster(*cluster),
             Change::UseToken(token) => self.use_token(&token.0),
+            Change::SetRegistryLogin { service, login } => self.set_registry_login(service, *login),
+            Change::AddObjectVersion { id, if_version, content } => self.add_object_version(id, if_version, content),
             Change::PutNode(node) => self.put_node(*node),
             Change::SetNodeSpec { node, if_version, spec } => self.set_node_spec(node, if_version, spec),
             Change::SetNodeStatus { node, status, description } => self.set_node_status(node, status, description),

@@ -38,6 +38,8 @@ impl Change {
         match self {
             Self::PutCluster(_)
             | Self::UseToken(_)
+            | Self::SetRegistryLogin { .. }
+            | Self::AddObjectVersion { .. }
             | Self::PutNode(_)
             | Self::CreateService { .. }
             | Self::SetServicePorts { .. }
@@ -251,6 +253,22 @@ pub enum Change {
         /// The spec. All other fields of the new object are derived from it.
         spec: Box<ObjectSpec>,
     },
+    /// Stores the login of a service for one registry.
+    SetRegistryLogin {
+        /// The service.
+        service: ServiceId,
+        /// The login.
+        login: Box<skep_proto::model::RegistryLogin>,
+    },
+    /// Gives a secret or config a new version.
+    AddObjectVersion {
+        /// The object.
+        id: ObjectId,
+        /// Version of the object from which the change was computed.
+        if_version: u64,
+        /// Contains the new data. The object keeps its template driver.
+        content: skep_proto::model::FileContent,
+    },
     /// Replaces the labels of a named object.
     SetObjectLabels {
         /// The object.
@@ -279,6 +297,7 @@ impl Change {
             Self::CreateObject { .. } | Self::SetObjectLabels { .. } | Self::RemoveObject { .. } => feature::OBJECTS,
             Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => feature::WORKLOADS,
             Self::RollbackService { .. } | Self::ScaleService { .. } => feature::WORKLOADS,
+            Self::SetRegistryLogin { .. } | Self::AddObjectVersion { .. } => feature::WORKLOADS,
             Self::PutCluster(_)
             | Self::UseToken(_)
             | Self::PutNode(_)

@@ -76,6 +76,10 @@ impl Iterator for HeadChunks {
         while bytes < CHUNK_BYTES
             && let Some(service) = self.services.next()
         {
+            for login in service.logins.0.iter().map(|login| login.stored(service.id.to_bytes())) {
+                bytes += login.encoded_len();
+                chunk.logins.push(login);
+            }
             let service = pb::Service::from(&*service);
             bytes += service.encoded_len();
             chunk.services.push(service);
@@ -83,6 +87,10 @@ impl Iterator for HeadChunks {
         while bytes < CHUNK_BYTES
             && let Some(object) = self.objects.next()
         {
+            for version in object.stored_versions() {
+                bytes += version.encoded_len();
+                chunk.versions.push(version);
+            }
             let object = pb::Object::from(&*object);
             bytes += object.encoded_len();
             chunk.objects.push(object);
@@ -114,11 +122,21 @@ impl StateBuilder {
         for node in chunk.nodes {
             self.node(node.try_into()?)?;
         }
+        // The logins and the versions are in the order of their services and objects.
+        let (mut logins, mut versions) = (chunk.logins.into_iter().peekable(), chunk.versions.into_iter().peekable());
         for service in chunk.services {
-            self.service(service.try_into()?)?;
+            let mut service = Service::try_from(service)?;
+            while let Some(login) = logins.next_if(|login| login.service == service.id.to_bytes()) {
+                service.logins.0.push(login.into());
+            }
+            self.service(service)?;
         }
         for object in chunk.objects {
-            self.object(object.try_into()?)?;
+            let mut object = Object::try_from(object)?;
+            while let Some(older) = versions.next_if(|older| older.id == object.id.to_bytes()) {
+                object.versions.older.insert(older.version, older.data.into());
+            }
+            self.object(object)?;
         }
         chunk.tasks.into_iter().try_for_each(|task| self.task(task.try_into()?))
     }

@@ -115,6 +115,11 @@ impl From<&Change> for Wire {
                 status: Some(status.into()),
             }),
             Change::PreemptTask { task, if_version } => Self::PreemptTask(new_ref(task.to_bytes(), *if_version)),
+            Change::SetRegistryLogin { service, login } => Self::SetRegistryLogin(login.stored(service.to_bytes())),
+            Change::AddObjectVersion { id, if_version, content } => Self::AddObjectVersion(pb::NewObjectVersion {
+                r#ref: some_ref(id.to_bytes(), *if_version),
+                data: content.data.to_vec(),
+            }),
             Change::CreateTask(task) => Self::CreateTask((&**task).into()),
             Change::SetDesired { task, if_version, desired } => Self::SetDesired(pb::DesiredStateChange {
                 r#ref: some_ref(task.to_bytes(), *if_version),
@@ -145,6 +150,11 @@ impl TryFrom<Wire> for Change {
         Ok(match wire {
             Wire::PutCluster(cluster) => Self::PutCluster(Box::new(cluster.try_into()?)),
             Wire::UseToken(wire) => Self::UseToken(TokenText(wire.token)),
+            Wire::SetRegistryLogin(stored) => Self::SetRegistryLogin {
+                service: ServiceId::from_bytes(&stored.service)?,
+                login: Box::new(stored.into()),
+            },
+            Wire::AddObjectVersion(change) => add_object_version(change)?,
             Wire::PutNode(node) => Self::PutNode(Box::new(node.try_into()?)),
             Wire::SetNodeSpec(change) => set_node_spec(change)?,
             Wire::SetNodeStatus(change) => set_node_status(change)?,
@@ -260,6 +270,12 @@ fn set_update_status(wire: pb::ServiceUpdateStatus) -> Result<Change, ConvertErr
     let (id, if_version) = read_ref(wire.r#ref)?;
     let status = wire.status.map(TryInto::try_into).transpose()?;
     Ok(Change::SetUpdateStatus { service: ServiceId::from_bytes(&id)?, if_version, status })
+}
+
+fn add_object_version(wire: pb::NewObjectVersion) -> Result<Change, ConvertError> {
+    let (id, if_version) = read_ref(wire.r#ref)?;
+    let content = skep_proto::model::FileContent { data: wire.data.into(), is_template: false };
+    Ok(Change::AddObjectVersion { id: ObjectId::from_bytes(&id)?, if_version, content })
 }
 
 fn set_object_labels(wire: pb::ObjectLabels) -> Result<Change, ConvertError> {

@@ -84,6 +84,20 @@ pub enum Refusal {
         /// The changed field.
         field: &'static str,
     },
+    /// A secret or config cannot be used, changed or removed.
+    #[error(transparent)]
+    File(#[from] super::files::FileError),
+    /// The service uses an option that the cluster denies.
+    #[error(
+        "accept service {name}: this swarm denies the options of the group {option}; remove them, or allow them with \
+         `skep swarm update --allow-option {option}`"
+    )]
+    Denied {
+        /// Name of the service.
+        name: String,
+        /// The group of options.
+        option: skep_proto::model::danger::DangerousOption,
+    },
     /// After the change, the cluster would have no manager.
     #[error("demote node {0}: it is the last manager, and a swarm needs one; promote another node first")]
     LastManager(NodeId),

@@ -75,6 +75,7 @@ pub(crate) fn service(number: u128, name: &str) -> Service {
         previous_spec: None,
         history: Default::default(),
         last_scale: None,
+        logins: Default::default(),
         ports: vec![],
         revisions: BTreeMap::from([(1, Arc::new(revision))]),
         virtual_addresses: Vec::new(),

@@ -60,6 +60,7 @@ mod chunk;
 pub mod codec;
 mod edit;
 pub mod error;
+mod files;
 #[cfg(test)]
 pub(crate) mod fixture;
 mod freeze;
@@ -83,6 +84,7 @@ pub use change::{Change, ObservedStatus, TaskPlacement, Transaction};
 pub use changed_objects::{ChangedObjects, Topics};
 pub use chunk::{StateBuildError, StateBuilder};
 pub use error::{FULL_DISK_RETRY, NetworkRefusal, ProposeError, Refusal};
+pub use files::{ContainerFiles, FileError};
 pub use index::NodeUsage;
 pub use leader_state::{LeaderState, NodeCredentials, RotationProgress};
 pub use network_index::{NetworkIndex, NetworkMember, SharedFact, is_ready};

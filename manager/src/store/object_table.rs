@@ -48,11 +48,11 @@ impl ObjectTable {
         let before = self.objects.remove(&key);
         if let Some(before) = &before {
             self.names.remove(&name_key(before));
-            self.bytes -= before.spec.bytes();
+            self.bytes -= before.bytes();
         }
         if let Some(after) = after {
             self.names.insert(name_key(&after), after.id);
-            self.bytes += after.spec.bytes();
+            self.bytes += after.bytes();
             self.objects.insert(key, after);
         }
         before

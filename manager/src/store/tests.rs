@@ -1,5 +1,6 @@
 //! Tests the rules of `apply`.
 
+mod files;
 mod networks;
 mod objects;
 mod random_changes;

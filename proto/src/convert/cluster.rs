@@ -55,12 +55,17 @@ impl TryFrom<pb::ClusterSpec> for ClusterSpec {
 
     fn try_from(spec: pb::ClusterSpec) -> Result<Self, ConvertError> {
         let heartbeat = HEARTBEAT_MS_MIN..=HEARTBEAT_MS_MAX;
+        let denied = |word: &String| {
+            let refused = |rule| ConvertError::Form { field: "a group of options", value: word.clone(), rule };
+            word.parse::<crate::model::danger::DangerousOption>().map_err(refused)
+        };
         let life = CERTIFICATE_MS_MIN..=CERTIFICATE_MS_MAX;
         Ok(Self {
             task_history_limit: spec.task_history_limit,
             heartbeat: span_in(spec.heartbeat_ms, "the heartbeat period", heartbeat)?,
             certificate_life: span_in(spec.certificate_life_ms, "the life of certificates", life)?,
             autolock: spec.autolock,
+            denied: spec.denied_options.iter().map(denied).collect::<Result<_, _>>()?,
             raft: raft_timing(spec.raft_heartbeat_ms, spec.raft_election_ms)?,
             overlay: overlay_settings(&spec)?,
         })
@@ -75,6 +80,7 @@ impl From<&ClusterSpec> for pb::ClusterSpec {
             heartbeat_ms: span_ms(spec.heartbeat),
             certificate_life_ms: span_ms(spec.certificate_life),
             autolock: spec.autolock,
+            denied_options: spec.denied.iter().map(|option| option.to_string()).collect(),
             raft_heartbeat_ms: span_ms(spec.raft.heartbeat),
             raft_election_ms: span_ms(spec.raft.election),
             address_pools,

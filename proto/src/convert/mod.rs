@@ -11,6 +11,7 @@ mod container;
 mod error;
 mod fields;
 mod job;
+mod login;
 mod mount;
 mod network;
 mod node;

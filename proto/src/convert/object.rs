@@ -4,7 +4,7 @@ use zeroize::Zeroizing;
 
 use super::error::ConvertError;
 use super::fields::{meta, meta_out, required, unknown};
-use crate::model::object::TEMPLATE_DRIVER;
+use crate::model::object::{ContentVersions, TEMPLATE_DRIVER};
 use crate::model::{FileContent, Object, ObjectContent, ObjectError, ObjectId, ObjectKind, ObjectSpec};
 use crate::pb;
 use crate::pb::object_spec::Content;
@@ -15,13 +15,18 @@ impl TryFrom<pb::Object> for Object {
     fn try_from(object: pb::Object) -> Result<Self, ConvertError> {
         let (id, meta) = meta(object.meta, "object")?;
         let spec = required(object.spec, "object", "spec")?.try_into()?;
-        Ok(Self { id: ObjectId::from_bytes(&id)?, meta, spec })
+        let versions = ContentVersions { updates: object.content_updates, ..ContentVersions::default() };
+        Ok(Self { id: ObjectId::from_bytes(&id)?, meta, spec, versions })
     }
 }
 
 impl From<&Object> for pb::Object {
     fn from(object: &Object) -> Self {
-        Self { meta: meta_out(object.id.to_bytes(), &object.meta), spec: Some((&object.spec).into()) }
+        Self {
+            meta: meta_out(object.id.to_bytes(), &object.meta),
+            spec: Some((&object.spec).into()),
+            content_updates: object.versions.updates,
+        }
     }
 }
 
@@ -102,6 +107,7 @@ mod tests {
             let labels = BTreeMap::from([("a".to_owned(), String::new())]);
             let meta = Meta { version: 3, created_at: Moment(4), updated_at: Moment(5) };
             let object = Object {
+                versions: ContentVersions { updates: 2, ..ContentVersions::default() },
                 id: ObjectId::new(7),
                 meta,
                 spec: ObjectSpec { name: "site.conf".to_owned(), labels, content },

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::Meta;
+use super::danger::DeniedOptions;
 use super::grant::Grant;
 use super::id::{ClusterId, NodeId};
 use super::lock::Autolock;
@@ -142,6 +143,8 @@ pub struct ClusterSpec {
     pub certificate_life: Duration,
     /// Whether a restarted manager stays locked until it receives the unlock key.
     pub autolock: bool,
+    /// Options that new containers of services must not use.
+    pub denied: DeniedOptions,
     /// Timing of Raft.
     pub raft: RaftTiming,
     /// Settings of the overlay networks.
@@ -175,6 +178,7 @@ impl Default for ClusterSpec {
             heartbeat: Duration::from_secs(1),
             certificate_life: Duration::from_secs(90 * 24 * 3600),
             autolock: false,
+            denied: DeniedOptions::default(),
             raft: RaftTiming::default(),
             overlay: OverlaySettings::default(),
         }

@@ -10,7 +10,8 @@
 //! - [`task`]: one run of one container on one node. [`disconnect`]: what happens to a task when
 //!   its node loses contact to the managers.
 //! - [`container`]: the container of a task. [`mount`]: its mounts. [`mod@file`]: its secrets and
-//!   configs.
+//!   configs. [`file_template`]: templates in them. [`danger`]: options that a cluster can deny.
+//!   [`login`]: the logins for its image.
 //! - [`template`]: placeholders in container settings, which have a different value for each task.
 //! - [`node`], [`cluster`]: the machines, and their common settings. [`constraint`]: which nodes a
 //!   task may run on. [`placement`]: all rules for the choice of nodes.
@@ -27,12 +28,15 @@ pub mod autoscale;
 pub mod cluster;
 pub mod constraint;
 pub mod container;
+pub mod danger;
 pub mod disconnect;
 pub mod file;
+pub mod file_template;
 pub mod grant;
 pub mod id;
 pub mod job;
 pub mod lock;
+pub mod login;
 pub mod moment;
 pub mod mount;
 pub mod name;
@@ -62,6 +66,7 @@ pub use grant::{Grant, GrantError};
 pub use id::{ClusterId, NodeId, ObjectId, ParseIdError, ServiceId, SessionId, TaskId};
 pub use job::{ConcurrencyPolicy, JobRun, JobSettings, JobStatus, RunCause, RunState};
 pub use lock::{Autolock, KeyId, KeyIdError, UnlockKey, UnlockKeyError};
+pub use login::{RegistryLogin, RegistryLogins};
 pub use moment::{Moment, Seed};
 pub use mount::{Mount, MountKind};
 pub use name::{NameError, ServiceName};

@@ -71,9 +71,50 @@ pub struct Object {
     pub meta: Meta,
     /// The name, the labels and the content, which the user has chosen.
     pub spec: ObjectSpec,
+    /// The versions of a secret or config. The newest one is in `spec`.
+    pub versions: ContentVersions,
+}
+
+/// The versions of the content of a secret or config. The first one has the number 1.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct ContentVersions {
+    /// Number of versions after the first one.
+    pub updates: u32,
+    /// The data of the older versions that are still kept.
+    pub older: BTreeMap<u32, Zeroizing<Vec<u8>>>,
+}
+
+impl ContentVersions {
+    /// Returns the number of the newest version.
+    #[must_use]
+    pub fn newest(&self) -> u32 {
+        self.updates.saturating_add(1)
+    }
+}
+
+impl fmt::Debug for ContentVersions {
+    /// Omits the data, because logs must not contain it.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.older.keys()).entry(&self.newest()).finish()
+    }
 }
 
 impl Object {
+    /// Returns the data of a version if it is still kept. `None` as the version means the newest.
+    #[must_use]
+    pub fn data_of(&self, version: Option<u32>) -> Option<&[u8]> {
+        match version.filter(|version| *version != self.versions.newest()) {
+            Some(version) => self.versions.older.get(&version).map(|data| data.as_slice()),
+            None => Some(self.spec.content.data()),
+        }
+    }
+
+    /// Returns the approximate size of the object with all its versions, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.spec.bytes() + self.versions.older.values().map(|data| data.len()).sum::<usize>()
+    }
+
     /// Returns the kind of the object.
     #[must_use]
     pub fn kind(&self) -> ObjectKind {
@@ -81,7 +122,7 @@ impl Object {
     }
 }
 
-/// The part of an object that the user has chosen. Later, only the labels can be changed.
+/// The part of an object that the user has chosen. The name cannot be changed later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObjectSpec {
     /// The name. Two names that differ only in case are the same name.

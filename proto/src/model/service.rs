@@ -7,6 +7,7 @@ use super::Meta;
 use super::autoscale::ScaleEvent;
 use super::id::{NodeId, ServiceId, TaskId};
 use super::job::JobStatus;
+use super::login::RegistryLogins;
 use super::moment::Moment;
 use super::network::NetworkAddress;
 use super::node::Node;
@@ -32,6 +33,8 @@ pub struct Service {
     pub history: SpecHistory,
     /// The last change of the replicas by the autoscaler.
     pub last_scale: Option<ScaleEvent>,
+    /// The logins with which nodes pull the images of the service.
+    pub logins: RegistryLogins,
     /// The ports of the spec with the port numbers that the allocator has chosen. Empty until the
     /// allocator has chosen all port numbers.
     pub ports: Vec<PortConfig>,
@@ -261,6 +264,7 @@ mod tests {
             previous_spec: None,
             history: SpecHistory::default(),
             last_scale: None,
+            logins: Default::default(),
             ports: Vec::new(),
             revisions,
             virtual_addresses: Vec::new(),

@@ -1,6 +1,10 @@
 //! Reads Docker's placeholders in environment variables and hostnames, such as `{{.Task.Slot}}`.
 //! Managers check the placeholders, and agents replace them by values.
 
+use std::collections::BTreeMap;
+
+use super::id::{NodeId, ServiceId, TaskId};
+
 /// A piece of a text with placeholders.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Piece {
@@ -23,12 +27,67 @@ pub enum Placeholder {
     NodeId,
     /// The node's hostname.
     NodeHostname,
+    /// The node's operating system.
+    NodeOs,
+    /// The node's processor architecture.
+    NodeArchitecture,
     /// The task's id.
     TaskId,
     /// The task's name.
     TaskName,
     /// The task's slot: a number, or the node's id for a global service.
     TaskSlot,
+}
+
+/// The values of all placeholders for one task.
+#[derive(Clone, Copy, Debug)]
+pub struct TaskValues<'a> {
+    /// Id of the service.
+    pub service: ServiceId,
+    /// Name of the service.
+    pub service_name: &'a str,
+    /// Labels of the service.
+    pub service_labels: &'a BTreeMap<String, String>,
+    /// Id of the node.
+    pub node: NodeId,
+    /// Hostname of the node.
+    pub hostname: &'a str,
+    /// Processor architecture of the node.
+    pub architecture: &'a str,
+    /// Id of the task.
+    pub task: TaskId,
+    /// Slot of the task. Zero for a global service.
+    pub slot: u32,
+}
+
+impl TaskValues<'_> {
+    /// Replaces every placeholder in `text`.
+    ///
+    /// # Errors
+    /// If a placeholder is unknown or not closed.
+    pub fn expand(&self, text: &str) -> Result<String, TemplateError> {
+        let filled = pieces(text)?.into_iter().map(|piece| match piece {
+            Piece::Text(text) => text,
+            Piece::Value(placeholder) => self.value(&placeholder),
+        });
+        Ok(filled.collect())
+    }
+
+    pub(super) fn value(&self, placeholder: &Placeholder) -> String {
+        let slot = || if self.slot == 0 { self.node.to_string() } else { self.slot.to_string() };
+        match placeholder {
+            Placeholder::ServiceId => self.service.to_string(),
+            Placeholder::ServiceName => self.service_name.to_owned(),
+            Placeholder::ServiceLabel(key) => self.service_labels.get(key).cloned().unwrap_or_default(),
+            Placeholder::NodeId => self.node.to_string(),
+            Placeholder::NodeHostname => self.hostname.to_owned(),
+            Placeholder::NodeOs => "linux".to_owned(),
+            Placeholder::NodeArchitecture => self.architecture.to_owned(),
+            Placeholder::TaskId => self.task.to_string(),
+            Placeholder::TaskName => format!("{}.{}.{}", self.service_name, slot(), self.task),
+            Placeholder::TaskSlot => slot(),
+        }
+    }
 }
 
 /// The text has an unknown or unclosed placeholder.
@@ -64,7 +123,7 @@ pub fn pieces(text: &str) -> Result<Vec<Piece>, TemplateError> {
 }
 
 /// Finds the `}}` that ends a placeholder. Ignores a `}}` within quotes.
-fn action_end(text: &str) -> Option<usize> {
+pub(super) fn action_end(text: &str) -> Option<usize> {
     let (mut quote, mut escaped) = (None, false);
     for (place, letter) in text.char_indices() {
         match quote {
@@ -81,7 +140,7 @@ fn action_end(text: &str) -> Option<usize> {
 }
 
 /// Reads a quoted Go string: backquotes keep the text as it is, double quotes allow escapes.
-fn quoted(text: &str) -> Option<String> {
+pub(super) fn quoted(text: &str) -> Option<String> {
     if let Some(inner) = text.strip_prefix('`').and_then(|rest| rest.strip_suffix('`')) {
         return (!inner.contains('`')).then(|| inner.to_owned());
     }
@@ -103,12 +162,14 @@ fn quoted(text: &str) -> Option<String> {
     Some(out)
 }
 
-fn placeholder(name: &str) -> Option<Placeholder> {
+pub(super) fn placeholder(name: &str) -> Option<Placeholder> {
     Some(match name {
         ".Service.ID" => Placeholder::ServiceId,
         ".Service.Name" => Placeholder::ServiceName,
         ".Node.ID" => Placeholder::NodeId,
         ".Node.Hostname" => Placeholder::NodeHostname,
+        ".Node.Platform.OS" => Placeholder::NodeOs,
+        ".Node.Platform.Architecture" => Placeholder::NodeArchitecture,
         ".Task.ID" => Placeholder::TaskId,
         ".Task.Name" => Placeholder::TaskName,
         ".Task.Slot" => Placeholder::TaskSlot,

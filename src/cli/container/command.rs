@@ -112,7 +112,13 @@ pub(crate) async fn run(client: &DockerClient, command: ContainerCommand) -> any
 ///
 /// # Errors
 /// Returns the error of the command.
-pub(crate) async fn act(client: &DockerClient, action: ContainerAction) -> anyhow::Result<Exit> {
+pub(crate) async fn act(client: &DockerClient, mut action: ContainerAction) -> anyhow::Result<Exit> {
+    let Some(tunnel) = super::task::redirect(client, &mut action).await? else { return act_on(client, action).await };
+    let result = act_on(&client.through(tunnel.clone()), action).await;
+    tunnel.check().and(result)
+}
+
+async fn act_on(client: &DockerClient, action: ContainerAction) -> anyhow::Result<Exit> {
     let post = |path: &'static str| move |name: &str| ApiRequest::post(path, name);
     match action {
         ContainerAction::Run(flags) => session::run(client, &flags).await,

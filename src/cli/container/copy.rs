@@ -50,6 +50,13 @@ pub(crate) struct CopyFlags {
     destination: String,
 }
 
+impl CopyFlags {
+    /// Returns the argument that should name a container.
+    pub(super) fn container_argument(&mut self) -> &mut String {
+        if matches!(Place::read(&self.source), Place::Container(..)) { &mut self.source } else { &mut self.destination }
+    }
+}
+
 /// The source or the destination of the copied files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Place<'a> {

@@ -40,9 +40,9 @@ pub(crate) struct ExecFlags {
     /// Working directory inside the container
     #[arg(short, long, value_name = "DIR", default_value = "", hide_default_value = true)]
     workdir: String,
-    /// Name or id of the container
+    /// Name or id of the container, or SERVICE.SLOT for a task on any node
     #[arg(value_name = "CONTAINER")]
-    container: String,
+    pub(super) container: String,
     /// Command to run in the container
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
     command: Vec<String>,

@@ -9,7 +9,7 @@
 
 mod command;
 mod copy;
-mod create;
+pub(crate) mod create;
 mod exec;
 mod files;
 mod life;
@@ -18,6 +18,7 @@ mod ports;
 mod run;
 mod show;
 mod stats;
+mod task;
 pub(crate) mod transfer;
 
 pub(crate) use command::{ContainerAction, ContainerCommand, act, inspect, run};

@@ -56,9 +56,9 @@ pub(crate) struct AttachCommandFlags {
     no_stdin: bool,
     #[command(flatten)]
     session: SessionFlags,
-    /// Name or id of the container
+    /// Name or id of the container, or SERVICE.SLOT for a task on any node
     #[arg(value_name = "CONTAINER")]
-    container: String,
+    pub(super) container: String,
 }
 
 /// Flags of `start`.

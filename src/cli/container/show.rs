@@ -44,9 +44,9 @@ pub(crate) struct ContainerLogsFlags {
     /// Show extra details provided to logs
     #[arg(long)]
     details: bool,
-    /// Name or id of the container
+    /// Name or id of the container, or SERVICE.SLOT for a task on any node
     #[arg(value_name = "CONTAINER")]
-    container: String,
+    pub(super) container: String,
 }
 
 /// The published ports of a container. The key is the port in the container. The value lists the

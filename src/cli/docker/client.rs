@@ -15,6 +15,7 @@ use super::error::DockerError;
 use super::lines::JsonLines;
 use super::output::{ProgramStream, has_frames};
 use super::request::ApiRequest;
+use super::tunnel::TaskTunnel;
 
 /// File name of the Docker API's socket. This socket is in the same directory as the main socket of
 /// the daemon.
@@ -28,12 +29,35 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 20;
 #[derive(Clone, Debug)]
 pub(crate) struct DockerClient {
     socket: PathBuf,
+    main_socket: PathBuf,
+    /// If this is set, the calls go to the node of a task instead of `socket`.
+    tunnel: Option<TaskTunnel>,
 }
 
 impl DockerClient {
     /// Creates a client for the daemon whose main socket is `main_socket`.
     pub(crate) fn beside(main_socket: &Path) -> Self {
-        Self { socket: main_socket.with_file_name(SOCKET) }
+        Self { socket: main_socket.with_file_name(SOCKET), main_socket: main_socket.to_owned(), tunnel: None }
+    }
+
+    /// Returns a client whose calls go through a tunnel.
+    pub(crate) fn through(&self, tunnel: TaskTunnel) -> Self {
+        Self { tunnel: Some(tunnel), ..self.clone() }
+    }
+
+    /// Returns the path of the daemon's main socket.
+    pub(crate) fn main_socket(&self) -> &Path {
+        &self.main_socket
+    }
+
+    async fn connect(&self) -> anyhow::Result<UnixStream> {
+        if let Some(tunnel) = &self.tunnel {
+            return tunnel.connect().await;
+        }
+        let socket = self.socket.display();
+        UnixStream::connect(&self.socket).await.with_context(|| {
+            format!("reach the Docker API of the daemon at {socket}; is the daemon running? (skep daemon, or skep up)")
+        })
     }
 
     /// Returns the path of the Docker API's socket.
@@ -48,10 +72,7 @@ impl DockerClient {
     /// If no daemon answers, or if it returns an error.
     pub(crate) async fn send(&self, request: ApiRequest) -> anyhow::Result<Response<Incoming>> {
         let request = request.into_http().context("send the request: a name in it is not valid")?;
-        let socket = self.socket.display();
-        let stream = UnixStream::connect(&self.socket).await.with_context(|| {
-            format!("reach the Docker API of the daemon at {socket}; is the daemon running? (skep daemon, or skep up)")
-        })?;
+        let stream = self.connect().await?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.context("greet the daemon")?;
         // This task ends when the connection ends. The call itself reports the errors of the
         // connection.

@@ -24,6 +24,7 @@ pub(crate) mod progress;
 pub(crate) mod request;
 mod signals;
 mod terminal;
+pub(crate) mod tunnel;
 
 pub(crate) use client::DockerClient;
 pub(crate) use request::ApiRequest;

@@ -1,6 +1,7 @@
 //! Parsers for the values of single flags. These files do no I/O.
 
 pub(crate) mod env;
+pub(crate) mod files;
 pub(crate) mod labels;
 pub(crate) mod placement;
 pub(crate) mod ports;

@@ -36,6 +36,9 @@ pub(crate) fn preference(text: &str) -> anyhow::Result<String> {
 /// If the text does not have the form `NAME:IP`.
 pub(crate) fn host(text: &str) -> anyhow::Result<String> {
     let pair = text.split_once(':').filter(|(name, _)| !name.is_empty());
+    if let Some((name, "host-gateway")) = pair {
+        return Ok(format!("host-gateway {name}"));
+    }
     let pair = pair.and_then(|(name, ip)| Some((name, ip.parse::<IpAddr>().ok()?)));
     pair.map(|(name, ip)| format!("{ip} {name}"))
         .ok_or_else(|| usage(format!("failed to use {text:?} as a host: write NAME:IP")))

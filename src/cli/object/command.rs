@@ -7,7 +7,7 @@ use skep_proto::model::ObjectKind;
 use skep_proto::pb;
 use tonic::Status;
 
-use super::{create, inspect, list};
+use super::{create, inspect, list, update};
 use crate::cli::connect::Daemon;
 use crate::cli::error::{all, split_results};
 use crate::cli::list::collect;
@@ -28,6 +28,8 @@ pub(crate) enum ObjectCommand {
     /// Remove one or more objects
     #[command(visible_alias = "remove")]
     Rm(ObjectRemoveFlags),
+    /// Store a new version of the object from a file or STDIN
+    Update(update::ObjectUpdateFlags),
 }
 
 /// Flags of `config rm` and `secret rm`.
@@ -72,6 +74,7 @@ pub(crate) async fn run(daemon: &Daemon, kind: ObjectKind, command: ObjectComman
         ObjectCommand::Create(flags) => create::run(daemon, kind, flags).await,
         ObjectCommand::Inspect(flags) => inspect::run(daemon, kind, &flags).await,
         ObjectCommand::Ls(flags) => list::run(daemon, kind, &flags).await,
+        ObjectCommand::Update(flags) => update::run(daemon, kind, flags).await,
         ObjectCommand::Rm(flags) => remove(daemon, kind, &flags).await,
     }
 }

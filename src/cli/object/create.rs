@@ -67,7 +67,7 @@ pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: CreateFlags) -
 ///
 /// # Errors
 /// If the content cannot be read, or if no file is given and standard input is a terminal.
-async fn read_content(kind: ObjectKind, file: Option<PathBuf>) -> anyhow::Result<Vec<u8>> {
+pub(super) async fn read_content(kind: ObjectKind, file: Option<PathBuf>) -> anyhow::Result<Vec<u8>> {
     if file.is_none() && io::stdin().is_terminal() {
         return Err(usage(format!(
             "failed to create the {kind}: it has no content; give the name of a file, send the content through a pipe, or use - to \

@@ -42,7 +42,10 @@ pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: &ObjectInspect
 fn pretty(object: &pb::Object) -> String {
     let (id, meta) = (meta_id(object.meta.as_ref()), object.meta.clone().unwrap_or_default());
     let spec = object.spec.clone().unwrap_or_default();
-    let (name, labels) = (&spec.name, labels(&spec.labels));
+    let (name, mut labels) = (&spec.name, labels(&spec.labels));
+    if object.content_updates > 0 {
+        labels += &format!("Version:           {}\n", object.content_updates.saturating_add(1));
+    }
     let [created, updated] = [meta.created_at, meta.updated_at].map(utc_time);
     match &spec.content {
         Some(Content::Config(file)) => format!(
@@ -81,6 +84,7 @@ mod tests {
     fn object(content: Content, labels: &[(&str, &str)]) -> pb::Object {
         let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         pb::Object {
+            content_updates: 0,
             meta: Some(pb::Meta {
                 id: vec![0; 16],
                 version: 7,

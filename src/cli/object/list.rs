@@ -94,6 +94,7 @@ mod tests {
     fn object(number: u128, name: &str, updated_at: u64) -> pb::Object {
         let labels = [("app".to_owned(), "web".to_owned()), ("env".to_owned(), String::new())].into();
         pb::Object {
+            content_updates: 0,
             meta: Some(pb::Meta { id: number.to_be_bytes().to_vec(), version: 7, created_at: 700_000, updated_at }),
             spec: Some(pb::ObjectSpec { name: name.into(), labels, content: None }),
         }

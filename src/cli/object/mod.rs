@@ -16,5 +16,6 @@ mod command;
 mod create;
 mod inspect;
 mod list;
+mod update;
 
 pub(crate) use command::{ObjectCommand, get, get_all, help_for, run};

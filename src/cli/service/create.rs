@@ -5,13 +5,13 @@ use std::fs;
 
 use anyhow::Context;
 use clap::{Args, ValueEnum};
-use skep_image_reference::ImageReference;
 use skep_proto::model::{JobSettings, MinAvailable, Mode, ServiceName, ServiceSpec, TaskSpec, UpdateConfig};
 use skep_proto::pb;
-use tonic::Response;
 use uuid::Uuid;
 
 use super::network::ServiceNetworkFlags;
+use super::option_lists::OptionLists;
+use super::registry::{RegistryFlags, image_content};
 use super::settings::ServiceSettings;
 use crate::cli::connect::Daemon;
 use crate::cli::error::usage;
@@ -19,7 +19,6 @@ use crate::cli::flags::env::{Lookup, file_lines, variables};
 use crate::cli::flags::labels::labels;
 use crate::cli::flags::placement::{capability, constraint, host, name_server, preference};
 use crate::cli::flags::ports::ports;
-use crate::cli::login::credentials_for;
 use crate::cli::output::{print, print_to_stderr};
 use crate::cli::wait::{WaitFlags, converge};
 use crate::cli::{names, service};
@@ -87,34 +86,8 @@ struct ContainerFlags {
     /// Drop Linux capabilities
     #[arg(long, value_name = "CAPABILITY")]
     cap_drop: Vec<String>,
-}
-
-/// Flags for registries.
-#[derive(Args, Clone, Debug, Default)]
-pub(crate) struct RegistryFlags {
-    /// Do not query the registry to resolve image digest
-    #[arg(long)]
-    pub(super) no_resolve_image: bool,
-    /// Not supported. The flag exists because scripts for Docker use it, and they should get a
-    /// helpful error message.
-    #[arg(long, hide = true)]
-    with_registry_auth: bool,
-}
-
-impl RegistryFlags {
-    /// Rejects `--with-registry-auth`, which is not supported.
-    ///
-    /// # Errors
-    /// If the user gave this flag.
-    pub(super) fn check(&self) -> anyhow::Result<()> {
-        if self.with_registry_auth {
-            return Err(usage(
-                "failed to use --with-registry-auth: nodes pull the images of tasks without credentials; pull the image on \
-                 each node with `skep image pull`, and omit the flag",
-            ));
-        }
-        Ok(())
-    }
+    #[command(flatten)]
+    options: OptionLists,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
@@ -139,7 +112,6 @@ impl CreateFlags {
     /// # Errors
     /// If the value of a flag is invalid, or if two flags contradict each other.
     pub(super) fn spec(&self, context: ClientContext<'_>) -> anyhow::Result<ServiceSpec> {
-        self.registry.check()?;
         let name = self.name.clone().unwrap_or(context.fallback_name);
         let mut spec = ServiceSpec {
             name: ServiceName::new(name).map_err(|error| usage(format!("failed to {error}")))?,
@@ -185,7 +157,7 @@ impl ContainerFlags {
         // If a capability is both added and dropped, it is added, like in Docker.
         let dropped = self.cap_drop.iter().map(|text| capability(text));
         container.cap_drop = dropped.filter(|name| !container.cap_add.contains(name)).collect();
-        Ok(())
+        self.options.apply(container)
     }
 }
 
@@ -200,8 +172,9 @@ pub(super) async fn run(daemon: &Daemon, flags: &CreateFlags) -> anyhow::Result<
         fallback_name: names::name(Uuid::new_v4().as_u128()),
     })?;
     spec.task.container.image_digest = image_content(daemon, &spec.task.container.image, &flags.registry).await?;
+    let registry_login = flags.registry.login(&spec.task.container.image)?;
     let spec = pb::ServiceSpec::from(&spec);
-    let request = pb::CreateServiceRequest { spec: Some(spec.clone()), ..Default::default() };
+    let request = pb::CreateServiceRequest { spec: Some(spec.clone()), registry_login };
     let reply = daemon.control().create_service(request).await?.into_inner();
     for warning in &reply.warnings {
         print_to_stderr(&format!("WARNING: {warning}"))?;
@@ -209,45 +182,6 @@ pub(super) async fn run(daemon: &Daemon, flags: &CreateFlags) -> anyhow::Result<
     let created = service::created(reply, spec)?;
     print(&format!("{}\n", service::id(&created)))?;
     converge(daemon, &created, &flags.wait).await
-}
-
-/// Returns the digest or id of the image that a name refers to now. The spec of the service stores
-/// this digest or id, because the name can refer to another image later. Returns an empty text if
-/// the image is unknown, or if the name already contains a digest.
-///
-/// Usually the daemon asks the registry for the digest. The image on the daemon's node is used
-/// instead if it was loaded from a file, or if the registry does not answer.
-///
-/// # Errors
-/// If the user's credentials cannot be read.
-pub(super) async fn image_content(daemon: &Daemon, image: &str, flags: &RegistryFlags) -> anyhow::Result<String> {
-    let Some(name) = ImageReference::parse(image).ok().filter(|name| name.digest().is_none()) else {
-        return Ok(String::new());
-    };
-    let found = daemon.local().inspect_image(pb::ImageRef { r#ref: image.to_owned() }).await;
-    let found = found.ok().map(Response::into_inner);
-    let prefix = format!("{}@", name.repository());
-    let pulled = found.iter().flat_map(|image| &image.repo_digests).find(|digest| digest.starts_with(&prefix));
-    let here = pulled.cloned().or_else(|| found.as_ref().map(|image| image.id.clone())).unwrap_or_default();
-    if flags.no_resolve_image || (found.is_some() && pulled.is_none()) {
-        return Ok(here);
-    }
-    let credentials = credentials_for(name.registry())?;
-    match daemon.local().resolve_image(pb::ResolveImageRequest { reference: image.to_owned(), credentials }).await {
-        Ok(reply) => Ok(prefix + &reply.into_inner().digest),
-        Err(error) => {
-            let rest = if here.is_empty() {
-                "each node will use the image that it finds"
-            } else {
-                "the tasks will use the image of this node"
-            };
-            print_to_stderr(&format!(
-                "WARNING: the newest version of {image} is unknown, so {rest}: {}",
-                error.message()
-            ))?;
-            Ok(here)
-        }
-    }
 }
 
 /// Returns a variable of the client's environment.

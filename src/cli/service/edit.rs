@@ -21,7 +21,6 @@ impl ServiceUpdateFlags {
     /// # Errors
     /// If the value of a flag is invalid.
     pub(super) fn edit(&self, spec: &mut ServiceSpec, lookup: Lookup<'_>) -> anyhow::Result<()> {
-        self.registry.check()?;
         if let Some(image) = &self.image {
             spec.task.container.image.clone_from(image);
         }
@@ -50,7 +49,7 @@ impl ListEdits {
         edit(&mut container.dns, &read(&self.dns_rm, name_server)?, read(&self.dns_add, name_server)?);
         self.edit_ports(&mut spec.ports)?;
         self.edit_capabilities(spec);
-        Ok(())
+        self.options.apply(&mut spec.task.container).map(drop)
     }
 
     /// Returns a message for each element that should be removed but does not exist.
@@ -75,6 +74,7 @@ impl ListEdits {
         let gone = read(&self.publish_rm, PortRemoval::read)?;
         let unknown = gone.iter().filter(|gone| !spec.ports.iter().any(|port| gone.covers(port)));
         missing.extend(unknown.map(|gone| gone.not_found_message(&spec.ports)));
+        missing.extend(self.options.apply(&mut container.clone())?);
         Ok(missing)
     }
 

@@ -45,7 +45,7 @@ pub(crate) struct ServiceSettings {
 
 #[derive(Args, Clone, Debug, Default)]
 struct ContainerSettings {
-    /// Overwrite the entrypoint of the image
+    /// Overwrite the entrypoint of the image ("": no entrypoint)
     #[arg(long, value_name = "COMMAND")]
     entrypoint: Option<String>,
     /// Working directory inside the container
@@ -66,6 +66,8 @@ struct ContainerSettings {
     /// Time to wait before force killing a container (default: 10s)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     stop_grace_period: Option<Duration>,
+    #[command(flatten)]
+    options: super::options::ContainerOptionFlags,
 }
 
 #[derive(Args, Clone, Debug, Default)]
@@ -187,7 +189,7 @@ pub(crate) fn set_replicas(spec: &mut ServiceSpec, wanted: u32) -> anyhow::Resul
 impl ContainerSettings {
     fn apply(&self, spec: &mut ContainerSpec) -> anyhow::Result<()> {
         if let Some(text) = &self.entrypoint {
-            spec.command = words(text)?;
+            spec.command = if text.is_empty() { vec![String::new()] } else { words(text)? };
         }
         set(&mut spec.dir, self.workdir.as_ref());
         set(&mut spec.user, self.user.as_ref());
@@ -195,7 +197,7 @@ impl ContainerSettings {
         set(&mut spec.read_only, self.read_only.as_ref());
         set(&mut spec.stop_signal, self.stop_signal.as_ref());
         set(&mut spec.stop_grace, self.stop_grace_period.as_ref());
-        Ok(())
+        self.options.apply(spec)
     }
 }
 

@@ -10,8 +10,10 @@ use skep_proto::pb;
 use tonic::Code;
 
 use super::conflict::conflicting_field;
-use super::create::{RegistryFlags, client_variable, image_content};
+use super::create::client_variable;
 use super::get;
+use super::option_lists::OptionEdits;
+use super::registry::{RegistryFlags, image_content};
 use super::settings::ServiceSettings;
 use crate::cli::connect::{Daemon, TRIES_MAX};
 use crate::cli::output::{print, print_to_stderr};
@@ -105,6 +107,8 @@ pub(crate) struct ListEdits {
     /// Drop a Linux capability
     #[arg(long, value_name = "CAPABILITY")]
     pub(super) cap_drop: Vec<String>,
+    #[command(flatten)]
+    pub(super) options: OptionEdits,
 }
 
 /// Updates the service, prints its name and waits until it has converged.
@@ -129,7 +133,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::
         missing.borrow_mut().extend(networks.apply(spec));
         flags.edit(spec, &client_variable)
     };
-    let updated = change(daemon, &flags.service, &edit).await?;
+    let updated = change_with_login(daemon, &flags.service, &edit, &flags.registry).await?;
     missing
         .take()
         .iter()
@@ -164,6 +168,16 @@ pub(super) async fn change(
     word: &str,
     edit: &dyn Fn(&mut ServiceSpec) -> anyhow::Result<()>,
 ) -> anyhow::Result<pb::Service> {
+    change_with_login(daemon, word, edit, &RegistryFlags::default()).await
+}
+
+/// Does the same as [`change`], and also sends the user's login if the flags ask for it.
+async fn change_with_login(
+    daemon: &Daemon,
+    word: &str,
+    edit: &dyn Fn(&mut ServiceSpec) -> anyhow::Result<()>,
+    registry: &RegistryFlags,
+) -> anyhow::Result<pb::Service> {
     let mut tries = 1;
     let mut first: Option<(ServiceSpec, ServiceSpec)> = None;
     loop {
@@ -183,7 +197,7 @@ pub(super) async fn change(
             r#ref: service::id(&current),
             version,
             spec: Some((&spec).into()),
-            ..Default::default()
+            registry_login: registry.login(&spec.task.container.image)?,
         };
         match daemon.control().update_service(request).await {
             Ok(reply) => return accepted(reply.into_inner()),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use skep_proto::model::danger::DangerousOption;
 use skep_proto::model::moment::millis;
 use skep_proto::pb;
 use tonic::Code;
@@ -32,6 +33,13 @@ pub(crate) struct SwarmUpdateFlags {
     /// Whether autolock is enabled: a manager that starts again then needs an unlock key
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     autolock: Option<bool>,
+    /// Refuse services that newly use these options: privileged, capabilities, devices,
+    /// host-namespaces, bind-mounts
+    #[arg(long, value_name = "GROUP", value_delimiter = ',')]
+    deny_option: Vec<DangerousOption>,
+    /// Allow a denied group of options again
+    #[arg(long, value_name = "GROUP", value_delimiter = ',')]
+    allow_option: Vec<DangerousOption>,
 }
 
 /// Updates the cluster.
@@ -72,6 +80,8 @@ impl SwarmUpdateFlags {
             || self.task_history_limit.is_some()
             || self.cert_expiry.is_some()
             || self.autolock.is_some()
+            || !self.deny_option.is_empty()
+            || !self.allow_option.is_empty()
     }
 
     /// Applies the flags to the spec.
@@ -88,6 +98,8 @@ impl SwarmUpdateFlags {
         if let Some(autolock) = self.autolock {
             spec.autolock = autolock;
         }
+        spec.denied_options.retain(|word| !self.allow_option.iter().any(|option| option.word() == word));
+        spec.denied_options.extend(self.deny_option.iter().map(ToString::to_string));
         spec
     }
 }

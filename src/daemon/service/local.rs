@@ -107,7 +107,7 @@ impl Local for LocalService {
         &self,
         request: Request<pb::ResolveImageRequest>,
     ) -> Result<Response<pb::ResolveImageReply>, Status> {
-        registry::resolve(&self.registries, request.into_inner()).await.map(Response::new)
+        Ok(Response::new(registry::resolve(&self.registries, request.into_inner()).await))
     }
 
     async fn check_registry_login(

@@ -64,14 +64,11 @@ async fn report(pull: RunningPull, replies: &mpsc::Sender<Result<pb::PullImageRe
     let _ = replies.send(message.map_err(|error| registry_status(&error))).await;
 }
 
-/// Returns the digest of an image in its registry.
-pub(crate) async fn resolve(
-    registries: &Registries,
-    request: pb::ResolveImageRequest,
-) -> Result<pb::ResolveImageReply, Status> {
-    let name = parse_reference(&request.reference).map_err(|error| invalid(&error))?;
-    let digest = registries.resolve(&name, request.credentials.map(credentials).as_ref()).await;
-    Ok(pb::ResolveImageReply { digest: digest.map_err(|error| registry_status(&error))?.to_string() })
+/// Returns the content to which an image name refers now.
+pub(crate) async fn resolve(registries: &Registries, request: pb::ResolveImageRequest) -> pb::ResolveImageReply {
+    let credentials = request.credentials.map(credentials);
+    let pinned = registries.pin(&request.reference, credentials.as_ref(), !request.local_only).await;
+    pb::ResolveImageReply { content: pinned.content, warning: pinned.warning.unwrap_or_default() }
 }
 
 /// Checks whether a registry accepts the credentials.

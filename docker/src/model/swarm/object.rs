@@ -35,7 +35,7 @@ mod tests {
         let meta =
             pb::Meta { id: vec![0; 16], version: 14, created_at: 1_795_455_292_991, updated_at: 1_795_455_292_991 };
         let spec = pb::ObjectSpec { name: "st_c".into(), labels, content: Some(content) };
-        object(&pb::Object { meta: Some(meta), spec: Some(spec) })
+        object(&pb::Object { meta: Some(meta), spec: Some(spec), content_updates: 0 })
     }
 
     #[test]

@@ -61,6 +61,7 @@ impl Engine {
             if let Some(status) = changed {
                 self.publish(&record, &format!("health_status: {}", status.name()), &[]);
                 self.save_health(container).await;
+                container.health_changed.notify_waiters();
             }
         }
     }
@@ -120,7 +121,7 @@ pub(super) fn exec_action(action: &str, command: &[String]) -> String {
 
 /// Waits for the end of a health check. Returns its exit code and the beginning of its output.
 /// After the time limit, kills the health check and returns `None` as its exit code.
-async fn finish(running: RunningExec, limit: Duration) -> (Option<i32>, String) {
+pub(super) async fn finish(running: RunningExec, limit: Duration) -> (Option<i32>, String) {
     let RunningExec { pid, streams, mut exit, .. } = running;
     let pidfd = pidfd(pid);
     let output = Mutex::new(Vec::new());

@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use skep_runtime::container::{ProgramStreams, StreamSelection};
 use skep_runtime::network::Endpoint;
 use skep_runtime::{ContainerId, PublishedPort};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::disk::StoredState;
@@ -25,6 +25,8 @@ pub(super) struct Container {
     /// while it waits until a program ends by itself. So a slow `stop` does not block a `kill`. The
     /// record, the lifecycle and the stage of the run must not be changed without this lock.
     pub(super) change: Arc<tokio::sync::Mutex<()>>,
+    /// Wakes its waiters when a health check has changed the status.
+    pub(super) health_changed: Notify,
     current: Mutex<CurrentState>,
 }
 
@@ -94,7 +96,7 @@ impl Container {
     pub(super) fn new(id: ContainerId, record: Record, state: StoredState, home: PathBuf) -> Arc<Self> {
         let StoredState { lifecycle, health } = state;
         let current = CurrentState { record, lifecycle, health, home, ..CurrentState::default() };
-        Arc::new(Self { id, change: Arc::default(), current: Mutex::new(current) })
+        Arc::new(Self { id, change: Arc::default(), health_changed: Notify::new(), current: Mutex::new(current) })
     }
 
     /// Locks the current state. The caller must release the lock soon, because all other readers

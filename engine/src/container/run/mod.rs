@@ -26,6 +26,7 @@ mod open;
 mod remove;
 mod start;
 mod stop;
+mod supervision;
 #[cfg(test)]
 mod tests;
 

@@ -6,12 +6,14 @@
 
 mod credential_store;
 mod describe;
+mod pin;
 mod pull;
 mod push;
 mod registries;
 
 pub use credential_store::{CredentialError, CredentialStore};
 pub use describe::RemoteImage;
+pub use pin::PinnedImage;
 pub use push::PushedImage;
 pub use registries::{PullRequest, PulledImage, Registries, RunningPull};
 

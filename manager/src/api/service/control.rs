@@ -20,7 +20,7 @@ use crate::sys;
 /// Maximum number of attempts to write a change. An attempt is repeated only if another client
 /// changed the object first. After the last attempt, the call fails, and the client should read the
 /// object again.
-const TRIES_MAX: u32 = 8;
+pub(super) const TRIES_MAX: u32 = 8;
 
 /// Maximum number of list entries that are created under one read lock of the state. This takes a
 /// fraction of a millisecond.
@@ -270,6 +270,13 @@ impl Control for ControlService {
 
     async fn update_object(&self, request: Request<pb::UpdateObjectRequest>) -> RpcResult<pb::ObjectReply> {
         Ok(Response::new(self.change_object_labels(self.authorize(request)?).await?))
+    }
+
+    async fn add_object_version(
+        &self,
+        request: Request<pb::AddObjectVersionRequest>,
+    ) -> RpcResult<pb::AddObjectVersionReply> {
+        Ok(Response::new(self.add_version(self.authorize(request)?).await?))
     }
 
     async fn remove_object(&self, request: Request<pb::ObjectRequest>) -> RpcResult<pb::Empty> {

@@ -10,10 +10,11 @@ use skep_proto::pb::object_spec::Content;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::control::{ControlService, ReplyStream, stream_entries};
+use super::control::{ControlService, ReplyStream, TRIES_MAX, stream_entries};
 use super::service::with_producer;
+use crate::api::version::plan_version;
 use crate::api::{ApiError, lookup};
-use crate::store::{Change, State, Store, Topics};
+use crate::store::{Change, ProposeError, Refusal, State, Store, Topics, Transaction};
 use crate::sys;
 
 /// Maximum number of objects that are converted under one read lock of the state. A config can have
@@ -77,6 +78,25 @@ impl ControlService {
         }
         self.propose(Change::SetObjectLabels { id, if_version, labels }).await?;
         self.object_reply(kind, id)
+    }
+
+    pub(super) async fn add_version(
+        &self,
+        request: pb::AddObjectVersionRequest,
+    ) -> Result<pb::AddObjectVersionReply, ApiError> {
+        let (kind, data) = (object_kind(request.kind)?, zeroize::Zeroizing::new(request.data));
+        let mut tries = 0;
+        loop {
+            tries += 1;
+            let (changes, reply) = {
+                let state = self.store.read();
+                plan_version(&state, lookup::object(&state, kind, &request.r#ref)?, &data)?
+            };
+            match self.store.propose(Transaction { changes, at: sys::now() }).await {
+                Err(ProposeError::Refused(Refusal::Stale { .. })) if tries < TRIES_MAX => {}
+                done => return Ok(done.map(|_| reply)?),
+            }
+        }
     }
 
     pub(super) async fn delete_object(&self, request: &pb::ObjectRequest) -> Result<(), ApiError> {

@@ -10,6 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::control::{ControlService, ReplyStream, stream_entries};
+use crate::api::login::login_change;
 use crate::api::service_progress::{count_tasks, service_progress, warnings};
 use crate::api::{ApiError, lookup, network, validate};
 use crate::store::{Change, LeaderState, State, Store, Transaction};
@@ -30,8 +31,9 @@ impl ControlService {
         let spec = Box::new(self.check_spec(request.spec, "create service request")?);
         let service = ServiceId::new(sys::random_bits());
         let at = sys::now();
-        let change = Change::CreateService { service, spec };
-        let version = self.store.propose(Transaction { changes: vec![change], at }).await?;
+        let login = login_change(service, &spec, request.registry_login)?;
+        let changes = [Change::CreateService { service, spec }].into_iter().chain(login).collect();
+        let version = self.store.propose(Transaction { changes, at }).await?;
         let meta = pb::Meta { id: service.to_bytes(), version, created_at: at.0, updated_at: at.0 };
         let state = self.store.read();
         let warnings = state.service(service).map(|service| warnings(&state, service)).unwrap_or_default();
@@ -51,8 +53,11 @@ impl ControlService {
         if request.version == 0 {
             return Err(ApiError::NoVersion { what: format!("service {name}") });
         }
-        let spec = Box::new(spec);
-        self.propose(Change::UpdateService { service, if_version: request.version, spec }).await?;
+        let login = login_change(service, &spec, request.registry_login)?;
+        let change = Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
+        self.store
+            .propose(Transaction { changes: [change].into_iter().chain(login).collect(), at: sys::now() })
+            .await?;
         let reply = self.reply(service)?;
         let state = self.store.read();
         let warnings = state.service(service).map(|service| warnings(&state, service)).unwrap_or_default();

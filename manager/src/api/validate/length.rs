@@ -88,6 +88,8 @@ fn longest(text: &str, spec: &ServiceSpec, hostname_len: usize) -> Result<usize,
         Piece::Value(Placeholder::ServiceName) => name,
         Piece::Value(Placeholder::ServiceLabel(key)) => spec.labels.get(&key).map_or(0, String::len),
         Piece::Value(Placeholder::NodeHostname) => hostname_len,
+        Piece::Value(Placeholder::NodeOs) => "linux".len(),
+        Piece::Value(Placeholder::NodeArchitecture) => "aarch64".len(),
         Piece::Value(Placeholder::TaskName) => name + slot + ID_LEN + 2,
         Piece::Value(Placeholder::TaskSlot) => slot,
     };

@@ -64,6 +64,8 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
         // In these calls, a node asks about itself. A manager that was just demoted may still ask
         // about its membership.
         ("Membership", "Leave" | "Probe" | "GetRaftMembership") => Some(CallerKind::Worker),
+        ("TaskAccess", _) => Some(CallerKind::Worker),
+        ("Tunnels", _) => Some(CallerKind::Manager),
         ("Control" | "Authority", _) | ("Membership", "Join") => Some(CallerKind::Manager),
         // The manager in this test has no Raft service. The tests of that service check its
         // callers.

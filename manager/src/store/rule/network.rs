@@ -205,7 +205,10 @@ impl ApplyContext<'_> {
         let network = NetworkContent { is_ingress: true, vni: INGRESS_VNI, ..NetworkContent::default() };
         let (name, content) = (INGRESS_NAME.to_owned(), ObjectContent::Network(network));
         let spec = ObjectSpec { name, labels: BTreeMap::new(), content };
-        self.write_object((ObjectKind::Network, id), Some(Object { id, meta: self.new_meta(None), spec }));
+        self.write_object(
+            (ObjectKind::Network, id),
+            Some(Object { id, meta: self.new_meta(None), spec, versions: Default::default() }),
+        );
         let nodes: Vec<Arc<Node>> = self.state.nodes().cloned().collect();
         for node in nodes {
             let mut after = Node::clone(&node);

@@ -11,7 +11,7 @@ use super::check_version;
 
 /// Maximum size of all named objects together in bytes. Each manager keeps them in memory, and a
 /// new manager receives all of them. The limit allows about 500 secrets of the largest size.
-const OBJECTS_BYTES_MAX: usize = 256 << 20;
+pub(super) const OBJECTS_BYTES_MAX: usize = 256 << 20;
 
 impl ApplyContext<'_> {
     pub(in super::super) fn create_object(&mut self, id: ObjectId, mut spec: ObjectSpec) -> Result<(), Refusal> {
@@ -26,7 +26,10 @@ impl ApplyContext<'_> {
             return Err(Refusal::ObjectsFull { kind, name: spec.name, max: OBJECTS_BYTES_MAX });
         }
         self.complete_network(&mut spec)?;
-        self.write_object((kind, id), Some(Object { id, meta: self.new_meta(None), spec }));
+        self.write_object(
+            (kind, id),
+            Some(Object { id, meta: self.new_meta(None), spec, versions: Default::default() }),
+        );
         Ok(())
     }
 
@@ -38,7 +41,7 @@ impl ApplyContext<'_> {
     ) -> Result<(), Refusal> {
         let before = self.object(id, was)?;
         let spec = ObjectSpec { labels, ..before.spec.clone() };
-        let after = Object { id, meta: self.new_meta(Some(&before.meta)), spec };
+        let after = Object { id, meta: self.new_meta(Some(&before.meta)), spec, versions: before.versions.clone() };
         self.write_object((before.kind(), id), Some(after));
         Ok(())
     }
@@ -46,11 +49,12 @@ impl ApplyContext<'_> {
     pub(in super::super) fn remove_object(&mut self, id: ObjectId, was: u64) -> Result<(), Refusal> {
         let before = self.object(id, was)?;
         self.check_network_is_unused(&before)?;
+        self.check_file_is_unused(&before)?;
         self.write_object((before.kind(), id), None);
         Ok(())
     }
 
-    fn object(&self, id: ObjectId, was: u64) -> Result<Arc<Object>, Refusal> {
+    pub(super) fn object(&self, id: ObjectId, was: u64) -> Result<Arc<Object>, Refusal> {
         let object = ObjectKind::ALL.into_iter().find_map(|kind| self.state.object(kind, id));
         let object = Arc::clone(object.ok_or(Refusal::NoObject(id))?);
         check_version(object.kind().word(), &id, object.meta.version, was)?;

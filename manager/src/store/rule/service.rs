@@ -14,10 +14,11 @@ use super::super::port::{fixed_host_ports, ingress_ports, resolve_ports};
 use super::check_version;
 
 impl ApplyContext<'_> {
-    pub(in super::super) fn create_service(&mut self, id: ServiceId, spec: ServiceSpec) -> Result<(), Refusal> {
+    pub(in super::super) fn create_service(&mut self, id: ServiceId, mut spec: ServiceSpec) -> Result<(), Refusal> {
         if self.state.service(id).is_some() {
             return Err(Refusal::Exists(format!("service {id}")));
         }
+        self.admit_container(&mut spec, None)?;
         let ports = resolve_ports(&spec.ports, &[]);
         let revision = Revision { task: spec.task.clone(), ports: ports.clone() };
         let mut service = Service {
@@ -30,6 +31,7 @@ impl ApplyContext<'_> {
             previous_spec: None,
             history: Default::default(),
             last_scale: None,
+            logins: Default::default(),
             ports,
             virtual_addresses: Vec::new(),
             revisions: BTreeMap::from([(1, Arc::new(revision))]),
@@ -47,10 +49,11 @@ impl ApplyContext<'_> {
         &mut self,
         id: ServiceId,
         was: u64,
-        spec: ServiceSpec,
+        mut spec: ServiceSpec,
     ) -> Result<(), Refusal> {
         let before = self.service(id, was)?;
         check_immutable_fields(&before.spec, &spec)?;
+        self.admit_container(&mut spec, Some(&before))?;
         let ports = resolve_ports(&spec.ports, &before.ports);
         let spec_version = before.spec_version + 1;
         let revision = Revision { task: spec.task.clone(), ports: ports.clone() };

@@ -19,18 +19,18 @@ pub(super) fn spec(name: &str, kind: ObjectKind) -> Box<ObjectSpec> {
     Box::new(ObjectSpec { name: name.to_owned(), labels: BTreeMap::new(), content })
 }
 
-fn create(id: u128, name: &str, kind: ObjectKind) -> Change {
+pub(super) fn create(id: u128, name: &str, kind: ObjectKind) -> Change {
     Change::CreateObject { id: ObjectId::new(id), spec: spec(name, kind) }
 }
 
-fn state() -> State {
+pub(super) fn state() -> State {
     let mut world = World::new(1);
     world.create_cluster(5);
     world.state
 }
 
 /// Encodes the changes as one transaction of a log entry, decodes it again, and applies it.
-fn apply(state: &mut State, changes: Vec<Change>) -> Result<u64, Refusal> {
+pub(super) fn apply(state: &mut State, changes: Vec<Change>) -> Result<u64, Refusal> {
     let index = state.index() + 1;
     let bytes = codec::encode(&[transaction(index, changes)]);
     let transaction = codec::decode(&bytes).unwrap().remove(0)?;

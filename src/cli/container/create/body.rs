@@ -155,6 +155,15 @@ pub(crate) struct Mount {
     pub(crate) volume_options: Option<VolumeOptions>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) tmpfs_options: Option<TmpfsOptions>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) image_options: Option<ImageOptions>,
+}
+
+/// Options of a mount of type `image`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct ImageOptions {
+    pub(crate) subpath: String,
 }
 
 /// Options of a mount of type `bind`.
@@ -163,6 +172,9 @@ pub(crate) struct Mount {
 pub(crate) struct BindOptions {
     pub(crate) propagation: String,
     pub(crate) non_recursive: bool,
+    pub(crate) create_mountpoint: bool,
+    pub(crate) read_only_non_recursive: bool,
+    pub(crate) read_only_force_recursive: bool,
 }
 
 /// Options of a mount of type `volume`.

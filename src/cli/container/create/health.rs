@@ -10,7 +10,7 @@ use crate::cli::format::units::parse_duration;
 
 /// Flags for the health check.
 #[derive(Args, Clone, Debug, Default)]
-pub(super) struct HealthFlags {
+pub(crate) struct HealthFlags {
     /// Command to run to check health
     #[arg(long, value_name = "COMMAND")]
     health_cmd: Option<String>,
@@ -39,7 +39,7 @@ impl HealthFlags {
     ///
     /// # Errors
     /// If `--no-healthcheck` is used together with another flag.
-    pub(super) fn check(&self) -> anyhow::Result<Option<HealthCheck>> {
+    pub(crate) fn check(&self) -> anyhow::Result<Option<HealthCheck>> {
         let nanos = |time: Option<Duration>| time.map(|time| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
         let test = self.health_cmd.as_ref().map(|command| vec!["CMD-SHELL".to_owned(), command.clone()]);
         let check = HealthCheck {

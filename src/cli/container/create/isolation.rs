@@ -102,7 +102,8 @@ pub(super) fn some(list: Vec<String>) -> Option<Vec<String>> {
     Some(list).filter(|list| !list.is_empty())
 }
 
-fn device(text: &str) -> anyhow::Result<Device> {
+/// Reads a value of `--device`.
+pub(crate) fn device(text: &str) -> anyhow::Result<Device> {
     let parts: Vec<&str> = text.split(':').collect();
     let is_mode = |mode: &str| !mode.is_empty() && mode.chars().all(|letter| "rwm".contains(letter));
     let (host, inside, mode) = match parts[..] {
@@ -119,7 +120,8 @@ fn device(text: &str) -> anyhow::Result<Device> {
     Ok(Device { path_on_host, path_in_container, cgroup_permissions })
 }
 
-fn ulimit(text: &str) -> anyhow::Result<Ulimit> {
+/// Reads a value of `--ulimit`.
+pub(crate) fn ulimit(text: &str) -> anyhow::Result<Ulimit> {
     let read = || {
         let (name, limits) = text.split_once('=')?;
         let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));

@@ -21,3 +21,4 @@ mod tests;
 pub(super) use body::{Resources, RestartPolicy};
 pub(super) use flags::{CreateFlags, StreamName, environment};
 pub(super) use resources::{ResourceFlags, restart_policy};
+pub(crate) use {health::HealthFlags, isolation::device, isolation::ulimit, mounts::mount, resources::parse_swap};

@@ -38,9 +38,16 @@ fn normalized(path: &Path) -> PathBuf {
 ///
 /// # Errors
 /// If an option is unknown, or if the target is missing.
-pub(super) fn mount(text: &str) -> anyhow::Result<Mount> {
+pub(crate) fn mount(text: &str) -> anyhow::Result<Mount> {
     let mut mount = Mount { r#type: "volume".to_owned(), ..Mount::default() };
-    for field in text.split(',') {
+    // As in a CSV file, an option in double quotes can contain commas.
+    let mut is_quoted = false;
+    let is_separator = move |letter| {
+        is_quoted ^= letter == '"';
+        letter == ',' && !is_quoted
+    };
+    for field in text.split(is_separator) {
+        let field = field.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(field);
         let (key, value) = field.split_once('=').unwrap_or((field, ""));
         set(&mut mount, key.trim(), value).map_err(|problem| refusal(text, &problem))?;
     }
@@ -50,6 +57,7 @@ pub(super) fn mount(text: &str) -> anyhow::Result<Mount> {
     let kind = mount.r#type.as_str();
     let has_foreign_options = (mount.bind_options.is_some() && kind != "bind")
         || (mount.volume_options.is_some() && kind != "volume")
+        || (mount.image_options.is_some() && kind != "image")
         || (mount.tmpfs_options.is_some() && kind != "tmpfs");
     if has_foreign_options {
         return Err(refusal(text, &format!("an option is not for mounts of type {kind}")));
@@ -69,6 +77,15 @@ fn set(mount: &mut Mount, key: &str, value: &str) -> Result<(), String> {
         "readonly" | "ro" => mount.read_only = boolean(key, value)?,
         "bind-propagation" => value.clone_into(&mut bind(mount).propagation),
         "bind-nonrecursive" => bind(mount).non_recursive = boolean(key, value)?,
+        "bind-create-src" => bind(mount).create_mountpoint = boolean(key, value)?,
+        "bind-recursive" => match value {
+            "enabled" => {}
+            "disabled" => bind(mount).non_recursive = true,
+            "writable" => bind(mount).read_only_non_recursive = true,
+            "readonly" => bind(mount).read_only_force_recursive = true,
+            _ => return Err(format!("{key} must be enabled, disabled, writable or readonly, not {value:?}")),
+        },
+        "image-subpath" => value.clone_into(&mut mount.image_options.get_or_insert_default().subpath),
         "volume-nocopy" => volume(mount).no_copy = boolean(key, value)?,
         "volume-subpath" => value.clone_into(&mut volume(mount).subpath),
         "volume-label" => {

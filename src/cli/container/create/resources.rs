@@ -67,7 +67,8 @@ impl ResourceFlags {
     }
 }
 
-fn parse_swap(text: &str) -> Result<i64, FormatError> {
+/// Reads a size, or -1 for no limit.
+pub(crate) fn parse_swap(text: &str) -> Result<i64, FormatError> {
     if text == "-1" {
         return Ok(-1);
     }

@@ -130,11 +130,8 @@ fn unknown_flags_and_values_are_rejected() {
 }
 
 #[test]
-fn registry_auth_flag_is_rejected_with_a_reason() {
-    let error = spec(&["--with-registry-auth", "x"]).unwrap_err();
-    assert_eq!(crate::cli::error::exit(&error), Exit::Usage);
-    assert!(error.to_string().starts_with("failed to use --with-registry-auth: nodes pull"), "{error}");
-    assert!(spec(&["--no-resolve-image", "x"]).is_ok());
+fn empty_entrypoint_removes_the_entrypoint_of_the_image() {
+    assert_eq!(spec(&["--entrypoint", "", "x"]).unwrap().task.container.command, [""]);
 }
 
 #[test]

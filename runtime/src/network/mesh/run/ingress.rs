@@ -61,7 +61,18 @@ impl Ingress {
         let table = |family| (KernelTable::new(family, names.table("ingress")), TableContent::default());
         let (main, answers) = (table(TableFamily::Ip), table(TableFamily::Netdev));
         let (ports, routes, forwarding) = Default::default();
-        Self { ports, device, is_used: false, main, answers, routed: None, routes, network, is_forwarding: false, forwarding }
+        Self {
+            ports,
+            device,
+            is_used: false,
+            main,
+            answers,
+            routed: None,
+            routes,
+            network,
+            is_forwarding: false,
+            forwarding,
+        }
     }
 
     /// Forgets the ports and peers. Keeps the sockets that own the tables.

@@ -1,0 +1,317 @@
+//! Does everything for the container of a task that needs more than one call of the engine: its
+//! secrets and configs, its mounts, its hooks and its health.
+#![expect(clippy::disallowed_methods, reason = "driver: creates the sources of mounts, and limits the time of hooks")]
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::error::Error;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use parking_lot::Mutex;
+use skep_engine::container::{ContainerConfig, Containers, HealthState, HealthStatus};
+use skep_proto::chain::chain;
+use skep_proto::model::{MountKind, OnChange, TaskId};
+use skep_proto::pb;
+use skep_runtime::container::{ExecSpec, STOP_GRACE_MAX, signal};
+use tokio::time::Instant;
+
+use super::container::container_id;
+use super::manager::{ManagerLink, ReceivedFile};
+use super::options::{NodeFacts, add_options};
+use super::task_dir::{TaskDir, TaskNotes, overwrite};
+use super::template::expand;
+use super::tunnel::GuestApi;
+use crate::order::{Exited, FaultKind, Recovered, TaskOrder};
+use crate::sys::ExecError;
+
+/// Maximum number of characters of a command's output in the error of a task.
+const OUTPUT_SHOWN: usize = 200;
+
+/// The parts of the daemon that tasks need in addition to the engine.
+#[derive(Clone, Debug)]
+pub struct TaskSettings {
+    /// Directory for the files of tasks, below the run directory.
+    pub dir: PathBuf,
+    /// Address of this machine in the container network.
+    pub gateway: Ipv4Addr,
+    /// The Docker API for users who connect to a task from a manager.
+    pub api: GuestApi,
+}
+
+#[derive(Debug)]
+pub(super) struct Supervisor {
+    containers: Containers,
+    pub(super) settings: TaskSettings,
+    pub(super) manager: ManagerLink,
+    /// Held while the notes of any task are changed.
+    notes_lock: Mutex<()>,
+}
+
+fn fault(action: &'static str, kind: FaultKind, source: impl Into<Box<dyn Error + Send + Sync>>) -> ExecError {
+    ExecError { action, kind, source: source.into() }
+}
+
+impl Supervisor {
+    pub(super) fn new(containers: Containers, settings: TaskSettings) -> Self {
+        Self { containers, settings, manager: ManagerLink::default(), notes_lock: Mutex::default() }
+    }
+
+    fn dir(&self, task: TaskId) -> TaskDir {
+        TaskDir::new(&self.settings.dir, task)
+    }
+
+    fn edit_notes(&self, task: TaskId, edit: impl FnOnce(&mut TaskNotes)) -> io::Result<()> {
+        let _lock = self.notes_lock.lock();
+        self.dir(task).edit_notes(edit)
+    }
+
+    /// Changes notes that only matter after a restart of the daemon, so an error stops nothing.
+    fn note(&self, task: TaskId, edit: impl FnOnce(&mut TaskNotes)) {
+        if let Err(error) = self.edit_notes(task, edit) {
+            tracing::warn!(task.id = %task, %error, "the notes of a task cannot be written");
+        }
+    }
+
+    /// Gets the secrets and configs of a task, and writes them into memory. Waits for a manager.
+    pub(super) async fn fetch_files(&self, order: &TaskOrder) -> Result<(), ExecError> {
+        let (action, container) = ("get the secrets and configs", &order.template.spec.container);
+        let count = container.files().count();
+        if count == 0 {
+            return Ok(());
+        }
+        let received = self.manager.files(order.task, false).await;
+        let received = received.map_err(|status| fault(action, FaultKind::Task, status.message()))?;
+        if !received.iter().map(|file| file.position as usize).eq(0..count) {
+            return Err(fault(action, FaultKind::Temporary, "the manager did not send all secrets and configs"));
+        }
+        let files: Vec<_> = container.files().zip(&received).map(|((_, file), got)| (file, &got.data[..])).collect();
+        let dir = self.dir(order.task);
+        dir.write_files(&files).map_err(|error| {
+            dir.detach_files();
+            fault(action, FaultKind::Node, format!("write the secrets and configs into a tmpfs: {error}"))
+        })
+    }
+
+    /// Prepares the mounts of a task, writes its notes, and adds its options to `config`.
+    pub(super) fn configure(
+        &self,
+        config: &mut ContainerConfig,
+        order: &TaskOrder,
+        hostname: &str,
+    ) -> Result<(), ExecError> {
+        let (action, container) = ("prepare the mounts", &order.template.spec.container);
+        let (mut image_layers, mut images) = (BTreeMap::new(), Vec::new());
+        for mount in &container.mounts {
+            match &mount.kind {
+                MountKind::Bind(options) => {
+                    let source =
+                        expand(&mount.source, order, hostname).map_err(|e| fault(action, FaultKind::Task, e))?;
+                    find_source(&source, options.create_source).map_err(|why| fault(action, FaultKind::Node, why))?;
+                }
+                MountKind::Image => {
+                    let pinned = self.containers.runtime().images().pin(&mount.source, &mount_user(order.task));
+                    let image = pinned.map_err(|error| fault(action, FaultKind::Node, error))?;
+                    image_layers.insert(mount.source.clone(), image.layers);
+                    images.push(image.id);
+                }
+                MountKind::Volume(_) | MountKind::Tmpfs(_) => {}
+            }
+        }
+        let notes = TaskNotes {
+            post_start: container.post_start.iter().cloned().map(Into::into).collect(),
+            pre_stop: container.pre_stop.iter().cloned().map(Into::into).collect(),
+            images,
+            follows_files: container.files().any(|(_, file)| matches!(file.on_change, OnChange::Signal(_))),
+            ..TaskNotes::default()
+        };
+        self.edit_notes(order.task, |old| *old = notes).map_err(|error| fault(action, FaultKind::Node, error))?;
+        let files = (0..container.files().count()).map(|position| self.dir(order.task).file(position)).collect();
+        let node = NodeFacts { hostname, gateway: self.settings.gateway, image_layers, files };
+        add_options(config, order, &node).map_err(|error| fault(action, FaultKind::Task, error))
+    }
+
+    /// Detaches the files after an attempt to create the container, unless they may change later.
+    pub(super) fn created(&self, task: TaskId, has_container: bool) {
+        if !has_container || !self.dir(task).notes().follows_files {
+            self.dir(task).detach_files();
+        }
+    }
+
+    /// Frees the secrets and configs of a task whose program has ended. Returns the reason if this
+    /// component has stopped the program.
+    pub(super) fn ended(&self, task: TaskId) -> Option<String> {
+        self.dir(task).detach_files();
+        Some(self.dir(task).notes().failure).filter(|failure| !failure.is_empty())
+    }
+
+    pub(super) fn remove(&self, task: TaskId) -> Result<(), ExecError> {
+        self.containers.runtime().images().unpin(&mount_user(task));
+        self.dir(task).remove().map_err(|error| fault("remove the files of the task", FaultKind::Node, error))
+    }
+
+    /// Continues after a restart of the daemon: protects the mounted images again, and removes the
+    /// directories of tasks without a container.
+    pub(super) fn recover(&self) {
+        for task in TaskDir::tasks(&self.settings.dir) {
+            let result = if self.containers.get(container_id(task).as_str()).is_ok() {
+                self.created(task, true);
+                let images = self.containers.runtime().images();
+                let pinned =
+                    self.dir(task).notes().images.iter().try_for_each(|id| images.pin(id, &mount_user(task)).map(drop));
+                pinned.map_err(|error| fault("keep a mounted image", FaultKind::Node, error))
+            } else {
+                self.remove(task)
+            };
+            if let Err(error) = result {
+                tracing::warn!(task.id = %task, error = %chain(&error), "the files of a task cannot be restored");
+            }
+        }
+    }
+
+    /// Corrects the state of a container after a restart of the daemon with the notes of its task.
+    pub(super) fn complete(&self, task: TaskId, found: Recovered) -> Recovered {
+        let has_check = self.containers.has_health_check(container_id(task).as_str());
+        match found {
+            Recovered::Running(started) if has_check || !self.dir(task).notes().post_start.is_empty() => {
+                Recovered::Starting(started)
+            }
+            Recovered::Exited(exit) => Recovered::Exited(Exited { error: self.ended(task).or(exit.error), ..exit }),
+            other => other,
+        }
+    }
+
+    /// Runs the hooks after the start, and waits for the first result of the health check. Returns
+    /// the reason if the task has failed.
+    pub(super) async fn until_ready(&self, task: TaskId) -> Result<(), String> {
+        let notes = self.dir(task).notes();
+        if !notes.failure.is_empty() {
+            return Err(notes.failure);
+        }
+        for hook in notes.post_start {
+            self.run_hook(task, hook, STOP_GRACE_MAX)
+                .await
+                .map_err(|why| format!("a post-start hook failed: {why}"))?;
+            self.note(task, |notes| drop(notes.post_start.drain(..notes.post_start.len().min(1))));
+        }
+        let results = [HealthStatus::Healthy, HealthStatus::Unhealthy];
+        match self.containers.wait_for_health(container_id(task).as_str(), &results).await {
+            Some(health) if health.status == HealthStatus::Unhealthy => Err(unhealthy(&health)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Watches a running task, and gives it the new versions of its files. Returns the reason when
+    /// the task has become unhealthy.
+    pub(super) async fn until_unhealthy(&self, task: TaskId) -> String {
+        let id = container_id(task);
+        tokio::select! {
+            Some(health) = self.containers.wait_for_health(id.as_str(), &[HealthStatus::Unhealthy]) => unhealthy(&health),
+            never = self.follow_files(task) => match never {},
+        }
+    }
+
+    /// Records why the caller is about to stop a task.
+    pub(super) fn note_failure(&self, task: TaskId, reason: &str) {
+        tracing::warn!(task.id = %task, reason, "a task has failed; stopping its container");
+        self.note(task, |notes| reason.clone_into(&mut notes.failure));
+    }
+
+    /// Runs the hooks before the stop signal, at most once. Returns the rest of the grace period.
+    pub(super) async fn before_stop(&self, task: TaskId, grace: Duration) -> Duration {
+        let (deadline, mut hooks) = (Instant::now() + grace, Vec::new());
+        self.note(task, |notes| hooks = std::mem::take(&mut notes.pre_stop));
+        let rest = || deadline.saturating_duration_since(Instant::now());
+        for hook in hooks.into_iter().take_while(|_| !rest().is_zero()) {
+            if let Err(reason) = self.run_hook(task, hook, rest()).await {
+                tracing::warn!(task.id = %task, reason, "a pre-stop hook failed; the task is stopped nevertheless");
+            }
+        }
+        rest()
+    }
+
+    async fn run_hook(&self, task: TaskId, hook: pb::Hook, limit: Duration) -> Result<(), String> {
+        let pb::Hook { command, user, dir, env, privileged } = hook;
+        let program = command.first().cloned().unwrap_or_default();
+        let [user, workdir] = [user, dir].map(|text| Some(text).filter(|text| !text.is_empty()));
+        let spec = ExecSpec { command, env, user, workdir, privileged, ..ExecSpec::default() };
+        match self.containers.run_command(container_id(task).as_str(), spec, limit).await {
+            Ok((Some(0), _)) => Ok(()),
+            Ok((Some(code), output)) => Err(with_output(format!("{program} exited with {code}"), &output)),
+            Ok((None, _)) => Err(format!("{program} did not end in time")),
+            Err(error) => Err(chain(&error).to_string()),
+        }
+    }
+
+    async fn follow_files(&self, task: TaskId) -> Infallible {
+        if self.dir(task).notes().follows_files {
+            let mut changes = self.manager.file_changes();
+            // The manager refuses the call when the task should stop.
+            while let Ok(files) = self.manager.files(task, true).await {
+                if let Err(error) = self.replace_files(task, &files) {
+                    tracing::warn!(task.id = %task, %error, "a task cannot get the new version of a secret or config");
+                }
+                self.send_signals(task).await;
+                let _ = changes.changed().await;
+            }
+        }
+        std::future::pending().await
+    }
+
+    fn replace_files(&self, task: TaskId, files: &[ReceivedFile]) -> io::Result<()> {
+        for ReceivedFile { position, data, signal } in files {
+            let Some(file) = self.dir(task).open_if_changed(*position as usize, data)? else { continue };
+            // The note comes first, so that the program gets its signal even after a crash.
+            self.edit_notes(task, |notes| {
+                notes.signals.extend((!notes.signals.contains(signal)).then(|| signal.clone()))
+            })?;
+            overwrite(file, data)?;
+        }
+        Ok(())
+    }
+
+    async fn send_signals(&self, task: TaskId) {
+        for name in self.dir(task).notes().signals {
+            let Some(number) = signal::number(&name) else { continue };
+            match self.containers.runtime().signal(&container_id(task), number).await {
+                Ok(()) => {
+                    tracing::info!(task.id = %task, signal = name, "a task got a new version of a secret or config")
+                }
+                Err(error) => tracing::warn!(task.id = %task, %error, "a task cannot get the signal for a new version"),
+            }
+        }
+        self.note(task, |notes| notes.signals.clear());
+    }
+}
+
+/// Returns the name under which the images that a task mounts are pinned.
+fn mount_user(task: TaskId) -> String {
+    format!("{task}-mounts")
+}
+
+/// Checks that the source of a bind mount exists, or creates it. The error has Docker's words.
+fn find_source(source: &str, may_create: bool) -> Result<(), String> {
+    match Path::new(source).exists() {
+        true => Ok(()),
+        false if may_create => fs::create_dir_all(source).map_err(|error| format!("create {source}: {error}")),
+        false => {
+            Err(format!("bind source path does not exist: {source}; create it on this node, or add bind-create-src"))
+        }
+    }
+}
+
+/// Returns the error of an unhealthy task. It begins with Docker's words.
+fn unhealthy(health: &HealthState) -> String {
+    let text = format!("unhealthy container: the health check failed {} times in a row", health.failing_streak);
+    with_output(text, health.log.last().map_or("", |result| &result.output))
+}
+
+/// Appends the last line of a command's output to a text.
+fn with_output(text: String, output: &str) -> String {
+    match output.lines().map(str::trim).rfind(|line| !line.is_empty()) {
+        Some(line) => format!("{text}: {}", line.chars().take(OUTPUT_SHOWN).collect::<String>()),
+        None => text,
+    }
+}

@@ -1,0 +1,140 @@
+//! The directory of a task in the run directory. Only tasks with secrets, configs, hooks, image
+//! mounts or a failed health check have one. Like the container, it survives a restart of the
+//! daemon but not a reboot.
+//!
+//! Secrets and configs are in a tmpfs of their own. It is detached as soon as the container has
+//! mounted the files, so the memory is free when the container ends, even if the daemon is dead.
+//! It stays mounted only for a task that gets new versions while it runs.
+#![expect(clippy::disallowed_methods, reason = "driver: writes the files of a task and mounts their tmpfs")]
+
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+
+use prost::Message;
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use skep_proto::model::{FileReference, TaskId};
+use skep_proto::pb;
+use zeroize::Zeroizing;
+
+/// Everything that the executor must know about a task after its container was created.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct TaskNotes {
+    /// The hooks that have not succeeded yet.
+    #[prost(message, repeated, tag = "1")]
+    pub(super) post_start: Vec<pb::Hook>,
+    /// The hooks that were not started yet.
+    #[prost(message, repeated, tag = "2")]
+    pub(super) pre_stop: Vec<pb::Hook>,
+    /// Ids of the images that the container has mounted.
+    #[prost(string, repeated, tag = "3")]
+    pub(super) images: Vec<String>,
+    /// Whether the task gets new versions of its files while it runs.
+    #[prost(bool, tag = "4")]
+    pub(super) follows_files: bool,
+    /// Signals for changed files that were not sent yet.
+    #[prost(string, repeated, tag = "5")]
+    pub(super) signals: Vec<String>,
+    /// The reason why the executor stops the container. Empty if it does not. Without this note, a
+    /// program that exits with 0 after the stop signal would count as complete.
+    #[prost(string, tag = "6")]
+    pub(super) failure: String,
+}
+
+/// The directory of one task. It may not exist.
+#[derive(Clone, Debug)]
+pub(super) struct TaskDir(PathBuf);
+
+impl TaskDir {
+    pub(super) fn new(root: &Path, task: TaskId) -> Self {
+        Self(root.join(task.to_string()))
+    }
+
+    /// Returns all tasks that have a directory.
+    pub(super) fn tasks(root: &Path) -> Vec<TaskId> {
+        let entries = fs::read_dir(root).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+    }
+
+    /// Returns the notes of the task. They are empty if none were written.
+    pub(super) fn notes(&self) -> TaskNotes {
+        fs::read(self.0.join("notes")).ok().and_then(|bytes| TaskNotes::decode(&*bytes).ok()).unwrap_or_default()
+    }
+
+    /// Changes the notes. The caller must prevent concurrent calls.
+    pub(super) fn edit_notes(&self, edit: impl FnOnce(&mut TaskNotes)) -> io::Result<()> {
+        let before = self.notes();
+        let mut notes = before.clone();
+        edit(&mut notes);
+        if notes == before {
+            return Ok(());
+        }
+        create_private(&self.0)?;
+        fs::write(self.0.join("notes.new"), notes.encode_to_vec())?;
+        fs::rename(self.0.join("notes.new"), self.0.join("notes"))
+    }
+
+    fn files(&self) -> PathBuf {
+        self.0.join("files")
+    }
+
+    /// Returns the path of the secret or config at this position.
+    pub(super) fn file(&self, position: usize) -> PathBuf {
+        self.files().join(position.to_string())
+    }
+
+    /// Mounts a new tmpfs, and writes the files into it in the order of their positions.
+    pub(super) fn write_files(&self, files: &[(&FileReference, &[u8])]) -> io::Result<()> {
+        self.detach_files();
+        let dir = self.files();
+        create_private(&dir)?;
+        // These empty files are below the tmpfs. With them, `docker cp` can still build a view of
+        // the container after its end.
+        (0..files.len()).try_for_each(|position| File::create(self.file(position)).map(drop))?;
+        let flags = MountFlags::NOSUID | MountFlags::NODEV;
+        // Kernels before 6.4 do not know the option `noswap`.
+        mount("tmpfs", &dir, "tmpfs", flags, c"mode=700,noswap")
+            .or_else(|_| mount("tmpfs", &dir, "tmpfs", flags, c"mode=700"))?;
+        for (position, (reference, data)) in files.iter().enumerate() {
+            let mut file = OpenOptions::new().write(true).create_new(true).mode(0o400).open(self.file(position))?;
+            file.write_all(data)?;
+            fchown(&file, Some(reference.uid), Some(reference.gid))?;
+            file.set_permissions(Permissions::from_mode(reference.mode))?;
+        }
+        Ok(())
+    }
+
+    /// Opens a file for [`overwrite`] if its content differs from `data`. Returns `None` after the
+    /// tmpfs was detached, so that no secret is written to the directory below it.
+    pub(super) fn open_if_changed(&self, position: usize, data: &[u8]) -> io::Result<Option<File>> {
+        let file = OpenOptions::new().write(true).open(self.file(position))?;
+        let is_mounted = rustix::fs::fstat(&file)?.st_dev != rustix::fs::stat(&self.0)?.st_dev;
+        Ok((is_mounted && *Zeroizing::new(fs::read(self.file(position))?) != data).then_some(file))
+    }
+
+    /// Removes the tmpfs from this machine's mounts. A container keeps the files that it has
+    /// mounted.
+    pub(super) fn detach_files(&self) {
+        // The call fails if nothing is mounted.
+        while unmount(self.files(), UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() {}
+    }
+
+    pub(super) fn remove(&self) -> io::Result<()> {
+        self.detach_files();
+        match fs::remove_dir_all(&self.0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+}
+
+/// Replaces the content of a file in place, because the container has mounted this very file.
+pub(super) fn overwrite(mut file: File, data: &[u8]) -> io::Result<()> {
+    file.write_all(data)?;
+    file.set_len(data.len() as u64)
+}
+
+fn create_private(dir: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)
+}

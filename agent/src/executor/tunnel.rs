@@ -1,0 +1,122 @@
+//! The ends of a tunnel, which carries one connection between a user and the container of a task.
+#![expect(clippy::disallowed_methods, reason = "driver: starts a task for each tunnel, which ends with the session")]
+
+use std::fmt;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use skep_proto::model::TaskId;
+use skep_proto::pb;
+use skep_proto::pb::task_access_client::TaskAccessClient;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Status, Streaming};
+
+/// Maximum number of bytes in one part. The managers accept twice as many.
+const PART_BYTES_MAX: usize = 32 << 10;
+
+/// Maximum number of parts that wait to be sent. If the queue is full, the socket is not read.
+const WAITING_PARTS_MAX: usize = 4;
+
+/// Maximum number of open tunnels of this node. Further offers are ignored, and their users get an
+/// error from the manager.
+const TUNNELS_MAX: usize = 128;
+
+/// Serves the Docker API on a connection, but only for the container of a task. The last argument
+/// names the user for the log.
+pub type ServeGuest = dyn Fn(UnixStream, TaskId, String) -> BoxFuture<'static, ()> + Send + Sync;
+
+/// The Docker API of this node. The daemon provides it, because the agent does not depend on it.
+#[derive(Clone)]
+pub struct GuestApi(pub Arc<ServeGuest>);
+
+impl fmt::Debug for GuestApi {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("GuestApi")
+    }
+}
+
+/// Accepts the tunnels that the manager offers, until its stream ends. The tunnels end with it.
+pub(super) async fn listen(channel: &Channel, api: &GuestApi) -> Result<(), Status> {
+    let mut client = TaskAccessClient::new(channel.clone());
+    let mut offers = client.listen_for_tunnels(pb::Empty {}).await?.into_inner();
+    let mut tunnels = JoinSet::new();
+    while let Some(offer) = offers.message().await? {
+        while tunnels.try_join_next().is_some() {}
+        if tunnels.len() < TUNNELS_MAX {
+            let accepting = accept(client.clone(), offer, api.clone());
+            tunnels.spawn(async { accepting.await.inspect_err(|status| tracing::debug!(%status, "a tunnel broke")) });
+        }
+    }
+    Ok(())
+}
+
+async fn accept(mut client: TaskAccessClient<Channel>, offer: pb::TunnelOffer, api: GuestApi) -> Result<(), Status> {
+    let task = TaskId::from_bytes(&offer.task).map_err(|error| Status::from_error(error.into()))?;
+    let (out, parts) = outgoing(pb::TunnelPart { id: offer.id, ..pb::TunnelPart::default() });
+    let inbound = client.accept_tunnel(parts).await?.into_inner();
+    let (mut near, far) = UnixStream::pair()?;
+    let relaying = async move { relay(&mut near, out, inbound).await };
+    tokio::join!(relaying, (api.0)(far, task, offer.user)).0
+}
+
+/// Returns the sender for [`relay`], and the stream for the call. The stream begins with `first`.
+///
+/// # Panics
+/// Never: a new queue has room for one part.
+#[must_use]
+pub fn outgoing(first: pb::TunnelPart) -> (mpsc::Sender<pb::TunnelPart>, ReceiverStream<pb::TunnelPart>) {
+    let (out, parts) = mpsc::channel(WAITING_PARTS_MAX);
+    out.try_send(first).expect("a new queue has room");
+    (out, ReceiverStream::new(parts))
+}
+
+/// Copies bytes between a socket and a tunnel in both directions. Each direction ends on its own,
+/// as in TCP, so a program still sends its output after the end of its input.
+///
+/// # Errors
+/// If the tunnel ends before the other side has sent all its data.
+pub async fn relay(
+    socket: &mut UnixStream,
+    out: mpsc::Sender<pb::TunnelPart>,
+    mut inbound: Streaming<pb::TunnelPart>,
+) -> Result<(), Status> {
+    let (mut reader, mut writer) = socket.split();
+    let (tell_end, has_end) = oneshot::channel();
+    let sending = async move {
+        let mut buffer = vec![0; PART_BYTES_MAX];
+        loop {
+            let length = reader.read(&mut buffer).await.unwrap_or(0);
+            let part = pb::TunnelPart { data: buffer[..length].to_vec(), end: length == 0, ..Default::default() };
+            if out.send(part).await.is_err() || length == 0 {
+                break;
+            }
+        }
+        // The end of this stream closes the whole tunnel, so it waits for the other direction.
+        let _ = has_end.await;
+        drop(out);
+        std::future::pending().await
+    };
+    let receiving = async move {
+        loop {
+            let part = inbound.message().await?.ok_or_else(|| Status::unavailable("the connection ended early"))?;
+            // After a failed write, the rest is dropped. The reader of the socket has closed it.
+            let _ = writer.write_all(&part.data).await;
+            if part.end {
+                break;
+            }
+        }
+        let _ = (writer.shutdown().await, tell_end.send(()));
+        // The call must stay open until the other side has received everything and closes it.
+        while let Ok(Some(_)) = inbound.message().await {}
+        Ok::<(), Status>(())
+    };
+    tokio::select! {
+        result = receiving => result,
+        never = sending => never,
+    }
+}

@@ -1,0 +1,61 @@
+//! Handles the start of a program, and the container that a restarted daemon finds.
+
+use skep_proto::model::{Moment, TaskState};
+
+use super::{Step, TaskMachine};
+use crate::order::{Exited, Fault, Recovered, Started};
+use crate::task::TaskEffect;
+
+impl TaskMachine {
+    pub(super) fn started(&mut self, now: Moment, result: Result<Started, Fault>) -> Vec<TaskEffect> {
+        if !self.finish(Step::Start) {
+            return Vec::new();
+        }
+        match result {
+            Ok(started) => self.running(now, started),
+            Err(fault) => self.failed(now, fault, TaskState::Failed),
+        }
+    }
+
+    fn running(&mut self, now: Moment, started: Started) -> Vec<TaskEffect> {
+        self.run = Some(Box::new(started));
+        self.set_state(now, TaskState::Running);
+        vec![TaskEffect::Wait]
+    }
+
+    pub(super) fn ended_at_start(&mut self, now: Moment, exit: &Exited) {
+        if self.finish(Step::Start) {
+            self.ended(now, exit);
+        }
+    }
+
+    pub(super) fn recovered(&mut self, now: Moment, found: Option<Recovered>) -> Vec<TaskEffect> {
+        match found {
+            Some(Recovered::Running(_) | Recovered::Starting(_)) if self.state.is_terminal() => {
+                self.may_still_run = true
+            }
+            Some(Recovered::Running(started) | Recovered::Starting(started)) if self.state == TaskState::Running => {
+                self.run = Some(Box::new(started));
+                return vec![TaskEffect::Wait, TaskEffect::Report];
+            }
+            Some(Recovered::Running(started)) => return self.running(now, started),
+            // The next start step finds the running program, and only waits until it is ready.
+            Some(Recovered::Starting(_)) => self.set_state(now, TaskState::Starting),
+            Some(Recovered::Exited(exit)) => self.ended(now, &exit),
+            Some(Recovered::Created) if self.state < TaskState::Ready => self.set_state(now, TaskState::Ready),
+            Some(Recovered::Created) if self.state == TaskState::Starting => {}
+            Some(Recovered::Created) | None => self.lost(now),
+        }
+        vec![TaskEffect::Report]
+    }
+
+    /// Handles a missing container. If the task was not started yet, the container is created
+    /// again. Otherwise the task ends as SHUTDOWN: the program did not fail, so its replacement
+    /// must not count as a restart.
+    fn lost(&mut self, now: Moment) {
+        if (TaskState::Starting..=TaskState::Running).contains(&self.state) {
+            let reason = "the container is gone: the machine was restarted, or the container was removed";
+            self.end(now, TaskState::Shutdown, reason.into());
+        }
+    }
+}

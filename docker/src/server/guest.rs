@@ -1,0 +1,72 @@
+//! Restricts a connection to one container. Users of other machines reach the tasks of a swarm
+//! through such connections.
+
+use http::Method;
+use skep_engine::container::Containers;
+
+use crate::error::ApiError;
+use crate::request::{match_path, split_version};
+
+/// The calls that `exec`, `attach`, `logs` and `cp` make about a container.
+const CONTAINER_CALLS: [&str; 8] = ["json", "logs", "archive", "exec", "attach", "wait", "resize", "kill"];
+
+/// The calls about a program that `exec` runs.
+const EXEC_CALLS: [&str; 3] = ["start", "resize", "json"];
+
+/// A client that may use only one container.
+#[derive(Clone, Debug)]
+pub struct Guest {
+    /// The full id of the container.
+    pub container: String,
+    /// The name of the client for the log.
+    pub user: String,
+}
+
+impl Guest {
+    /// Checks and logs a call of the client.
+    pub(super) fn admit(&self, containers: &Containers, method: &Method, path: &str) -> Result<(), ApiError> {
+        let (_, path) = split_version(path)?;
+        let is_allowed = self.may_call(method, path, |exec| containers.exec(exec).ok().map(|exec| exec.container));
+        tracing::info!(user = ?self.user, %method, path, is_allowed, "a user of a manager calls the API for a task");
+        if is_allowed {
+            Ok(())
+        } else {
+            Err(ApiError::forbidden("this connection can only use the container of its task"))
+        }
+    }
+
+    /// Returns whether the client may make a call. `container_of` finds the container of an exec.
+    fn may_call(&self, method: &Method, path: &str, container_of: impl Fn(&str) -> Option<String>) -> bool {
+        let container = CONTAINER_CALLS.iter().find_map(|call| match_path(&format!("/containers/{{}}/{call}"), path));
+        let exec = || EXEC_CALLS.iter().find_map(|call| match_path(&format!("/exec/{{}}/{call}"), path));
+        // `DELETE /containers/NAME` would also match these paths, because a name can contain slashes.
+        method != Method::DELETE && container.or_else(|| container_of(&exec()?)).as_ref() == Some(&self.container)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn guest_can_use_only_its_own_container() {
+        let guest = Guest { container: "own".into(), user: "root@m1".into() };
+        let may_call = |method, path| guest.may_call(&method, path, |exec| exec.strip_prefix("in-").map(Into::into));
+        for path in ["/containers/own/exec", "/containers/own/archive", "/exec/in-own/start"] {
+            assert!(may_call(Method::POST, path), "{path}");
+        }
+        for path in [
+            "/containers/other/exec",
+            "/containers/ow/exec",
+            "/containers/own/update",
+            "/containers/create",
+            "/containers/own/../other/exec",
+            "/exec/in-other/start",
+            "/exec/unknown/start",
+            "/images/own/json",
+        ] {
+            assert!(!may_call(Method::POST, path), "{path}");
+        }
+        assert!(!may_call(Method::DELETE, "/containers/own/json"));
+    }
+}

@@ -1,0 +1,99 @@
+//! Reads Docker's log drivers and their options. Containers of users and of tasks share these
+//! rules.
+
+use std::collections::BTreeMap;
+
+use skep_runtime::ContainerSpec;
+use skep_runtime::container::LogTarget;
+
+use super::ContainerError;
+
+/// The log options that choose the labels and environment variables for `docker logs --details`.
+const DETAILS: [&str; 2] = ["labels", "env"];
+
+/// Number of log files if the client sets the size of a file but not the number of files. *Source:*
+/// Docker's driver `json-file`.
+const FILES: u64 = 1;
+
+/// Returns the place to which a container with this driver writes its output. The options can
+/// select labels and variables of `spec`.
+///
+/// # Errors
+/// If the driver or an option is unknown, or if a value is invalid. The texts are Docker's.
+pub fn log_target(
+    driver: &str,
+    options: &BTreeMap<String, String>,
+    spec: &ContainerSpec,
+) -> Result<LogTarget, ContainerError> {
+    let text = |key: &str| options.get(key).cloned().unwrap_or_default();
+    let check = |known: &[&str]| match options.keys().find(|key| !known.contains(&key.as_str())) {
+        None => Ok(()),
+        Some(key) => Err(invalid(format!("unknown log opt '{key}' for {driver} log driver"))),
+    };
+    match driver {
+        "" | "json-file" | "local" => {
+            // `mode`, `max-buffer-size`, `compress` and `tag` are accepted but have no effect. The
+            // log never makes a program wait, and log files have no compression and no tags.
+            check(&["max-size", "max-file", "compress", "mode", "max-buffer-size", "labels", "env", "tag"])?;
+            files(options)
+        }
+        "none" => Ok(LogTarget::None),
+        "syslog" => {
+            check(&["syslog-address", "syslog-facility", "syslog-format", "tag", "labels", "env"])?;
+            let (address, facility) = (text("syslog-address"), text("syslog-facility"));
+            Ok(LogTarget::Syslog { address, facility, format: text("syslog-format"), tag: text("tag") })
+        }
+        "journald" => {
+            check(&["tag", "labels", "env"])?;
+            let fields = log_fields(options, &spec.labels, &spec.env);
+            Ok(LogTarget::Journald { tag: text("tag"), fields: fields.into_iter().collect() })
+        }
+        driver => Err(invalid(format!("error looking up logging plugin {driver}: plugin {driver:?} not found"))),
+    }
+}
+
+fn invalid(reason: String) -> ContainerError {
+    ContainerError::Invalid { reason }
+}
+
+fn files(options: &BTreeMap<String, String>) -> Result<LogTarget, ContainerError> {
+    let LogTarget::Files { mut file_bytes, mut files } = LogTarget::default() else { return Ok(LogTarget::default()) };
+    if let Some(text) = options.get("max-size") {
+        let invalid = || invalid(format!("invalid value for max-size: {text:?}"));
+        file_bytes = parse_size(text).filter(|size| *size > 0).ok_or_else(invalid)?;
+        files = FILES;
+    }
+    if let Some(text) = options.get("max-file") {
+        let invalid = || invalid(format!("invalid value for max-file: {text:?}"));
+        files = text.parse().ok().filter(|files| *files > 0).ok_or_else(invalid)?;
+    }
+    Ok(LogTarget::Files { file_bytes, files })
+}
+
+/// Parses a size such as `10m`, and returns the number of bytes. *Source:* Docker's log options,
+/// whose units are decimal.
+fn parse_size(text: &str) -> Option<u64> {
+    let text = text.trim().to_ascii_lowercase();
+    let text = text.strip_suffix('b').unwrap_or(&text);
+    let (number, factor) = match text.char_indices().next_back()? {
+        (end, 'k') => (&text[..end], 1_000),
+        (end, 'm') => (&text[..end], 1_000_000),
+        (end, 'g') => (&text[..end], 1_000_000_000),
+        _ => (text, 1),
+    };
+    number.trim().parse::<u64>().ok()?.checked_mul(factor)
+}
+
+/// Returns the labels and environment variables that the log options choose.
+#[must_use]
+pub fn log_fields(
+    options: &BTreeMap<String, String>,
+    labels: &BTreeMap<String, String>,
+    env: &[String],
+) -> Vec<(String, String)> {
+    let [labels_wanted, env_wanted] = DETAILS.map(|key| options.get(key).map_or("", String::as_str).split(','));
+    let labels = labels_wanted.filter_map(|key| Some((key.to_owned(), labels.get(key)?.clone())));
+    let variable = |key: &str| env.iter().find_map(|text| text.strip_prefix(key)?.strip_prefix('=').map(str::to_owned));
+    let env = env_wanted.filter_map(|key| Some((key.to_owned(), variable(key)?)));
+    labels.chain(env).collect()
+}

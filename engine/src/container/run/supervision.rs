@@ -1,0 +1,50 @@
+//! Calls for a program that supervises a container: it waits for the health of the container, and
+//! runs short commands in it.
+
+use std::time::Duration;
+
+use skep_runtime::container::{ExecSpec, StreamSelection};
+
+use super::checks::finish;
+use super::containers::Containers;
+use crate::container::{ContainerError, HealthState, HealthStatus};
+
+impl Containers {
+    /// Returns whether a container has a health check, from its configuration or from its image.
+    #[must_use]
+    pub fn has_health_check(&self, reference: &str) -> bool {
+        self.engine.find(reference).is_ok_and(|container| container.current().record.check_command().is_some())
+    }
+
+    /// Waits until the health of a container has one of the `wanted` values, and returns it. Returns
+    /// `None` immediately if the container does not exist or has no health check. The end of the
+    /// program does not end the wait.
+    pub async fn wait_for_health(&self, reference: &str, wanted: &[HealthStatus]) -> Option<HealthState> {
+        let container = self.engine.find(reference).ok()?;
+        container.current().record.check_command()?;
+        loop {
+            let changed = container.health_changed.notified();
+            let health = container.current().health.clone().unwrap_or_default();
+            if wanted.contains(&health.status) {
+                return Some(health);
+            }
+            changed.await;
+        }
+    }
+
+    /// Runs a command in a container and waits for its end. Returns its exit code and the beginning
+    /// of its output. After `limit`, kills the command and returns `None` as its exit code.
+    ///
+    /// # Errors
+    /// If the container does not run, or if the command cannot be executed.
+    pub async fn run_command(
+        &self,
+        reference: &str,
+        spec: ExecSpec,
+        limit: Duration,
+    ) -> Result<(Option<i32>, String), ContainerError> {
+        let container = self.engine.find(reference)?;
+        let streams = StreamSelection { stdin: false, stdout: true, stderr: true };
+        Ok(finish(self.engine.machine.exec(&container.id, spec, streams).await?, limit).await)
+    }
+}

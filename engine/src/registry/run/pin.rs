@@ -1,0 +1,51 @@
+//! Finds the content to which an image name refers now, so that it can be used later even if the
+//! name then refers to other content.
+
+use std::error::Error;
+
+use skep_image_reference::ImageReference;
+
+use super::registries::Registries;
+use crate::registry::Credentials;
+
+/// The content of an image name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PinnedImage {
+    /// `NAME@DIGEST` for an image from a registry, or the id of an image that exists only on this
+    /// machine. Empty if the content is unknown, or if the name already contains a digest.
+    pub content: String,
+    /// A sentence for the user if the registry was asked but gave no answer.
+    pub warning: Option<String>,
+}
+
+impl Registries {
+    /// Returns the content to which an image name refers now. Uses the image of this machine if it
+    /// was not pulled from a registry, if `ask_registry` is false, or if the registry gives no
+    /// answer.
+    pub async fn pin(&self, image: &str, credentials: Option<&Credentials>, ask_registry: bool) -> PinnedImage {
+        let Some(name) = ImageReference::parse(image).ok().filter(|name| name.digest().is_none()) else {
+            return PinnedImage::default();
+        };
+        let (images, reference) = (self.images.clone(), image.to_owned());
+        let found = tokio::task::spawn_blocking(move || images.get(&reference).ok()).await.unwrap_or_default();
+        let prefix = format!("{}@", name.repository());
+        let pulled = found.iter().flat_map(|image| &image.repo_digests).find(|digest| digest.starts_with(&prefix));
+        let here = pulled.or(found.as_ref().map(|image| &image.id)).cloned().unwrap_or_default();
+        if !ask_registry || (found.is_some() && pulled.is_none()) {
+            return PinnedImage { content: here, warning: None };
+        }
+        match self.resolve(&name, credentials).await {
+            Ok(digest) => PinnedImage { content: format!("{prefix}{digest}"), warning: None },
+            Err(error) => {
+                let result = match here.as_str() {
+                    "" => "each node will use the image that it finds",
+                    _ => "the tasks will use the image of this node",
+                };
+                let causes = std::iter::successors(error.source(), |cause| (*cause).source());
+                let reason = causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"));
+                let warning = format!("the newest version of {image} is unknown, so {result}: failed to {reason}");
+                PinnedImage { content: here, warning: Some(warning) }
+            }
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Errors of the calls for the data of tasks and for tunnels.
+
+use skep_proto::model::{ParseIdError, TaskId};
+
+use crate::caller::CallerError;
+use crate::store::FileError;
+
+/// The reason why a call was refused or a tunnel has ended.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AccessError {
+    /// The caller may not use this service.
+    #[error(transparent)]
+    Caller(#[from] CallerError),
+    /// The id of the task is malformed.
+    #[error(transparent)]
+    Id(#[from] ParseIdError),
+    /// A secret or config of the task is missing or cannot be expanded.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// The task does not exist, belongs to another node, or should not run any more.
+    #[error("get the data of task {task}: it should not run on this node")]
+    NotOnNode {
+        /// The task.
+        task: TaskId,
+    },
+    /// No service or task has the name.
+    #[error("find task {word:?}: there is no such task")]
+    NoTask {
+        /// The word from the user.
+        word: String,
+    },
+    /// The service exists, but has no task with a node in that place.
+    #[error("find task {word:?}: no node has a container for it; see `skep service ps {service}`")]
+    NoContainer {
+        /// The word from the user.
+        word: String,
+        /// Name of the service.
+        service: String,
+    },
+    /// The first message of a tunnel is missing, or names an unknown tunnel.
+    #[error("open the tunnel: the first message must name a task, or a tunnel that waits for this node")]
+    NoStart,
+    /// Too many tunnels are open.
+    #[error("open the tunnel: {max} connections to tasks are already open; try again later")]
+    Full {
+        /// Maximum number of tunnels.
+        max: usize,
+    },
+    /// The node of the task has not accepted the tunnel.
+    #[error("reach the task: its node {node} does not answer; see `skep node ls`")]
+    Silent {
+        /// Hostname of the node.
+        node: String,
+    },
+}

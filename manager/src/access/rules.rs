@@ -1,0 +1,169 @@
+//! Decides which data a node may get, and which task a user means.
+
+use std::sync::Arc;
+
+use skep_proto::model::template::TaskValues;
+use skep_proto::model::{DesiredState, Node, NodeId, OnChange, Revision, Service, Slot, Task, TaskId, TaskState};
+use skep_proto::pb;
+
+use super::AccessError;
+use crate::store::{ContainerFiles, State};
+
+/// A task that should run on the calling node. The value needs no lock of the state.
+#[derive(Debug)]
+pub struct OwnTask {
+    id: TaskId,
+    slot: Slot,
+    node: Arc<Node>,
+    service: Arc<Service>,
+    revision: Arc<Revision>,
+}
+
+impl OwnTask {
+    /// Finds a task of a node.
+    ///
+    /// # Errors
+    /// If the task belongs to another node, should not run, or has ended.
+    pub fn find(state: &State, node: NodeId, id: TaskId) -> Result<Self, AccessError> {
+        let is_living = |task: &&Task| {
+            let is_placed = task.node == Some(node) && task.status.state >= TaskState::Assigned;
+            is_placed && task.desired.is_live() && !task.status.state.is_terminal()
+        };
+        let found = state.task(id).filter(is_living).and_then(|task| {
+            let service = Arc::clone(state.service(task.service)?);
+            let revision = Arc::clone(service.revision_of(task)?);
+            Some(Self { id, slot: task.slot, node: Arc::clone(state.node(node)?), service, revision })
+        });
+        found.ok_or(AccessError::NotOnNode { task: id })
+    }
+
+    /// Returns the login of the task's service for a registry.
+    #[must_use]
+    pub fn login(&self, registry: &str) -> Option<pb::RegistryLogin> {
+        self.service.logins.get(registry).map(Into::into)
+    }
+
+    /// Returns the secrets and configs of the task. The iterator copies one file at a time.
+    ///
+    /// # Errors
+    /// If an object does not exist any more.
+    pub fn files(
+        self,
+        state: &State,
+        only_followed: bool,
+    ) -> Result<impl Iterator<Item = Result<pb::TaskFile, AccessError>> + Send + use<>, AccessError> {
+        let files = state.files_of(&self.revision.task.container)?;
+        let signals = files.references().map(|file| match &file.on_change {
+            OnChange::Signal(name) => name.clone(),
+            OnChange::Nothing | OnChange::Roll => String::new(),
+        });
+        let wanted: Vec<_> = (0..).zip(signals).filter(|(_, signal)| !only_followed || !signal.is_empty()).collect();
+        Ok(wanted.into_iter().map(move |(position, signal)| self.file(&files, position, signal)))
+    }
+
+    fn file(&self, files: &ContainerFiles, position: u32, signal: String) -> Result<pb::TaskFile, AccessError> {
+        let values = TaskValues {
+            service: self.service.id,
+            service_name: self.service.spec.name.as_str(),
+            service_labels: &self.service.spec.labels,
+            node: self.node.id,
+            hostname: &self.node.description.hostname,
+            architecture: &self.node.description.platform.architecture,
+            task: self.id,
+            slot: if let Slot::Replica(number) = self.slot { number } else { 0 },
+        };
+        let mut data = files.content(position as usize, &values)?;
+        Ok(pb::TaskFile { position, data: std::mem::take(&mut *data), signal })
+    }
+}
+
+/// Returns the task with this id or name. `SERVICE.SLOT` and `SERVICE.NODE` mean the newest task
+/// there that runs. If none runs, they mean the newest task that has a node.
+///
+/// # Errors
+/// If there is no such task.
+pub fn target(state: &State, word: &str) -> Result<TaskId, AccessError> {
+    let last = word.rsplit('.').next().unwrap_or(word);
+    if let Some(task) = last.parse().ok().and_then(|id| state.task(id)) {
+        return Ok(task.id);
+    }
+    let found = word.split_once('.').and_then(|(name, place)| Some((state.service_by_name(name)?, place)));
+    let (service, place) = found.ok_or_else(|| AccessError::NoTask { word: word.to_owned() })?;
+    let is_there = |node: &&Arc<Node>| node.description.hostname == place || node.id.to_string() == place;
+    let tasks: Vec<&Task> = match place.parse() {
+        Ok(number) => state.slot(service.id, Slot::Replica(number)).collect(),
+        Err(_) => {
+            let on_nodes = state.nodes().filter(is_there).flat_map(|node| state.tasks_on(node.id));
+            on_nodes.filter(|task| task.service == service.id).collect()
+        }
+    };
+    let rank = |task: &&Task| {
+        let is_started = task.status.state >= TaskState::Running || task.desired == DesiredState::Running;
+        (task.status.state == TaskState::Running, is_started, task.meta.created_at)
+    };
+    let placed = tasks.into_iter().filter(|task| task.node.is_some() && task.status.state >= TaskState::Assigned);
+    let missing = || AccessError::NoContainer { word: word.to_owned(), service: service.spec.name.to_string() };
+    placed.max_by_key(rank).map(|task| task.id).ok_or_else(missing)
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::model::{FileContent, FileReference, ObjectContent, ObjectId, ObjectSpec};
+
+    use super::*;
+    use crate::fixture::{World, node_id, replicated};
+    use crate::store::Change;
+
+    /// Returns a cluster with two nodes, and a placed task with a template as its secret.
+    fn world() -> (World, Task) {
+        let mut world = World::new(2);
+        world.create_cluster(5);
+        let file = FileContent { data: b"key of slot {{.Task.Slot}}".to_vec().into(), is_template: true };
+        let secret = ObjectSpec { name: "key".into(), labels: [].into(), content: ObjectContent::Secret(file) };
+        world.apply(vec![Change::CreateObject { id: ObjectId::new(1), spec: Box::new(secret) }]);
+        let mut spec = replicated(1);
+        spec.task.container.secrets = vec![FileReference::named("key")];
+        let service = world.create(spec);
+        let id = world.task(service, Slot::Replica(1));
+        world.place();
+        let task = world.state.task(id).unwrap().clone();
+        (world, task)
+    }
+
+    fn files(world: &World, node: NodeId, task: TaskId) -> Result<Vec<Vec<u8>>, AccessError> {
+        OwnTask::find(&world.state, node, task)?.files(&world.state, false)?.map(|file| Ok(file?.data)).collect()
+    }
+
+    #[test]
+    fn node_gets_a_secret_only_for_its_own_living_task() {
+        let (mut world, task) = world();
+        let own = task.node.unwrap();
+        let other = (0..3).map(node_id).find(|id| *id != own && world.state.node(*id).is_some()).unwrap();
+        let refused = Err(AccessError::NotOnNode { task: task.id });
+        assert_eq!(files(&world, own, task.id), Ok(vec![b"key of slot 1".to_vec()]));
+        assert_eq!(files(&world, other, task.id), refused);
+        world.set_desired(task.id, DesiredState::Shutdown);
+        assert_eq!(files(&world, own, task.id), refused);
+    }
+
+    #[test]
+    fn node_gets_no_secret_for_an_ended_task() {
+        let (mut world, task) = world();
+        world.report(task.id, TaskState::Failed);
+        assert_eq!(files(&world, task.node.unwrap(), task.id), Err(AccessError::NotOnNode { task: task.id }));
+    }
+
+    #[test]
+    fn task_is_found_by_its_slot_its_node_and_its_id() {
+        let (world, task) = world();
+        let name = &world.service(task.service).spec.name;
+        let node = task.node.unwrap();
+        for word in
+            [format!("{name}.1"), format!("{name}.{node}"), format!("{name}.1.{}", task.id), task.id.to_string()]
+        {
+            assert_eq!(target(&world.state, &word), Ok(task.id), "{word}");
+        }
+        assert!(matches!(target(&world.state, &format!("{name}.2")), Err(AccessError::NoContainer { .. })));
+        assert!(matches!(target(&world.state, "other.1"), Err(AccessError::NoTask { .. })));
+    }
+}

@@ -1,0 +1,217 @@
+//! The RPCs for the data of tasks, and the two ends of a tunnel.
+
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt};
+use parking_lot::Mutex;
+use skep_proto::model::text::{NAME_BYTES_MAX, shorten};
+use skep_proto::model::{NodeId, TaskId};
+use skep_proto::pb;
+use skep_proto::pb::task_access_server::TaskAccess;
+use skep_proto::pb::tunnels_server::Tunnels;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::AccessError;
+use super::rules::{OwnTask, target};
+use crate::caller::{Caller, ForwardedBy};
+use crate::limits::TUNNELS_MAX;
+use crate::store::{Store, Topics};
+use crate::sys;
+
+/// Maximum time until a node accepts a tunnel. It includes the time in which the node connects to a
+/// new leader.
+const ACCEPT_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Delay before the next attempt to offer a tunnel to a node that does not listen.
+const OFFER_DELAY: Duration = Duration::from_millis(100);
+
+type Replies<T> = BoxStream<'static, Result<T, Status>>;
+type Parts = Streaming<pb::TunnelPart>;
+
+/// The gRPC services `TaskAccess` and `Tunnels`.
+#[derive(Clone, Debug)]
+pub struct AccessService {
+    store: Store,
+    /// The node id of this manager.
+    own: NodeId,
+    stop: CancellationToken,
+    permits: Arc<Semaphore>,
+    tunnels: Arc<Mutex<TunnelTable>>,
+}
+
+#[derive(Debug, Default)]
+struct TunnelTable {
+    listeners: BTreeMap<NodeId, mpsc::Sender<pb::TunnelOffer>>,
+    offered: BTreeMap<(NodeId, Vec<u8>), OfferedTunnel>,
+}
+
+/// A tunnel that waits for its node.
+#[derive(Debug)]
+struct OfferedTunnel {
+    from_user: Parts,
+    /// Receives the stream of the node.
+    accepted: oneshot::Sender<Parts>,
+}
+
+impl AccessService {
+    /// Creates the services. Their streams end when `stop` is cancelled.
+    #[must_use]
+    pub fn new(store: Store, own: NodeId, stop: CancellationToken) -> Self {
+        Self { store, own, stop, permits: Arc::new(Semaphore::new(TUNNELS_MAX)), tunnels: Arc::default() }
+    }
+
+    fn calling_node<T>(&self, request: &Request<T>) -> Result<NodeId, AccessError> {
+        Ok(Caller::of(request.extensions()).require_node(&self.store.read())?.node)
+    }
+
+    fn require_manager<T>(&self, request: &Request<T>) -> Result<(), AccessError> {
+        Ok(Caller::of(request.extensions()).require_manager(&self.store.read())?)
+    }
+
+    fn until_stopped<T>(&self, replies: impl Stream<Item = T> + Send + 'static) -> Response<Replies<T>>
+    where
+        T: Send + 'static,
+    {
+        Response::new(replies.map(Ok).take_until(self.stop.clone().cancelled_owned()).boxed())
+    }
+
+    fn hostname(&self, node: NodeId) -> String {
+        self.store.read().node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
+    }
+
+    /// Logs a new tunnel. Returns the node of its task, and the offer for this node.
+    fn admit(&self, start: &pb::TunnelStart, manager: NodeId) -> Result<(NodeId, pb::TunnelOffer), AccessError> {
+        let task = TaskId::from_bytes(&start.task)?;
+        let found = {
+            let state = self.store.read();
+            state.task(task).and_then(|task| Some((task.node?, state.service(task.service)?.spec.name.to_string())))
+        };
+        let (node, service) = found.ok_or_else(|| AccessError::NoTask { word: task.to_string() })?;
+        let user = format!("{}@{}", shorten(&start.user, NAME_BYTES_MAX), self.hostname(manager));
+        let purpose = shorten(&start.purpose, NAME_BYTES_MAX);
+        tracing::info!(?user, ?purpose, manager.id = %manager, service, task.id = %task, node.id = %node, "a user connects to a task");
+        Ok((node, pb::TunnelOffer { id: sys::random_bits().to_be_bytes().to_vec(), task: task.to_bytes(), user }))
+    }
+
+    /// Offers a tunnel to a node, and returns the stream of the node.
+    async fn connect(&self, node: NodeId, offer: pb::TunnelOffer, from_user: Parts) -> Result<Parts, AccessError> {
+        let (accepted, from_node) = oneshot::channel();
+        let key = (node, offer.id.clone());
+        {
+            let offered = &mut self.tunnels.lock().offered;
+            // A user who disconnects while a tunnel waits leaves its entry behind.
+            offered.retain(|_, tunnel| !tunnel.accepted.is_closed());
+            offered.insert(key.clone(), OfferedTunnel { from_user, accepted });
+        }
+        let is_sent = || self.tunnels.lock().listeners.get(&node).is_some_and(|to| to.try_send(offer.clone()).is_ok());
+        let offering = async {
+            while !is_sent() {
+                sleep(OFFER_DELAY).await;
+            }
+            from_node.await.ok()
+        };
+        let from_node = timeout(ACCEPT_TIME_MAX, offering).await.ok().flatten();
+        self.tunnels.lock().offered.remove(&key);
+        from_node.ok_or_else(|| AccessError::Silent { node: self.hostname(node) })
+    }
+}
+
+/// Returns the parts that one end of a tunnel sends, until its stream ends or breaks.
+fn relayed(parts: Parts) -> impl Stream<Item = pb::TunnelPart> + Send {
+    parts.take_while(|part| ready(part.is_ok())).filter_map(|part| ready(part.ok()))
+}
+
+#[tonic::async_trait]
+impl TaskAccess for AccessService {
+    type GetTaskFilesStream = Replies<pb::TaskFile>;
+    type WatchFilesStream = Replies<pb::Empty>;
+    type ListenForTunnelsStream = Replies<pb::TunnelOffer>;
+    type AcceptTunnelStream = Replies<pb::TunnelPart>;
+
+    async fn get_task_files(
+        &self,
+        request: Request<pb::TaskFilesRequest>,
+    ) -> Result<Response<Self::GetTaskFilesStream>, Status> {
+        let (node, request) = (self.calling_node(&request)?, request.into_inner());
+        let task = TaskId::from_bytes(&request.task).map_err(AccessError::Id)?;
+        let state = self.store.read();
+        let files = OwnTask::find(&state, node, task)?.files(&state, request.only_followed)?;
+        Ok(Response::new(stream::iter(files).map(|file| file.map_err(Status::from)).boxed()))
+    }
+
+    async fn watch_files(&self, request: Request<pb::Empty>) -> Result<Response<Self::WatchFilesStream>, Status> {
+        self.calling_node(&request)?;
+        let subscription = self.store.subscribe_to(Topics { objects: true, ..Topics::NONE });
+        let changes = stream::unfold(subscription, |mut subscription| async move {
+            subscription.changed().await;
+            Some((pb::Empty {}, subscription))
+        });
+        Ok(self.until_stopped(stream::once(ready(pb::Empty {})).chain(changes)))
+    }
+
+    async fn get_registry_login(
+        &self,
+        request: Request<pb::TaskLoginRequest>,
+    ) -> Result<Response<pb::TaskLoginReply>, Status> {
+        let (node, request) = (self.calling_node(&request)?, request.into_inner());
+        let task = TaskId::from_bytes(&request.task).map_err(AccessError::Id)?;
+        let login = OwnTask::find(&self.store.read(), node, task)?.login(&request.registry);
+        Ok(Response::new(pb::TaskLoginReply { login }))
+    }
+
+    async fn listen_for_tunnels(
+        &self,
+        request: Request<pb::Empty>,
+    ) -> Result<Response<Self::ListenForTunnelsStream>, Status> {
+        let node = self.calling_node(&request)?;
+        let (sender, offers) = mpsc::channel(TUNNELS_MAX);
+        // This drops the sender of the node's previous stream, and so ends that stream.
+        self.tunnels.lock().listeners.insert(node, sender);
+        Ok(self.until_stopped(ReceiverStream::new(offers)))
+    }
+
+    async fn accept_tunnel(&self, request: Request<Parts>) -> Result<Response<Self::AcceptTunnelStream>, Status> {
+        let (node, mut from_node) = (self.calling_node(&request)?, request.into_inner());
+        let first = from_node.message().await?.ok_or(AccessError::NoStart)?;
+        let tunnel = self.tunnels.lock().offered.remove(&(node, first.id)).ok_or(AccessError::NoStart)?;
+        tunnel.accepted.send(from_node).map_err(|_| AccessError::NoStart)?;
+        Ok(self.until_stopped(relayed(tunnel.from_user)))
+    }
+}
+
+#[tonic::async_trait]
+impl Tunnels for AccessService {
+    type OpenTunnelStream = Replies<pb::TunnelPart>;
+
+    async fn get_tunnel_target(&self, request: Request<pb::RefRequest>) -> Result<Response<pb::TunnelTarget>, Status> {
+        self.require_manager(&request)?;
+        let task = target(&self.store.read(), &request.get_ref().r#ref)?;
+        Ok(Response::new(pb::TunnelTarget { task: task.to_bytes() }))
+    }
+
+    async fn open_tunnel(&self, request: Request<Parts>) -> Result<Response<Self::OpenTunnelStream>, Status> {
+        self.require_manager(&request)?;
+        let manager = match (Caller::of(request.extensions()), ForwardedBy::of(request.extensions())) {
+            (Caller::Node(caller), _) => caller.node,
+            (_, via) => via.map_or(self.own, |via| via.0),
+        };
+        let permit =
+            Arc::clone(&self.permits).try_acquire_owned().map_err(|_| AccessError::Full { max: TUNNELS_MAX })?;
+        let mut from_user = request.into_inner();
+        let start = from_user.message().await?.and_then(|part| part.start).ok_or(AccessError::NoStart)?;
+        let (node, offer) = self.admit(&start, manager)?;
+        let from_node = self.connect(node, offer, from_user).await?;
+        // The stream keeps the permit until the user's call ends.
+        Ok(self.until_stopped(relayed(from_node).inspect(move |_| {
+            let _held = &permit;
+        })))
+    }
+}

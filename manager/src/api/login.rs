@@ -1,0 +1,32 @@
+//! Accepts the registry login in a request to create or update a service.
+
+use skep_image_reference::ImageReference;
+use skep_proto::model::{ServiceId, ServiceSpec};
+use skep_proto::pb;
+
+use super::ApiError;
+use super::validate::Invalid;
+use crate::store::Change;
+
+/// Maximum size of a login in bytes. The tokens of some cloud registries have a few kilobytes.
+const LOGIN_BYTES_MAX: usize = 16 << 10;
+
+/// Returns the change that stores the login for the registry of the service's image. It belongs
+/// into the same transaction as the spec, after it. Returns `None` for a missing or empty login.
+///
+/// # Errors
+/// If the login is too large.
+pub fn login_change(
+    service: ServiceId,
+    spec: &ServiceSpec,
+    login: Option<pb::RegistryLogin>,
+) -> Result<Option<Change>, ApiError> {
+    let Some(login) = login.filter(|login| *login != pb::RegistryLogin::default()) else { return Ok(None) };
+    let count = login.username.len() + login.password.len() + login.identity_token.len();
+    if count > LOGIN_BYTES_MAX {
+        return Err(Invalid::TooMany { what: "bytes in a registry login", count, max: LOGIN_BYTES_MAX }.into());
+    }
+    let Ok(image) = ImageReference::parse(&spec.task.container.image) else { return Ok(None) };
+    let stored = pb::StoredLogin { service: Vec::new(), registry: image.registry().to_owned(), login: Some(login) };
+    Ok(Some(Change::SetRegistryLogin { service, login: Box::new(stored.into()) }))
+}

@@ -1,0 +1,112 @@
+//! The conditions and effects of changes to what the containers of a service get from the cluster:
+//! secrets and configs with their versions, registry logins, and dangerous options.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use skep_proto::model::{
+    FileContent, Object, ObjectContent, ObjectId, RegistryLogin, Service, ServiceId, ServiceSpec, TaskSpec,
+};
+use zeroize::Zeroizing;
+
+use super::super::apply::ApplyContext;
+use super::super::error::Refusal;
+use super::super::files::FileError;
+use super::object::OBJECTS_BYTES_MAX;
+
+/// Maximum number of services that an error names.
+const USERS_SHOWN: usize = 10;
+
+/// Number of older versions of an object that are kept although no service uses them.
+const UNUSED_VERSIONS_MAX: usize = 4;
+
+/// Maximum size of all older versions of one object in bytes. A snapshot sends them in one message.
+const OLDER_BYTES_MAX: usize = 2 << 20;
+
+impl ApplyContext<'_> {
+    /// Checks the container of a new spec against the state, and completes its references. Accepts
+    /// an unchanged container without a check, so that a service can always be scaled.
+    pub(super) fn admit_container(&self, spec: &mut ServiceSpec, before: Option<&Service>) -> Result<(), Refusal> {
+        if before.is_some_and(|before| before.spec.task == spec.task) {
+            return Ok(());
+        }
+        self.state.resolve_files(spec)?;
+        let denied = self.state.cluster().map(|cluster| cluster.spec.denied).unwrap_or_default();
+        // A service may keep a container from before the option was denied, and may return to it.
+        let previous = before.and_then(|before| before.previous_spec.as_deref()).map(|spec| &spec.task);
+        let known = || before.iter().flat_map(|before| before.revisions.values()).map(|it| &it.task).chain(previous);
+        for option in denied.iter().filter(|option| option.is_used_by(&spec.task)) {
+            let is_same = |task: &TaskSpec| task.container == spec.task.container && option.is_used_by(task);
+            if !known().any(is_same) {
+                return Err(Refusal::Denied { name: spec.name.to_string(), option });
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses the removal of a secret or config that a service uses.
+    pub(super) fn check_file_is_unused(&self, object: &Object) -> Result<(), Refusal> {
+        let users = self.state.file_users(object.id);
+        let names: BTreeSet<&str> = users.iter().map(|(service, _)| service.spec.name.as_str()).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        let mut users = names.iter().take(USERS_SHOWN).copied().collect::<Vec<_>>().join(", ");
+        if names.len() > USERS_SHOWN {
+            users += &format!(" and {} more", names.len() - USERS_SHOWN);
+        }
+        Err(FileError::InUse { kind: object.kind(), name: object.spec.name.clone(), users }.into())
+    }
+
+    /// Sets a login of a service. The version of the service stays, because no reply contains the
+    /// login.
+    pub(in super::super) fn set_registry_login(&mut self, id: ServiceId, login: RegistryLogin) -> Result<(), Refusal> {
+        let service = self.state.service(id).filter(|service| !service.removing).ok_or(Refusal::NoService(id))?;
+        let mut after = Service::clone(service);
+        after.logins.set(login);
+        self.write_service(id, Some(after));
+        Ok(())
+    }
+
+    pub(in super::super) fn add_object_version(
+        &mut self,
+        id: ObjectId,
+        was: u64,
+        content: FileContent,
+    ) -> Result<(), Refusal> {
+        let before = self.object(id, was)?;
+        let mut after = Object { meta: self.new_meta(Some(&before.meta)), ..Object::clone(&before) };
+        let (ObjectContent::Config(file) | ObjectContent::Secret(file)) = &mut after.spec.content else {
+            return Err(Refusal::NoObject(id));
+        };
+        let replaced = std::mem::replace(&mut file.data, content.data);
+        after.versions.older.insert(after.versions.newest(), replaced);
+        after.versions.updates = after.versions.updates.saturating_add(1);
+        let users = self.state.file_users(id);
+        let used: BTreeSet<u32> = users.iter().filter_map(|(_, file)| file.version).collect();
+        let (kind, name) = (after.kind(), after.spec.name.clone());
+        if !drop_unused_versions(&mut after, &used) {
+            return Err(FileError::VersionsFull { kind, name }.into());
+        }
+        if self.state.objects.bytes() - before.bytes() + after.bytes() > OBJECTS_BYTES_MAX {
+            return Err(Refusal::ObjectsFull { kind, name, max: OBJECTS_BYTES_MAX });
+        }
+        let changed = Arc::new(after.clone());
+        users.iter().try_for_each(|(service, _)| self.state.check_templates_with(&service.spec, &changed))?;
+        self.write_object((kind, id), Some(after));
+        Ok(())
+    }
+}
+
+/// Removes the oldest unused versions until the rest is within the limits. Returns `false` if the
+/// used versions alone are too large.
+fn drop_unused_versions(object: &mut Object, used: &BTreeSet<u32>) -> bool {
+    let older = &mut object.versions.older;
+    let bytes = |versions: &mut dyn Iterator<Item = &Zeroizing<Vec<u8>>>| versions.map(|it| it.len()).sum::<usize>();
+    let mut unused: Vec<u32> = older.keys().rev().filter(|version| !used.contains(version)).copied().collect();
+    while unused.len() > UNUSED_VERSIONS_MAX || bytes(&mut older.values()) > OLDER_BYTES_MAX {
+        let Some(oldest) = unused.pop() else { return false };
+        older.remove(&oldest);
+    }
+    true
+}

@@ -1,0 +1,153 @@
+//! Tests services that use secrets, registry logins and dangerous options.
+
+use skep_proto::model::danger::DangerousOption;
+use skep_proto::model::{
+    Cluster, FileReference, Mode, ObjectContent, ObjectId, ObjectKind, OnChange, ServiceId, ServiceSpec,
+};
+use skep_proto::pb;
+
+use super::super::fixture::spec;
+use super::super::{Change, FileError, Refusal, State, StateBuilder, Store};
+use super::objects::{apply, create, state};
+use crate::api::login::login_change;
+use crate::api::version::plan_version;
+
+const KEY: ObjectId = ObjectId::new(1);
+
+fn with_key() -> State {
+    let mut state = state();
+    apply(&mut state, vec![create(1, "key", ObjectKind::Secret)]).unwrap();
+    state
+}
+
+fn using(name: &str, file: FileReference) -> ServiceSpec {
+    let mut spec = spec(name, Mode::Replicated { replicas: 1 });
+    spec.task.container.secrets = vec![file];
+    spec
+}
+
+fn new_service(id: u128, spec: ServiceSpec) -> Change {
+    Change::CreateService { service: ServiceId::new(id), spec: Box::new(spec) }
+}
+
+fn update(state: &mut State, id: u128, edit: impl FnOnce(&mut ServiceSpec)) -> Result<u64, Refusal> {
+    let service = state.service(ServiceId::new(id)).unwrap();
+    let mut spec = Box::new(service.spec.clone());
+    edit(&mut spec);
+    apply(state, vec![Change::UpdateService { service: service.id, if_version: service.meta.version, spec }])
+}
+
+fn new_version(state: &mut State, data: &str) -> Result<pb::AddObjectVersionReply, Refusal> {
+    let (changes, reply) =
+        plan_version(state, state.object(ObjectKind::Secret, KEY).unwrap(), data.as_bytes()).unwrap();
+    apply(state, changes).map(|_| reply)
+}
+
+fn reference(state: &State, id: u128) -> &FileReference {
+    &state.service(ServiceId::new(id)).unwrap().spec.task.container.secrets[0]
+}
+
+#[test]
+fn service_gets_the_id_of_its_secret_and_cannot_use_an_unknown_one() {
+    let mut state = with_key();
+    apply(&mut state, vec![new_service(1, using("web", FileReference::named("KEY")))]).unwrap();
+    assert_eq!((reference(&state, 1).id, reference(&state, 1).name.as_str()), (Some(KEY), "key"));
+    for file in [
+        FileReference::named("other"),
+        FileReference { id: Some(ObjectId::new(9)), ..FileReference::named("key") },
+        FileReference { id: Some(KEY), ..FileReference::named("other") },
+        FileReference { version: Some(2), ..FileReference::named("key") },
+    ] {
+        let refused = apply(&mut state, vec![new_service(2, using("db", file.clone()))]);
+        assert!(matches!(refused, Err(Refusal::File(_))), "{file:?}: {refused:?}");
+    }
+}
+
+#[test]
+fn secret_cannot_be_removed_until_no_service_uses_it() {
+    let mut state = with_key();
+    let remove = [Change::RemoveObject { id: KEY, if_version: state.index() }];
+    let services = [(1, "web"), (2, "db")].map(|(id, name)| new_service(id, using(name, FileReference::named("key"))));
+    let if_version = apply(&mut state, services.into()).unwrap();
+    let refused = apply(&mut state, remove.to_vec()).unwrap_err().to_string();
+    assert!(refused.contains("db, web"), "{refused}");
+    update(&mut state, 1, |spec| spec.task.container.secrets.clear()).unwrap();
+    apply(&mut state, vec![Change::RemoveService { service: ServiceId::new(2), if_version }]).unwrap();
+    apply(&mut state, remove.to_vec()).unwrap();
+}
+
+#[test]
+fn new_version_updates_only_the_services_that_roll_and_keeps_pinned_versions() {
+    let mut state = with_key();
+    let named = || FileReference::named("key");
+    let services = vec![
+        new_service(1, using("rolls", FileReference { on_change: OnChange::Roll, ..named() })),
+        new_service(2, using("pinned", FileReference { version: Some(1), ..named() })),
+        new_service(3, using("reloads", FileReference { on_change: OnChange::Signal("HUP".into()), ..named() })),
+        new_service(4, using("follows", named())),
+    ];
+    apply(&mut state, services).unwrap();
+    assert_eq!(reference(&state, 1).version, Some(1));
+    let reply = new_version(&mut state, "second").unwrap();
+    assert_eq!([reply.rolled, reply.signalled, reply.unchanged], [["rolls"], ["reloads"], ["follows"]]);
+    (3..=9).for_each(|number| assert_eq!(new_version(&mut state, "later").unwrap().version, number));
+    assert_eq!([1, 2, 3].map(|id| reference(&state, id).version), [Some(9), Some(1), None]);
+    let secret = state.object(ObjectKind::Secret, KEY).unwrap();
+    assert_eq!(secret.data_of(Some(1)), Some(b"data".as_slice()));
+    assert_eq!((secret.data_of(Some(2)), secret.data_of(None)), (None, Some(b"later".as_slice())));
+}
+
+#[test]
+fn broken_template_is_refused_in_a_new_service_and_in_a_new_version() {
+    let mut state = state();
+    let mut template = super::objects::spec("key", ObjectKind::Secret);
+    let ObjectContent::Secret(file) = &mut template.content else { unreachable!() };
+    (file.is_template, file.data) = (true, b"{{config \"site\"}}".to_vec().into());
+    apply(&mut state, vec![Change::CreateObject { id: KEY, spec: template }]).unwrap();
+    let service = || vec![new_service(1, using("web", FileReference::named("key")))];
+    assert!(matches!(apply(&mut state, service()), Err(Refusal::File(FileError::Template { .. }))));
+    new_version(&mut state, "{{.Task.Slot}}").unwrap();
+    apply(&mut state, service()).unwrap();
+    assert!(matches!(new_version(&mut state, "{{.Colour}}"), Err(Refusal::File(FileError::Template { .. }))));
+}
+
+#[test]
+fn logins_and_older_versions_are_in_a_snapshot_but_not_in_a_reply() {
+    let mut state = with_key();
+    let (id, mut spec) = (ServiceId::new(1), spec("web", Mode::Global));
+    spec.task.container.image = "registry.example/web".into();
+    let login = pb::RegistryLogin { username: "me".into(), password: "hunter2".into(), ..Default::default() };
+    let login = login_change(id, &spec, Some(login)).unwrap().unwrap();
+    apply(&mut state, vec![new_service(1, spec), login]).unwrap();
+    update(&mut state, 1, |spec| spec.task.container.image = "other.example/web".into()).unwrap();
+    new_version(&mut state, "second").unwrap();
+    let service = state.service(id).unwrap();
+    assert!(service.logins.get("registry.example").is_some() && service.logins.get("other.example").is_none());
+    assert!(!format!("{service:?} {:?}", pb::Service::from(&**service)).contains("hunter2"));
+    let (store, _proposals) = Store::new();
+    store.install(state.clone());
+    let mut builder = StateBuilder::default();
+    store.snapshot().for_each(|chunk| builder.add(chunk.unwrap()).unwrap());
+    let restored = builder.finish(state.index());
+    assert_eq!(restored.service(id), state.service(id));
+    assert_eq!(restored.object(ObjectKind::Secret, KEY), state.object(ObjectKind::Secret, KEY));
+}
+
+#[test]
+fn denied_option_is_refused_in_new_containers_but_an_old_service_can_be_scaled() {
+    let mut state = state();
+    let privileged = |name| {
+        let mut spec = spec(name, Mode::Replicated { replicas: 1 });
+        spec.task.container.privileges.privileged = true;
+        spec
+    };
+    apply(&mut state, vec![new_service(1, privileged("old"))]).unwrap();
+    let mut cluster = Cluster::clone(state.cluster().unwrap());
+    cluster.spec.denied = [DangerousOption::Devices].into_iter().collect();
+    apply(&mut state, vec![Change::PutCluster(Box::new(cluster))]).unwrap();
+    let is_denied = |result| matches!(result, Err(Refusal::Denied { option: DangerousOption::Devices, .. }));
+    assert!(is_denied(apply(&mut state, vec![new_service(2, privileged("new"))])));
+    assert!(is_denied(update(&mut state, 1, |spec| spec.task.container.image = "other".into())));
+    update(&mut state, 1, |spec| spec.mode = Mode::Replicated { replicas: 2 }).unwrap();
+    update(&mut state, 1, |spec| spec.task.container.privileges.privileged = false).unwrap();
+}

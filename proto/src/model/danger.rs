@@ -1,0 +1,130 @@
+//! Options with which a task can take over its node. A cluster allows all of them, as Docker does,
+//! until an operator denies some.
+
+use std::fmt;
+use std::str::FromStr;
+
+use super::mount::{Mount, MountKind};
+use super::spec::TaskSpec;
+
+/// A group of options that a cluster can deny.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DangerousOption {
+    /// A privileged container or hook, or another system call filter than the default one.
+    Privileged,
+    /// Capabilities in addition to the default set.
+    Capabilities,
+    /// Devices of the node.
+    Devices,
+    /// The network, pid, IPC, UTS or cgroup namespace of the node.
+    HostNamespaces,
+    /// Paths of the node, also through the options of a volume.
+    BindMounts,
+}
+
+impl DangerousOption {
+    /// All groups.
+    pub const ALL: [Self; 5] =
+        [Self::Privileged, Self::Capabilities, Self::Devices, Self::HostNamespaces, Self::BindMounts];
+
+    /// Returns the word for the group in commands and messages.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Privileged => "privileged",
+            Self::Capabilities => "capabilities",
+            Self::Devices => "devices",
+            Self::HostNamespaces => "host-namespaces",
+            Self::BindMounts => "bind-mounts",
+        }
+    }
+
+    /// Returns whether the task uses an option of this group. A privileged container uses all
+    /// groups, because it can get everything that the other options give.
+    #[must_use]
+    pub fn is_used_by(self, task: &TaskSpec) -> bool {
+        let (container, privileges) = (&task.container, &task.container.privileges);
+        let has_privileged_hook = container.post_start.iter().chain(&container.pre_stop).any(|hook| hook.privileged);
+        privileges.privileged
+            || match self {
+                Self::Privileged => has_privileged_hook || !privileges.seccomp.is_empty(),
+                Self::Capabilities => has_privileged_hook || !container.cap_add.is_empty(),
+                Self::Devices => !privileges.devices.is_empty() || !privileges.device_rules.is_empty(),
+                Self::HostNamespaces => {
+                    task.networks.iter().any(|attachment| attachment.network == "host")
+                        || privileges.host_pid
+                        || privileges.host_ipc
+                        || privileges.host_uts
+                        || privileges.host_cgroup
+                }
+                Self::BindMounts => container.mounts.iter().any(reaches_the_node),
+            }
+    }
+}
+
+/// Returns whether a mount shows files of the node. The driver `local` can mount any path or disk,
+/// so only network and memory filesystems count as harmless.
+fn reaches_the_node(mount: &Mount) -> bool {
+    match &mount.kind {
+        MountKind::Bind(_) => true,
+        MountKind::Volume(volume) if !volume.driver_options.is_empty() => {
+            let option = |key: &str| volume.driver_options.get(key).map_or("", String::as_str);
+            let is_harmless = matches!(option("type"), "nfs" | "nfs4" | "cifs" | "tmpfs");
+            !is_harmless || option("o").contains("bind") || option("o").contains("{{")
+        }
+        _ => false,
+    }
+}
+
+impl fmt::Display for DangerousOption {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.word())
+    }
+}
+
+impl FromStr for DangerousOption {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let found = Self::ALL.into_iter().find(|option| option.word() == text);
+        found.ok_or("write privileged, capabilities, devices, host-namespaces or bind-mounts")
+    }
+}
+
+/// The groups of options that a cluster denies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeniedOptions([bool; DangerousOption::ALL.len()]);
+
+impl DeniedOptions {
+    /// Returns the denied groups.
+    pub fn iter(self) -> impl Iterator<Item = DangerousOption> {
+        DangerousOption::ALL.into_iter().filter(move |option| self.0[*option as usize])
+    }
+}
+
+impl FromIterator<DangerousOption> for DeniedOptions {
+    fn from_iter<T: IntoIterator<Item = DangerousOption>>(options: T) -> Self {
+        let mut denied = Self::default();
+        options.into_iter().for_each(|option| denied.0[option as usize] = true);
+        denied
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::mount::VolumeOptions;
+    use super::*;
+
+    #[test]
+    fn volume_that_mounts_a_path_or_disk_of_the_node_counts_as_a_bind_mount() {
+        let counts = |options: &[(&str, &str)]| {
+            let driver_options = options.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+            let kind = MountKind::Volume(VolumeOptions { driver_options, ..VolumeOptions::default() });
+            reaches_the_node(&Mount { kind, ..Mount::default() })
+        };
+        assert!(!counts(&[]) && !counts(&[("type", "nfs"), ("o", "addr=10.0.0.1"), ("device", ":/data")]));
+        assert!(counts(&[("type", "none"), ("o", "bind"), ("device", "/")]));
+        assert!(counts(&[("type", "tmpfs"), ("o", "rbind"), ("device", "/")]));
+        assert!(counts(&[("type", "ext4"), ("device", "/dev/sda1")]));
+    }
+}

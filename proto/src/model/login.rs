@@ -1,0 +1,49 @@
+//! The logins with which nodes pull the images of a service.
+
+use std::fmt;
+
+use zeroize::Zeroizing;
+
+/// Maximum number of registries for which a service keeps a login. The older ones are only needed
+/// for a rollback to an image of another registry.
+const REGISTRIES_MAX: usize = 4;
+
+/// A user name with a password, or an identity token.
+#[derive(Clone, PartialEq, Eq)]
+pub struct RegistryLogin {
+    /// The registry, as in an image reference. Nodes send the login to no other registry.
+    pub registry: String,
+    /// The user name.
+    pub username: String,
+    /// The password.
+    pub password: Zeroizing<String>,
+    /// A token that replaces the user name and the password.
+    pub identity_token: Zeroizing<String>,
+}
+
+impl fmt::Debug for RegistryLogin {
+    /// Omits the password and the token, because logs must not contain them.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "RegistryLogin({:?} at {})", self.username, self.registry)
+    }
+}
+
+/// The logins of one service, the newest first. They are not part of the spec, so a new login
+/// replaces no task and appears in no reply.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RegistryLogins(pub Vec<RegistryLogin>);
+
+impl RegistryLogins {
+    /// Returns the login for a registry.
+    #[must_use]
+    pub fn get(&self, registry: &str) -> Option<&RegistryLogin> {
+        self.0.iter().find(|login| login.registry == registry)
+    }
+
+    /// Adds a login. It replaces an older login for the same registry.
+    pub fn set(&mut self, login: RegistryLogin) {
+        self.0.retain(|other| other.registry != login.registry);
+        self.0.insert(0, login);
+        self.0.truncate(REGISTRIES_MAX);
+    }
+}

@@ -1,0 +1,42 @@
+//! Runs `exec`, `attach`, `logs` and `cp` for a task of the swarm, on whichever node it runs.
+
+use hyper::StatusCode;
+use skep_proto::model::TaskId;
+
+use super::command::ContainerAction;
+use crate::cli::connect::Daemon;
+use crate::cli::docker::error::status;
+use crate::cli::docker::tunnel::TaskTunnel;
+use crate::cli::docker::{ApiRequest, DockerClient};
+
+/// Returns a tunnel if the command names a task instead of a container of this machine. The command
+/// then has the id of the task's container in place of that name.
+///
+/// # Errors
+/// If the service exists but has no such task, or if the managers do not answer.
+pub(super) async fn redirect(
+    client: &DockerClient,
+    action: &mut ContainerAction,
+) -> anyhow::Result<Option<TaskTunnel>> {
+    let (purpose, argument) = match action {
+        ContainerAction::Exec(flags) => ("exec", &mut flags.container),
+        ContainerAction::Attach(flags) => ("attach", &mut flags.container),
+        ContainerAction::Logs(flags) => ("logs", &mut flags.container),
+        ContainerAction::Cp(flags) => ("cp", flags.container_argument()),
+        _ => return Ok(None),
+    };
+    let name = argument.split(':').next().unwrap_or_default();
+    if !name.contains('.') && name.parse::<TaskId>().is_err() {
+        return Ok(None);
+    }
+    match client.call(ApiRequest::get("/containers/{}/json", name)).await {
+        Err(error) if status(&error) == Some(StatusCode::NOT_FOUND) => {}
+        // Other errors are reported by the command itself.
+        _ => return Ok(None),
+    }
+    let daemon = Daemon::connect(&client.main_socket().display().to_string()).await?;
+    let Some(tunnel) = TaskTunnel::find(daemon.tunnels(), name, purpose).await? else { return Ok(None) };
+    let length = name.len();
+    argument.replace_range(..length, &tunnel.container());
+    Ok(Some(tunnel))
+}

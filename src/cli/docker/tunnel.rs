@@ -1,0 +1,80 @@
+//! Reaches the Docker API of another node through the managers, for the container of one task.
+
+use std::env;
+use std::sync::{Arc, OnceLock};
+
+use anyhow::{Context, anyhow};
+use nix::unistd::{User, getuid};
+use skep_agent::executor::tunnel::{outgoing, relay};
+use skep_proto::model::TaskId;
+use skep_proto::pb;
+use skep_proto::pb::tunnels_client::TunnelsClient;
+use tokio::net::UnixStream;
+use tonic::Code;
+use tonic::transport::Channel;
+
+/// Opens connections to the container of one task.
+#[derive(Clone, Debug)]
+pub(crate) struct TaskTunnel {
+    managers: TunnelsClient<Channel>,
+    task: TaskId,
+    /// The command, for the log of the managers.
+    purpose: &'static str,
+    /// Set when a connection has ended before the node had sent everything.
+    broken: Arc<OnceLock<()>>,
+}
+
+impl TaskTunnel {
+    /// Asks the managers for the task with this name. Returns `None` if they know no such service
+    /// or task, or if this node is not a manager.
+    ///
+    /// # Errors
+    /// If the service exists but has no such task, or if the managers do not answer.
+    pub(crate) async fn find(
+        mut managers: TunnelsClient<Channel>,
+        name: &str,
+        purpose: &'static str,
+    ) -> anyhow::Result<Option<Self>> {
+        match managers.get_tunnel_target(pb::RefRequest { r#ref: name.to_owned() }).await {
+            Ok(reply) => {
+                let task = TaskId::from_bytes(&reply.into_inner().task)?;
+                Ok(Some(Self { managers, task, purpose, broken: Arc::default() }))
+            }
+            Err(status) if matches!(status.code(), Code::OutOfRange | Code::Unavailable) => Err(status.into()),
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// Returns the id of the task's container.
+    pub(crate) fn container(&self) -> String {
+        self.task.to_string()
+    }
+
+    /// Opens a connection to the Docker API of the task's node.
+    pub(super) async fn connect(&self) -> anyhow::Result<UnixStream> {
+        let start = pb::TunnelStart { task: self.task.to_bytes(), user: user(), purpose: self.purpose.to_owned() };
+        let (out, parts) = outgoing(pb::TunnelPart { start: Some(start), ..pb::TunnelPart::default() });
+        let inbound = self.managers.clone().open_tunnel(parts).await?.into_inner();
+        let (near, mut far) = UnixStream::pair().context("create a socket")?;
+        let broken = Arc::clone(&self.broken);
+        // The socket closes only after the flag is set, so its reader finds the flag.
+        tokio::spawn(async move { relay(&mut far, out, inbound).await.inspect_err(|_| *broken.get_or_init(|| ())) });
+        Ok(near)
+    }
+
+    /// Checks that no connection has broken. For the user of a stream, a broken connection looks
+    /// like the normal end of the output.
+    ///
+    /// # Errors
+    /// If a connection has broken.
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
+        let reason = "it broke, because the leader changed or the node went away; the output is incomplete";
+        self.broken.get().map_or(Ok(()), |()| Err(anyhow!(reason)).context("keep the connection to the task"))
+    }
+}
+
+/// Returns the name of the person who runs this program.
+fn user() -> String {
+    let own = User::from_uid(getuid()).ok().flatten().map_or_else(|| getuid().to_string(), |user| user.name);
+    env::var("SUDO_USER").map_or_else(|_| own.clone(), |person| format!("{person} as {own}"))
+}

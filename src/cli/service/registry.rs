@@ -1,0 +1,56 @@
+//! Finds the content of a service's image, and the login with which the nodes pull it.
+
+use clap::Args;
+use skep_image_reference::ImageReference;
+use skep_proto::pb;
+
+use crate::cli::connect::Daemon;
+use crate::cli::login::credentials_for;
+use crate::cli::output::print_to_stderr;
+
+/// Flags for registries.
+#[derive(Args, Clone, Debug, Default)]
+pub(crate) struct RegistryFlags {
+    /// Do not query the registry to resolve image digest
+    #[arg(long)]
+    pub(crate) no_resolve_image: bool,
+    /// Send your login for the image's registry to the nodes that pull the image
+    #[arg(long)]
+    pub(crate) with_registry_auth: bool,
+}
+
+impl RegistryFlags {
+    /// Returns the user's login for the registry of an image if the flags ask for it. Prints a
+    /// warning if the user has no such login.
+    ///
+    /// # Errors
+    /// If the user's credentials cannot be read.
+    pub(crate) fn login(&self, image: &str) -> anyhow::Result<Option<pb::RegistryLogin>> {
+        let Some(name) = ImageReference::parse(image).ok().filter(|_| self.with_registry_auth) else { return Ok(None) };
+        let registry = name.registry();
+        let Some(pb::RegistryCredentials { username, password, identity_token }) = credentials_for(registry)? else {
+            print_to_stderr(&format!("WARNING: you have no login for {registry}, so none was sent; use `skep login`"))?;
+            return Ok(None);
+        };
+        Ok(Some(pb::RegistryLogin { username, password, identity_token }))
+    }
+}
+
+/// Returns the digest or id of the image that a name refers to now. The spec of the service stores
+/// it, because the name can refer to another image later. Returns an empty text if the image is
+/// unknown, or if the name already contains a digest. Prints a warning if the registry gave no
+/// answer.
+///
+/// # Errors
+/// If the user's credentials cannot be read, or if the daemon does not answer.
+pub(crate) async fn image_content(daemon: &Daemon, image: &str, flags: &RegistryFlags) -> anyhow::Result<String> {
+    let Ok(name) = ImageReference::parse(image) else { return Ok(String::new()) };
+    let local_only = flags.no_resolve_image;
+    let credentials = if local_only { None } else { credentials_for(name.registry())? };
+    let request = pb::ResolveImageRequest { reference: image.to_owned(), credentials, local_only };
+    let reply = daemon.local().resolve_image(request).await?.into_inner();
+    if !reply.warning.is_empty() {
+        print_to_stderr(&format!("WARNING: {}", reply.warning))?;
+    }
+    Ok(reply.content)
+}
