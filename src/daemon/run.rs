@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use ipnet::Ipv4Net;
-use skep_agent::executor::TaskSettings;
+use skep_agent::executor::{TaskSettings, remove_task_files};
 use skep_docker::{ApiConfig, DaemonSettings, DockerApi};
 use skep_engine::container::{Containers, ContainersConfig};
 use skep_engine::event::Events;
@@ -39,6 +39,9 @@ use super::{disk, metrics};
 use crate::SHIM_WORD;
 use crate::exit::Exit;
 use crate::telemetry;
+
+/// The subdirectory of the run directory for the secrets and notes of tasks.
+const TASKS_DIR: &str = "tasks";
 
 /// Number of threads for async work. With two threads, a slow call does not block the others. More
 /// threads would only need more memory, because no call needs a CPU for long.
@@ -125,7 +128,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
     let gate = Gate::closed("this daemon is starting");
     let (publish_api, api) = guest_api();
     let config = MembershipConfig {
-        tasks: TaskSettings { dir: options.run_dir.join("tasks"), gateway: BRIDGE_ADDRESS.addr(), api },
+        tasks: TaskSettings { dir: options.run_dir.join(TASKS_DIR), gateway: BRIDGE_ADDRESS.addr(), api },
         data_dir: options.data_dir.clone(),
         run_dir: options.run_dir.clone(),
         hostname: options.node_name()?,
@@ -267,6 +270,7 @@ pub(crate) fn purge_node(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -
         let _lock = disk::lock(data_dir)?;
         let _run_lock = disk::lock_run_dir(run_dir)?;
         Runtime::open(config).await?.purge().await.context("remove the containers")?;
+        remove_task_files(&run_dir.join(TASKS_DIR)).context("remove the secrets of tasks")?;
         let volumes = Volumes::open(data_dir, Events::default()).context("open the volumes")?;
         tokio::task::spawn_blocking(move || volumes.unmount_unused()).await.context("unmount the volumes")
     })

@@ -270,7 +270,7 @@ fn wrong_usage_exits_with_code_2() {
     let fake = FakeDaemon::start(state(&["web"], Vec::new()));
     for line in [
         "service create",
-        "service create --secret s x",
+        "service create --secret s,colour=red x",
         "service scale web",
         "nonsense",
         "service create --mode global --replicas 2 x",

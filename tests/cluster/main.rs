@@ -21,6 +21,7 @@ mod registry;
 mod returning_managers;
 mod services;
 mod survival;
+mod tasks;
 mod tokens;
 mod traces;
 mod updates;

@@ -2,13 +2,17 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use crate::support::disk::Disk;
-use crate::support::{Machine, SOON, TestNetwork, busybox_tar, can_run, wait_for};
+use crate::support::{Machine, SKEP, SOON, TestNetwork, busybox_tar, can_run, wait_for};
 
 /// Address of the registry in the network between the machines.
 const REGISTRY: &str = "10.99.0.1:5000";
+
+/// The login for a private registry, and its line in the registry's list of users.
+const LOGIN: &str = "me:hunter2";
+const USERS: &str = "me:$2b$04$abcdefghijklmnopqrstuuV3duMsC0HpUex6N9qapiuOHHWkwRXVm\n";
 
 /// Returns whether the test runs as root and the programs for the registry are installed.
 fn can_run_registry() -> bool {
@@ -30,6 +34,11 @@ struct Registry {
 impl Registry {
     /// Starts a registry with the image `team/box:1`.
     fn start(network: &TestNetwork) -> Self {
+        Self::start_with(network, false)
+    }
+
+    /// Does the same as [`Self::start`]. A private registry accepts only [`LOGIN`].
+    fn start_with(network: &TestNetwork, is_private: bool) -> Self {
         let files = tempfile::tempdir().expect("make a directory");
         let config = files.path().join("config.yml");
         let storage = files.path().join("storage");
@@ -37,12 +46,16 @@ impl Registry {
             "version: 0.1\nstorage: {{filesystem: {{rootdirectory: {}}}}}\nhttp: {{addr: {REGISTRY}}}\n",
             storage.display()
         );
+        let users = files.path().join("users");
+        fs::write(&users, USERS).expect("write the users");
+        let auth = format!("auth: {{htpasswd: {{realm: test, path: {}}}}}\n", users.display());
+        let text = if is_private { text + &auth } else { text };
         fs::write(&config, text).expect("write the configuration");
         let mut command = network.command(&["docker-registry", "serve", &config.display().to_string()]);
         let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("start the registry");
         let registry = Self { process, _files: files };
         wait_for("the registry to answer", SOON, || {
-            network.run(&["curl", "-sf", &format!("http://{REGISTRY}/v2/")]).status.success().then_some(())
+            network.run(&["curl", "-sfu", LOGIN, &format!("http://{REGISTRY}/v2/")]).status.success().then_some(())
         });
         let tar = registry._files.path().join("busybox.tar");
         busybox_tar(&tar);
@@ -52,7 +65,16 @@ impl Registry {
 
     fn push(&self, network: &TestNetwork, source: &str, name: &str) {
         let target = format!("docker://{REGISTRY}/{name}");
-        let pushed = network.run(&["skopeo", "copy", "--quiet", "--dest-tls-verify=false", source, &target]);
+        let pushed = network.run(&[
+            "skopeo",
+            "copy",
+            "--quiet",
+            "--dest-tls-verify=false",
+            "--dest-creds",
+            LOGIN,
+            source,
+            &target,
+        ]);
         assert!(pushed.status.success(), "{pushed:?}");
     }
 
@@ -100,6 +122,35 @@ fn pulled_image_can_run_in_a_service() {
     machine.init();
     machine.skep(&["service", "create", "--name", "box", &name, "sleep", "1000"]).ok();
     assert_eq!(machine.container_pids().len(), 1);
+}
+
+#[test]
+fn node_pulls_a_private_image_with_the_login_of_its_service() {
+    if !can_run_registry() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let _registry = Registry::start_with(&network, true);
+    let machine = machine(&network);
+    machine.init();
+    let config = format!(r#"{{"auths": {{"{REGISTRY}": {{"auth": "bWU6aHVudGVyMg=="}}}}}}"#);
+    fs::write(machine.scratch("config.json"), config).expect("write the login");
+    let logged_in = |line: &str| {
+        let mut command = Command::new(SKEP);
+        command.env("DOCKER_CONFIG", machine.scratch("")).env("SKEP_HOST", machine.run_dir().join("skep.sock"));
+        command.args(line.split(' ')).output().expect("run skep")
+    };
+    let create = |flags: &str| {
+        logged_in(&format!("service create --update-monitor 1ms {flags} {REGISTRY}/team/box:1 sleep 1000"))
+    };
+    assert_eq!(create("--name without --restart-condition none").status.code(), Some(1));
+    let created = create("--name with --with-registry-auth");
+    assert!(created.status.success(), "{created:?}");
+    let before = machine.container_pids();
+    assert!(logged_in("service update --with-registry-auth with").status.success());
+    assert_eq!(machine.container_pids(), before, "a new login replaces no task");
+    let shown = machine.skep(&["service", "inspect", "with"]).ok();
+    assert!(shown.contains("team/box@sha256:") && !shown.contains("hunter2"), "{shown}");
 }
 
 #[test]

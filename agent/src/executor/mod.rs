@@ -33,4 +33,4 @@ pub mod template;
 pub mod tunnel;
 
 pub use run::RuntimeExecutor;
-pub use supervisor::TaskSettings;
+pub use supervisor::{TaskSettings, remove_task_files};

@@ -41,6 +41,15 @@ pub struct TaskSettings {
     pub api: GuestApi,
 }
 
+/// Removes the files of all tasks from [`TaskSettings::dir`], and unmounts their secrets. No agent
+/// may run.
+///
+/// # Errors
+/// If a file cannot be removed.
+pub fn remove_task_files(dir: &Path) -> io::Result<()> {
+    TaskDir::tasks(dir).into_iter().try_for_each(|task| TaskDir::new(dir, task).remove())
+}
+
 #[derive(Debug)]
 pub(super) struct Supervisor {
     containers: Containers,

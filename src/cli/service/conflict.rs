@@ -9,7 +9,19 @@ use skep_proto::model::ServiceSpec;
 use crate::cli::json::spec::service_spec;
 
 /// Lists whose elements are compared one by one. Any other list counts as a single value.
-const SETS: [&str; 7] = ["Env", "Constraints", "Preferences", "Ports", "CapabilityAdd", "CapabilityDrop", "Hosts"];
+const SETS: &[&str] = &[
+    "Env",
+    "Constraints",
+    "Preferences",
+    "Ports",
+    "CapabilityAdd",
+    "CapabilityDrop",
+    "Hosts",
+    "Mounts",
+    "Secrets",
+    "Configs",
+    "Groups",
+];
 
 /// Compares two changes of the same old spec `before`. Returns the name of a field that both
 /// changes set to different values, or `None` if there is no such field.

@@ -23,6 +23,7 @@ mod option_lists;
 mod options;
 pub(crate) mod prefix;
 pub(crate) mod pretty;
+mod pretty_container;
 pub(crate) mod registry;
 mod resume;
 mod rollback;

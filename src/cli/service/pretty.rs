@@ -24,6 +24,7 @@ pub(super) fn pretty(service: &Value) -> String {
         lines.push(format!("On Disconnect:\tstop after {}", span(&task["StopAfter"])));
     }
     container(&mut lines, &task["ContainerSpec"]);
+    super::pretty_container::options(&mut lines, task);
     resources(&mut lines, &task["Resources"]);
     lines.push(format!("Endpoint Mode:\t{}", word(&spec["EndpointSpec"]["Mode"])));
     ports(&mut lines, &service["Endpoint"]["Ports"]);
@@ -140,7 +141,7 @@ fn ports(lines: &mut Vec<String>, ports: &Value) {
     }
 }
 
-fn span(nanos: &Value) -> String {
+pub(super) fn span(nanos: &Value) -> String {
     go_duration(Duration::from_nanos(nanos.as_u64().unwrap_or(0)))
 }
 

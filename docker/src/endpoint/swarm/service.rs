@@ -66,10 +66,12 @@ async fn create(mut call: Call) -> Answer {
     call.json::<ServiceBody>().await?.apply(&mut spec)?;
     let name = spec.name.clone();
     let daemon = DaemonConnection::to_manager(&call).await?;
+    let unpinned = pin_image(&call, &mut spec).await;
     let request = pb::CreateServiceRequest { spec: Some(spec), registry_login: registry_login(&call) };
     match daemon.control().create_service(request).await.map(tonic::Response::into_inner) {
         Ok(reply) => {
-            let created = json!({"ID": meta_id(reply.meta.as_ref()), "Warnings": or_null(reply.warnings)});
+            let created =
+                json!({"ID": meta_id(reply.meta.as_ref()), "Warnings": or_null([unpinned, reply.warnings].concat())});
             Ok(Reply::json_with(StatusCode::CREATED, &created))
         }
         Err(status) if status.code() == Code::AlreadyExists && has_service_named(&daemon, &name).await => {
@@ -79,6 +81,20 @@ async fn create(mut call: Call) -> Answer {
         }
         Err(status) => Err(write_error(status)),
     }
+}
+
+fn container_of(spec: &mut pb::ServiceSpec) -> Option<&mut pb::ContainerSpec> {
+    spec.task.as_mut()?.container.as_mut()
+}
+
+/// Stores the content of the image in the spec, unless the client has already put a digest into its
+/// name. Returns a warning if the content is unknown.
+async fn pin_image(call: &Call, spec: &mut pb::ServiceSpec) -> Vec<String> {
+    let Some(container) = container_of(spec) else { return Vec::new() };
+    let credentials = call.registry_credentials();
+    let pinned = call.api.config.images.registries().pin(&container.image, credentials.as_ref(), true).await;
+    container.image_digest = pinned.content;
+    pinned.warning.into_iter().collect()
 }
 
 async fn has_service_named(daemon: &DaemonConnection, name: &str) -> bool {
@@ -112,8 +128,12 @@ async fn update(mut call: Call) -> Answer {
     let daemon = DaemonConnection::to_manager(&call).await?;
     let mut stored = get(&daemon, &call.name).await?;
     let (id, mut spec) = (meta_id(stored.meta.as_ref()), stored.spec.take().unwrap_or_default());
+    let (old_image, mut unpinned) = (container_of(&mut spec).map(|container| container.image.clone()), Vec::new());
     if !is_rollback {
         body.apply(&mut spec)?;
+    }
+    if container_of(&mut spec).map(|container| container.image.clone()) != old_image {
+        unpinned = pin_image(&call, &mut spec).await;
     }
     for _ in 0..TRIES_MAX {
         if stored.spec_version != spec_version {
@@ -127,7 +147,9 @@ async fn update(mut call: Call) -> Answer {
             daemon.control().update_service(pb::UpdateServiceRequest { r#ref, version, spec, registry_login }).await
         };
         match written {
-            Ok(reply) => return Ok(Reply::json(&json!({"Warnings": or_null(reply.into_inner().warnings)}))),
+            Ok(reply) => {
+                return Ok(Reply::json(&json!({"Warnings": or_null([unpinned, reply.into_inner().warnings].concat())})));
+            }
             Err(status) if status.code() == Code::Aborted => stored = get(&daemon, &id).await?,
             Err(status) => return Err(write_error(status)),
         }

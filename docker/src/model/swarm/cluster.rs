@@ -99,6 +99,7 @@ fn cluster_spec(spec: &pb::ClusterSpec) -> Value {
         "Dispatcher": {"HeartbeatPeriod": nanos(spec.heartbeat_ms)},
         "CAConfig": {"NodeCertExpiry": nanos(spec.certificate_life_ms)},
         "TaskDefaults": {},
+        "DeniedOptions": (!spec.denied_options.is_empty()).then_some(&spec.denied_options),
         "EncryptionConfig": {"AutoLockManagers": spec.autolock},
     })
 }

@@ -150,6 +150,8 @@ fn file_reference(file: &pb::FileReference, [id_field, name_field]: [&str; 2]) -
         "File": {"Name": file_target(file), "UID": uid, "GID": gid, "Mode": file.mode},
         id_field: id_text(&file.id),
         name_field: file.name,
+        "ContentVersion": number_or_null(file.version.into()),
+        "OnChange": if file.roll { Some("roll".to_owned()) } else { (!file.signal.is_empty()).then(|| format!("signal:{}", file.signal)) },
     })
 }
 

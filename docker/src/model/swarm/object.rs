@@ -16,6 +16,7 @@ pub fn object(object: &pb::Object) -> Value {
     };
     let template = &file.template_driver;
     let fields = json!({
+        "ContentVersion": (object.content_updates > 0).then_some(u64::from(object.content_updates) + 1),
         "Spec": {
             "Name": spec.name,
             "Labels": spec.labels,

@@ -2,11 +2,17 @@
 //! name then refers to other content.
 
 use std::error::Error;
+use std::time::Duration;
 
 use skep_image_reference::ImageReference;
+use tokio::time::timeout;
 
 use super::registries::Registries;
 use crate::registry::Credentials;
+
+/// Maximum time to wait for the registry. A user waits meanwhile, and Docker's clients give up after
+/// a minute.
+const RESOLVE_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// The content of an image name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,18 +40,19 @@ impl Registries {
         if !ask_registry || (found.is_some() && pulled.is_none()) {
             return PinnedImage { content: here, warning: None };
         }
-        match self.resolve(&name, credentials).await {
-            Ok(digest) => PinnedImage { content: format!("{prefix}{digest}"), warning: None },
-            Err(error) => {
-                let result = match here.as_str() {
-                    "" => "each node will use the image that it finds",
-                    _ => "the tasks will use the image of this node",
-                };
+        let reason = match timeout(RESOLVE_TIME_MAX, self.resolve(&name, credentials)).await {
+            Ok(Ok(digest)) => return PinnedImage { content: format!("{prefix}{digest}"), warning: None },
+            Ok(Err(error)) => {
                 let causes = std::iter::successors(error.source(), |cause| (*cause).source());
-                let reason = causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"));
-                let warning = format!("the newest version of {image} is unknown, so {result}: failed to {reason}");
-                PinnedImage { content: here, warning: Some(warning) }
+                causes.fold(format!("failed to {error}"), |text, cause| format!("{text}: {cause}"))
             }
-        }
+            Err(_) => format!("the registry did not answer within {} s", RESOLVE_TIME_MAX.as_secs()),
+        };
+        let result = match here.as_str() {
+            "" => "each node will use the image that it finds",
+            _ => "the tasks will use the image of this node",
+        };
+        let warning = format!("the newest version of {image} is unknown, so {result}: {reason}");
+        PinnedImage { content: here, warning: Some(warning) }
     }
 }

@@ -75,6 +75,28 @@ async fn log_reader_gets_each_line_with_its_service_name() {
 }
 
 #[tokio::test]
+async fn log_reader_that_does_not_read_does_not_block_the_session_of_a_node() {
+    let (world, member) = running().await;
+    let channel = world.connect(Some(&member)).await;
+    let mut broker = LogBrokerClient::new(channel.clone());
+    let mut listen = broker.listen(pb::ListenRequest {}).await.unwrap().into_inner();
+    let _reader = read(&world, false).await;
+    let asked = listen.message().await.unwrap().unwrap();
+    let lines = vec![line(&asked.tasks[0], &"x".repeat(128 << 10))];
+    let message = pb::PublishRequest { subscription: asked.id, lines, ..Default::default() };
+    let (out, messages) = tokio::sync::mpsc::channel(1);
+    let agent = async {
+        // On a busy machine, the loop may end before all buffers are full. That only weakens the test.
+        while let Ok(Ok(())) = tokio::time::timeout(Duration::from_millis(500), out.send(message.clone())).await {}
+        super::client::open_session(channel, &member).await
+    };
+    tokio::select! {
+        ended = broker.publish(tokio_stream::wrappers::ReceiverStream::new(messages)) => panic!("{ended:?}"),
+        _session = agent => {}
+    }
+}
+
+#[tokio::test]
 async fn log_reader_gets_a_warning_about_a_disconnected_node_without_delay() {
     let (world, _) = running().await;
     let mut reader = read(&world, false).await;

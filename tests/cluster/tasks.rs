@@ -1,0 +1,95 @@
+//! Tests what the containers of tasks get: secrets, mounts, hooks, health checks, and visits from
+//! users of other machines.
+
+use std::fs;
+
+use crate::support::swarm::Swarm;
+use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
+
+/// Runs `skep` with the words of `line`, and then with `rest`.
+fn run(machine: &Machine, line: &str, rest: &[&str]) -> String {
+    machine.skep(&[&line.split_whitespace().collect::<Vec<_>>(), rest].concat()).ok()
+}
+
+fn states(machine: &Machine, service: &str) -> Vec<String> {
+    machine.column(&["service", "ps", "--no-trunc", service], "{{.CurrentState}} {{.Error}}")
+}
+
+fn wait_for_state(machine: &Machine, service: &str, state: &str) -> String {
+    wait_for(state, SOON, || states(machine, service).into_iter().find(|line| line.starts_with(state)))
+}
+
+#[test]
+fn task_on_another_node_gets_its_secrets_and_can_be_entered_from_the_manager() {
+    if !can_run() {
+        return;
+    }
+    let mut swarm = Swarm::new(1, 1);
+    let [manager, worker] = &mut swarm.machines[..] else { unreachable!() };
+    worker.import_busybox("box");
+    manager.skep_with(&["secret", "create", "key", "-"], b"first-hunter2").ok();
+    let template = b"{{.Service.Name}}.{{.Task.Slot}} has {{secret \"key\"}}";
+    manager.skep_with(&["config", "create", "--template-driver", "golang", "site", "-"], template).ok();
+    let create = "service create --name web --no-resolve-image --constraint node.role==worker --stop-grace-period 0s \
+        --secret src=key,uid=7,gid=8,mode=0440,on-change=signal --config src=site,target=/etc/site box sh -c";
+    run(manager, create, &["trap 'cat /run/secrets/key; echo' HUP; echo ready; while :; do sleep 1 & wait; done"]);
+    let shown = run(manager, "exec web.1 sh -c", &["busybox stat -c '%u %g %a' /run/secrets/key; cat /etc/site"]);
+    assert_eq!(shown, "7 8 440\nweb.1 has first-hunter2");
+    let piped = manager.skep_with(&["exec", "-i", "web.1", "sh", "-c", "cat; exit 3"], b"input");
+    assert_eq!((piped.code, piped.out.as_str()), (3, "input"), "{piped:?}");
+    assert!(manager.log().contains("a user connects to a task") && worker.log().contains("@m1"));
+    assert!(manager.skep(&["secret", "rm", "key"]).refused(1).contains("web"));
+    let searched = worker.run(&["grep", "-rls", "hunter2", &worker.data_dir().display().to_string()]);
+    assert_eq!(String::from_utf8_lossy(&searched.stdout), "", "no file on the worker's disk contains the secret");
+    wait_for("the program to handle signals", SOON, || run(manager, "logs web.1", &[]).contains("ready").then_some(()));
+    assert_eq!(manager.skep_with(&["secret", "update", "key", "-"], b"second").ok(), "key@2\n");
+    wait_for("the new version", SOON, || run(manager, "logs web.1", &[]).contains("second\n").then_some(()));
+    run(manager, "service rm web", &[]);
+    let tasks = worker.run_dir().join("tasks");
+    wait_for("the files to be removed", SOON, || (fs::read_dir(&tasks).unwrap().count() == 0).then_some(()));
+    run(manager, "secret rm key", &[]);
+}
+
+#[test]
+fn task_runs_only_while_it_is_healthy_also_after_a_restart_of_the_daemon() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let mut machine = network.machine();
+    machine.init();
+    machine.import_busybox("box");
+    let shared = machine.scratch("shared");
+    let read = |name: &str| fs::read_to_string(shared.join(name)).unwrap_or_default();
+    // After the start period, one failed check makes a container unhealthy. The same is true as
+    // soon as one check has succeeded.
+    let create = format!(
+        "service create -d --name db --restart-condition none --init --stop-grace-period 1m --health-interval 100ms \
+         --health-retries 1 --health-start-period 1h --health-start-interval 100ms --mount dst=/scratch \
+         --mount src=data-{{{{.Task.Slot}}}},dst=/data --mount type=bind,src={},dst=/shared,bind-create-src",
+        shared.display()
+    );
+    let (started, stopping) = ("sh -c 'echo started >> /shared/hooks'", "sh -c 'echo stopping >> /shared/hooks'");
+    let check = "echo >> /shared/checks; cat /shared/healthy";
+    run(
+        &machine,
+        &create,
+        &["--post-start", started, "--pre-stop", stopping, "--health-cmd", check, "box", "sleep", "1000"],
+    );
+    wait_for("failed checks", SOON, || (read("checks").len() > 2 && read("hooks") == "started\n").then_some(()));
+    wait_for_state(&machine, "db", "Starting");
+    assert_eq!(machine.column(&["volume", "ls"], "{{.Name}}").len(), 2);
+    fs::write(shared.join("healthy"), "").unwrap();
+    wait_for_state(&machine, "db", "Running");
+    machine.kill();
+    fs::remove_file(shared.join("healthy")).unwrap();
+    machine.start();
+    // The list fails until the restarted manager leads.
+    wait_for("a leader", SOON, || (machine.skep(&["service", "ls"]).code == 0).then_some(()));
+    let failed = wait_for_state(&machine, "db", "Failed");
+    assert!(failed.contains("unhealthy container") && failed.contains("/shared/healthy"), "{failed}");
+    assert_eq!((machine.container_pids(), read("hooks").as_str()), (Vec::new(), "started\nstopping\n"));
+    run(&machine, "service rm db", &[]);
+    let volumes = || machine.column(&["volume", "ls"], "{{.Name}}");
+    wait_for("the anonymous volume to be removed", SOON, || (volumes() == ["data-1"]).then_some(()));
+}
