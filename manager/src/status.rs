@@ -128,6 +128,7 @@ impl From<ApiError> for Status {
             ApiError::KeyId(_) | ApiError::RaftTiming | ApiError::OtherData { .. } => Code::InvalidArgument,
             ApiError::NoUnlockKey { .. } => Code::NotFound,
             ApiError::NotDown { .. }
+            | ApiError::NotPossible { .. }
             | ApiError::AutolockOff { .. }
             | ApiError::SingleWriters { .. }
             | ApiError::LiveSingleWriters { .. }

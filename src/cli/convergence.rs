@@ -38,7 +38,9 @@ impl ConvergenceTarget {
     /// Returns a target that is met when the service has converged to this version.
     pub(crate) fn new(service: &pb::Service) -> Self {
         let spec = service.spec.as_ref();
-        let global = spec.is_some_and(|spec| matches!(spec.mode, Some(pb::service_spec::Mode::Global(_))));
+        let global = spec.is_some_and(|spec| {
+            matches!(spec.mode, Some(pb::service_spec::Mode::Global(_) | pb::service_spec::Mode::GlobalJob(_)))
+        });
         let name = service::name(service).to_owned();
         let is_rollback = service.update_status.as_ref().is_some_and(|status| status.rollback.is_some());
         let update = spec

@@ -81,6 +81,9 @@ pub(crate) async fn converge_until(
     flags: &WaitFlags,
     deadline: Instant,
 ) -> anyhow::Result<Exit> {
+    if service::job::wait::is_job(service) {
+        return service::job::wait::after_change(daemon, service, flags, deadline).await;
+    }
     let mut wait = ServiceWait::new(service, flags.quiet);
     let id = service::id(service);
     tokio::select! {
@@ -132,7 +135,8 @@ pub(crate) async fn wait_for_removal(
     }
 }
 
-fn interrupted(id: &str) -> anyhow::Result<Exit> {
+/// Tells the user that the operation continues, and returns the exit code after Ctrl-C.
+pub(crate) fn interrupted(id: &str) -> anyhow::Result<Exit> {
     print(&format!("Operation continuing in background.\nUse `skep service ps {id}` to check progress.\n"))?;
     Ok(Exit::Failed)
 }
@@ -227,7 +231,7 @@ async fn follow_removal(daemon: &Daemon, id: &str, last: &mut Option<pb::Service
 }
 
 /// Why a watch has ended before the wait was over.
-enum WatchError {
+pub(crate) enum WatchError {
     /// The connection or the daemon has failed.
     Daemon(Status),
     /// The function that handles the messages has returned an error.
@@ -242,7 +246,7 @@ impl From<Status> for WatchError {
 
 /// Passes each message of one watch to the function `take`. Returns whether `take` has ended the
 /// wait.
-async fn watch_once(
+pub(crate) async fn watch_once(
     daemon: &Daemon,
     id: &str,
     until_removed: bool,

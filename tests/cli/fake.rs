@@ -280,6 +280,17 @@ impl Control for FakeService {
         self.find(&request.into_inner().r#ref).map(reply)
     }
 
+    async fn run_job(&self, _: Request<pb::RefRequest>) -> Result<Response<pb::RunJobReply>, Status> {
+        Err(Status::unimplemented("the fake daemon has no jobs"))
+    }
+
+    async fn rebalance_service(
+        &self,
+        _: Request<pb::RebalanceRequest>,
+    ) -> Result<Response<pb::RebalanceReply>, Status> {
+        Err(Status::unimplemented("the fake daemon moves no tasks"))
+    }
+
     async fn list_services(
         &self,
         _: Request<pb::ListServicesRequest>,

@@ -53,6 +53,16 @@ pub enum ApiError {
         /// Kind and name of the object.
         what: String,
     },
+    /// The service cannot do this, or cannot do it now.
+    #[error("{action} service {name}: {reason}")]
+    NotPossible {
+        /// The verb for the message, for example "run".
+        action: &'static str,
+        /// Name of the service.
+        name: String,
+        /// The reason, and the remedy if there is one.
+        reason: String,
+    },
     /// The maximum number of backups is already running.
     #[error("take a backup: two others are already running; try again when one of them is finished")]
     Backups,

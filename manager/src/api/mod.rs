@@ -30,6 +30,7 @@ pub mod single_writer;
 pub mod tokens;
 pub mod validate;
 pub mod version;
+pub mod waiting;
 
 pub use error::ApiError;
 pub use service::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};

@@ -1,12 +1,17 @@
 //! Reports the progress of a service: how many of its tasks run with the newest spec, and why other
 //! tasks do not run.
 
+mod job;
+
 use skep_proto::model::{
     DesiredState, Freshness, Mode, Node, NodeState, Service, ServiceId, Slot, Task, TaskFailure, TaskState, UpdateState,
 };
 use skep_proto::pb;
 
+pub use job::JobCount;
+
 use super::single_writer::wait_reason;
+use super::waiting::placement_reason;
 use crate::store::{LeaderState, State};
 
 /// Maximum number of slots that a progress report lists. Most terminals show no more lines. The
@@ -46,6 +51,9 @@ pub fn service_progress(state: &State, leader_state: &LeaderState, id: ServiceId
     let Some(service) = state.service(id) else {
         return pb::ServiceProgress { removed: true, converged: true, ..Default::default() };
     };
+    if let Some(progress) = job::progress(state, leader_state, service) {
+        return progress;
+    }
     let builder = ServiceProgressBuilder::new(state, leader_state, service);
     let mut progress = pb::ServiceProgress { spec_version: service.spec_version, ..Default::default() };
     for (slot, tasks) in state.slots(id) {
@@ -165,7 +173,7 @@ impl<'a> ServiceProgressBuilder<'a> {
         }
         let waiting = || self.leader_state.waiting(task.service, task.spec_version);
         let died = || slot_tasks.iter().rev().find(|t| t.status.state.is_terminal() && self.is_current(t));
-        let waiting = if task.node.is_none() { waiting() } else { trouble_of(self.state, task) };
+        let waiting = if status.state == TaskState::Pending { waiting() } else { trouble_of(self.state, task) };
         waiting.or_else(|| died().map(|t| &*t.status.error)).unwrap_or_default()
     }
 
@@ -182,7 +190,7 @@ impl<'a> ServiceProgressBuilder<'a> {
 
     fn slot_progress(&self, slot: Slot, task: &Task, slot_tasks: &[&Task]) -> pb::SlotProgress {
         let status = self.leader_state.status(task);
-        let held = wait_reason(self.state, task);
+        let held = wait_reason(self.state, task).or_else(|| placement_reason(self.state, task));
         let error = held.as_deref().unwrap_or_else(|| self.error(task, slot_tasks));
         let slot = match slot {
             Slot::Replica(number) => number,

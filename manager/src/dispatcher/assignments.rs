@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
-use skep_proto::model::{DesiredState, NodeId, Service, ServiceId, Slot, Task, TaskId, TaskState};
+use skep_proto::model::{DesiredState, Mode, NodeId, Service, ServiceId, Slot, Task, TaskId, TaskState};
 use skep_proto::pb;
 
 use crate::store::{ChangedTasks, State};
@@ -177,12 +177,18 @@ fn assignment(task: &Task, desired: DesiredState) -> pb::Assignment {
 
 fn template(service: &Service, spec_version: u64) -> Option<pb::TaskTemplate> {
     let revision = service.revisions.get(&spec_version)?;
+    let mut spec = pb::TaskSpec::from(&revision.task);
+    // The user's variables come later, so they override the variables of a job.
+    if let (Mode::ReplicatedJob { total_completions, .. }, Some(container)) = (service.spec.mode, &mut spec.container) {
+        let own = ["SKEP_JOB_INDEX={{.Task.Index}}".to_owned(), format!("SKEP_JOB_COMPLETIONS={total_completions}")];
+        container.env.splice(..0, own);
+    }
     Some(pb::TaskTemplate {
         service_id: service.id.to_bytes(),
         spec_version,
         service_name: service.spec.name.as_str().to_owned(),
         service_labels: service.spec.labels.clone(),
-        spec: Some((&revision.task).into()),
+        spec: Some(spec),
         ports: revision.ports.iter().map(Into::into).collect(),
     })
 }

@@ -118,6 +118,12 @@ pub fn read_description(said: pb::NodeDescription) -> (Box<NodeDescription>, Sho
     if read.engine_labels.len() < labels {
         cut.0.push("engine labels");
     }
+    let (kinds, mut bytes) = (read.generic_resources.len(), 0);
+    read.generic_resources.retain(|resource| {
+        bytes += resource.names.iter().chain([&resource.kind]).map(|text| text.len() + 1).sum::<usize>();
+        bytes <= ENGINE_LABELS_BYTES_MAX
+    });
+    cut.0.extend((read.generic_resources.len() < kinds).then_some("generic resources"));
     (Box::new(read), cut)
 }
 

@@ -160,9 +160,14 @@ fn hostname(state: &State, service: &Service, task: &Task, slot: &str) -> Option
         Piece::Value(Placeholder::ServiceLabel(key)) => service.spec.labels.get(&key).cloned().unwrap_or_default(),
         Piece::Value(Placeholder::NodeId) => node.id.to_string(),
         Piece::Value(Placeholder::NodeHostname) => node.description.hostname.clone(),
+        Piece::Value(Placeholder::NodeOs) => node.description.platform.os.clone(),
+        Piece::Value(Placeholder::NodeArchitecture) => node.description.platform.architecture.clone(),
         Piece::Value(Placeholder::TaskId) => task.id.to_string(),
         Piece::Value(Placeholder::TaskName) => format!("{}.{slot}.{}", service.spec.name, task.id),
         Piece::Value(Placeholder::TaskSlot) => slot.to_owned(),
+        Piece::Value(Placeholder::TaskIndex) => {
+            slot.parse::<u32>().map_or(0, |slot| slot.saturating_sub(1)).to_string()
+        }
     };
     let name: String =
         pieces(&service.revision_of(task)?.task.container.hostname).ok()?.into_iter().map(value).collect();

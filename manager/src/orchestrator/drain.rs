@@ -99,7 +99,7 @@ fn retry_delay(view: &PlannerView<'_>) -> Duration {
     view.service.current().task.restart.delay.max(AGAIN_MIN)
 }
 
-fn successor_options(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task) -> SuccessorOptions {
+pub(super) fn successor_options(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task) -> SuccessorOptions {
     let (start_after, restarts) = (head.start_after, restart::carried_restarts(view, head));
     let spec_version = Some(view.next_version(head));
     SuccessorOptions {

@@ -12,7 +12,7 @@ use crate::store::Change;
 
 /// Whether a global service must have a task on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Eligibility {
+pub(super) enum Eligibility {
     /// The node must have a task.
     Eligible,
     /// The node is paused, down or not connected yet. Its task is not changed. A task of a global
@@ -42,7 +42,7 @@ pub(super) fn plan(view: &PlannerView<'_>, draft: &mut PlanDraft) {
     }
 }
 
-fn eligibility(view: &PlannerView<'_>, node: &Node) -> Eligibility {
+pub(super) fn eligibility(view: &PlannerView<'_>, node: &Node) -> Eligibility {
     if node.spec.availability == Availability::Drain || !view.service.current().task.placement.allows(node) {
         return Eligibility::Ineligible;
     }

@@ -12,7 +12,7 @@
 //!   moves tasks away from drained nodes. [`update`] selects the slots that get a new spec next,
 //!   [`displaced`] finds the slots for which no node has room, and [`trial`] decides whether the
 //!   new tasks keep running. [`failure`] pauses or rolls back an update if they do not. [`reaper`]
-//!   deletes old tasks.
+//!   deletes old tasks. [`rebalance`] moves tasks to emptier nodes. [`job`] has the rules of jobs.
 //!
 //! **Invariants.**
 //! - A slot has at most one task with the desired state RUNNING. It can have two during an update
@@ -41,9 +41,11 @@ mod displaced;
 mod drain;
 mod failure;
 mod global;
+mod job;
 mod plan;
 mod planner;
 mod reaper;
+mod rebalance;
 mod replicated;
 mod restart;
 mod room;

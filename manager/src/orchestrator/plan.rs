@@ -6,7 +6,7 @@ use std::time::Duration;
 use skep_proto::model::{DesiredState, Moment, Seed, Service, ServiceId, Slot, Task, TaskId, TaskState, TaskStatus};
 
 use super::view::PlannerView;
-use super::{global, reaper, replicated};
+use super::{global, job, reaper, replicated};
 use crate::store::{Change, State, Transaction};
 
 /// Maximum number of changes in one proposal. Applying a change takes about a microsecond, so
@@ -44,6 +44,8 @@ pub fn plan(state: &State, service: ServiceId, (now, led_since): (Moment, Moment
     let mut draft = PlanDraft::new(now, seed);
     if service.removing {
         reaper::remove_service(&view, &mut draft);
+    } else if let Some(status) = &service.job_status {
+        job::plan(&view, status, &mut draft);
     } else if replicated::plan(&view, &mut draft).is_none() {
         global::plan(&view, &mut draft);
     }
@@ -92,6 +94,11 @@ impl PlanDraft {
     /// Counts a running task that the plan stops before its replacement runs.
     pub(super) fn count_stop(&mut self) {
         self.stops_left = self.stops_left.saturating_sub(1);
+    }
+
+    /// Returns a seed for ids that the caller creates itself.
+    pub(super) fn seed(&mut self) -> Seed {
+        Seed::new(self.seed.draw())
     }
 
     /// Returns how many more changes fit into this plan.

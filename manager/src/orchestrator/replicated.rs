@@ -7,7 +7,7 @@ use skep_proto::model::{Mode, NodeId, Slot, Task, TaskState, TaskStatus};
 use super::plan::PlanDraft;
 use super::slot::{self, SlotPhase};
 use super::view::{NodeFit, PlannerView, SlotTasks};
-use super::{drain, failure, reaper, update};
+use super::{drain, failure, reaper, rebalance, update};
 use crate::store::{Change, ObservedStatus};
 
 /// Plans a replicated service. Returns `None` if the service is not replicated.
@@ -21,7 +21,7 @@ pub(super) fn plan(view: &PlannerView<'_>, draft: &mut PlanDraft) -> Option<()> 
     let phases: Vec<SlotPhase> = slots.iter().map(|tasks| slot::phase(view, tasks)).collect();
     let replicas = usize::try_from(replicas).unwrap_or(usize::MAX);
     let room = draft.changes_left();
-    let ended = shrink(&slots, &phases, replicas, draft);
+    let ended = shrink(view, &slots, &phases, replicas, draft);
     let is_shrinking = draft.changes_left() < room;
     let staying = slots.iter().enumerate().filter(|(index, _)| !ended.contains(index));
     draft.set_stop_limit(drain::allowed_stops(view, staying.map(|(_, tasks)| tasks)));
@@ -35,6 +35,7 @@ pub(super) fn plan(view: &PlannerView<'_>, draft: &mut PlanDraft) -> Option<()> 
         // only in the next plan.
         if !is_shrinking {
             rollout.advance(view, draft);
+            rebalance::begin_when_due(view, draft);
         }
     }
     Some(())
@@ -48,6 +49,9 @@ fn reconcile_slot<'a>(
     rollout: &mut update::Rollout<'a>,
     draft: &mut PlanDraft,
 ) {
+    if rebalance::reconcile(view, tasks, draft) {
+        return rollout.add_changing(view, tasks);
+    }
     if reject_misplaced(view, tasks, draft) || (view.may_create() && reconcile_if_needed(phase, tasks, view, draft)) {
         return rollout.add_changing(view, tasks);
     }
@@ -95,14 +99,23 @@ fn verdict(view: &PlannerView<'_>, task: &Task) -> ObservedStatus {
 /// Removes the slots that the service does not need any more, and returns their indexes. These are
 /// the slots that a scale-down removes, and vacant slots that will get no new task. If the vacant
 /// slots stayed, their old tasks would exist as long as the service.
-fn shrink(slots: &[SlotTasks<'_>], phases: &[SlotPhase], replicas: usize, draft: &mut PlanDraft) -> BTreeSet<usize> {
+fn shrink(
+    view: &PlannerView<'_>,
+    slots: &[SlotTasks<'_>],
+    phases: &[SlotPhase],
+    replicas: usize,
+    draft: &mut PlanDraft,
+) -> BTreeSet<usize> {
     let occupied: Vec<usize> = (0..slots.len()).filter(|&index| phases[index] != SlotPhase::Vacant).collect();
     let mut ended = BTreeSet::new();
     if occupied.len() < slots.len() {
         ended.extend(surplus_free_slots(slots, phases, replicas.saturating_sub(occupied.len())));
     }
     if occupied.len() > replicas {
-        ended.extend(order_by_value(slots, occupied).split_off(replicas));
+        // If the slots have volumes, a service with N replicas always uses the volumes 1 to N.
+        let mut ordered =
+            if view.service.spec.task.has_slot_volumes() { occupied } else { order_by_value(slots, occupied) };
+        ended.extend(ordered.split_off(replicas));
     }
     for &index in &ended {
         slot::remove_tasks(&slots[index], draft);

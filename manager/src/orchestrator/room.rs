@@ -63,8 +63,8 @@ pub(super) fn has_room(view: &PlannerView<'_>, new: &Task) -> bool {
     let Some(wanted) = view.revision(new) else { return false };
     let suits =
         |node: &Node| node.accepts_tasks() && wanted.task.placement.allows(node) && fits(view, node, wanted, None);
-    if new.node.is_some() {
-        return view.node_of(new).is_some_and(suits);
+    if let Some(only) = view.state.only_node(view.service, new, view.now) {
+        return view.state.node(only).is_some_and(|node| suits(node));
     }
     let mut rooms = view.rooms.borrow_mut();
     *rooms.entry(new.spec_version).or_insert_with(|| view.state.nodes().any(|node| suits(node)))
@@ -96,6 +96,8 @@ fn fits(view: &PlannerView<'_>, node: &Node, wanted: &Revision, held: Option<&Re
     let here = here.saturating_sub(u32::from(held.is_some()));
     fits(has.nano_cpus, usage.nano_cpus, gives.nano_cpus, needs.nano_cpus)
         && fits(has.memory_bytes, usage.memory_bytes, gives.memory_bytes, needs.memory_bytes)
+        && view.state.room_for_units(node, wanted, held) > 0
+        && view.state.has_right_neighbors(node.id, view.service, wanted)
         && State::host_ports(&wanted.ports).iter().all(is_free)
         && wanted.task.placement.max_replicas_per_node.is_none_or(|max| here < max)
 }

@@ -293,7 +293,12 @@ fn unblock(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &m
 
 /// Starts a prepared task if its start delay is over and the earlier tasks of the slot have
 /// stopped.
-fn start_prepared(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
+pub(super) fn start_prepared(
+    view: &PlannerView<'_>,
+    tasks: &SlotTasks<'_>,
+    head: &Task,
+    draft: &mut PlanDraft,
+) -> bool {
     if head.desired != DesiredState::Ready {
         return false;
     }
@@ -319,7 +324,7 @@ fn start_at(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task) -> Momen
 /// Returns when the start delay of a task ends, or `None` if it is over. If the remaining delay is
 /// longer than the restart policy allows, a leader with a fast clock has set the start time. The
 /// delay then counts as over, so that the task does not wait for a time in the distant future.
-fn delay_end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
+pub(super) fn delay_end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let longest = view.now + view.service.current().task.restart.delay_after(task.failures.in_a_row);
     task.start_after.filter(|due| *due > view.now && *due <= longest)
 }

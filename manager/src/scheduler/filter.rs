@@ -1,35 +1,45 @@
-//! Checks how many tasks of a group fit on a node, and explains why tasks of a group have no node.
+//! Checks how many tasks of a group fit on a node.
 
-use skep_proto::model::{Availability, Constraint, Node, NodeState, Placement, Protocol, Revision};
+use std::collections::BTreeSet;
 
-use super::node_set::{Candidate, NodeSet};
-use crate::store::State;
+use skep_proto::model::{Constraint, GenericResource, Placement, Revision, Service};
 
-/// Maximum number of nodes that an explanation names. Three examples are sufficient, because the
-/// explanation also counts all nodes with the same reason.
-const NAMED_MAX: usize = 3;
+use super::node_set::{NodeSet, Resource, demand};
+use crate::store::{Neighbor, State};
 
 /// The requirements that each task of a group has for its node.
 #[derive(Debug)]
 pub(super) struct TaskRequirements<'a> {
     pub(super) nano_cpus: u64,
     pub(super) memory_bytes: u64,
-    pub(super) ports: Vec<(Protocol, u16)>,
+    /// The host ports and the generic resources of one task, with their amounts.
+    pub(super) others: Vec<(Resource, u64)>,
+    /// The current priority of the service. It also applies to the tasks of older revisions.
+    pub(super) priority: u32,
+    pub(super) revision: &'a Revision,
     pub(super) placement: &'a Placement,
+    /// The affinities, each with the nodes on which this pass has placed the other service.
+    pub(super) neighbors: Vec<(Neighbor<'a>, BTreeSet<usize>)>,
 }
 
 /// The first reason why a node cannot run a task. The variants are in the order of the checks.
-/// Cheap checks and the most common reasons come first.
+/// Reasons that do not go away when other tasks end come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rejection<'a> {
     /// The node does not accept tasks.
     Unavailable,
+    /// The node does not satisfy this constraint.
+    Constraint(&'a Constraint),
+    /// The node has another platform.
+    Platform,
+    /// The node does not satisfy this affinity.
+    Neighbor(Neighbor<'a>),
     /// The node has too few free CPUs.
     Cpus,
     /// The node has too little free memory.
     Memory,
-    /// The node does not satisfy this constraint.
-    Constraint(&'a Constraint),
+    /// The node has too few free units for this reservation.
+    Units(&'a GenericResource),
     /// A published port is already used on the node.
     Port,
     /// The node already runs as many replicas of the service as the user allows on one node.
@@ -37,38 +47,77 @@ pub(super) enum Rejection<'a> {
 }
 
 impl<'a> TaskRequirements<'a> {
-    pub(super) fn new(revision: &'a Revision) -> Self {
-        let reserved = &revision.task.reservations;
+    pub(super) fn new(state: &'a State, service: &Service, revision: &'a Revision, nodes: &NodeSet<'_>) -> Self {
+        let (reserved, placement) = (&revision.task.reservations, &revision.task.placement);
+        let with_nodes = |rule: Neighbor<'a>| (rule, rule.service.map(|id| nodes.new_nodes_of(id)).unwrap_or_default());
         Self {
             nano_cpus: reserved.nano_cpus,
             memory_bytes: reserved.memory_bytes,
-            ports: State::host_ports(&revision.ports),
-            placement: &revision.task.placement,
+            others: demand(revision).filter(|(kind, _)| !matches!(kind, Resource::Cpus | Resource::Memory)).collect(),
+            priority: service.spec.task.placement.priority,
+            revision,
+            placement,
+            neighbors: state.neighbors(service, placement).into_iter().map(with_nodes).collect(),
         }
     }
 
     /// Returns how many more tasks of the group fit on the node. If no task fits, returns the
     /// reason as an error, never zero.
     pub(super) fn room(&self, nodes: &NodeSet<'_>, index: usize) -> Result<u32, Rejection<'a>> {
+        self.check_rules(nodes, index)?;
+        let candidate = nodes.get(index);
+        let cpus = fitting(candidate.cpus_free, self.nano_cpus).ok_or(Rejection::Cpus)?;
+        let mut room = cpus.min(fitting(candidate.memory_free, self.memory_bytes).ok_or(Rejection::Memory)?);
+        for (resource, amount) in &self.others {
+            room = room.min(fitting(nodes.free(index, resource), *amount).ok_or_else(|| self.lack_of(resource))?);
+        }
+        Ok(room.min(self.room_for_replicas(nodes, index)?))
+    }
+
+    /// Returns whether the node could run a task if it had enough free resources.
+    pub(super) fn lacks_only_resources(&self, nodes: &NodeSet<'_>, index: usize) -> bool {
+        self.check_rules(nodes, index).is_ok() && self.room_for_replicas(nodes, index).is_ok()
+    }
+
+    fn check_rules(&self, nodes: &NodeSet<'_>, index: usize) -> Result<(), Rejection<'a>> {
         let candidate = nodes.get(index);
         if !candidate.is_available {
             return Err(Rejection::Unavailable);
         }
-        let cpus = fitting(candidate.cpus_free, self.nano_cpus).ok_or(Rejection::Cpus)?;
-        let memory = fitting(candidate.memory_free, self.memory_bytes).ok_or(Rejection::Memory)?;
         if let Some(broken) = self.placement.constraints.iter().find(|constraint| !constraint.holds(candidate.node)) {
             return Err(Rejection::Constraint(broken));
         }
-        let ports = self.room_for_ports(nodes, index)?;
-        Ok(cpus.min(memory).min(ports).min(self.room_for_replicas(nodes, index)?))
+        if !self.placement.allows_platform(candidate.node) {
+            return Err(Rejection::Platform);
+        }
+        let broken = self.broken_affinities(nodes, index).find(|rule| !rule.is_soft);
+        broken.map_or(Ok(()), |rule| Err(Rejection::Neighbor(rule)))
     }
 
-    fn room_for_ports(&self, nodes: &NodeSet<'_>, index: usize) -> Result<u32, Rejection<'a>> {
-        match self.ports.as_slice() {
-            [] => Ok(u32::MAX),
-            ports if nodes.is_port_taken(index, ports) => Err(Rejection::Port),
-            _ => Ok(1),
-        }
+    fn broken_affinities(&self, nodes: &NodeSet<'_>, index: usize) -> impl Iterator<Item = Neighbor<'a>> {
+        let broken = self.neighbors.iter().filter(move |(rule, placed)| {
+            let is_there = placed.contains(&index) || rule.service.is_some_and(|id| nodes.get(index).has_task_of(id));
+            is_there == rule.is_anti
+        });
+        broken.map(|(rule, _)| *rule)
+    }
+
+    /// Returns whether the group has soft constraints or soft affinities.
+    pub(super) fn has_soft_rules(&self) -> bool {
+        !self.placement.preferred.is_empty() || self.neighbors.iter().any(|(rule, _)| rule.is_soft)
+    }
+
+    /// Returns how many soft constraints and soft affinities the node violates.
+    pub(super) fn misses(&self, nodes: &NodeSet<'_>, index: usize) -> usize {
+        let constraints = self.placement.preferred.iter().filter(|rule| !rule.holds(nodes.get(index).node));
+        constraints.count() + self.broken_affinities(nodes, index).filter(|rule| rule.is_soft).count()
+    }
+
+    fn lack_of(&self, resource: &Resource) -> Rejection<'a> {
+        let mut wanted = self.revision.task.generic_reservations.iter();
+        wanted
+            .find(|it| matches!(resource, Resource::Units(kind) if it.is_kind(kind)))
+            .map_or(Rejection::Port, Rejection::Units)
     }
 
     fn room_for_replicas(&self, nodes: &NodeSet<'_>, index: usize) -> Result<u32, Rejection<'a>> {
@@ -76,33 +125,6 @@ impl<'a> TaskRequirements<'a> {
         match max.saturating_sub(nodes.service_tasks(index)) {
             0 => Err(Rejection::Replicas(max)),
             room => Ok(room),
-        }
-    }
-
-    /// Explains why none of these nodes can run another task of the group.
-    pub(super) fn explain(&self, nodes: &NodeSet<'_>, of: impl Iterator<Item = usize>) -> String {
-        let mut counts = RejectionCounts::default();
-        for index in of {
-            if let Err(rejection) = self.room(nodes, index) {
-                counts.add(rejection, || self.detail(rejection, nodes.get(index)));
-            }
-        }
-        counts.explanation()
-    }
-
-    fn detail(&self, rejection: Rejection<'_>, candidate: &Candidate<'_>) -> String {
-        let name = candidate.name();
-        match rejection {
-            Rejection::Unavailable => format!("{name} {}", unavailable_reason(candidate.node)),
-            Rejection::Cpus => {
-                format!("{name} has {} CPUs free, {} needed", cpus(candidate.cpus_free), cpus(self.nano_cpus))
-            }
-            Rejection::Memory => {
-                format!("{name} has {} MiB free, {} needed", mib(candidate.memory_free), mib(self.memory_bytes))
-            }
-            Rejection::Constraint(constraint) => format!("{name} does not satisfy {constraint}"),
-            Rejection::Port => format!("{name} has another task with this port"),
-            Rejection::Replicas(max) => format!("{name} has {max} already"),
         }
     }
 }
@@ -114,81 +136,4 @@ fn fitting(free: u64, need: u64) -> Option<u32> {
         Some(0) => None,
         Some(times) => Some(u32::try_from(times).unwrap_or(u32::MAX)),
     }
-}
-
-/// Returns why a node does not accept tasks.
-fn unavailable_reason(node: &Node) -> String {
-    let why = match (node.status.state, node.spec.availability) {
-        (NodeState::Down, _) => "is down",
-        (NodeState::Disconnected, _) => "is stopped",
-        (NodeState::Unknown, _) => "has not connected yet",
-        (NodeState::Ready, Availability::Drain) => "is drained",
-        (NodeState::Ready, Availability::Pause) => "is paused",
-        (NodeState::Ready, Availability::Active) => return format!("cannot start tasks: {}", node.description.trouble),
-    };
-    why.to_owned()
-}
-
-fn cpus(nano: u64) -> String {
-    let text = format!("{}.{:03}", nano / 1_000_000_000, nano % 1_000_000_000 / 1_000_000);
-    text.trim_end_matches('0').trim_end_matches('.').to_owned()
-}
-
-fn mib(bytes: u64) -> u64 {
-    bytes / (1024 * 1024)
-}
-
-/// The kinds of rejections. Each has the texts that an explanation shows before and after the
-/// number of nodes.
-const CLASSES: [(&str, &str); 5] = [
-    ("", " not available for new tasks"),
-    ("insufficient resources on ", ""),
-    ("scheduling constraints not satisfied on ", ""),
-    ("host-mode port already in use on ", ""),
-    ("max replicas per node limit reached on ", ""),
-];
-
-fn class(rejection: Rejection<'_>) -> usize {
-    match rejection {
-        Rejection::Unavailable => 0,
-        Rejection::Cpus | Rejection::Memory => 1,
-        Rejection::Constraint(_) => 2,
-        Rejection::Port => 3,
-        Rejection::Replicas(_) => 4,
-    }
-}
-
-/// Counts rejections by kind.
-#[derive(Debug, Default)]
-struct RejectionCounts {
-    counts: [usize; CLASSES.len()],
-    named: Vec<String>,
-}
-
-impl RejectionCounts {
-    fn add(&mut self, rejection: Rejection<'_>, detail: impl FnOnce() -> String) {
-        self.counts[class(rejection)] += 1;
-        if self.named.len() < NAMED_MAX {
-            self.named.push(detail());
-        }
-    }
-
-    /// Returns the explanation. The most frequent reason comes first, followed by some nodes with
-    /// their names.
-    fn explanation(self) -> String {
-        let total: usize = self.counts.iter().sum();
-        if total == 0 {
-            return "no suitable node (there are no nodes)".to_owned();
-        }
-        let mut classes: Vec<(usize, usize)> = self.counts.into_iter().enumerate().filter(|(_, n)| *n > 0).collect();
-        classes.sort_by_key(|&(_, count)| std::cmp::Reverse(count));
-        let counted: Vec<String> = classes.into_iter().map(|(class, count)| clause(CLASSES[class], count)).collect();
-        let more = total - self.named.len();
-        let rest = if more == 0 { String::new() } else { format!("; {more} more") };
-        format!("no suitable node ({}): {}{rest}", counted.join("; "), self.named.join("; "))
-    }
-}
-
-fn clause((before, after): (&str, &str), count: usize) -> String {
-    format!("{before}{count} node{}{after}", if count == 1 { "" } else { "s" })
 }

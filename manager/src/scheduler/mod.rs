@@ -8,8 +8,9 @@
 //! placed as a group. [`filter`] checks once how many tasks of the group fit on each node.
 //! [`spread`] sorts these nodes. Placing one task then takes logarithmic time in the number of
 //! nodes. [`node_set`] records the resources that the pass has already used, so that two groups do
-//! not use the same resources. Tasks of global services already have a node, and the scheduler only
-//! checks whether they fit.
+//! not use the same resources. Some tasks can run on one node only: tasks of global services,
+//! moves, and tasks whose slot has volumes. The scheduler only checks whether they fit. If a task
+//! has no node, [`preempt`] may make room for it, and [`explain`] says why it waits.
 //!
 //! **Invariants.**
 //! - No resource is reserved twice. A pass records the resources that it uses. `apply` refuses a
@@ -23,8 +24,8 @@
 //! failures in the old tasks of each slot.
 //!
 //! **Why does the scheduler prefer nodes with few tasks, and not nodes with much free memory and
-//! CPU?** Users know this rule from Docker Swarm, and can predict the result. The reservations
-//! still decide whether a task fits on a node.
+//! CPU?** The failure of one node then takes as few tasks of a service as possible. The
+//! reservations decide between nodes with equally many tasks of the service.
 //!
 //! **Why does the scheduler not wait for more tasks before a pass?** New tasks arrive anyway while
 //! the last proposal is being committed. The next pass places all of them together.
@@ -32,10 +33,12 @@
 //! **Read next**: `plan.rs`, then [`spread`].
 
 mod addresses;
+mod explain;
 mod failure;
 mod filter;
 mod node_set;
 mod plan;
+mod preempt;
 mod run;
 mod spread;
 #[cfg(test)]

@@ -4,12 +4,39 @@
 //! which is much less than a commit takes. So the scheduler needs no copy of this data between two
 //! passes, and no such copy can become wrong.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::{Node, NodeId, Protocol, ServiceId};
+use skep_proto::model::{GenericResource, Node, NodeId, Protocol, Revision, ServiceId};
 
 use super::filter::TaskRequirements;
 use crate::store::{NodeUsage, State};
+
+/// Something that a task reserves on its node.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Resource {
+    Cpus,
+    Memory,
+    /// A generic resource, by its kind in lower case.
+    Units(String),
+    /// A host port. A node has each port once.
+    Port(Protocol, u16),
+}
+
+impl Resource {
+    pub(super) fn units(wanted: &GenericResource) -> Self {
+        Self::Units(wanted.kind.to_ascii_lowercase())
+    }
+}
+
+/// Returns the resources that each task of a revision reserves, with their amounts.
+pub(super) fn demand(revision: &Revision) -> impl Iterator<Item = (Resource, u64)> {
+    let reserved = revision.task.reservations;
+    let usual = [(Resource::Cpus, reserved.nano_cpus), (Resource::Memory, reserved.memory_bytes)];
+    let units = revision.task.generic_reservations.iter().map(|it| (Resource::units(it), it.count));
+    let ports =
+        State::host_ports(&revision.ports).into_iter().map(|(protocol, port)| (Resource::Port(protocol, port), 1));
+    usual.into_iter().filter(|(_, amount)| *amount > 0).chain(units).chain(ports)
+}
 
 /// A node, and the resources that are still free on it in this pass.
 #[derive(Debug)]
@@ -34,8 +61,10 @@ pub(super) struct NodeSet<'a> {
     /// node.
     service: Option<ServiceId>,
     service_tasks: Vec<u32>,
-    /// Host ports that this pass has assigned.
-    ports: BTreeSet<(usize, Protocol, u16)>,
+    /// Host ports and generic resources that this pass has assigned, by node.
+    taken: BTreeMap<(usize, Resource), u64>,
+    /// The service and the node of each task that this pass has placed.
+    placed: Vec<(Option<ServiceId>, usize)>,
 }
 
 impl<'a> NodeSet<'a> {
@@ -43,7 +72,7 @@ impl<'a> NodeSet<'a> {
         let candidates: Vec<Candidate<'a>> =
             state.nodes_in_use().map(|(node, usage)| Candidate::new(node, usage)).collect();
         let service_tasks = vec![0; candidates.len()];
-        Self { state, candidates, service: None, service_tasks, ports: BTreeSet::new() }
+        Self { state, candidates, service: None, service_tasks, taken: BTreeMap::new(), placed: Vec::new() }
     }
 
     /// Selects the service of the next group, and finds out how many of its tasks should run on
@@ -90,20 +119,50 @@ impl<'a> NodeSet<'a> {
         self.service_tasks[index]
     }
 
-    /// Returns whether one of the ports is already used on the node.
-    pub(super) fn is_port_taken(&self, index: usize, ports: &[(Protocol, u16)]) -> bool {
-        let usage = self.candidates[index].usage;
-        ports.iter().any(|port| usage.host_ports.contains_key(port) || self.ports.contains(&(index, port.0, port.1)))
+    /// Returns the nodes on which this pass has placed tasks of a service.
+    pub(super) fn new_nodes_of(&self, service: ServiceId) -> BTreeSet<usize> {
+        self.placed.iter().filter(|(of, _)| *of == Some(service)).map(|(_, index)| *index).collect()
+    }
+
+    /// Returns how much of a resource is free on the node.
+    pub(super) fn free(&self, index: usize, resource: &Resource) -> u64 {
+        let Candidate { node, usage, cpus_free, memory_free, .. } = &self.candidates[index];
+        let before = match resource {
+            Resource::Cpus => return *cpus_free,
+            Resource::Memory => return *memory_free,
+            Resource::Units(kind) => {
+                node.description.units(kind).saturating_sub(usage.units.get(kind).copied().unwrap_or(0))
+            }
+            Resource::Port(protocol, port) => u64::from(!usage.host_ports.contains_key(&(*protocol, *port))),
+        };
+        before.saturating_sub(self.taken.get(&(index, resource.clone())).copied().unwrap_or(0))
+    }
+
+    /// Subtracts an amount from the free resources of the node.
+    pub(super) fn take(&mut self, index: usize, resource: &Resource, amount: u64) {
+        let candidate = &mut self.candidates[index];
+        match resource {
+            Resource::Cpus => candidate.cpus_free = candidate.cpus_free.saturating_sub(amount),
+            Resource::Memory => candidate.memory_free = candidate.memory_free.saturating_sub(amount),
+            Resource::Units(_) | Resource::Port(..) => {
+                *self.taken.entry((index, resource.clone())).or_default() += amount
+            }
+        }
+    }
+
+    /// Counts another task of the selected service on the node.
+    pub(super) fn count_task(&mut self, index: usize) {
+        self.candidates[index].active += 1;
+        self.service_tasks[index] += 1;
     }
 
     /// Places a task on the node, and subtracts its resources from the free ones.
     pub(super) fn place(&mut self, index: usize, need: &TaskRequirements<'_>) {
-        let candidate = &mut self.candidates[index];
-        candidate.cpus_free = candidate.cpus_free.saturating_sub(need.nano_cpus);
-        candidate.memory_free = candidate.memory_free.saturating_sub(need.memory_bytes);
-        candidate.active += 1;
-        self.service_tasks[index] += 1;
-        self.ports.extend(need.ports.iter().map(|&(protocol, port)| (index, protocol, port)));
+        self.take(index, &Resource::Cpus, need.nano_cpus);
+        self.take(index, &Resource::Memory, need.memory_bytes);
+        need.others.iter().for_each(|(resource, amount)| self.take(index, resource, *amount));
+        self.count_task(index);
+        self.placed.push((self.service, index));
     }
 }
 
@@ -118,6 +177,16 @@ impl<'a> Candidate<'a> {
             active: usage.active,
             usage,
         }
+    }
+
+    /// Returns whether a task of the service should run on the node, without this pass.
+    pub(super) fn has_task_of(&self, service: ServiceId) -> bool {
+        self.usage.by_service.contains_key(&service)
+    }
+
+    /// Returns whether a task on the node will soon give up its resources.
+    pub(super) fn has_stopping_tasks(&self) -> bool {
+        self.usage.holding > self.usage.active
     }
 
     /// Returns the name for messages: the hostname, or the id if the hostname is unknown.

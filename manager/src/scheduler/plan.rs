@@ -1,14 +1,17 @@
 //! Plans the placements of one scheduling pass.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::model::{Mode, Moment, Seed, Service, ServiceId, Task, TaskId};
+use skep_proto::model::{Moment, PlacementStatus, Seed, Service, ServiceId, Task, TaskId};
 
 use super::addresses::AddressBudget;
+use super::explain::explain;
 use super::failure::add_penalties;
 use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
+use super::preempt::Preemption;
 use super::spread::Spread;
 use crate::store::{Change, ChangedObjects, State, TaskPlacement, Transaction};
 
@@ -30,6 +33,10 @@ pub struct SchedulePlan {
     pub waiting: Vec<(TaskGroup, String)>,
     /// Whether the pass has checked every task. Otherwise another pass must follow.
     pub complete: bool,
+    /// The changes that stop tasks with a low priority.
+    pub preempted: Vec<Change>,
+    /// When another pass may place more tasks, even if nothing changes.
+    pub wake_at: Option<Moment>,
 }
 
 impl SchedulePlan {
@@ -40,15 +47,15 @@ impl SchedulePlan {
     }
 }
 
-/// Chooses nodes for the waiting tasks. Tasks of global services come first, because each of them
-/// can run on one particular node only. The other tasks get the remaining resources.
+/// Chooses nodes for the waiting tasks. Services with a higher priority come first. Within one
+/// priority, global services come first, because each of their tasks can run on one particular node
+/// only.
 #[must_use]
 pub fn plan(state: &State, now: Moment, seed: Seed) -> SchedulePlan {
-    let addresses = AddressBudget::default();
-    let mut pass =
-        PassBuilder { state, now, seed, nodes: NodeSet::new(state), addresses, plan: SchedulePlan::default() };
-    pass.plan.complete = pass.run(Mode::Global) && pass.run(Mode::Replicated { replicas: 0 });
-    pass.plan
+    let (nodes, addresses, preemption) = (NodeSet::new(state), AddressBudget::default(), Preemption::new(state));
+    let mut pass = PassBuilder { state, now, seed, nodes, addresses, preemption, plan: SchedulePlan::default() };
+    let complete = pass.run();
+    SchedulePlan { complete, preempted: pass.preemption.into_changes(), ..pass.plan }
 }
 
 struct PassBuilder<'a> {
@@ -57,71 +64,128 @@ struct PassBuilder<'a> {
     seed: Seed,
     nodes: NodeSet<'a>,
     addresses: AddressBudget,
+    preemption: Preemption<'a>,
     plan: SchedulePlan,
 }
 
+/// The tasks of one group that have found no node.
+#[derive(Debug, Default)]
+struct Unplaced {
+    /// Number of tasks that may run on any node.
+    free: usize,
+    /// For each task that can run on one node only: the index of this node.
+    bound: Vec<usize>,
+    /// Whether a task can run only on a node that was removed.
+    has_removed_node: bool,
+}
+
 impl<'a> PassBuilder<'a> {
-    /// Places the waiting tasks of all global or of all replicated services. Returns whether it has
-    /// checked all of them.
-    fn run(&mut self, kind: Mode) -> bool {
+    /// Places the waiting tasks of all services. Returns whether it has checked all of them.
+    fn run(&mut self) -> bool {
         let state = self.state;
-        for (group, tasks) in state.unassigned() {
-            let found = state.service(group.0).and_then(|service| Some((service, service.revisions.get(&group.1)?)));
-            let Some((service, revision)) = found.filter(|(service, _)| is_kind(service, kind)) else { continue };
+        let with_service = |(group, tasks): (TaskGroup, _)| Some((state.service(group.0)?, group, tasks));
+        let mut groups: Vec<_> = state.unassigned().filter_map(with_service).collect();
+        groups.sort_by_key(|(service, ..)| {
+            (Reverse(service.spec.task.placement.priority), !service.spec.mode.is_global())
+        });
+        let mut waits_for_neighbor = false;
+        for (service, group, tasks) in groups {
+            let Some(revision) = service.revisions.get(&group.1) else { continue };
             self.nodes.select_service(service.id);
-            let need = TaskRequirements::new(revision);
+            let need = TaskRequirements::new(state, service, revision, &self.nodes);
             let (waiting, placed_before) = (tasks.len(), self.plan.placed.len());
             let tasks = &*self.addresses.limit(state, revision, tasks);
-            let left = if kind == Mode::Global {
-                self.place_global(&need, tasks)
-            } else {
-                self.place_replicated(&need, tasks)
-            };
+            let left = self.place_group(service, &need, tasks);
             self.addresses.spend(revision, self.plan.placed.len() - placed_before);
-            let left = left.or_else(|| self.addresses.explain(state, revision).filter(|_| tasks.len() < waiting));
-            self.plan.waiting.extend(left.map(|reason| (group, reason)));
+            let reason = self.handle_unplaced(&need, left);
+            let reason = reason.or_else(|| self.addresses.explain(state, revision).filter(|_| tasks.len() < waiting));
+            if let Some(reason) = reason {
+                waits_for_neighbor |= need.neighbors.iter().any(|(rule, _)| !rule.is_anti);
+                self.plan.waiting.push((group, reason));
+            }
             if self.remaining() == 0 {
                 return false;
             }
         }
+        // This pass may have placed the neighbor for which an earlier group waits.
+        if waits_for_neighbor && !self.plan.placed.is_empty() {
+            self.wake_at(self.now);
+        }
         true
     }
 
-    /// Places the tasks of a global service if they fit on their nodes. Returns an explanation if
-    /// some of them do not fit.
-    fn place_global(&mut self, need: &TaskRequirements<'_>, tasks: &BTreeSet<TaskId>) -> Option<String> {
-        let mut left = Vec::new();
-        let state = self.state;
-        for task in tasks.iter().filter_map(|id| state.task(*id)) {
+    /// Places the tasks of one group. Tasks that can run on one node only come first.
+    fn place_group(&mut self, service: &Service, need: &TaskRequirements<'_>, tasks: &BTreeSet<TaskId>) -> Unplaced {
+        let (state, mut left, mut free) = (self.state, Unplaced::default(), Vec::new());
+        let may_be_bound = service.spec.mode.is_global() || service.placement_status != PlacementStatus::default();
+        let checked = if may_be_bound { usize::MAX } else { self.remaining() };
+        for task in tasks.iter().take(checked).filter_map(|id| state.task(*id)) {
             if self.remaining() == 0 {
                 break;
             }
-            match task.node.and_then(|node| self.nodes.find(node)) {
-                Some(index) if need.room(&self.nodes, index).is_ok() => self.place(need, task, index),
-                Some(index) => left.push(index),
-                None => {}
+            let binding =
+                may_be_bound.then(|| state.volume_binding(service, task)).flatten().filter(|it| it.holds(self.now));
+            if let Some(end) = binding.and_then(|binding| binding.ends_at) {
+                self.wake_at(end);
+            }
+            match task.node.or(binding.map(|binding| binding.node)).map(|node| self.nodes.find(node)) {
+                None => free.push(task),
+                Some(Some(index)) if need.room(&self.nodes, index).is_ok() => self.place(need, task, index),
+                // A move is optional, so it must not stop other tasks.
+                Some(Some(_)) if task.is_move => {}
+                Some(Some(index)) => left.bound.push(index),
+                Some(None) => left.has_removed_node = true,
             }
         }
-        (!left.is_empty()).then(|| need.explain(&self.nodes, left.into_iter()))
+        free.truncate(self.remaining());
+        left.free = self.place_anywhere(need, &free);
+        left
     }
 
-    /// Places tasks of a replicated service on suitable nodes. Returns an explanation if some tasks
-    /// find no node.
-    fn place_replicated(&mut self, need: &TaskRequirements<'_>, tasks: &BTreeSet<TaskId>) -> Option<String> {
-        let chosen: Vec<&Task> = tasks.iter().take(self.remaining()).filter_map(|id| self.state.task(*id)).collect();
+    /// Places tasks on the best suitable nodes. Returns how many of them have found no node.
+    fn place_anywhere(&mut self, need: &TaskRequirements<'_>, tasks: &[&Task]) -> usize {
+        if tasks.is_empty() {
+            return 0;
+        }
         let mut penalties = BTreeMap::new();
-        for task in chosen.iter().filter(|task| task.replaces.is_some()) {
+        for task in tasks.iter().filter(|task| task.replaces.is_some()) {
             add_penalties(self.state, task, self.now, &self.nodes, &mut penalties);
         }
         self.seed.draw();
         let mut spread = Spread::new(&self.nodes, need, &penalties, self.seed);
-        for task in chosen {
-            let Some(index) = spread.take(&self.nodes, need) else {
-                return Some(need.explain(&self.nodes, 0..self.nodes.len()));
-            };
+        for (placed, task) in tasks.iter().enumerate() {
+            let Some(index) = spread.take(&self.nodes, need) else { return tasks.len() - placed };
             self.place(need, task, index);
         }
-        None
+        0
+    }
+
+    /// Makes room for the tasks without a node if their priority allows it. Returns why they wait,
+    /// or `None` if there are none.
+    fn handle_unplaced(&mut self, need: &TaskRequirements<'_>, mut left: Unplaced) -> Option<String> {
+        if left.free == 0 && left.bound.is_empty() {
+            return left.has_removed_node.then(|| "no suitable node (the only possible node was removed)".to_owned());
+        }
+        let all = self.nodes.len();
+        // The explanation comes first, because it must not count the room that is reserved below.
+        let reason = match left.free {
+            0 => explain(need, &self.nodes, left.bound.iter().copied().collect::<BTreeSet<_>>().into_iter()),
+            _ => explain(need, &self.nodes, 0..all),
+        };
+        if need.priority == 0 {
+            return Some(reason);
+        }
+        left.bound.retain(|index| self.preemption.make_room(&mut self.nodes, need, 1, std::iter::once(*index)) == 0);
+        if left.free > 0 {
+            let first = usize::try_from(self.seed.draw() >> 96).unwrap_or(0).checked_rem(all).unwrap_or(0);
+            left.free -= self.preemption.make_room(&mut self.nodes, need, left.free, (first..all).chain(0..first));
+        }
+        let has_room_soon = left.free == 0 && left.bound.is_empty();
+        Some(if has_room_soon { "waits for other tasks to stop and free their resources".to_owned() } else { reason })
+    }
+
+    fn wake_at(&mut self, at: Moment) {
+        self.plan.wake_at = Some(self.plan.wake_at.map_or(at, |earlier| earlier.min(at)));
     }
 
     /// Returns how many more tasks this pass may place.
@@ -134,13 +198,6 @@ impl<'a> PassBuilder<'a> {
         let node = self.nodes.get(index).node.id;
         self.plan.placed.push(TaskPlacement { task: task.id, if_version: task.meta.version, node });
     }
-}
-
-fn is_kind(service: &Service, kind: Mode) -> bool {
-    matches!(
-        (service.spec.mode, kind),
-        (Mode::Global, Mode::Global) | (Mode::Replicated { .. }, Mode::Replicated { .. })
-    )
 }
 
 /// Maximum time between two passes, even if nothing changes. If the notification about a change is
@@ -162,7 +219,7 @@ pub struct Scheduler {
 pub struct SchedulePass {
     /// The reasons why tasks wait, if they have changed.
     pub reasons: Option<Vec<(TaskGroup, String)>>,
-    /// The transaction to propose, if any task was placed.
+    /// The transaction to propose, if any task was placed or preempted.
     pub transaction: Option<Transaction>,
     /// Maximum time until the next pass if nothing changes.
     pub wait: Duration,
@@ -177,15 +234,18 @@ impl Scheduler {
 
     /// Runs one pass.
     pub fn run_pass(&mut self, state: &State, now: Moment, seed: Seed) -> SchedulePass {
-        let SchedulePlan { placed, waiting, complete } = plan(state, now, seed);
+        let SchedulePlan { placed, waiting, complete, preempted, wake_at } = plan(state, now, seed);
+        let assign = (!placed.is_empty()).then_some(Change::Assign(placed));
+        let changes: Vec<Change> = assign.into_iter().chain(preempted).collect();
+        let wait = wake_at.map_or(FULL_SCAN_EVERY, |at| at.since(now).min(FULL_SCAN_EVERY));
         let changed = complete && waiting != self.reasons;
         if changed {
             self.reasons.clone_from(&waiting);
         }
         SchedulePass {
             reasons: changed.then_some(waiting),
-            transaction: SchedulePlan::transaction(placed, now),
-            wait: if complete { FULL_SCAN_EVERY } else { Duration::ZERO },
+            transaction: (!changes.is_empty()).then_some(Transaction { changes, at: now }),
+            wait: if complete { wait } else { Duration::ZERO },
         }
     }
 }

@@ -1,10 +1,15 @@
 //! Chooses a node for each task of a group. Each task goes to the node that is the best one at this
 //! moment, so the tasks are distributed evenly.
 //!
-//! The best node has the lowest penalty for recent failures of this spec version. If several nodes
-//! have the same penalty, the node with the fewest tasks of this service is the best one. If these
-//! numbers are equal too, it is the node with the fewest tasks of all services. Between equal
-//! nodes, the choice is random.
+//! The scheduler compares these properties of the nodes, and the first difference decides:
+//! 1. the lowest penalty for recent failures of this spec version,
+//! 2. the fewest violated soft constraints and soft affinities,
+//! 3. the fewest tasks of this service,
+//! 4. the smallest reserved share of CPU or memory, if the task reserves one of them,
+//! 5. the fewest tasks of all services.
+//!
+//! Between equal nodes, the choice is random. The strategy `binpack` skips rule 3 and reverses
+//! rules 4 and 5.
 //!
 //! The spread preferences of the user are more important than these rules. They divide the nodes
 //! into a tree by the values of their labels. At each level of the tree, the next task goes to the
@@ -15,7 +20,7 @@ use std::cmp::Reverse;
 use std::collections::binary_heap::PeekMut;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use skep_proto::model::{Seed, label_of};
+use skep_proto::model::{Seed, Strategy, label_of};
 
 use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
@@ -24,15 +29,42 @@ use super::node_set::NodeSet;
 /// The smallest value is the best node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct RankedNode {
-    penalty: u32,
-    service_tasks: u32,
-    active: u32,
+    penalty: u16,
+    misses: u16,
+    fill: Fill,
     tie: u32,
     node: u32,
     /// Number of tasks that still fit on the node. It is zero until the node becomes the best one
     /// for the first time, and is computed then. Most nodes never become the best one, so their
     /// constraints need no check.
     room: u32,
+}
+
+/// How full a node is, in one number that is quick to compare. From the highest bits to the lowest,
+/// it has the tasks of the service (24 bits), the reserved share (16 bits), and all tasks (24 bits).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Fill(u64);
+
+impl Fill {
+    /// Returns how full the node is after it has got `more` tasks of the group.
+    fn of(nodes: &NodeSet<'_>, need: &TaskRequirements<'_>, index: usize, more: u32) -> Self {
+        let (node, is_binpack) = (nodes.get(index), need.placement.strategy == Strategy::Binpack);
+        let count = |tasks: u32| u64::from(tasks + more).min((1 << 24) - 1);
+        // Tasks without reservations ignore the share. Otherwise, all of them would go to the one
+        // node with the fewest reservations.
+        let share = if is_binpack || need.nano_cpus > 0 || need.memory_bytes > 0 {
+            let has = &node.node.description.resources;
+            let left = |free: u64, each: u64| free.saturating_sub(each.saturating_mul(u64::from(more) + 1));
+            let share =
+                |has: u64, left: u64| has.saturating_sub(left).saturating_mul(1000).checked_div(has).unwrap_or(0);
+            share(has.nano_cpus, left(node.cpus_free, need.nano_cpus))
+                .max(share(has.memory_bytes, left(node.memory_free, need.memory_bytes)))
+        } else {
+            0
+        };
+        let load = (share << 24) | count(node.active);
+        Self(if is_binpack { !load } else { (count(nodes.service_tasks(index)) << 40) | load })
+    }
 }
 
 /// The nodes for the tasks of one group.
@@ -61,10 +93,11 @@ impl Spread {
     ) -> Self {
         let salt = seed.draw();
         let penalty = |index| if penalties.is_empty() { 0 } else { penalties.get(&index).copied().unwrap_or(0) };
+        let has_soft_rules = need.has_soft_rules();
         let ranked_node = |index| RankedNode {
-            penalty: penalty(index),
-            service_tasks: nodes.service_tasks(index),
-            active: nodes.get(index).active,
+            penalty: u16::try_from(penalty(index)).unwrap_or(u16::MAX),
+            misses: if has_soft_rules { u16::try_from(need.misses(nodes, index)).unwrap_or(u16::MAX) } else { 0 },
+            fill: Fill::of(nodes, need, index, 0),
             tie: tie(index, salt),
             node: u32::try_from(index).expect("there are fewer nodes than that"),
             room: 0,
@@ -94,7 +127,7 @@ fn build_tree(nodes: &NodeSet<'_>, keys: &[String], ranked_nodes: Vec<RankedNode
     }
     let (mut order, mut branches) = (Vec::new(), Vec::new());
     for ranked_nodes in values.into_values() {
-        let count = ranked_nodes.iter().map(|ranked_node| u64::from(ranked_node.service_tasks)).sum();
+        let count = ranked_nodes.iter().map(|ranked_node| u64::from(nodes.service_tasks(ranked_node.index()))).sum();
         order.push(Reverse((count, branches.len())));
         branches.push(build_tree(nodes, deeper, ranked_nodes));
     }
@@ -115,22 +148,24 @@ impl RankedNode {
 impl Branch {
     fn take(&mut self, nodes: &NodeSet<'_>, need: &TaskRequirements<'_>) -> Option<usize> {
         match self {
-            Self::Leaf(ranked_nodes) => take_best_node(ranked_nodes, |index| need.room(nodes, index).unwrap_or(0)),
+            Self::Leaf(ranked_nodes) => take_best_node(ranked_nodes, nodes, need),
             Self::Fork(order, branches) => take_branch(order, branches, nodes, need),
         }
     }
 }
 
 /// Returns the best node for one task. Removes nodes without room for another task from the heap.
-fn take_best_node(ranked_nodes: &mut BinaryHeap<Reverse<RankedNode>>, room: impl Fn(usize) -> u32) -> Option<usize> {
+fn take_best_node(
+    ranked_nodes: &mut BinaryHeap<Reverse<RankedNode>>,
+    nodes: &NodeSet<'_>,
+    need: &TaskRequirements<'_>,
+) -> Option<usize> {
     loop {
         let mut best = ranked_nodes.peek_mut()?;
         let index = best.0.index();
-        let left = if best.0.room == 0 { room(index) } else { best.0.room };
+        let left = if best.0.room == 0 { need.room(nodes, index).unwrap_or(0) } else { best.0.room };
         if left > 1 {
-            let ranked_node = &mut best.0;
-            (ranked_node.service_tasks, ranked_node.active, ranked_node.room) =
-                (ranked_node.service_tasks + 1, ranked_node.active + 1, left - 1);
+            best.0 = RankedNode { fill: Fill::of(nodes, need, index, 1), room: left - 1, ..best.0 };
         } else {
             PeekMut::pop(best);
         }

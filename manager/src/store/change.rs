@@ -206,12 +206,12 @@ pub enum Change {
     SetMoveStatus {
         /// The service.
         service: ServiceId,
-        /// Version of the service from which the change was computed.
+        /// Version of the service from which the change was computed. 0: any version.
         if_version: u64,
         /// The move.
         status: MoveStatus,
     },
-    /// Stops a task to make room for a task with a higher priority.
+    /// Stops a task to make room for a task with a higher priority. Skipped if the task has changed.
     PreemptTask {
         /// The task.
         task: TaskId,

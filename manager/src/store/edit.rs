@@ -57,6 +57,9 @@ impl State {
             self.host_ports.remove(&(protocol, port, service.id));
         }
         self.globals.remove(&service.id);
+        for name in service.spec.task.placement.avoided_services() {
+            self.avoided.remove(&(name.to_ascii_lowercase(), service.id));
+        }
         if !service.removing {
             self.names.remove(&service.spec.name.folded());
         }
@@ -66,6 +69,7 @@ impl State {
         let id = service.id;
         self.ports.extend(ingress_ports(&service).into_iter().map(|port| (port, id)));
         self.host_ports.extend(fixed_host_ports(&service).into_iter().map(|(protocol, port)| (protocol, port, id)));
+        self.avoided.extend(service.spec.task.placement.avoided_services().map(|name| (name.to_ascii_lowercase(), id)));
         if service.spec.mode.is_global() {
             self.globals.insert(id);
         }

@@ -16,6 +16,10 @@ pub struct NodeUsage {
     pub nano_cpus: u64,
     /// Memory reserved by assigned tasks that have not ended.
     pub memory_bytes: u64,
+    /// Generic resources reserved by assigned tasks that have not ended, by kind in lower case.
+    pub units: BTreeMap<String, u64>,
+    /// Number of assigned tasks that have not ended.
+    pub holding: u32,
     /// Number of assigned tasks that have not ended and should run (desired <= RUNNING).
     pub active: u32,
     /// Number of active tasks on this node for each service. The sum is `active`.
@@ -26,8 +30,15 @@ pub struct NodeUsage {
 }
 
 /// Resource usage of a node that has no tasks.
-pub(super) static IDLE: NodeUsage =
-    NodeUsage { nano_cpus: 0, memory_bytes: 0, active: 0, by_service: BTreeMap::new(), host_ports: BTreeMap::new() };
+pub(super) static IDLE: NodeUsage = NodeUsage {
+    nano_cpus: 0,
+    memory_bytes: 0,
+    units: BTreeMap::new(),
+    holding: 0,
+    active: 0,
+    by_service: BTreeMap::new(),
+    host_ports: BTreeMap::new(),
+};
 
 /// A node and its tasks. After the node is removed, the entry remains as long as a task refers to
 /// the node.
@@ -100,11 +111,21 @@ impl NodeUsage {
             let reserved = &revision.task.reservations;
             self.nano_cpus = self.nano_cpus.wrapping_add(reserved.nano_cpus);
             self.memory_bytes = self.memory_bytes.wrapping_add(reserved.memory_bytes);
+            self.holding += 1;
+            self.change_units(revision, u64::wrapping_add);
             host_ports(&revision.ports).for_each(|port| *self.host_ports.entry(port).or_default() += 1);
         }
         if footprint.active {
             self.active += 1;
             *self.by_service.entry(service).or_default() += 1;
+        }
+    }
+
+    fn change_units(&mut self, revision: &Revision, change: fn(u64, u64) -> u64) {
+        for reserved in &revision.task.generic_reservations {
+            let kind = reserved.kind.to_ascii_lowercase();
+            let count = change(self.units.remove(&kind).unwrap_or(0), reserved.count);
+            self.units.extend((count != 0).then_some((kind, count)));
         }
     }
 
@@ -114,6 +135,8 @@ impl NodeUsage {
             let reserved = &revision.task.reservations;
             self.nano_cpus = self.nano_cpus.wrapping_sub(reserved.nano_cpus);
             self.memory_bytes = self.memory_bytes.wrapping_sub(reserved.memory_bytes);
+            self.holding -= 1;
+            self.change_units(revision, u64::wrapping_sub);
             host_ports(&revision.ports).for_each(|port| count_down(&mut self.host_ports, port));
         }
         if footprint.active {

@@ -61,6 +61,7 @@ pub mod codec;
 mod edit;
 pub mod error;
 mod files;
+mod fit;
 #[cfg(test)]
 pub(crate) mod fixture;
 mod freeze;
@@ -85,6 +86,7 @@ pub use changed_objects::{ChangedObjects, Topics};
 pub use chunk::{StateBuildError, StateBuilder};
 pub use error::{FULL_DISK_RETRY, NetworkRefusal, ProposeError, Refusal};
 pub use files::{ContainerFiles, FileError};
+pub use fit::{Neighbor, VolumeBinding};
 pub use index::NodeUsage;
 pub use leader_state::{LeaderState, NodeCredentials, RotationProgress};
 pub use network_index::{NetworkIndex, NetworkMember, SharedFact, is_ready};

@@ -40,6 +40,8 @@ pub struct State {
     pub(super) host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
     /// Global services. They are marked as changed whenever a node is added or changes.
     pub(super) globals: BTreeSet<ServiceId>,
+    /// The lower-case names in hard anti-affinities, each with the service that has the rule.
+    pub(super) avoided: BTreeSet<(String, ServiceId)>,
     /// Tasks that wait for the scheduler, by service and spec version.
     pub(super) waiting: BTreeMap<(ServiceId, u64), BTreeSet<TaskId>>,
     /// Frozen states of unfinished snapshots and backups, the oldest first.

@@ -313,7 +313,7 @@ mod tests {
         }
     }
 
-    /// Weakness S2 of Docker Swarm.
+    /// Swarm weakness S2.
     #[test]
     fn constraint_is_read_checked_and_written_with_every_operator() {
         let table = [

@@ -8,7 +8,13 @@ use std::time::Duration;
 use super::constraint::{Constraint, architecture};
 use super::id::{NodeId, TaskId};
 use super::moment::Moment;
+use super::mount::{Mount, MountKind};
 use super::node::{Node, NodeDescription, Platform};
+use super::spec::TaskSpec;
+use super::template::{Piece, Placeholder, pieces};
+
+/// The types of filesystems whose data is not on the node.
+const REMOTE_FILESYSTEMS: [&str; 5] = ["nfs", "nfs4", "cifs", "smb3", "ceph"];
 
 /// Rules for the choice of nodes.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -129,6 +135,27 @@ impl Placement {
     }
 }
 
+impl TaskSpec {
+    /// Returns whether each slot has its own volume on a node, such as `data-{{.Task.Slot}}`.
+    #[must_use]
+    pub fn has_slot_volumes(&self) -> bool {
+        self.container.mounts.iter().any(is_slot_volume)
+    }
+}
+
+/// Returns whether all tasks of one slot use the same volume, and no other slot uses it. Every node
+/// can mount a volume on a file server, so such a volume does not count.
+fn is_slot_volume(mount: &Mount) -> bool {
+    let MountKind::Volume(options) = &mount.kind else { return false };
+    let is_remote = options.driver_options.get("type").is_some_and(|kind| REMOTE_FILESYSTEMS.contains(&kind.as_str()));
+    if is_remote || !mount.source.contains("{{") {
+        return false;
+    }
+    let name = pieces(&mount.source).unwrap_or_default();
+    let has = |placeholder| name.contains(&Piece::Value(placeholder));
+    has(Placeholder::TaskSlot) && !has(Placeholder::TaskId) && !has(Placeholder::TaskName)
+}
+
 impl Platform {
     /// Returns whether `other` is this platform. An empty part of this platform matches everything.
     fn includes(&self, other: &Self) -> bool {
@@ -190,7 +217,7 @@ impl NodeDescription {
 mod tests {
     use super::*;
 
-    /// Rule 51 of Docker Swarm.
+    /// Swarm rule 51.
     #[test]
     fn platform_matches_the_names_of_images_and_of_the_kernel() {
         let node = Platform { os: "linux".into(), architecture: "x86_64".into() };

@@ -37,6 +37,8 @@ pub enum Placeholder {
     TaskName,
     /// The task's slot: a number, or the node's id for a global service.
     TaskSlot,
+    /// The number of the task's slot minus one. Zero for a global service.
+    TaskIndex,
 }
 
 /// The values of all placeholders for one task.
@@ -86,6 +88,7 @@ impl TaskValues<'_> {
             Placeholder::TaskId => self.task.to_string(),
             Placeholder::TaskName => format!("{}.{}.{}", self.service_name, slot(), self.task),
             Placeholder::TaskSlot => slot(),
+            Placeholder::TaskIndex => self.slot.saturating_sub(1).to_string(),
         }
     }
 }
@@ -94,7 +97,7 @@ impl TaskValues<'_> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "expand {text:?}: known placeholders are {{{{.Service.ID}}}}, .Service.Name, .Service.Labels.NAME, .Node.ID, .Node.Hostname, \
-     .Task.ID, .Task.Name and .Task.Slot, and each ends with }}}}; for a literal {{{{ write {{{{\"{{{{\"}}}}"
+     .Task.ID, .Task.Name, .Task.Slot and .Task.Index, and each ends with }}}}; for a literal {{{{ write {{{{\"{{{{\"}}}}"
 )]
 pub struct TemplateError {
     /// The whole text.
@@ -173,6 +176,7 @@ pub(super) fn placeholder(name: &str) -> Option<Placeholder> {
         ".Task.ID" => Placeholder::TaskId,
         ".Task.Name" => Placeholder::TaskName,
         ".Task.Slot" => Placeholder::TaskSlot,
+        ".Task.Index" => Placeholder::TaskIndex,
         _ => Placeholder::ServiceLabel(label(name)?),
     })
 }

@@ -50,7 +50,6 @@ pub(crate) fn replicas(running: u64, desired: u64, max_per_node: u64) -> String 
     }
 }
 
-#[cfg_attr(not(test), expect(dead_code, reason = "jobs: the daemon has no such mode yet"))]
 /// Returns the text for the column `Replicas` of a job: `2/3 (5/10 completed)`.
 pub(crate) fn job_replicas(running: u64, desired: u64, completed: u64, total: u64) -> String {
     format!("{running}/{desired} ({completed}/{total} completed)")

@@ -5,7 +5,9 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use skep_proto::pb;
 
+use super::job::runs;
 use super::pretty::pretty;
+use super::rebalance;
 use super::{create, list, logs, scale, tasks, update};
 use crate::cli::connect::Daemon;
 use crate::cli::error::{all, split_results};
@@ -33,11 +35,17 @@ pub(crate) enum ServiceCommand {
     Ls(list::ServicesFlags),
     /// List the tasks of one or more services
     Ps(tasks::ServiceTasksFlags),
+    /// Move tasks to emptier nodes, each before its old task stops
+    Rebalance(rebalance::RebalanceFlags),
     /// Remove one or more services
     #[command(visible_alias = "remove")]
     Rm(ServiceRemoveFlags),
     /// Return a service to an earlier version
     Rollback(super::rollback::RollbackFlags),
+    /// Start a run of a job now
+    Run(runs::JobRunFlags),
+    /// List the runs of a job
+    Runs(runs::JobRunsFlags),
     /// Scale one or multiple replicated services
     Scale(scale::ScaleFlags),
     /// Update a service
@@ -77,6 +85,9 @@ pub(crate) async fn run(daemon: &Daemon, command: ServiceCommand) -> anyhow::Res
         ServiceCommand::Logs(flags) => logs::run(daemon, &flags).await,
         ServiceCommand::Ls(flags) => list::run(daemon, &flags).await,
         ServiceCommand::Ps(flags) => tasks::run_for_services(daemon, flags).await,
+        ServiceCommand::Rebalance(flags) => rebalance::run(daemon, &flags).await,
+        ServiceCommand::Run(flags) => runs::start(daemon, &flags).await,
+        ServiceCommand::Runs(flags) => runs::list(daemon, &flags).await,
         ServiceCommand::Rm(flags) => remove(daemon, &flags).await,
         ServiceCommand::Rollback(flags) => super::rollback::run(daemon, &flags).await,
         ServiceCommand::Scale(flags) => scale::run(daemon, &flags).await,

@@ -47,6 +47,8 @@ pub(crate) struct CreateFlags {
     /// Placement preferences, such as spread=node.labels.zone
     #[arg(long, value_name = "PREFERENCE")]
     placement_pref: Vec<String>,
+    #[command(flatten)]
+    placement: super::placement::PlacementLists,
     /// Publish a port, such as 8080:80
     #[arg(short, long, value_name = "PORT")]
     publish: Vec<String>,
@@ -94,6 +96,8 @@ struct ContainerFlags {
 enum ModeArg {
     Replicated,
     Global,
+    ReplicatedJob,
+    GlobalJob,
 }
 
 /// Data from the client's machine that is needed to create the spec.
@@ -120,6 +124,8 @@ impl CreateFlags {
             mode: match self.mode {
                 ModeArg::Replicated => Mode::Replicated { replicas: 1 },
                 ModeArg::Global => Mode::Global,
+                ModeArg::ReplicatedJob => self.settings.replicated_job(),
+                ModeArg::GlobalJob => Mode::GlobalJob,
             },
             ports: self.publish.iter().map(|text| ports(text)).collect::<anyhow::Result<Vec<_>>>()?.concat(),
             job: JobSettings::default(),
@@ -136,6 +142,7 @@ impl CreateFlags {
             self.constraint.iter().map(|text| constraint(text)).collect::<Result<_, _>>()?;
         spec.task.placement.spread =
             self.placement_pref.iter().map(|text| preference(text)).collect::<Result<_, _>>()?;
+        self.placement.apply(&mut spec.task)?;
         // Variables on the command line come after those in the env files, because the last value
         // of a variable counts.
         let given = [context.file_variables, self.container.env.clone()].concat();

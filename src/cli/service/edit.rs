@@ -42,6 +42,7 @@ impl ListEdits {
         edit_variables(&mut spec.task.container.env, &self.env_rm, &self.env_add, lookup)?;
         let constraints = &mut spec.task.placement.constraints;
         edit(constraints, &read(&self.constraint_rm, constraint)?, read(&self.constraint_add, constraint)?);
+        self.placement.apply(&mut spec.task)?;
         let spread = &mut spec.task.placement.spread;
         edit(spread, &read(&self.placement_pref_rm, preference)?, read(&self.placement_pref_add, preference)?);
         let container = &mut spec.task.container;
@@ -71,6 +72,7 @@ impl ListEdits {
             .for_each(|text| add("placement preference", text));
         absent(&self.host_rm, host, &container.hosts)?.for_each(|text| add("host entry", text));
         absent(&self.dns_rm, name_server, &container.dns)?.for_each(|text| add("name server", text));
+        missing.extend(self.placement.apply(&mut spec.task.clone())?);
         let gone = read(&self.publish_rm, PortRemoval::read)?;
         let unknown = gone.iter().filter(|gone| !spec.ports.iter().any(|port| gone.covers(port)));
         missing.extend(unknown.map(|gone| gone.not_found_message(&spec.ports)));

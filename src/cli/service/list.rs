@@ -11,7 +11,7 @@ use crate::cli::format::filter::Filters;
 use crate::cli::format::table::{Column, Listing};
 use crate::cli::format::template::Row;
 use crate::cli::format::units::{natural_cmp, short_id};
-use crate::cli::format::words::{PortWords, ports, replicas};
+use crate::cli::format::words::{PortWords, job_replicas, ports, replicas};
 use crate::cli::json::spec::ports_with_mode;
 use crate::cli::list::{ListFlags, collect};
 use crate::cli::service;
@@ -41,7 +41,7 @@ const COLUMNS: [Column; 6] = [
 /// If a flag is invalid or the daemon returns an error.
 pub(super) async fn run(daemon: &Daemon, flags: &ServicesFlags) -> anyhow::Result<Exit> {
     let mut filters = flags.list.filters(&FILTERS)?;
-    filters.expect_words("mode", &["replicated", "global"])?;
+    filters.expect_words("mode", &["replicated", "global", "replicated-job", "global-job"])?;
     let stream = daemon.control().list_services(pb::ListServicesRequest { refs: Vec::new() }).await?.into_inner();
     flags.list.show(&listing(&collect(stream).await?, &filters))?;
     Ok(Exit::Done)
@@ -70,16 +70,25 @@ fn row(entry: &pb::ServiceEntry, service: &pb::Service) -> Row {
         "ID": short_id(&service::id(service)),
         "Name": service::name(service),
         "Mode": mode(service),
-        "Replicas": replicas(entry.running.into(), entry.desired.into(), max.into()),
+        "Replicas": job_column(entry, service).unwrap_or_else(|| replicas(entry.running.into(), entry.desired.into(), max.into())),
         "Image": without_digest(image),
         "Ports": ports(&public),
     }))
+}
+
+/// Returns the column `Replicas` of a job, which describes its newest run.
+fn job_column(entry: &pb::ServiceEntry, service: &pb::Service) -> Option<String> {
+    let Some(run) = service.job_status.as_ref()?.runs.last() else { return Some("0/0 (no run yet)".to_owned()) };
+    let text = job_replicas(entry.running.into(), entry.desired.into(), entry.completed.into(), run.total.into());
+    Some(if run.state() == pb::RunState::Failed { text.replace(')', ", failed)") } else { text })
 }
 
 /// Returns the name of a service's mode.
 pub(crate) fn mode(service: &pb::Service) -> &'static str {
     match service.spec.as_ref().and_then(|spec| spec.mode) {
         Some(pb::service_spec::Mode::Global(_)) => "global",
+        Some(pb::service_spec::Mode::ReplicatedJob(_)) => "replicated-job",
+        Some(pb::service_spec::Mode::GlobalJob(_)) => "global-job",
         _ => "replicated",
     }
 }

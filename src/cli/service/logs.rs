@@ -208,6 +208,7 @@ fn widest_slot(reply: &pb::ServiceReply) -> usize {
     let mode = reply.service.as_ref().and_then(|service| service.spec.as_ref()).and_then(|spec| spec.mode);
     match mode {
         Some(pb::service_spec::Mode::Replicated(pb::Replicated { replicas })) => replicas.to_string().len(),
+        Some(pb::service_spec::Mode::ReplicatedJob(job)) => job.total_completions.to_string().len(),
         _ => 0,
     }
 }

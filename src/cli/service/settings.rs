@@ -10,6 +10,8 @@ use skep_proto::model::{
     ContainerSpec, MinAvailable, Mode, OnDisconnect, Resources, RestartCondition, RestartPolicy, ServiceSpec,
 };
 
+use super::job::flags::JobFlags;
+use super::placement::PlacementSettings;
 use crate::cli::error::usage;
 use crate::cli::flags::words::words;
 use crate::cli::format::units::{parse_cpus, parse_duration, parse_size};
@@ -25,6 +27,10 @@ pub(crate) struct ServiceSettings {
     replicas_max_per_node: Option<u32>,
     #[command(flatten)]
     container: ContainerSettings,
+    #[command(flatten)]
+    job: JobFlags,
+    #[command(flatten)]
+    placement: PlacementSettings,
     #[command(flatten)]
     resources: ResourceSettings,
     #[command(flatten)]
@@ -116,6 +122,11 @@ enum ConditionArg {
 }
 
 impl ServiceSettings {
+    /// Returns the mode of a new replicated job.
+    pub(super) fn replicated_job(&self) -> Mode {
+        self.job.replicated_job(self.replicas)
+    }
+
     /// Writes the values of the given flags into the spec.
     ///
     /// # Errors
@@ -135,6 +146,8 @@ impl ServiceSettings {
         }
         self.container.apply(&mut spec.task.container)?;
         self.resources.apply(&mut spec.task.limits, &mut spec.task.reservations);
+        self.job.apply(spec)?;
+        self.placement.apply(&mut spec.task.placement);
         self.restart.apply(&mut spec.task.restart);
         self.rollout.apply(spec);
         self.autoscale.apply(spec, self.replicas.is_some())?;

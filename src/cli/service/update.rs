@@ -83,6 +83,8 @@ pub(crate) struct ListEdits {
     /// Remove a placement preference
     #[arg(long, value_name = "PREFERENCE")]
     pub(super) placement_pref_rm: Vec<String>,
+    #[command(flatten)]
+    pub(super) placement: super::placement::PlacementEdits,
     /// Add or update a published port
     #[arg(long, value_name = "PORT")]
     pub(super) publish_add: Vec<String>,

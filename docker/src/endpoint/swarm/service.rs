@@ -148,7 +148,9 @@ async fn update(mut call: Call) -> Answer {
         };
         match written {
             Ok(reply) => {
-                return Ok(Reply::json(&json!({"Warnings": or_null([unpinned, reply.into_inner().warnings].concat())})));
+                return Ok(Reply::json(
+                    &json!({"Warnings": or_null([unpinned, reply.into_inner().warnings].concat())}),
+                ));
             }
             Err(status) if status.code() == Code::Aborted => stored = get(&daemon, &id).await?,
             Err(status) => return Err(write_error(status)),

@@ -194,6 +194,14 @@ impl Control for ControlService {
         Ok(Response::new(self.read_logs(self.authorize(request)?)?))
     }
 
+    async fn run_job(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::RunJobReply> {
+        Ok(Response::new(self.begin_run(&self.authorize(request)?.r#ref).await?))
+    }
+
+    async fn rebalance_service(&self, request: Request<pb::RebalanceRequest>) -> RpcResult<pb::RebalanceReply> {
+        Ok(Response::new(self.rebalance(&self.authorize(request)?).await?))
+    }
+
     async fn list_tasks(&self, request: Request<pb::ListTasksRequest>) -> RpcResult<Self::ListTasksStream> {
         Ok(Response::new(self.tasks(&self.authorize(request)?)?))
     }

@@ -11,6 +11,7 @@ pub mod control;
 mod lock;
 mod node;
 mod object;
+mod placement;
 #[expect(clippy::module_inception, reason = "the folder of the RPCs and the object have the same name")]
 mod rollout;
 mod service;

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::control::{ControlService, ReplyStream, stream_entries};
 use crate::api::login::login_change;
-use crate::api::service_progress::{count_tasks, service_progress, warnings};
+use crate::api::service_progress::{JobCount, count_tasks, service_progress, warnings};
 use crate::api::{ApiError, lookup, network, validate};
 use crate::store::{Change, LeaderState, State, Store, Transaction};
 use crate::sys;
@@ -123,6 +123,15 @@ impl ControlService {
 
 fn entry(state: &State, _: &LeaderState, id: ServiceId) -> Option<pb::ServiceEntry> {
     let service = state.service(id)?;
+    if let Some(job) = JobCount::of(state, service) {
+        let service = Some(pb::Service { job_status: Some((&job.status).into()), ..without_old_revisions(service) });
+        return Some(pb::ServiceEntry {
+            service,
+            running: job.running,
+            desired: job.desired,
+            completed: job.completed(),
+        });
+    }
     let count = count_tasks(state, service);
     Some(pb::ServiceEntry {
         service: Some(without_old_revisions(service)),

@@ -8,6 +8,7 @@ use tonic::Status;
 
 use super::control::{ControlService, LogSelection, PAGE_MAX, ReplyStream, stream_entries};
 use crate::api::single_writer::wait_reason;
+use crate::api::waiting::placement_reason;
 use crate::api::{ApiError, lookup, rollout};
 use crate::store::{LeaderState, State};
 
@@ -120,8 +121,12 @@ fn with_newest_status(state: &State, task: &Task, leader_state: &LeaderState) ->
     let node = task.node.and_then(|node| state.node(node));
     let mut status = pb::TaskStatus::from(leader_state.status(task));
     let on_its_way = task.desired.is_live() && task.status.state < TaskState::Running;
+    if status.error.is_empty() {
+        status.error = placement_reason(state, task).unwrap_or_default();
+    }
     if on_its_way && status.error.is_empty() {
-        let trouble = node.map(|node| node.description.trouble.as_str());
+        let trouble =
+            node.filter(|_| task.status.state > TaskState::Pending).map(|node| node.description.trouble.as_str());
         let waiting = || leader_state.waiting(task.service, task.spec_version).unwrap_or_default();
         status.error = trouble.unwrap_or_else(waiting).to_owned();
     }

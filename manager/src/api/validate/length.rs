@@ -91,7 +91,7 @@ fn longest(text: &str, spec: &ServiceSpec, hostname_len: usize) -> Result<usize,
         Piece::Value(Placeholder::NodeOs) => "linux".len(),
         Piece::Value(Placeholder::NodeArchitecture) => "aarch64".len(),
         Piece::Value(Placeholder::TaskName) => name + slot + ID_LEN + 2,
-        Piece::Value(Placeholder::TaskSlot) => slot,
+        Piece::Value(Placeholder::TaskSlot | Placeholder::TaskIndex) => slot,
     };
     Ok(pieces(text)?.into_iter().map(length).sum())
 }

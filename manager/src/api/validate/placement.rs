@@ -12,6 +12,10 @@ use crate::limits::{NAME_BYTES_MAX, PLACEMENT_MAX};
 /// each node.
 const LIST_MAX: usize = 1_000;
 
+/// Maximum number of slots with their own volumes. The service object lists their nodes, and it
+/// must fit into one message.
+const VOLUME_SLOTS_MAX: u32 = 10_000;
+
 /// Checks all settings that decide where and when the tasks of a service run.
 pub(super) fn check(spec: &ServiceSpec) -> Result<(), Invalid> {
     rules(&spec.task.placement)?;
@@ -75,6 +79,11 @@ fn contradiction(spec: &ServiceSpec) -> Option<(&'static str, &'static str)> {
     let is_repeated =
         |index: usize| rules[..index].iter().any(|rule| rule.service.eq_ignore_ascii_case(&rules[index].service));
     let (rebalances, is_binpack) = (placement.rebalance_every.is_some(), placement.strategy == Strategy::Binpack);
+    let has_volumes = spec.task.has_slot_volumes();
+    let slots = match mode {
+        Mode::Replicated { replicas: slots } | Mode::ReplicatedJob { total_completions: slots, .. } => slots,
+        Mode::Global | Mode::GlobalJob => 0,
+    };
     let table = [
         (
             !mode.is_job() && *job != JobSettings::default(),
@@ -113,6 +122,12 @@ fn contradiction(spec: &ServiceSpec) -> Option<(&'static str, &'static str)> {
             rebalances && (!matches!(mode, Mode::Replicated { .. }) || is_binpack || spec.task.is_single_writer()),
             "automatic rebalancing",
             "it needs a replicated service that spreads its tasks and may run a task beside its replacement",
+        ),
+        (rebalances && has_volumes, "automatic rebalancing", "each task stays on the node that has its volumes"),
+        (
+            has_volumes && slots > VOLUME_SLOTS_MAX,
+            "a volume for each slot",
+            "a service with such volumes can have at most 10,000 slots",
         ),
     ];
     table.into_iter().find(|(applies, ..)| *applies).map(|(_, setting, rule)| (setting, rule))
@@ -153,7 +168,7 @@ mod tests {
         }
     }
 
-    /// Weakness S8 of Docker Swarm.
+    /// Swarm weakness S8.
     #[test]
     fn invalid_generic_reservations_are_refused() {
         let gpu = |count| GenericResource::counted("gpu", count);

@@ -41,7 +41,7 @@ fn on_node(world: &World, node: u32) -> usize {
     world.state.tasks_on(node_id(node)).filter(|task| task.is_live() && task.holds_resources()).count()
 }
 
-/// Swarm rule 29, weakness O13.
+/// Swarm rules 29 and 31, weakness O13.
 #[test]
 fn task_on_a_drained_node_stops_after_its_replacement_runs() {
     let (mut world, service) = World::up(2, replicated(1));

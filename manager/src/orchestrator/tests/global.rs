@@ -10,6 +10,7 @@ fn nodes(world: &World, service: ServiceId) -> Vec<NodeId> {
     nodes
 }
 
+/// Swarm rule 53.
 #[test]
 fn global_service_has_one_task_on_every_eligible_node() {
     let mut spec = spec(Mode::Global);
@@ -19,6 +20,7 @@ fn global_service_has_one_task_on_every_eligible_node() {
     assert!(world.plan_once(service).transactions.is_empty());
 }
 
+/// Swarm rule 53.
 #[test]
 fn drained_node_has_no_global_task_until_it_is_active_again() {
     let (mut world, service) = World::up(2, spec(Mode::Global));
@@ -30,6 +32,7 @@ fn drained_node_has_no_global_task_until_it_is_active_again() {
     assert_eq!(nodes(&world, service), [node_id(1), node_id(2)]);
 }
 
+/// Swarm rules 31 and 53.
 #[test]
 fn paused_node_does_not_get_a_new_global_task() {
     let (mut world, service) = World::up(1, spec(Mode::Global));
@@ -45,6 +48,7 @@ fn paused_node_does_not_get_a_new_global_task() {
     assert_eq!(nodes(&world, service), [node_id(1)]);
 }
 
+/// Swarm rule 34.
 #[test]
 fn node_that_comes_back_keeps_its_global_task() {
     let (mut world, service) = World::up(2, spec(Mode::Global));

@@ -5,9 +5,11 @@ mod backoff;
 mod drain;
 mod failure;
 mod global;
+mod job;
 mod node;
 mod places;
 mod property;
+mod rebalance;
 mod replicated;
 mod restart;
 mod rollback;
@@ -15,6 +17,7 @@ mod run;
 mod single;
 mod trial;
 mod update;
+mod volumes;
 
 use skep_proto::model::{DesiredState, ServiceId, ServiceSpec, Slot, Task, TaskState};
 

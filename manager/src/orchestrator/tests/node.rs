@@ -26,6 +26,7 @@ fn new_task_starts_after_the_stop_grace_period_if_the_old_task_does_not_report_i
     assert_eq!(world.head(service, 1).desired, DesiredState::Running);
 }
 
+/// Swarm rule 31.
 #[test]
 fn tasks_on_a_paused_node_continue_to_run() {
     let (mut world, service) = World::up(1, never_restarted());
@@ -33,6 +34,7 @@ fn tasks_on_a_paused_node_continue_to_run() {
     assert!(world.plan_once(service).transactions.is_empty());
 }
 
+/// Swarm rule 32.
 #[test]
 fn tasks_on_a_node_with_unknown_state_continue_to_run() {
     let (mut world, service) = World::up(2, never_restarted());
@@ -40,7 +42,7 @@ fn tasks_on_a_node_with_unknown_state_continue_to_run() {
     assert!(world.plan_once(service).transactions.is_empty());
 }
 
-/// Swarm rule 29.
+/// Swarm rules 29 and 33.
 #[test]
 fn task_of_a_lost_node_is_kept_until_its_replacement_runs() {
     let (mut world, service) = World::up(2, never_restarted());
@@ -121,6 +123,7 @@ fn second_replacement_is_created_if_the_node_of_the_first_replacement_also_goes_
     assert_eq!((first, wanted), (Some(node_id(1)), vec![Some(node_id(3))]));
 }
 
+/// Swarm rule 36.
 #[test]
 fn tasks_of_a_removed_node_are_replaced_without_delay() {
     let (mut world, service) = World::up(2, never_restarted());
@@ -129,7 +132,7 @@ fn tasks_of_a_removed_node_are_replaced_without_delay() {
     assert_eq!(world.running(service)[0].node, Some(node_id(2)));
 }
 
-/// Swarm rule 5.
+/// Swarm rules 5 and 33.
 #[test]
 fn tasks_are_marked_as_orphaned_after_their_node_was_down_for_a_day() {
     let (mut world, service) = World::up(1, never_restarted());
@@ -142,7 +145,7 @@ fn tasks_are_marked_as_orphaned_after_their_node_was_down_for_a_day() {
     assert!(world.running(service).is_empty());
 }
 
-/// Swarm rule 3.
+/// Swarm rules 3, 38 and 39.
 #[test]
 fn task_is_replaced_if_its_node_no_longer_satisfies_the_constraints() {
     let mut spec = never_restarted();

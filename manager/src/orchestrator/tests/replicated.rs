@@ -16,6 +16,7 @@ fn slots_of_a_replicated_service_are_numbered_from_one() {
     assert_eq!(world.running(service).len(), 3);
 }
 
+/// Swarm rule 52.
 #[test]
 fn service_has_no_tasks_before_its_ports_are_allocated() {
     let mut spec = replicated(2);

@@ -24,6 +24,7 @@ fn explanation(mut world: World, spec: ServiceSpec) -> String {
     plan.waiting.into_iter().next().unwrap().1
 }
 
+/// Swarm rule 49.
 #[test]
 fn waiting_task_shows_why_each_node_is_unsuitable() {
     let mut paused = World::new(1);
@@ -37,34 +38,43 @@ fn waiting_task_shows_why_each_node_is_unsuitable() {
     host.task.placement.max_replicas_per_node = Some(0);
     let table = [
         (World::new(0), replicated(1), "no suitable node (there are no nodes)"),
-        (paused, replicated(1), "no suitable node (1 node not available for new tasks): n1 is paused"),
+        (
+            paused,
+            replicated(1),
+            "no suitable node (1 node not available for new tasks): n1 is paused; make a node available",
+        ),
         (
             full,
             replicated(1),
-            "no suitable node (1 node not available for new tasks): n1 cannot start tasks: its disk is full",
+            "no suitable node (1 node not available for new tasks): n1 cannot start tasks: its disk is full; make a node available",
         ),
         (
             World::new(2),
             cpus(5),
-            "no suitable node (insufficient resources on 2 nodes): n1 has 4 CPUs free, 5 needed; n2 has 4 CPUs free, 5 needed",
+            "no suitable node (insufficient resources on 2 nodes): n1 has 4 CPUs free, 5 needed; n2 has 4 CPUs free, 5 needed; reserve less or free resources",
         ),
         (
             World::new(1),
             memory,
-            "no suitable node (insufficient resources on 1 node): n1 has 8192 MiB free, 9216 needed",
+            "no suitable node (insufficient resources on 1 node): n1 has 8192 MiB free, 9216 needed; reserve less or free resources",
         ),
         (
             World::new(1),
             constrained("node.hostname", "n9"),
-            "no suitable node (scheduling constraints not satisfied on 1 node): n1 does not satisfy node.hostname==n9",
+            "no suitable node (scheduling constraints not satisfied on 1 node): n1 does not satisfy node.hostname==n9; change the constraints or the labels of a node",
         ),
-        (World::new(1), host, "no suitable node (max replicas per node limit reached on 1 node): n1 has 0 already"),
+        (
+            World::new(1),
+            host,
+            "no suitable node (max replicas per node limit reached on 1 node): n1 has 0 already; raise the limit or add a node",
+        ),
     ];
     for (world, spec, expected) in table {
         assert_eq!(explanation(world, spec), expected);
     }
 }
 
+/// Swarm rule 49, weakness S11.
 #[test]
 fn explanation_of_a_waiting_task_starts_with_the_most_frequent_reason() {
     let mut world = World::new(6);
@@ -74,8 +84,9 @@ fn explanation_of_a_waiting_task_starts_with_the_most_frequent_reason() {
     let text = explanation(world, spec);
     assert_eq!(
         text,
-        "no suitable node (scheduling constraints not satisfied on 5 nodes; 1 node not available for new tasks): n1 is \
-         down; n2 does not satisfy node.labels.disk==ssd; n3 does not satisfy node.labels.disk==ssd; 3 more"
+        "no suitable node (scheduling constraints not satisfied on 5 nodes; 1 node not available for new tasks): n2 \
+         does not satisfy node.labels.disk==ssd; n3 does not satisfy node.labels.disk==ssd; n4 does not satisfy \
+         node.labels.disk==ssd; 2 more; n1 is down; change the constraints or the labels of a node, or make a node available"
     );
 }
 
@@ -89,6 +100,7 @@ fn scheduler_does_not_reserve_a_resource_twice() {
     assert!(world.schedule().placed.is_empty());
 }
 
+/// Swarm rule 48.
 #[test]
 fn tasks_with_the_same_host_port_run_on_different_nodes() {
     let mut world = World::new(2);
@@ -104,6 +116,7 @@ fn tasks_with_the_same_host_port_run_on_different_nodes() {
     assert!(plan.waiting[0].1.contains("host-mode port already in use on 2 nodes"), "{}", plan.waiting[0].1);
 }
 
+/// Swarm rule 47.
 #[test]
 fn max_replicas_per_node_includes_tasks_of_earlier_scheduling_passes() {
     let mut world = World::new(2);
@@ -116,6 +129,7 @@ fn max_replicas_per_node_includes_tasks_of_earlier_scheduling_passes() {
     assert_eq!(world.schedule().placed.len(), 1);
 }
 
+/// Swarm rule 50.
 #[test]
 fn global_task_waits_if_it_does_not_fit_on_its_node() {
     let mut world = World::new(3);

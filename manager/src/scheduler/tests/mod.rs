@@ -2,6 +2,7 @@
 
 mod filter;
 mod property;
+mod rules;
 mod run;
 mod spread;
 
@@ -35,6 +36,9 @@ impl World {
         let plan = plan(&self.state, self.now, seed);
         if let Some(transaction) = SchedulePlan::transaction(plan.placed.clone(), self.now) {
             self.commit(&[transaction]);
+        }
+        if !plan.preempted.is_empty() {
+            self.apply(plan.preempted.clone());
         }
         plan
     }

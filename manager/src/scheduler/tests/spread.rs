@@ -28,6 +28,7 @@ fn by_zone() -> ServiceSpec {
     spec
 }
 
+/// Swarm rule 42.
 #[test]
 fn scheduler_prefers_nodes_with_fewer_tasks_of_the_service() {
     let mut world = World::new(3);
@@ -65,6 +66,7 @@ fn scheduler_chooses_randomly_between_equal_nodes() {
     assert_eq!(chosen(3), chosen(3));
 }
 
+/// Swarm rule 44.
 #[test]
 fn spread_preference_distributes_tasks_evenly_over_label_values() {
     let mut world = zones();
@@ -86,6 +88,7 @@ fn distribution_over_zones_includes_tasks_on_paused_nodes() {
     assert_eq!(world.tasks_per_node(service), BTreeMap::from([(1, 4), (3, 2), (4, 2)]));
 }
 
+/// Swarm rule 44.
 #[test]
 fn tasks_are_distributed_over_the_other_zones_if_one_zone_is_full() {
     let mut world = zones();
@@ -111,6 +114,7 @@ fn second_spread_preference_distributes_tasks_within_each_zone() {
     assert_eq!(world.tasks_per_node(service), BTreeMap::from([(1, 2), (2, 2), (3, 4), (4, 4)]));
 }
 
+/// Swarm rule 42, weaknesses S4 and S5.
 #[test]
 fn replacement_avoids_the_node_of_the_failed_task_for_four_minutes() {
     for (age, avoided) in [(0, true), (200, true), (240, false)] {
@@ -134,6 +138,7 @@ fn replacement_avoids_the_node_of_the_failed_task_for_four_minutes() {
     }
 }
 
+/// Swarm rule 43.
 #[test]
 fn scheduling_pass_places_a_limited_number_of_tasks() {
     let mut world = World::new(2);

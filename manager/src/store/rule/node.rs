@@ -160,7 +160,7 @@ impl ApplyContext<'_> {
         if self.state.feature_level() >= crate::feature::WORKLOADS {
             return description;
         }
-        NodeDescription { data_path_address: None, data_path_key: None, ..description }
+        NodeDescription { data_path_address: None, data_path_key: None, generic_resources: Vec::new(), ..description }
     }
 
     /// Marks the services that have tasks on this node as changed, and all global services.

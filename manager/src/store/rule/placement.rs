@@ -1,9 +1,14 @@
-//! The conditions and effects of the changes for jobs, moves and preemption.
+//! The conditions and effects of the changes for jobs, moves, preemption and the volumes of slots.
 
-use skep_proto::model::{DesiredState, JobStatus, MoveStatus, Service, ServiceId, TaskId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use skep_proto::model::{DesiredState, JobStatus, MoveStatus, Service, ServiceId, Slot, TaskId, VolumeNode};
 
 use super::super::apply::ApplyContext;
 use super::super::error::Refusal;
+use super::super::task_table::Handle;
+use crate::feature;
 
 impl ApplyContext<'_> {
     pub(in super::super) fn set_job_status(
@@ -18,25 +23,57 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
+    /// Records a move. With the version 0, it neither checks nor changes the version of the service.
     pub(in super::super) fn set_move_status(
         &mut self,
         id: ServiceId,
         was: u64,
         status: MoveStatus,
     ) -> Result<(), Refusal> {
-        let mut after = Service::clone(&*self.service(id, was)?);
-        after.meta = self.new_meta(Some(&after.meta));
+        let mut after = Service::clone(self.state.service(id).ok_or(Refusal::NoService(id))?);
+        if was != 0 {
+            after.meta = self.new_meta(Some(&self.service(id, was)?.meta));
+        }
         after.placement_status.last_move = Some(status);
         self.write_service(id, Some(after));
         Ok(())
     }
 
+    /// Stops a task. If the task has changed, the scheduler plans again. A refusal would also undo
+    /// the placements of the same pass.
     pub(in super::super) fn preempt_task(&mut self, id: TaskId, was: u64) -> Result<(), Refusal> {
-        let handle = self.task(id, was)?;
-        self.edit_task(handle, |task| {
-            (task.desired, task.is_preempted) = (task.desired.max(DesiredState::Shutdown), true)
-        });
-        self.notify_node(handle);
+        self.effects.changed.scheduling = true;
+        if let Ok(handle) = self.task(id, was) {
+            self.edit_task(handle, |task| {
+                (task.desired, task.is_preempted) = (task.desired.max(DesiredState::Shutdown), true)
+            });
+            self.notify_node(handle);
+        }
         Ok(())
+    }
+
+    /// Records the nodes of the slots with volumes, after their tasks were assigned. The version of
+    /// the service stays, so a placement does not make the update of a user fail.
+    pub(super) fn record_volume_nodes(&mut self, assigned: &[Handle]) {
+        if self.state.feature_level() < feature::WORKLOADS {
+            return;
+        }
+        let state = &*self.state;
+        let mut changed: BTreeMap<ServiceId, Service> = BTreeMap::new();
+        let group = |handle: &Handle| (state.tasks.get(*handle).service, state.tasks.get(*handle).spec_version);
+        for handles in assigned.chunk_by(|a, b| group(a) == group(b)) {
+            let (id, version) = group(&handles[0]);
+            let has_volumes =
+                |service: &&Arc<Service>| service.revisions.get(&version).is_some_and(|it| it.task.has_slot_volumes());
+            let Some(service) = state.service(id).filter(has_volumes) else { continue };
+            for task in handles.iter().map(|handle| state.tasks.get(*handle)) {
+                let (Slot::Replica(number), Some(node)) = (task.slot, task.node) else { continue };
+                if state.volume_node(service, task.slot) != Some(node) {
+                    let after = changed.entry(id).or_insert_with(|| Service::clone(service));
+                    after.placement_status.volume_nodes.insert(number, VolumeNode { node, first_task: task.id });
+                }
+            }
+        }
+        changed.into_iter().for_each(|(id, service)| self.write_service(id, Some(service)));
     }
 }

@@ -54,6 +54,8 @@ impl ApplyContext<'_> {
         let before = self.service(id, was)?;
         check_immutable_fields(&before.spec, &spec)?;
         self.admit_container(&mut spec, Some(&before))?;
+        // The tasks of other services may wait for a node because of the old affinities.
+        self.freed |= before.spec.task.placement.affinities != spec.task.placement.affinities;
         let ports = resolve_ports(&spec.ports, &before.ports);
         let spec_version = before.spec_version + 1;
         let revision = Revision { task: spec.task.clone(), ports: ports.clone() };

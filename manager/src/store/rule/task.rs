@@ -73,6 +73,7 @@ impl ApplyContext<'_> {
 
     /// Assigns pending tasks to nodes. Outdated items are skipped.
     pub(in super::super) fn assign(&mut self, placed: &[TaskPlacement]) {
+        let mut assigned = Vec::with_capacity(placed.len());
         for item in placed {
             let Some(handle) = self.state.tasks.find(item.task) else { continue };
             let accepts_tasks = self.state.nodes.get(&item.node).is_some_and(|entry| entry.accepts_tasks);
@@ -96,7 +97,9 @@ impl ApplyContext<'_> {
                 task.status = status;
             });
             self.effects.changed.add_assignment(item.node, item.task);
+            assigned.push(handle);
         }
+        self.record_volume_nodes(&assigned);
     }
 
     /// Stores observed states. Outdated items are skipped.

@@ -46,7 +46,6 @@ pub(crate) enum Overall {
         /// Desired number of tasks.
         total: u64,
     },
-    #[cfg_attr(not(test), expect(dead_code, reason = "jobs: the daemon has no such mode yet"))]
     /// A job.
     Job {
         /// Number of completed tasks.
@@ -61,7 +60,6 @@ pub(crate) enum Overall {
 }
 
 /// Phase of the wait for a service.
-#[cfg_attr(not(test), expect(dead_code, reason = "the daemon does not report jobs yet"))]
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum WaitPhase {
     /// Tasks are starting.

@@ -1,0 +1,103 @@
+//! Reports the progress of a job.
+
+use skep_proto::model::{JobRun, JobStatus, Mode, RunState, Service, Slot, Task, TaskState};
+use skep_proto::pb;
+
+use super::{SLOTS_SHOWN_MAX, ServiceProgressBuilder, has_contact, to_u32};
+use crate::store::{LeaderState, State};
+
+/// The runs of a job, with numbers from the tasks instead of the stored ones.
+#[derive(Debug)]
+pub struct JobCount {
+    /// The runs. `completed` and `total` are also set for runs that have not ended.
+    pub status: JobStatus,
+    /// Number of running tasks of the runs that have not ended.
+    pub running: u32,
+    /// Number of tasks that should run now.
+    pub desired: u32,
+}
+
+impl JobCount {
+    /// Counts the tasks of a job. Returns `None` if the service is not a job.
+    #[must_use]
+    pub fn of(state: &State, service: &Service) -> Option<Self> {
+        let mut status = service.job_status.clone()?;
+        let (mut running, mut desired) = (0, 0);
+        // The stored numbers are final if the orchestrator has ended the run.
+        for run in status.runs.iter_mut().filter(|run| matches!(run.state, RunState::Running | RunState::Replaced)) {
+            let iteration = run.iteration;
+            let has_succeeded =
+                |task: &Task| task.job_iteration == iteration && task.status.state == TaskState::Complete;
+            let done = state.slots(service.id).filter(|(_, tasks)| tasks.iter().copied().any(has_succeeded));
+            run.completed = to_u32(done.count());
+            if service.spec.mode.is_global() {
+                let nodes =
+                    state.nodes().filter(|node| node.accepts_tasks() && service.spec.task.placement.allows(node));
+                let open = nodes.filter(|node| !state.slot(service.id, Slot::Node(node.id)).any(has_succeeded));
+                run.total = run.completed + to_u32(open.count());
+            }
+            if run.is_active() {
+                let runs = |task: &&Task| {
+                    task.is_live() && task.status.state == TaskState::Running && has_contact(state, task)
+                };
+                running += to_u32(
+                    state.tasks_of(service.id).filter(|task| task.job_iteration == iteration).filter(runs).count(),
+                );
+                desired += concurrent_tasks(service.spec.mode, run);
+            }
+        }
+        Some(Self { status, running, desired })
+    }
+
+    /// Returns how many tasks of the newest run have succeeded.
+    #[must_use]
+    pub fn completed(&self) -> u32 {
+        self.status.runs.last().map_or(0, |run| run.completed)
+    }
+}
+
+fn concurrent_tasks(mode: Mode, run: &JobRun) -> u32 {
+    let left = run.total.saturating_sub(run.completed);
+    if let Mode::ReplicatedJob { max_concurrent: max @ 1.., .. } = mode { left.min(max) } else { left }
+}
+
+/// Returns the progress of the newest run, or `None` if the service is not a job or is being
+/// removed. A job with a schedule has always converged, because its runs are not the result of a
+/// change.
+pub(super) fn progress(state: &State, leader_state: &LeaderState, service: &Service) -> Option<pb::ServiceProgress> {
+    let count = JobCount::of(state, service).filter(|_| !service.removing)?;
+    let newest = count.status.runs.last();
+    let is_awaited = |run: &&JobRun| service.spec.job.schedule.is_none() && run.spec_version == service.spec_version;
+    let awaited = newest.filter(is_awaited);
+    let failure = |run: &JobRun| pb::SlotProgress {
+        state: pb::TaskState::Failed.into(),
+        error: run.message.clone(),
+        ..Default::default()
+    };
+    Some(pb::ServiceProgress {
+        spec_version: service.spec_version,
+        desired: newest.map_or(0, |run| run.total),
+        running: count.running,
+        ended: count.completed(),
+        done: count.completed(),
+        converged: awaited.is_none_or(|run| run.state == RunState::Complete),
+        failure: awaited.filter(|run| run.state == RunState::Failed).map(failure),
+        slots: newest.map(|run| slots(state, leader_state, service, run)).unwrap_or_default(),
+        job: Some((&count.status).into()),
+        ..Default::default()
+    })
+}
+
+/// Returns the newest task of each slot of a run. A large run lists only slots that have not
+/// succeeded.
+fn slots(state: &State, leader_state: &LeaderState, service: &Service, run: &JobRun) -> Vec<pb::SlotProgress> {
+    let builder = ServiceProgressBuilder::new(state, leader_state, service);
+    let is_large = run.total > to_u32(SLOTS_SHOWN_MAX);
+    let line = |(slot, mut tasks): (Slot, Vec<&Task>)| {
+        tasks.retain(|task| task.job_iteration == run.iteration);
+        let successful = tasks.iter().find(|task| task.status.state == TaskState::Complete);
+        let shown = successful.or(tasks.last()).filter(|_| !is_large || successful.is_none())?;
+        Some(builder.slot_progress(slot, shown, &tasks))
+    };
+    state.slots(service.id).filter_map(line).take(SLOTS_SHOWN_MAX).collect()
+}

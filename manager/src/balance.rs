@@ -1,0 +1,216 @@
+//! Finds the moves that even out the tasks of a replicated service. The API uses them on request,
+//! and the orchestrator uses them for services that ask for automatic moves.
+//!
+//! The nodes form the same tree as in the scheduler: one level for each spread preference, and then
+//! the single nodes. A task moves between two branches of one level if their numbers of tasks
+//! differ by at least two. Such a move never makes a higher level less even, so the moves come to
+//! an end.
+//!
+//! A move is a new task that is created for its node and names the running task in `replaces`. The
+//! orchestrator stops the old task when the new one has run for the monitor time.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use skep_proto::model::{
+    DesiredState, Meta, Mode, Moment, MoveStatus, Node, NodeId, Seed, Service, Strategy, Task, TaskId, TaskState,
+    TaskStatus, UpdateState, label_of,
+};
+
+use crate::store::{Change, Neighbor, State, Transaction};
+
+/// Maximum number of moves that one call finds. Each move reads all nodes. A later call finds the
+/// other moves.
+pub const MOVES_MAX: usize = 256;
+
+/// A running task, and the node that should have it.
+#[derive(Clone, Copy, Debug)]
+pub struct Move<'a> {
+    /// The running task.
+    pub task: &'a Task,
+    /// The new node.
+    pub to: NodeId,
+}
+
+/// One node with its tasks of the service.
+#[derive(Debug)]
+struct Share<'a> {
+    node: NodeId,
+    /// The node's value for each spread preference.
+    path: Vec<&'a str>,
+    tasks: u64,
+    /// Number of tasks that the node can still take.
+    room: u64,
+    /// Number of soft rules that the node violates.
+    misses: usize,
+    /// The tasks that may leave the node.
+    movable: Vec<&'a Task>,
+}
+
+/// Returns why the tasks of a service cannot be moved now, or `None` if they can.
+#[must_use]
+pub fn obstacle(service: &Service) -> Option<&'static str> {
+    let task = &service.spec.task;
+    let is_settled = service.update_status.as_ref().is_some_and(|status| status.state == UpdateState::Completed);
+    let table = [
+        (!matches!(service.spec.mode, Mode::Replicated { .. }), "only the tasks of a replicated service can move"),
+        (task.placement.strategy == Strategy::Binpack, "its strategy is binpack, so its tasks should not be even"),
+        (task.is_single_writer(), "its tasks must never run beside their replacements; drain a node instead"),
+        (task.has_slot_volumes(), "each of its tasks stays on the node that has its volumes"),
+        (!is_settled, "its last change has not completed; see `skep service ps`"),
+    ];
+    table.into_iter().find(|(applies, _)| *applies).map(|(_, reason)| reason)
+}
+
+/// Returns how many moves of the service may run at the same time. An update has the same limit.
+#[must_use]
+pub fn moves_at_once(service: &Service) -> usize {
+    usize::try_from(service.spec.update.parallelism)
+        .ok()
+        .filter(|limit| *limit != 0)
+        .unwrap_or(MOVES_MAX)
+        .min(MOVES_MAX)
+}
+
+/// Returns the number of moves whose old task should still run.
+#[must_use]
+pub fn unfinished(state: &State, service: &Service) -> usize {
+    let is_wanted = |task: &Task| task.desired.is_live();
+    let has_old_task = |task: &&Task| task.replaces.and_then(|old| state.task(old)).is_some_and(is_wanted);
+    state.tasks_of(service.id).filter(|task| task.is_move && is_wanted(task)).filter(has_old_task).count()
+}
+
+/// Returns at most `limit` moves, the most important one first. A node gets tasks only if it has
+/// been ready since `ready_by`.
+#[must_use]
+pub fn moves<'a>(state: &'a State, service: &'a Service, limit: usize, ready_by: Moment) -> Vec<Move<'a>> {
+    let mut shares = shares(state, service, ready_by);
+    let next = || {
+        let (from, to) = uneven_pair(&shares, 0, 0)?;
+        let task = shares[from].movable.pop()?;
+        shares[from].tasks -= 1;
+        shares[to].tasks += 1;
+        shares[to].room -= 1;
+        Some(Move { task, to: shares[to].node })
+    };
+    std::iter::from_fn(next).take(limit).collect()
+}
+
+/// Returns the transaction that begins these moves, or `None` if there are none.
+#[must_use]
+pub fn begin(state: &State, service: &Service, moves: &[Move<'_>], now: Moment, mut seed: Seed) -> Option<Transaction> {
+    // A new task must be the newest one of its slot, even if this leader's clock is behind.
+    let newest =
+        moves.iter().flat_map(|it| state.slot(service.id, it.task.slot)).map(|task| task.meta.created_at).max()?;
+    let at = now.max(newest + Duration::from_millis(1));
+    let new_task = |it: &Move<'_>| Task {
+        id: TaskId::new(seed.draw()),
+        meta: Meta { version: 0, created_at: at, updated_at: at },
+        spec_version: service.spec_version,
+        is_move: true,
+        node: Some(it.to),
+        addresses: Box::default(),
+        status: TaskStatus::new(TaskState::Pending, now, "pending task scheduling"),
+        start_after: None,
+        replaces: Some(it.task.id),
+        ..it.task.clone()
+    };
+    let status = MoveStatus { at: now, error: String::new() };
+    let record = Change::SetMoveStatus { service: service.id, if_version: service.meta.version, status };
+    let tasks = moves.iter().map(new_task).map(|task| Change::CreateTask(Box::new(task)));
+    Some(Transaction { changes: [record].into_iter().chain(tasks).collect(), at })
+}
+
+/// Returns all nodes, sorted by their place in the tree.
+fn shares<'a>(state: &'a State, service: &'a Service, ready_by: Moment) -> Vec<Share<'a>> {
+    let placement = &service.spec.task.placement;
+    let neighbors = state.neighbors(service, placement);
+    let share = |node: &'a Node| {
+        let soft = neighbors.iter().filter(|rule| rule.is_soft && !state.satisfies(node.id, rule));
+        Share {
+            node: node.id,
+            path: placement.spread.iter().map(|key| label_of(key, node)).collect(),
+            tasks: state.usage(node.id).by_service.get(&service.id).copied().unwrap_or(0).into(),
+            room: if node.status.since <= ready_by { room(state, service, node, &neighbors) } else { 0 },
+            misses: soft.count() + placement.preferred.iter().filter(|rule| !rule.holds(node)).count(),
+            movable: Vec::new(),
+        }
+    };
+    let mut shares: Vec<Share<'a>> = state.nodes().map(|node| share(node)).collect();
+    // The scheduler would use only the nodes that violate the fewest soft rules. No task moves to
+    // another node, or away from a better one.
+    let best = shares.iter().filter(|share| share.room > 0).map(|share| share.misses).min().unwrap_or(0);
+    shares.iter_mut().filter(|share| share.misses > best).for_each(|share| share.room = 0);
+    for task in state.slots(service.id).filter_map(|(_, tasks)| movable(state, &tasks)) {
+        let index = shares.binary_search_by_key(&task.node, |share| Some(share.node));
+        if let Some(share) = index.ok().map(|index| &mut shares[index]).filter(|share| share.misses >= best) {
+            share.movable.push(task);
+        }
+    }
+    shares.sort_by(|a, b| a.path.cmp(&b.path));
+    shares
+}
+
+/// Returns the task of a slot if it runs on an active node and no other task of the slot may run.
+fn movable<'a>(state: &State, tasks: &[&'a Task]) -> Option<&'a Task> {
+    let mut wanted = tasks.iter().copied().filter(|task| task.desired.is_live());
+    let task = wanted.next().filter(|_| wanted.next().is_none())?;
+    let runs = task.status.state == TaskState::Running && task.desired == DesiredState::Running;
+    (runs && state.node(task.node?)?.accepts_tasks()).then_some(task)
+}
+
+/// Returns how many more tasks of the service fit on the node.
+fn room(state: &State, service: &Service, node: &Node, neighbors: &[Neighbor<'_>]) -> u64 {
+    let (revision, usage, has) = (service.current(), state.usage(node.id), &node.description.resources);
+    let (needs, placement) = (&revision.task.reservations, &revision.task.placement);
+    let ports = State::host_ports(&revision.ports);
+    let is_suitable = node.accepts_tasks()
+        && placement.allows(node)
+        && neighbors.iter().all(|rule| rule.is_soft || state.satisfies(node.id, rule))
+        && !ports.iter().any(|port| usage.host_ports.contains_key(port));
+    let here = usage.by_service.get(&service.id).copied().unwrap_or(0);
+    let limits = [
+        (!is_suitable).then_some(0),
+        (!ports.is_empty()).then_some(1),
+        has.nano_cpus.saturating_sub(usage.nano_cpus).checked_div(needs.nano_cpus),
+        has.memory_bytes.saturating_sub(usage.memory_bytes).checked_div(needs.memory_bytes),
+        placement.max_replicas_per_node.map(|max| max.saturating_sub(here).into()),
+    ];
+    limits.into_iter().flatten().fold(state.room_for_units(node, revision, None), u64::min)
+}
+
+/// A part of the tree: its number of tasks, the index of its first node, and its nodes.
+type Branch<'s, 'a> = (u64, usize, &'s [Share<'a>]);
+
+/// Divides nodes into the branches of one level. `first` is the index of the first node.
+fn branches<'s, 'a>(shares: &'s [Share<'a>], mut first: usize, level: usize) -> impl Iterator<Item = Branch<'s, 'a>> {
+    shares.chunk_by(move |a, b| level < a.path.len() && a.path[level] == b.path[level]).map(move |nodes| {
+        first += nodes.len();
+        (nodes.iter().map(|share| share.tasks).sum(), first - nodes.len(), nodes)
+    })
+}
+
+/// Returns the indexes of the nodes for the next move, on the highest level that is uneven.
+fn uneven_pair(shares: &[Share<'_>], first: usize, level: usize) -> Option<(usize, usize)> {
+    let (most, from) = fullest(shares, first, level)?;
+    let (fewest, to) = emptiest(shares, first, level)?;
+    if most >= fewest + 2 {
+        return Some((from, to));
+    }
+    let mut deeper = branches(shares, first, level).filter(|(.., nodes)| nodes.len() > 1);
+    deeper.find_map(|(_, first, nodes)| uneven_pair(nodes, first, level + 1))
+}
+
+/// Returns the tasks of the fullest branch that can lose a task, and the node that should lose it.
+fn fullest(shares: &[Share<'_>], first: usize, level: usize) -> Option<(u64, usize)> {
+    let able = branches(shares, first, level).filter(|(.., nodes)| nodes.iter().any(|share| !share.movable.is_empty()));
+    let (tasks, first, nodes) = able.min_by_key(|(tasks, ..)| Reverse(*tasks))?;
+    Some((tasks, if nodes.len() == 1 { first } else { fullest(nodes, first, level + 1)?.1 }))
+}
+
+/// Returns the tasks of the emptiest branch with room, and the node that should get a task.
+fn emptiest(shares: &[Share<'_>], first: usize, level: usize) -> Option<(u64, usize)> {
+    let able = branches(shares, first, level).filter(|(.., nodes)| nodes.iter().any(|share| share.room > 0));
+    let (tasks, first, nodes) = able.min_by_key(|(tasks, ..)| *tasks)?;
+    Some((tasks, if nodes.len() == 1 { first } else { emptiest(nodes, first, level + 1)?.1 }))
+}

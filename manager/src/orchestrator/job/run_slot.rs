@@ -1,0 +1,109 @@
+//! Reconciles the tasks that one run of a job has in one slot.
+
+use skep_proto::model::{DesiredState, Slot, Task, TaskState};
+
+use super::super::plan::{PlanDraft, SuccessorOptions, stop_task};
+use super::super::restart::{self, RestartDecision};
+use super::super::view::{NodeFit, PlannerView, SlotTasks};
+use super::super::{drain, slot};
+use crate::store::Change;
+
+/// One slot in one run.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RunSlot<'a> {
+    /// The tasks of all runs in this slot. A new task waits for the stopping tasks of earlier runs.
+    pub(super) tasks: &'a SlotTasks<'a>,
+    pub(super) state: RunSlotState<'a>,
+    iteration: u64,
+}
+
+/// The state of a slot in a run.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum RunSlotState<'a> {
+    /// The slot needs a task.
+    Vacant,
+    /// This task should run. It may have ended without success.
+    Active(&'a Task),
+    /// The slot needs another task when its last one has stopped.
+    Stopping,
+    /// A task has succeeded.
+    Done,
+    /// This task has failed, and the restart policy allows no successor.
+    GivenUp(&'a Task),
+}
+
+impl<'a> RunSlot<'a> {
+    pub(super) fn new(view: &PlannerView<'_>, tasks: &'a SlotTasks<'a>, iteration: u64) -> Self {
+        let own = || tasks.all.iter().copied().filter(|task| task.job_iteration == iteration);
+        let state = match (own().rfind(|task| task.desired.is_live()), own().next_back()) {
+            _ if own().any(|task| task.status.state == TaskState::Complete) => RunSlotState::Done,
+            (Some(head), _) => RunSlotState::Active(head),
+            (None, Some(last)) if restart::is_finished(view, last) => RunSlotState::GivenUp(last),
+            _ if own().any(|task| may_run(view, task)) => RunSlotState::Stopping,
+            _ => RunSlotState::Vacant,
+        };
+        Self { tasks, state, iteration }
+    }
+
+    fn own(&self) -> impl Iterator<Item = &'a Task> {
+        self.tasks.all.iter().copied().filter(|task| task.job_iteration == self.iteration)
+    }
+
+    /// Returns whether the slot counts towards the limit of concurrent tasks.
+    pub(super) fn is_busy(&self, view: &PlannerView<'_>) -> bool {
+        matches!(self.state, RunSlotState::Active(_)) || self.own().any(|task| may_run(view, task))
+    }
+
+    /// Returns the task that has failed and is not counted yet. A task that was rejected before its
+    /// start time counts only from this time on. Otherwise, its successors would have no delay.
+    pub(super) fn new_failure(&self, view: &PlannerView<'_>) -> Option<&'a Task> {
+        let RunSlotState::Active(head) = self.state else { return None };
+        let is_early = head.desired == DesiredState::Ready && slot::delay_end(view, head).is_some();
+        (head.status.state.is_terminal() && !restart::was_moved(view, head) && !is_early).then_some(head)
+    }
+
+    /// Returns the change that creates the successor of an ended task, if the restart policy allows
+    /// one.
+    pub(super) fn successor(&self, view: &PlannerView<'_>, ended: &Task, draft: &mut PlanDraft) -> Option<Change> {
+        let RestartDecision::Restart(from) = restart::decide(view, ended) else { return None };
+        Some(self.new_task(view, SuccessorOptions { last_created_at: self.tasks.last_created_at(), ..from }, draft))
+    }
+
+    fn new_task(&self, view: &PlannerView<'_>, from: SuccessorOptions, draft: &mut PlanDraft) -> Change {
+        in_run(draft.new_task(view.service, self.tasks.slot, DesiredState::Ready, from), self.iteration)
+    }
+
+    /// Returns the changes that stop all tasks of the run in this slot.
+    pub(super) fn stop_all(&self) -> impl Iterator<Item = Change> {
+        self.own().filter_map(|task| stop_task(task, DesiredState::Shutdown))
+    }
+
+    /// Plans the next step for the task that should run. The caller handles failures.
+    pub(super) fn reconcile(&self, view: &PlannerView<'_>, head: &Task, draft: &mut PlanDraft) {
+        let has_ended = head.status.state.is_terminal();
+        let must_leave = matches!(head.slot, Slot::Replica(_)) && view.node_fit(head) != NodeFit::Suitable;
+        let waits_with_old_spec = head.status.state == TaskState::Pending && view.is_outdated(head);
+        if has_ended && !restart::was_moved(view, head) {
+            slot::delay_end(view, head).into_iter().for_each(|due| draft.wake_at(due));
+        } else if has_ended || must_leave || waits_with_old_spec {
+            let new = self.new_task(view, drain::successor_options(view, self.tasks, head), draft);
+            let changes = stop_task(head, DesiredState::Shutdown).into_iter().chain([new]).collect();
+            draft.add_atomic(changes, || format!("{:?}: task {} cannot finish and is replaced", head.slot, head.id));
+        } else {
+            slot::start_prepared(view, self.tasks, head, draft);
+        }
+    }
+}
+
+/// Returns whether the task has not ended and its node can still report its end.
+fn may_run(view: &PlannerView<'_>, task: &Task) -> bool {
+    task.holds_resources() && view.node_fit(task) != NodeFit::Lost
+}
+
+/// Makes the task that a change creates a task of this run.
+pub(super) fn in_run(mut change: Change, iteration: u64) -> Change {
+    if let Change::CreateTask(task) = &mut change {
+        task.job_iteration = iteration;
+    }
+    change
+}

@@ -1,0 +1,249 @@
+//! Creates the tasks of each run of a job, counts its failures, and decides when it ends.
+
+use skep_proto::model::{JobRun, JobStatus, Mode, NodeState, RunState, Slot, Task};
+
+use super::super::global::{Eligibility, eligibility};
+use super::super::plan::PlanDraft;
+use super::super::slot;
+use super::super::view::{PlannerView, SlotTasks};
+use super::run_slot::{RunSlot, RunSlotState, in_run};
+use super::{history, schedule};
+use crate::store::Change;
+
+/// Maximum number of failures that one plan counts. They are in one transaction, which must fit
+/// into a proposal. The next plan counts the others.
+const FAILURES_MAX: usize = 128;
+
+/// Plans a job.
+pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: &mut PlanDraft) {
+    let mut status = stored.clone();
+    schedule::advance(view, &mut status);
+    if status != *stored {
+        return draft.add_atomic(vec![set_status(view, status)], || "the schedule has advanced".to_owned());
+    }
+    status.next_run_at.into_iter().for_each(|at| draft.wake_at(at));
+    let slots: Vec<SlotTasks<'_>> =
+        view.state.slots(view.service.id).map(|(slot, all)| SlotTasks { slot, all }).collect();
+    for (index, run) in stored.runs.iter().enumerate() {
+        let may_reopen = index + 1 == stored.runs.len() && waits_for_new_nodes(view, run);
+        if !run.is_active() && !may_reopen {
+            continue;
+        }
+        // A plan changes the status only once, because a second change would have an old version.
+        if let Some((run, mut changes)) = RunPlanner::new(view, run, &slots).plan(draft) {
+            let reason = format!("run {} is {:?} with {} failures", run.iteration, run.state, run.failures);
+            status.runs[index] = run;
+            changes.insert(0, set_status(view, status));
+            return draft.add_atomic(changes, || reason);
+        }
+    }
+    history::clean_up(view, stored, &slots, draft);
+    history::remove_when_due(view, stored, draft);
+}
+
+/// Returns whether a complete run continues when another node becomes suitable. As in Docker, a
+/// global job also runs on nodes that join later. With a schedule, these nodes take part in the
+/// next run.
+fn waits_for_new_nodes(view: &PlannerView<'_>, run: &JobRun) -> bool {
+    let spec = &view.service.spec;
+    run.state == RunState::Complete
+        && spec.mode == Mode::GlobalJob
+        && spec.job.schedule.is_none()
+        && run.spec_version == view.service.spec_version
+}
+
+fn set_status(view: &PlannerView<'_>, status: JobStatus) -> Change {
+    let (service, if_version) = (view.service.id, view.service.meta.version);
+    Change::SetJobStatus { service, if_version, status: Box::new(status) }
+}
+
+/// Plans one run.
+struct RunPlanner<'a> {
+    view: &'a PlannerView<'a>,
+    run: &'a JobRun,
+    /// The slots that have tasks of any run, in order.
+    slots: Vec<RunSlot<'a>>,
+}
+
+impl<'a> RunPlanner<'a> {
+    fn new(view: &'a PlannerView<'a>, run: &'a JobRun, slots: &'a [SlotTasks<'a>]) -> Self {
+        Self { view, run, slots: slots.iter().map(|tasks| RunSlot::new(view, tasks, run.iteration)).collect() }
+    }
+
+    /// Returns the changed run, with the changes that belong into the same transaction. If the run
+    /// does not change, adds the steps of its slots to the draft and returns `None`.
+    fn plan(&self, draft: &mut PlanDraft) -> Option<(JobRun, Vec<Change>)> {
+        if !self.run.is_active() {
+            return self.reopened().map(|run| (run, Vec::new()));
+        }
+        let changed = self.count_failures(draft).or_else(|| self.ended().map(|run| (run, Vec::new())));
+        if changed.is_none() {
+            self.run.deadline.into_iter().for_each(|at| draft.wake_at(at));
+            if self.view.may_create() {
+                self.reconcile(draft);
+                self.fill(draft);
+            }
+        }
+        changed
+    }
+
+    fn reopened(&self) -> Option<JobRun> {
+        self.vacant().next()?;
+        let deadline = self.view.service.spec.job.time_limit.map(|limit| self.view.now + limit);
+        Some(JobRun { state: RunState::Running, deadline, ended_at: None, message: String::new(), ..self.run.clone() })
+    }
+
+    /// Counts the tasks that have failed, and replaces them. Ends the run instead if it has
+    /// exceeded its back-off limit.
+    fn count_failures(&self, draft: &mut PlanDraft) -> Option<(JobRun, Vec<Change>)> {
+        let failed = self.slots.iter().filter_map(|slot| Some((slot, slot.new_failure(self.view)?)));
+        let failed: Vec<(&RunSlot<'_>, &Task)> = failed.take(FAILURES_MAX).collect();
+        let (_, last) = failed.last()?;
+        let failures = self.run.failures.saturating_add(to_u32(failed.len()));
+        let mut changes: Vec<Change> = failed.iter().flat_map(|(slot, _)| slot.stop_all()).collect();
+        let run = match self.view.service.spec.job.backoff_limit.filter(|limit| failures > *limit) {
+            Some(limit) => {
+                let what = self.describe_failure(last);
+                self.end(RunState::Failed, format!("{what}; the back-off limit of {limit} allows no further attempt"))
+            }
+            None => {
+                changes.extend(failed.iter().filter_map(|(slot, task)| slot.successor(self.view, task, draft)));
+                self.run.clone()
+            }
+        };
+        Some((JobRun { failures, ..run }, changes))
+    }
+
+    /// Returns the ended run if no slot has work left, or if the time limit is over.
+    fn ended(&self) -> Option<JobRun> {
+        if self.vacant().next().is_none() && !self.slots.iter().any(|slot| self.is_open(slot)) {
+            let given_up =
+                |slot: &RunSlot<'a>| if let RunSlotState::GivenUp(task) = slot.state { Some(task) } else { None };
+            if let Some(task) = self.slots.iter().find_map(given_up) {
+                let what = self.describe_failure(task);
+                return Some(
+                    self.end(RunState::Failed, format!("{what}; the restart policy allows no further attempt")),
+                );
+            }
+            // A global job that has run nowhere has not done its work. It waits for a node.
+            if self.completed() > 0 || !self.view.service.spec.mode.is_global() {
+                return Some(self.end(RunState::Complete, self.unfinished_nodes()));
+            }
+        }
+        let is_late = self.run.deadline.is_some_and(|deadline| deadline <= self.view.now);
+        is_late.then(|| self.end(RunState::Failed, "it has not ended within its time limit".to_owned()))
+    }
+
+    fn end(&self, state: RunState, message: String) -> JobRun {
+        let completed = self.completed();
+        let total = if self.view.service.spec.mode.is_global() {
+            let begun = |slot: &&RunSlot<'_>| self.is_open(slot) || matches!(slot.state, RunSlotState::GivenUp(_));
+            completed + to_u32(self.slots.iter().filter(begun).count() + self.vacant().count())
+        } else {
+            self.run.total
+        };
+        let mut run = JobRun { total, completed, ..self.run.clone() };
+        run.end(state, message, self.view.now);
+        run
+    }
+
+    fn completed(&self) -> u32 {
+        to_u32(self.slots.iter().filter(|slot| matches!(slot.state, RunSlotState::Done)).count())
+    }
+
+    /// Returns a message if a global job ends without some nodes that satisfy its constraints.
+    fn unfinished_nodes(&self) -> String {
+        let view = self.view;
+        let is_done = |node| self.find(Slot::Node(node)).is_some_and(|slot| matches!(slot.state, RunSlotState::Done));
+        let nodes = view.state.nodes().filter(|_| view.service.spec.mode.is_global());
+        let mut missing = nodes.filter(|node| eligibility(view, node) == Eligibility::Unavailable && !is_done(node.id));
+        let Some(first) = missing.next() else { return String::new() };
+        let name = &first.description.hostname;
+        match missing.count() {
+            0 => format!("node {name} is not available and has not completed the job"),
+            more => format!("node {name} and {more} more are not available and have not completed the job"),
+        }
+    }
+
+    fn describe_failure(&self, task: &Task) -> String {
+        let number = if let Slot::Replica(number) = task.slot { format!(".{number}") } else { String::new() };
+        let node = self.view.node_of(task).map(|node| format!(" on node {}", node.description.hostname));
+        format!(
+            "task {}{number}{} failed: {}",
+            self.view.service.spec.name,
+            node.unwrap_or_default(),
+            task.status.error
+        )
+    }
+
+    /// Returns whether a slot may get tasks. Only the slots of a global job depend on a node.
+    fn eligibility(&self, slot: Slot) -> Eligibility {
+        let Slot::Node(node) = slot else { return Eligibility::Eligible };
+        self.view.state.node(node).map_or(Eligibility::Ineligible, |node| eligibility(self.view, node))
+    }
+
+    /// Returns whether the run must wait for a task of this slot. It waits for a node whose daemon
+    /// restarts, and for a started task on a paused node, but not for a node that is down.
+    fn is_open(&self, slot: &RunSlot<'_>) -> bool {
+        match (slot.state, self.eligibility(slot.tasks.slot)) {
+            (RunSlotState::Active(_) | RunSlotState::Stopping, Eligibility::Eligible) => true,
+            (RunSlotState::Active(head), Eligibility::Unavailable) => {
+                self.view.node_of(head).is_some_and(|node| match node.status.state {
+                    NodeState::Down => false,
+                    NodeState::Ready => head.holds_resources(),
+                    NodeState::Disconnected | NodeState::Unknown => true,
+                })
+            }
+            _ => false,
+        }
+    }
+
+    fn find(&self, slot: Slot) -> Option<&RunSlot<'a>> {
+        self.slots.binary_search_by_key(&slot, |known| known.tasks.slot).ok().map(|index| &self.slots[index])
+    }
+
+    /// Returns the slots that need a task, in order.
+    fn vacant(&self) -> impl Iterator<Item = Slot> {
+        let is_global = self.view.service.spec.mode.is_global();
+        let numbers = (1..=if is_global { 0 } else { self.run.total }).map(Slot::Replica);
+        let nodes = self.view.state.nodes().take_while(move |_| is_global);
+        let nodes = nodes.filter(|node| eligibility(self.view, node) == Eligibility::Eligible);
+        let all = numbers.chain(nodes.map(|node| Slot::Node(node.id)));
+        all.filter(|slot| self.find(*slot).is_none_or(|known| matches!(known.state, RunSlotState::Vacant)))
+    }
+
+    fn reconcile(&self, draft: &mut PlanDraft) {
+        let mut stops = Vec::new();
+        for slot in &self.slots {
+            match slot.state {
+                RunSlotState::Active(_) if self.eligibility(slot.tasks.slot) == Eligibility::Ineligible => {
+                    stops.extend(slot.stop_all());
+                }
+                RunSlotState::Active(head) => slot.reconcile(self.view, head, draft),
+                RunSlotState::Done => stops.extend(slot.stop_all()),
+                RunSlotState::Vacant | RunSlotState::Stopping | RunSlotState::GivenUp(_) => {}
+            }
+        }
+        draft.add_independent(stops, || format!("some slots of run {} need no task", self.run.iteration));
+    }
+
+    /// Creates tasks in vacant slots, as far as the limit of concurrent tasks allows.
+    fn fill(&self, draft: &mut PlanDraft) {
+        let free = match self.view.service.spec.mode {
+            Mode::ReplicatedJob { max_concurrent: max @ 1.., .. } => {
+                let busy = self.slots.iter().filter(|slot| slot.is_busy(self.view)).count();
+                usize::try_from(max).unwrap_or(usize::MAX).saturating_sub(busy)
+            }
+            _ => usize::MAX,
+        };
+        // One change more than fits makes the draft plan the service again.
+        let count = free.min(draft.changes_left() + 1);
+        let new = |vacant| slot::fill(self.view, vacant, self.find(vacant).map(|known| known.tasks), draft);
+        let changes = self.vacant().take(count).map(new).map(|change| in_run(change, self.run.iteration)).collect();
+        draft.add_independent(changes, || format!("run {} needs more tasks", self.run.iteration));
+    }
+}
+
+fn to_u32(count: usize) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}

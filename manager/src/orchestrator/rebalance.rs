@@ -1,0 +1,88 @@
+//! Begins automatic moves, and finishes the moves that even out a service ([`crate::balance`]).
+//!
+//! A move is optional, so it never costs a running task. The old task stops only after the new one
+//! has run for the monitor time. If anything goes wrong before, the new task is deleted.
+
+use std::time::Duration;
+
+use skep_proto::model::{DesiredState, MoveStatus, Task, TaskState};
+
+use super::plan::{CHANGES_MAX, PlanDraft, stop_task};
+use super::view::{NodeFit, PlannerView, SlotTasks};
+use super::{room, trial};
+use crate::balance;
+use crate::store::Change;
+
+/// A move is given up if its new task does not run after this time. The time is sufficient to pull
+/// a large image.
+const START_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// Begins the next moves if the service asks for automatic moves and needs nothing else. A node
+/// gets tasks only after it has been ready for one interval, so an unstable node attracts none.
+pub(super) fn begin_when_due(view: &PlannerView<'_>, draft: &mut PlanDraft) {
+    let (state, service) = (view.state, view.service);
+    let Some(every) = service.spec.task.placement.rebalance_every else { return };
+    if draft.changes_left() < CHANGES_MAX || balance::obstacle(service).is_some() {
+        return;
+    }
+    // A last move in the future was recorded by a leader with a fast clock.
+    let last = service.placement_status.last_move.as_ref().map(|last| last.at);
+    let due = last.map(|at| if at > view.now { view.led_since } else { at } + every);
+    if let Some(due) = due.filter(|due| *due > view.now) {
+        return draft.wake_at(due);
+    }
+    if balance::unfinished(state, service) == 0 {
+        let moves = balance::moves(state, service, balance::moves_at_once(service), view.now - every);
+        let changes = balance::begin(state, service, &moves, view.now, draft.seed()).map(|it| it.changes);
+        draft.add_atomic(changes.unwrap_or_default(), || format!("{} tasks move to emptier nodes", moves.len()));
+    }
+}
+
+/// Plans the next step of the move in this slot. Returns `false` if the slot has no move, so that
+/// the usual rules apply.
+pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
+    let Some(new) = tasks.head().filter(|head| head.is_move) else { return false };
+    let serves = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
+    let old = tasks.wanted().filter(serves).find(|task| Some(task.id) == new.replaces);
+    // Without the old task, the new one is a usual replacement. But it can wait only for one node.
+    if old.is_none() && new.status.state != TaskState::Pending {
+        return false;
+    }
+    let failure = if old.is_some() { failure(view, new, draft) } else { Some("the old task has stopped".to_owned()) };
+    if let Some(error) = failure {
+        let status = MoveStatus { at: view.now, error };
+        let record = Change::SetMoveStatus { service: view.service.id, if_version: 0, status };
+        let changes = stop_task(new, DesiredState::Remove).into_iter().chain([record]).collect();
+        draft.add_atomic(changes, || format!("{:?}: the move with task {} is given up", tasks.slot, new.id));
+    } else if new.status.state == TaskState::Running {
+        match trial::end(view, new) {
+            Some(end) => draft.wake_at(end),
+            None => {
+                let changes = old.and_then(|old| stop_task(old, DesiredState::Shutdown)).into_iter().collect();
+                draft.add_atomic(changes, || format!("{:?}: task {} has taken over", tasks.slot, new.id));
+            }
+        }
+    }
+    true
+}
+
+/// Returns why a move must be given up, or `None` if it continues.
+fn failure(view: &PlannerView<'_>, new: &Task, draft: &mut PlanDraft) -> Option<String> {
+    let placement_due = view.placement_due(new).filter(|_| new.status.state == TaskState::Pending);
+    let deadline = new.meta.created_at + START_TIME_MAX;
+    let what = match new.status.state {
+        state if state.is_terminal() && new.status.error.is_empty() => "has ended".to_owned(),
+        state if state.is_terminal() => format!("has ended: {}", new.status.error),
+        _ if view.is_outdated(new) => "is outdated, because the service has changed".to_owned(),
+        _ if view.node_fit(new) != NodeFit::Suitable => "has lost its node".to_owned(),
+        TaskState::Running => return None,
+        TaskState::Pending if placement_due.is_none() && !room::has_room(view, new) => "has no room".to_owned(),
+        _ if deadline <= view.now => format!("has not started within {} minutes", START_TIME_MAX.as_secs() / 60),
+        _ => {
+            draft.wake_at(placement_due.unwrap_or(deadline));
+            return None;
+        }
+    };
+    let node = view.node_of(new).map_or("", |node| &node.description.hostname);
+    Some(format!("the new task on node {node} {what}"))
+}

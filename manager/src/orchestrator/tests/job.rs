@@ -1,0 +1,323 @@
+//! Tests of jobs and their schedules.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use proptest::prelude::*;
+use skep_proto::model::{
+    Availability, ConcurrencyPolicy, Constraint, DesiredState, JobRun, JobStatus, MissedRuns, Mode, Moment, NodeState,
+    RestartCondition, RunState, Schedule, ServiceId, ServiceSpec, Slot, Task, TaskId, TaskState, Zone,
+};
+
+use crate::fixture::{World, node_id, spec};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn job(max_concurrent: u32, total_completions: u32) -> ServiceSpec {
+    spec(Mode::ReplicatedJob { max_concurrent, total_completions })
+}
+
+fn scheduled(concurrency: ConcurrencyPolicy, missed: MissedRuns) -> ServiceSpec {
+    let mut spec = job(1, 1);
+    spec.job.concurrency = concurrency;
+    spec.job.schedule = Some(Schedule { cron: "*/5 * * * *".parse().unwrap(), zone: Zone::default(), missed });
+    spec
+}
+
+/// Starts a job in a cluster that keeps no task history.
+fn start(nodes: u32, spec: ServiceSpec) -> (World, ServiceId) {
+    let mut world = World::new(nodes);
+    world.create_cluster(0);
+    let service = world.create(spec);
+    world.settle(service);
+    (world, service)
+}
+
+impl World {
+    fn job(&self, service: ServiceId) -> &JobStatus {
+        self.service(service).job_status.as_ref().unwrap()
+    }
+
+    fn last_run(&self, service: ServiceId) -> &JobRun {
+        self.job(service).runs.last().unwrap()
+    }
+
+    fn run_states(&self, service: ServiceId) -> Vec<(u64, RunState)> {
+        self.job(service).runs.iter().map(|run| (run.iteration, run.state)).collect()
+    }
+
+    /// Ends all running tasks of the service that should run.
+    fn end_running(&mut self, service: ServiceId, state: TaskState) {
+        let running = self.running(service).into_iter().filter(|task| task.is_live());
+        let tasks: Vec<TaskId> = running.map(|task| task.id).collect();
+        tasks.into_iter().for_each(|task| self.report(task, state));
+        self.settle(service);
+    }
+
+    fn pass_time(&mut self, service: ServiceId, span: Duration) {
+        self.wait(span);
+        self.settle(service);
+    }
+
+    /// Lets the time pass until the next scheduled run.
+    fn reach_next_run(&mut self, service: ServiceId) {
+        self.now = self.job(service).next_run_at.unwrap();
+        self.settle(service);
+    }
+}
+
+/// Swarm rules 54 and 56.
+#[test]
+fn job_runs_each_slot_once_and_at_most_the_allowed_number_at_a_time() {
+    let (mut world, service) = start(3, job(2, 5));
+    for slots in [&[1, 2][..], &[3, 4], &[5]] {
+        assert_eq!((world.live_slots(service), world.last_run(service).state), (slots.to_vec(), RunState::Running));
+        world.end_running(service, TaskState::Complete);
+    }
+    let run = world.last_run(service);
+    assert_eq!((run.state, run.completed, run.total, run.failures), (RunState::Complete, 5, 5, 0));
+    world.pass_time(service, 60 * MINUTE);
+    assert_eq!((world.live_slots(service).len(), world.state.task_count()), (0, 5));
+}
+
+/// Swarm rule 54.
+#[test]
+fn update_of_a_job_starts_a_new_run_after_the_old_tasks_have_stopped() {
+    let (mut world, service) = start(1, job(1, 1));
+    world.update(service, |spec| spec.task.force_update += 1);
+    world.plan_all(service);
+    assert_eq!(world.run_states(service), [(1, RunState::Replaced), (2, RunState::Running)]);
+    let old_and_new = [(DesiredState::Shutdown, TaskState::Running), (DesiredState::Ready, TaskState::Pending)];
+    assert_eq!(world.slot_states(service, 1), old_and_new);
+    world.settle(service);
+    assert_eq!(world.running(service).iter().map(|task| task.job_iteration).collect::<Vec<_>>(), [2]);
+}
+
+/// Swarm weakness O15.
+#[test]
+fn failed_tasks_are_repeated_with_growing_delays_until_the_backoff_limit() {
+    let mut spec = job(1, 2);
+    spec.job.backoff_limit = Some(2);
+    let (mut world, service) = start(2, spec);
+    for seconds in [5, 10] {
+        world.end_running(service, TaskState::Failed);
+        world.pass_time(service, Duration::from_secs(seconds - 1));
+        assert!(world.running(service).is_empty(), "before {seconds} s");
+        world.pass_time(service, Duration::from_secs(1));
+    }
+    world.end_running(service, TaskState::Failed);
+    let run = world.last_run(service);
+    assert_eq!((run.state, run.failures), (RunState::Failed, 3));
+    assert!(run.message.starts_with("task web.1 on node n") && run.message.contains("back-off limit of 2"), "{run:?}");
+    world.pass_time(service, 60 * MINUTE);
+    assert_eq!((world.live_slots(service).len(), world.state.task_count()), (0, 1));
+}
+
+/// Swarm weakness O16.
+#[test]
+fn slot_without_attempts_left_gets_no_task_and_fails_the_run_after_the_other_slots() {
+    let mut spec = job(1, 2);
+    spec.task.restart.condition = RestartCondition::None;
+    let (mut world, service) = start(1, spec);
+    world.end_running(service, TaskState::Failed);
+    assert_eq!(world.live_slots(service), [2]);
+    world.end_running(service, TaskState::Complete);
+    let run = world.last_run(service);
+    assert_eq!((run.state, run.completed, run.failures), (RunState::Failed, 1, 1));
+}
+
+#[test]
+fn run_fails_and_stops_its_tasks_at_the_time_limit() {
+    let mut spec = job(2, 2);
+    spec.job.time_limit = Some(MINUTE);
+    let (mut world, service) = start(1, spec);
+    assert_eq!(world.settle(service).wake_at, Some(world.now + MINUTE));
+    world.pass_time(service, MINUTE);
+    assert_eq!((world.last_run(service).state, world.running(service).len()), (RunState::Failed, 0));
+}
+
+#[test]
+fn ended_job_is_removed_after_the_chosen_time() {
+    let mut spec = job(1, 1);
+    spec.job.remove_after = Some(MINUTE);
+    let (mut world, service) = start(1, spec);
+    world.pass_time(service, 2 * MINUTE);
+    world.end_running(service, TaskState::Complete);
+    assert_eq!(world.settle(service).wake_at, Some(world.now + MINUTE));
+    world.pass_time(service, MINUTE);
+    assert!(world.state.service(service).is_none());
+}
+
+/// Swarm weakness O15.
+#[test]
+fn job_task_leaves_a_lost_or_drained_node_without_a_failure() {
+    let losses: [fn(&mut World); 3] = [
+        |world| world.set_node_state(1, NodeState::Down),
+        |world| world.set_availability(1, Availability::Drain),
+        |world| world.remove_node(1),
+    ];
+    for lose in losses {
+        let mut spec = job(1, 1);
+        (spec.job.backoff_limit, spec.task.restart.condition) = (Some(0), RestartCondition::None);
+        let (mut world, service) = start(2, spec);
+        lose(&mut world);
+        world.settle(service);
+        assert_eq!(world.head(service, 1).node, Some(node_id(2)));
+        world.end_running(service, TaskState::Complete);
+        assert_eq!((world.last_run(service).state, world.last_run(service).failures), (RunState::Complete, 0));
+    }
+}
+
+#[test]
+fn replacement_stops_if_the_lost_node_returns_with_a_successful_task() {
+    let (mut world, service) = start(2, job(1, 1));
+    let old = world.head(service, 1).id;
+    world.set_node_state(1, NodeState::Down);
+    world.settle(service);
+    world.set_node_state(1, NodeState::Ready);
+    world.report(old, TaskState::Complete);
+    world.settle(service);
+    assert_eq!((world.last_run(service).state, world.running(service).len()), (RunState::Complete, 0));
+}
+
+/// Swarm rule 57. Unlike there, the job also runs on a node that returns.
+#[test]
+fn global_job_runs_once_on_each_node_and_also_on_nodes_that_become_suitable_later() {
+    let (mut world, service) = start(3, spec(Mode::GlobalJob));
+    world.set_availability(2, Availability::Drain);
+    world.settle(service);
+    world.set_node_state(3, NodeState::Down);
+    let first = world.state.slot(service, Slot::Node(node_id(1))).next().unwrap().id;
+    world.report(first, TaskState::Complete);
+    world.settle(service);
+    let run = world.last_run(service);
+    assert_eq!((run.state, run.completed, run.total), (RunState::Complete, 1, 1));
+    assert_eq!(run.message, "node n3 is not available and has not completed the job");
+    world.set_availability(2, Availability::Active);
+    world.set_node_state(3, NodeState::Ready);
+    world.settle(service);
+    assert_eq!((world.last_run(service).state, world.running(service).len()), (RunState::Running, 2));
+    world.end_running(service, TaskState::Complete);
+    assert_eq!((world.run_states(service), world.last_run(service).completed), (vec![(1, RunState::Complete)], 3));
+}
+
+#[test]
+fn global_job_that_fits_on_no_node_is_not_complete() {
+    let mut spec = spec(Mode::GlobalJob);
+    spec.task.placement.constraints = vec![Constraint::new("node.hostname", true, "nowhere")];
+    let (world, service) = start(2, spec);
+    assert_eq!(world.last_run(service).state, RunState::Running);
+}
+
+#[test]
+fn concurrency_policy_decides_about_a_run_that_is_due_during_another_one() {
+    use RunState::{Replaced, Running};
+    let table = [
+        (ConcurrencyPolicy::Forbid, vec![(1, Running)], 1, 1),
+        (ConcurrencyPolicy::Replace, vec![(1, Replaced), (2, Running)], 1, 0),
+        (ConcurrencyPolicy::Allow, vec![(1, Running), (2, Running)], 2, 0),
+    ];
+    for (policy, runs, running, skipped) in table {
+        let (mut world, service) = start(1, scheduled(policy, MissedRuns::RunOnce));
+        assert_eq!((world.state.task_count(), world.settle(service).wake_at), (0, Some(Moment(1_000_200_000))));
+        world.reach_next_run(service);
+        world.reach_next_run(service);
+        let found = (world.run_states(service), world.running(service).len(), world.job(service).skipped);
+        assert_eq!(found, (runs, running, skipped), "{policy:?}");
+    }
+}
+
+#[test]
+fn missed_times_start_one_run_or_none() {
+    let table = [(MissedRuns::RunOnce, 122, 1), (MissedRuns::Skip, 122, 0), (MissedRuns::Skip, 120, 1)];
+    for (missed, minutes_late, runs) in table {
+        let (mut world, service) = start(1, scheduled(ConcurrencyPolicy::Allow, missed));
+        let due = world.job(service).next_run_at.unwrap();
+        world.now = due + minutes_late * MINUTE;
+        world.settle(service);
+        let job = world.job(service);
+        assert_eq!((job.runs.len(), job.skipped == 1), (runs, runs == 0), "{missed:?} after {minutes_late} minutes");
+        assert_eq!(job.next_run_at, Some(due + 125 * MINUTE));
+    }
+}
+
+#[test]
+fn leader_with_an_earlier_clock_neither_repeats_a_run_nor_waits_for_days() {
+    let (mut world, service) = start(1, scheduled(ConcurrencyPolicy::Allow, MissedRuns::RunOnce));
+    world.reach_next_run(service);
+    world.now = world.now - MINUTE;
+    world.settle(service);
+    world.pass_time(service, 2 * MINUTE);
+    assert_eq!(world.job(service).runs.len(), 1);
+    world.now = world.now - 3 * 24 * 60 * MINUTE;
+    assert!(world.settle(service).wake_at.unwrap() <= world.now + 5 * MINUTE);
+}
+
+#[test]
+fn scheduled_job_keeps_its_newest_runs_and_an_update_starts_no_run() {
+    let mut spec = scheduled(ConcurrencyPolicy::Forbid, MissedRuns::RunOnce);
+    spec.job.history = Some(2);
+    let (mut world, service) = start(1, spec);
+    for _ in 0..4 {
+        world.reach_next_run(service);
+        world.end_running(service, TaskState::Complete);
+    }
+    world.update(service, |spec| spec.task.force_update += 1);
+    world.update(service, |spec| spec.job.schedule = None);
+    world.pass_time(service, 60 * MINUTE);
+    assert_eq!(world.run_states(service), [(3, RunState::Complete), (4, RunState::Complete)]);
+    assert_eq!(world.state.tasks().map(|task| task.job_iteration).collect::<BTreeSet<_>>(), [3, 4].into());
+}
+
+/// Applies one random event. Returns whether it has made a task fail that should run.
+fn apply_event(world: &mut World, service: ServiceId, (kind, which): (u8, usize)) -> bool {
+    let node = u32::try_from(which % 3 + 1).unwrap();
+    let running: Vec<&Task> = world.running(service).into_iter().filter(|task| task.is_live()).collect();
+    let task = running.get(which % running.len().max(1)).map(|task| task.id);
+    match (kind, task) {
+        (0..=3, _) => drop(world.plan_once(service)),
+        (4 | 5, _) => drop(world.place()),
+        (6 | 7, _) => drop(world.run_agents()),
+        (8, Some(task)) => world.report(task, TaskState::Complete),
+        (9, Some(task)) => world.report(task, TaskState::Failed),
+        (10, _) => world.set_node_state(node, [NodeState::Ready, NodeState::Down][which / 3 % 2]),
+        (11, _) => world.set_availability(node, [Availability::Active, Availability::Drain][which / 3 % 2]),
+        _ => world.wait(Duration::from_secs(7)),
+    }
+    kind == 9 && task.is_some()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn job_respects_its_limits_and_completes_after_any_events(
+        most in 1_u32..4,
+        total in 0_u32..7,
+        is_global in any::<bool>(),
+        events in prop::collection::vec((0_u8..13, 0_usize..600), 0..120),
+    ) {
+        let (mut world, service) = start(3, if is_global { spec(Mode::GlobalJob) } else { job(most, total) });
+        let (mut failures, mut done, mut known) = (0, BTreeSet::new(), BTreeSet::new());
+        for event in events {
+            failures += u32::from(apply_event(&mut world, service, event));
+            for task in world.state.tasks() {
+                prop_assert!(!known.insert(task.id) || !done.contains(&task.slot), "a successful slot got a task");
+            }
+            done.extend(world.state.tasks().filter(|task| task.status.state == TaskState::Complete).map(|task| task.slot));
+            let live = u32::try_from(world.state.tasks().filter(|task| task.is_live()).count()).unwrap();
+            prop_assert!(is_global || live <= most);
+        }
+        for node in 1..=3 {
+            world.set_node_state(node, NodeState::Ready);
+            world.set_availability(node, Availability::Active);
+        }
+        for _ in 0..=total + 1 {
+            world.pass_time(service, 60 * MINUTE);
+            world.end_running(service, TaskState::Complete);
+        }
+        let (run, total) = (world.last_run(service), if is_global { 3 } else { total });
+        prop_assert_eq!((run.state, run.completed), (RunState::Complete, total));
+        prop_assert!(run.failures == failures || (is_global && run.failures < failures));
+    }
+}

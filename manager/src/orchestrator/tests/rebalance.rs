@@ -1,0 +1,115 @@
+//! Tests of the moves that even out a service.
+
+use std::time::Duration;
+
+use proptest::prelude::*;
+use skep_proto::model::{Availability, Moment, ServiceId, ServiceSpec, TaskState};
+
+use crate::balance;
+use crate::fixture::{World, node_id, replicated};
+
+const EVERY: Duration = Duration::from_secs(60);
+
+/// Starts a service whose tasks all run on the first node, with automatic moves.
+fn uneven(nodes: u32, mut spec: ServiceSpec) -> (World, ServiceId) {
+    let mut world = World::new(nodes);
+    world.create_cluster(5);
+    (2..=nodes).for_each(|node| world.set_availability(node, Availability::Pause));
+    spec.task.placement.rebalance_every = Some(EVERY);
+    let service = world.create(spec);
+    world.settle(service);
+    world.wait(EVERY);
+    world.settle(service);
+    (2..=nodes).for_each(|node| world.set_availability(node, Availability::Active));
+    (world, service)
+}
+
+fn counts(world: &World) -> Vec<u32> {
+    world.state.nodes().map(|node| world.state.usage(node.id).active).collect()
+}
+
+/// Swarm weakness S3.
+#[test]
+fn automatic_moves_even_out_the_tasks_with_one_move_in_each_interval() {
+    let (mut world, service) = uneven(3, replicated(4));
+    for expected in [[3, 1, 0], [2, 1, 1], [2, 1, 1]] {
+        world.settle(service);
+        assert_eq!(counts(&world), expected);
+        world.wait(EVERY);
+    }
+}
+
+/// Swarm rule 34.
+#[test]
+fn tasks_stay_on_their_nodes_unless_the_service_asks_for_moves() {
+    let (mut world, service) = uneven(2, replicated(4));
+    world.update(service, |spec| spec.task.placement.rebalance_every = None);
+    world.settle(service);
+    world.wait(EVERY);
+    world.settle(service);
+    assert_eq!(counts(&world), [4, 0]);
+}
+
+#[test]
+fn old_task_stops_only_after_the_moved_task_has_run_for_the_monitor_time() {
+    let mut spec = replicated(2);
+    spec.update.monitor = Duration::from_secs(5);
+    let (mut world, service) = uneven(2, spec);
+    world.settle(service);
+    assert_eq!((counts(&world), balance::unfinished(&world.state, world.service(service))), (vec![2, 1], 1));
+    world.wait(Duration::from_secs(5));
+    world.settle(service);
+    assert_eq!((counts(&world), balance::unfinished(&world.state, world.service(service))), (vec![1, 1], 0));
+}
+
+#[test]
+fn failed_move_keeps_the_old_task_and_is_repeated_only_after_the_interval() {
+    let (mut world, service) = uneven(2, replicated(2));
+    world.plan_all(service);
+    world.place();
+    let new = world.state.tasks_on(node_id(2)).next().unwrap().id;
+    world.report(new, TaskState::Rejected);
+    assert_eq!(world.settle(service).wake_at, Some(world.now + EVERY));
+    assert_eq!((counts(&world), world.state.task_count()), (vec![2, 0], 2));
+    let last = world.service(service).placement_status.last_move.as_ref().unwrap();
+    assert_eq!(last.error, "the new task on node n2 has ended");
+}
+
+#[test]
+fn move_goes_only_to_a_node_with_room_that_has_been_ready_long_enough() {
+    let mut spec = replicated(4);
+    spec.task.reservations.nano_cpus = 1_000_000_000;
+    let (mut world, service) = uneven(2, spec);
+    world.edit_node(2, |node| node.description.resources.nano_cpus = 1_500_000_000);
+    let moves = |ready_by| balance::moves(&world.state, world.service(service), 9, ready_by).len();
+    assert_eq!((moves(world.now), moves(Moment(0))), (1, 0));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn moves_end_when_the_zones_and_the_nodes_of_each_zone_are_even(
+        zones in prop::collection::vec(0_usize..3, 1..7),
+        replicas in 1_u32..14,
+        parallelism in 0_u32..3,
+    ) {
+        let mut spec = replicated(replicas);
+        (spec.task.placement.spread, spec.update.parallelism) = (vec!["node.labels.zone".to_owned()], parallelism);
+        let (mut world, service) = uneven(u32::try_from(zones.len()).unwrap(), spec);
+        for (node, zone) in (1..).zip(&zones) {
+            world.edit_node(node, |node| drop(node.spec.labels.insert("zone".to_owned(), zone.to_string())));
+        }
+        for _ in 0..replicas {
+            world.settle(service);
+            prop_assert_eq!(counts(&world).iter().sum::<u32>(), replicas);
+            world.wait(EVERY);
+        }
+        let counts = counts(&world);
+        let of_zone = |zone| counts.iter().zip(&zones).filter(|(_, of)| **of == zone).map(|(count, _)| *count).collect();
+        let by_zone: Vec<Vec<u32>> = (0..3).map(of_zone).filter(|nodes: &Vec<u32>| !nodes.is_empty()).collect();
+        let is_even = |counts: &Vec<u32>| counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1;
+        prop_assert!(by_zone.iter().all(is_even), "{by_zone:?}");
+        prop_assert!(is_even(&by_zone.iter().map(|nodes| nodes.iter().sum()).collect()), "{by_zone:?}");
+    }
+}

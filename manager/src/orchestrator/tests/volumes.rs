@@ -1,0 +1,105 @@
+//! Tests of slots with their own volumes, with the real scheduler.
+
+use std::time::Duration;
+
+use skep_proto::model::{Availability, Mode, Mount, NodeId, NodeState, ServiceId, Slot, TaskState};
+
+use crate::api::waiting::placement_reason;
+use crate::fixture::{World, replicated};
+use crate::scheduler::Scheduler;
+
+/// Starts a service with a volume for each slot, in a cluster that keeps no task history.
+fn start(replicas: u32, move_after: Option<Duration>) -> (World, ServiceId) {
+    let mut world = World::new(3);
+    world.create_cluster(0);
+    let mut spec = replicated(replicas);
+    spec.task.container.mounts = vec![Mount { source: "data-{{.Task.Slot}}".into(), ..Mount::default() }];
+    spec.task.placement.volume_move_after = move_after;
+    let service = world.create(spec);
+    world.settle_with_scheduler(service);
+    (world, service)
+}
+
+impl World {
+    /// Returns the time until the next pass of the scheduler.
+    fn schedule_once(&mut self) -> Duration {
+        let seed = self.seed();
+        let pass = Scheduler::default().run_pass(&self.state, self.now, seed);
+        self.commit(pass.transaction.as_slice());
+        pass.wait
+    }
+
+    fn settle_with_scheduler(&mut self, service: ServiceId) {
+        for _ in 0..8 {
+            self.plan_all(service);
+            self.schedule_once();
+            self.run_agents();
+        }
+    }
+
+    fn nodes_of_slots(&self, service: ServiceId) -> Vec<Option<NodeId>> {
+        self.live_slots(service).into_iter().map(|slot| self.head(service, slot).node).collect()
+    }
+
+    fn first_node(&self, service: ServiceId) -> u32 {
+        u32::try_from(self.head(service, 1).node.unwrap().bits()).unwrap()
+    }
+}
+
+#[test]
+fn slot_returns_to_its_volumes_after_a_failure_and_after_scaling_down_and_up() {
+    let (mut world, service) = start(7, None);
+    let before = world.nodes_of_slots(service);
+    world.report(world.head(service, 1).id, TaskState::Failed);
+    for replicas in [7, 2, 0, 7] {
+        world.update(service, |spec| spec.mode = Mode::Replicated { replicas });
+        world.settle_with_scheduler(service);
+        assert_eq!(world.nodes_of_slots(service), before[..usize::try_from(replicas).unwrap()]);
+    }
+}
+
+#[test]
+fn task_waits_for_the_node_with_its_volumes_and_says_so() {
+    let (mut world, service) = start(1, None);
+    let node = world.first_node(service);
+    world.set_availability(node, Availability::Drain);
+    for _ in 0..2 {
+        world.settle_with_scheduler(service);
+        world.wait(Duration::from_secs(3600));
+    }
+    assert!(world.running(service).is_empty(), "the drain stops the old task");
+    let reason = placement_reason(&world.state, world.head(service, 1)).unwrap();
+    assert!(reason.starts_with(&format!("waits for node n{node}, which has the volumes of this slot and is drained")));
+    world.set_availability(node, Availability::Active);
+    world.settle_with_scheduler(service);
+    assert_eq!((world.first_node(service), world.running(service).len()), (node, 1));
+}
+
+#[test]
+fn slot_moves_for_good_after_its_node_was_down_for_the_chosen_time() {
+    let after = Duration::from_secs(20);
+    let (mut world, service) = start(1, Some(after));
+    let old = world.first_node(service);
+    world.wait(Duration::from_secs(3600));
+    world.set_node_state(old, NodeState::Down);
+    world.settle_with_scheduler(service);
+    assert_eq!((world.nodes_of_slots(service), world.schedule_once()), (vec![None], after));
+    world.wait(after);
+    world.settle_with_scheduler(service);
+    world.set_node_state(old, NodeState::Ready);
+    let new = world.state.volume_node(world.service(service), Slot::Replica(1));
+    assert_eq!(world.nodes_of_slots(service), [new]);
+    assert_ne!(world.first_node(service), old);
+}
+
+#[test]
+fn node_that_rejects_the_first_task_of_a_slot_does_not_bind_the_slot() {
+    let (mut world, service) = start(0, None);
+    world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 1 });
+    world.plan_all(service);
+    world.schedule_once();
+    let bound = |world: &World| world.state.volume_node(world.service(service), Slot::Replica(1));
+    assert!(bound(&world).is_some());
+    world.report(world.head(service, 1).id, TaskState::Rejected);
+    assert_eq!(bound(&world), None);
+}

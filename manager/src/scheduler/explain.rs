@@ -1,0 +1,99 @@
+//! Explains why tasks have no node: how many nodes each filter has removed, which nodes these are,
+//! and what would help.
+
+use skep_proto::model::{Availability, Node, NodeState};
+
+use super::filter::{Rejection, TaskRequirements};
+use super::node_set::{NodeSet, Resource};
+
+/// Maximum number of nodes that an explanation names for each filter. It counts the other nodes.
+const NAMED_MAX: usize = 3;
+
+/// The texts of one filter: before the number of nodes, after this number, and the remedy.
+const FILTERS: [(&str, &str, &str); 7] = [
+    ("", " not available for new tasks", "make a node available"),
+    ("scheduling constraints not satisfied on ", "", "change the constraints or the labels of a node"),
+    ("unsupported platform on ", "", "add a node with the platform"),
+    ("affinity not satisfied on ", "", "change the affinities or the other service"),
+    ("insufficient resources on ", "", "reserve less or free resources"),
+    ("host-mode port already in use on ", "", "use another port or add a node"),
+    ("max replicas per node limit reached on ", "", "raise the limit or add a node"),
+];
+
+fn filter_of(rejection: Rejection<'_>) -> usize {
+    match rejection {
+        Rejection::Unavailable => 0,
+        Rejection::Constraint(_) => 1,
+        Rejection::Platform => 2,
+        Rejection::Neighbor(_) => 3,
+        Rejection::Cpus | Rejection::Memory | Rejection::Units(_) => 4,
+        Rejection::Port => 5,
+        Rejection::Replicas(_) => 6,
+    }
+}
+
+/// Explains why none of these nodes can run another task of the group. The filter that has removed
+/// the most nodes comes first.
+pub(super) fn explain(need: &TaskRequirements<'_>, nodes: &NodeSet<'_>, of: impl Iterator<Item = usize>) -> String {
+    let mut found: Vec<(usize, usize, Vec<String>)> =
+        (0..FILTERS.len()).map(|filter| (filter, 0, Vec::new())).collect();
+    for (index, rejection) in of.filter_map(|index| Some((index, need.room(nodes, index).err()?))) {
+        let (_, count, named) = &mut found[filter_of(rejection)];
+        *count += 1;
+        if named.len() < NAMED_MAX {
+            named.push(format!("{} {}", nodes.get(index).name(), detail(need, nodes, index, rejection)));
+        }
+    }
+    found.retain(|(_, count, _)| *count > 0);
+    if found.is_empty() {
+        return "no suitable node (there are no nodes)".to_owned();
+    }
+    found.sort_by_key(|(_, count, _)| std::cmp::Reverse(*count));
+    let (mut counted, mut details, mut remedies) = (Vec::new(), Vec::new(), Vec::new());
+    for (filter, count, named) in found {
+        let (before, after, remedy) = FILTERS[filter];
+        counted.push(format!("{before}{count} node{}{after}", if count == 1 { "" } else { "s" }));
+        details.extend(named);
+        details.extend((count > NAMED_MAX).then(|| format!("{} more", count - NAMED_MAX)));
+        remedies.push(remedy);
+    }
+    format!("no suitable node ({}): {}; {}", counted.join("; "), details.join("; "), remedies.join(", or "))
+}
+
+/// Returns the words that follow the name of a node.
+fn detail(need: &TaskRequirements<'_>, nodes: &NodeSet<'_>, index: usize, rejection: Rejection<'_>) -> String {
+    let candidate = nodes.get(index);
+    match rejection {
+        Rejection::Unavailable => unavailable_reason(candidate.node),
+        Rejection::Constraint(constraint) => format!("does not satisfy {constraint}"),
+        Rejection::Platform => format!("is {}", candidate.node.description.platform),
+        Rejection::Neighbor(rule) => format!("has {} task of {}", if rule.is_anti { "a" } else { "no" }, rule.name),
+        Rejection::Cpus => format!("has {} CPUs free, {} needed", cpus(candidate.cpus_free), cpus(need.nano_cpus)),
+        Rejection::Memory => {
+            format!("has {} MiB free, {} needed", candidate.memory_free >> 20, need.memory_bytes >> 20)
+        }
+        Rejection::Units(wanted) => {
+            format!("has {} {} free, {} needed", nodes.free(index, &Resource::units(wanted)), wanted.kind, wanted.count)
+        }
+        Rejection::Port => "has another task with this port".to_owned(),
+        Rejection::Replicas(max) => format!("has {max} already"),
+    }
+}
+
+/// Returns why a node does not accept tasks.
+fn unavailable_reason(node: &Node) -> String {
+    let why = match (node.status.state, node.spec.availability) {
+        (NodeState::Down, _) => "is down",
+        (NodeState::Disconnected, _) => "is stopped",
+        (NodeState::Unknown, _) => "has not connected yet",
+        (NodeState::Ready, Availability::Drain) => "is drained",
+        (NodeState::Ready, Availability::Pause) => "is paused",
+        (NodeState::Ready, Availability::Active) => return format!("cannot start tasks: {}", node.description.trouble),
+    };
+    why.to_owned()
+}
+
+fn cpus(nano: u64) -> String {
+    let text = format!("{}.{:03}", nano / 1_000_000_000, nano % 1_000_000_000 / 1_000_000);
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+}

@@ -1,0 +1,201 @@
+//! Stops tasks with a lower priority, so that a task that fits on no node gets room.
+//!
+//! A task gives up its resources only when it has ended. So the waiting task is placed by a later
+//! pass. Until then, each pass finds the room again, because it counts the resources of stopping
+//! tasks as free. It also reserves this room, so that tasks with a lower priority cannot take it.
+//! The scheduler stores nothing about a preemption, and a new leader continues in the same way.
+//!
+//! The scheduler prefers the node whose victims have the lowest priority, and then the node with
+//! the fewest victims. It stops no task that is not necessary. It never stops a task of a global
+//! service, or a task that its service needs for its minimum number of running tasks.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+
+use skep_proto::model::{Mode, Service, ServiceId, Slot, Task, TaskId, TaskState};
+
+use super::filter::TaskRequirements;
+use super::node_set::{NodeSet, Resource, demand};
+use crate::store::{Change, State};
+
+/// Maximum number of tasks that one pass stops. Their change starts the next pass, which continues.
+const VICTIMS_MAX: usize = 1_024;
+
+/// Maximum number of tasks that the search for one group reads. It begins at a random node, so
+/// later passes read the other nodes.
+const SEARCHED_TASKS_MAX: u32 = 20_000;
+
+type Amounts = BTreeMap<Resource, u64>;
+
+/// A candidate for a preemption: the highest priority among its victims, their number, the node's
+/// tasks of the waiting service, and the index of the node. The smallest value is the best one.
+type Offer = Reverse<(Option<u32>, usize, u32, usize)>;
+
+/// The preemptions of one pass.
+#[derive(Debug)]
+pub(super) struct Preemption<'a> {
+    state: &'a State,
+    /// For each node that was read: the resources of stopping tasks that no waiting task has
+    /// reserved yet.
+    released: BTreeMap<usize, Amounts>,
+    victims: BTreeSet<TaskId>,
+    /// For services with a minimum: how many more running tasks may stop.
+    spare: BTreeMap<ServiceId, u32>,
+}
+
+impl<'a> Preemption<'a> {
+    pub(super) fn new(state: &'a State) -> Self {
+        Self { state, released: BTreeMap::new(), victims: BTreeSet::new(), spare: BTreeMap::new() }
+    }
+
+    /// Returns the changes that stop the victims.
+    pub(super) fn into_changes(self) -> Vec<Change> {
+        let victims = self.victims.iter().filter_map(|id| self.state.task(*id));
+        victims.map(|task| Change::PreemptTask { task: task.id, if_version: task.meta.version }).collect()
+    }
+
+    /// Reserves room for `count` tasks on the nodes with these indexes. Returns for how many tasks
+    /// it has found room.
+    pub(super) fn make_room(
+        &mut self,
+        nodes: &mut NodeSet<'_>,
+        need: &TaskRequirements<'_>,
+        count: usize,
+        among: impl Iterator<Item = usize>,
+    ) -> usize {
+        // Nodes with stopping tasks are always read. Otherwise, a pass could stop more tasks
+        // although an earlier pass has already made room.
+        let (freeing, others): (Vec<usize>, Vec<usize>) =
+            among.partition(|index| nodes.get(*index).has_stopping_tasks());
+        let mut searched = 0;
+        let others = others.into_iter().filter(|index| need.lacks_only_resources(nodes, *index)).take_while(|index| {
+            let is_within = searched < SEARCHED_TASKS_MAX;
+            searched += nodes.get(*index).active;
+            is_within
+        });
+        let mut offers: BinaryHeap<Offer> =
+            freeing.into_iter().chain(others).filter_map(|index| self.offer(nodes, need, index)).collect();
+        let mut found = 0;
+        while found < count && self.victims.len() < VICTIMS_MAX {
+            let Some(Reverse((.., index))) = offers.pop() else { break };
+            // Victims on other nodes may have used up the spare tasks of a service.
+            let Some(victims) = self.victims_on(nodes, need, index) else { continue };
+            self.reserve(nodes, need, index, &victims);
+            found += 1;
+            offers.extend(self.offer(nodes, need, index));
+        }
+        found
+    }
+
+    fn offer(&mut self, nodes: &NodeSet<'_>, need: &TaskRequirements<'_>, index: usize) -> Option<Offer> {
+        let victims = self.victims_on(nodes, need, index)?;
+        let highest = victims.iter().map(|task| self.priority(task)).max();
+        Some(Reverse((highest, victims.len(), nodes.service_tasks(index), index)))
+    }
+
+    /// Returns the tasks that must stop on a node, or `None` if the task cannot get room there.
+    fn victims_on(&mut self, nodes: &NodeSet<'_>, need: &TaskRequirements<'_>, index: usize) -> Option<Vec<&'a Task>> {
+        if !need.lacks_only_resources(nodes, index) {
+            return None;
+        }
+        let state = self.state;
+        let tasks = || state.tasks_on(nodes.get(index).node.id).filter(|task| task.holds_resources());
+        let stopping = || total(state, tasks().filter(|task| !task.desired.is_live()));
+        let released = self.released.entry(index).or_insert_with(stopping);
+        let coming = |resource: &Resource| nodes.free(index, resource).saturating_add(amount(released, resource));
+        let lack: Amounts =
+            demand(need.revision).map(|(it, wanted)| (it.clone(), wanted.saturating_sub(coming(&it)))).collect();
+        let covers = |freed: &Amounts| lack.iter().all(|(resource, lack)| amount(freed, resource) >= *lack);
+        let mut others: Vec<&Task> = tasks().filter(|task| self.may_stop(task, need)).collect();
+        others.sort_by_cached_key(|task| (self.priority(task), Reverse(task.meta.created_at), task.id));
+        let (mut victims, mut freed) = (Vec::<&Task>::new(), Amounts::new());
+        for task in others {
+            let helps = |(resource, _): (Resource, u64)| amount(&freed, &resource) < amount(&lack, &resource);
+            let same = || victims.iter().filter(|other| other.service == task.service).count();
+            if holdings(state, task).any(helps) && self.spare(task.service).is_none_or(|spare| same() < spare) {
+                add(&mut freed, holdings(state, task));
+                victims.push(task);
+            }
+        }
+        if !covers(&freed) {
+            return None;
+        }
+        // A large victim can make earlier ones unnecessary. Higher priorities are spared first.
+        for place in (0..victims.len()).rev() {
+            let task = victims.remove(place);
+            if !covers(&total(state, victims.iter().copied())) {
+                victims.insert(place, task);
+            }
+        }
+        Some(victims)
+    }
+
+    fn may_stop(&self, task: &Task, need: &TaskRequirements<'_>) -> bool {
+        task.desired.is_live()
+            && matches!(task.slot, Slot::Replica(_))
+            && self.priority(task) < need.priority
+            && !self.victims.contains(&task.id)
+            && !need.neighbors.iter().any(|(rule, _)| !rule.is_anti && rule.service == Some(task.service))
+    }
+
+    fn priority(&self, task: &Task) -> u32 {
+        self.state.service(task.service).map_or(0, |service| service.spec.task.placement.priority)
+    }
+
+    /// Returns how many more tasks of a service may stop, or `None` if it has no minimum.
+    fn spare(&mut self, id: ServiceId) -> Option<usize> {
+        let state = self.state;
+        let least = state.service(id).map(|service| minimum(service)).filter(|least| *least > 0)?;
+        let spare = self.spare.entry(id).or_insert_with(|| {
+            let has_contact =
+                |task: &Task| task.node.and_then(|node| state.node(node)).is_some_and(|node| node.has_contact());
+            let runs = |task: &&Task| task.is_live() && task.status.state == TaskState::Running && has_contact(task);
+            let running = state.slots(id).filter(|(_, tasks)| tasks.iter().any(runs)).count();
+            u32::try_from(running).unwrap_or(u32::MAX).saturating_sub(least)
+        });
+        usize::try_from(*spare).ok()
+    }
+
+    /// Stops the victims, and reserves the room for one task. It uses released resources first.
+    fn reserve(&mut self, nodes: &mut NodeSet<'_>, need: &TaskRequirements<'_>, index: usize, victims: &[&Task]) {
+        let released = self.released.entry(index).or_default();
+        for task in victims {
+            add(released, holdings(self.state, task));
+            self.victims.insert(task.id);
+            self.spare.entry(task.service).and_modify(|spare| *spare = spare.saturating_sub(1));
+        }
+        for (resource, wanted) in demand(need.revision) {
+            let left = amount(released, &resource);
+            nodes.take(index, &resource, wanted.saturating_sub(left));
+            released.insert(resource, left.saturating_sub(wanted));
+        }
+        nodes.count_task(index);
+    }
+}
+
+fn minimum(service: &Service) -> u32 {
+    if let Mode::Replicated { replicas } = service.spec.mode { service.spec.min_available.of(replicas) } else { 0 }
+}
+
+/// Returns the resources that a task has reserved.
+fn holdings<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = (Resource, u64)> + use<'a> {
+    let revision = state.service(task.service).and_then(|service| service.revision_of(task));
+    revision.into_iter().flat_map(|revision| demand(revision))
+}
+
+fn total<'t>(state: &State, tasks: impl Iterator<Item = &'t Task>) -> Amounts {
+    let mut sum = Amounts::new();
+    tasks.for_each(|task| add(&mut sum, holdings(state, task)));
+    sum
+}
+
+fn add(sum: &mut Amounts, more: impl Iterator<Item = (Resource, u64)>) {
+    for (resource, count) in more {
+        let entry = sum.entry(resource).or_default();
+        *entry = entry.saturating_add(count);
+    }
+}
+
+fn amount(amounts: &Amounts, resource: &Resource) -> u64 {
+    amounts.get(resource).copied().unwrap_or(0)
+}

@@ -1,0 +1,231 @@
+//! Tests of scores, soft constraints, affinities, platforms, generic resources and priorities.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+use skep_proto::model::{
+    Affinity, DesiredState, GenericResource, MinAvailable, ServiceId, ServiceName, ServiceSpec, TaskState,
+};
+
+use crate::fixture::{World, node_id, replicated};
+
+const CPU: u64 = 1_000_000_000;
+
+fn cluster(nodes: u32) -> World {
+    let mut world = World::new(nodes);
+    world.create_cluster(5);
+    world
+}
+
+impl World {
+    /// Creates a service with waiting tasks.
+    fn add(&mut self, name: &str, tasks: u32, edit: impl FnOnce(&mut ServiceSpec)) -> ServiceId {
+        let mut spec = ServiceSpec { name: ServiceName::new(name).unwrap(), ..replicated(tasks) };
+        edit(&mut spec);
+        let service = self.create(spec);
+        self.add_tasks(service, tasks);
+        service
+    }
+
+    /// Creates a service with running tasks on one node.
+    fn add_on(&mut self, node: u32, name: &str, tasks: u32, edit: impl FnOnce(&mut ServiceSpec)) -> ServiceId {
+        let service = self.add(name, tasks, edit);
+        self.place_all_on(service, node);
+        self.run_agents();
+        service
+    }
+
+    fn preempted(&self, service: ServiceId) -> usize {
+        self.state.tasks_of(service).filter(|task| task.is_preempted).count()
+    }
+}
+
+fn sized(cpus: u64, priority: u32) -> impl FnOnce(&mut ServiceSpec) {
+    move |spec| (spec.task.reservations.nano_cpus, spec.task.placement.priority) = (cpus * CPU, priority)
+}
+
+fn related(service: &str, is_anti: bool, is_soft: bool) -> impl FnOnce(&mut ServiceSpec) {
+    move |spec| spec.task.placement.affinities = vec![Affinity { service: service.to_owned(), is_anti, is_soft }]
+}
+
+/// Swarm rule 42, weakness S1.
+#[test]
+fn task_with_a_reservation_prefers_the_node_with_the_smallest_reserved_share() {
+    let mut world = cluster(2);
+    world.add_on(1, "large", 1, sized(2, 0));
+    world.add_on(2, "small", 5, |_| {});
+    let (reserving, plain) = (world.add("reserving", 1, sized(1, 0)), world.add("plain", 1, |_| {}));
+    world.schedule();
+    assert_eq!([reserving, plain].map(|it| world.tasks_per_node(it)), [[(2, 1)].into(), [(1, 1)].into()]);
+}
+
+/// Swarm weakness S1.
+#[test]
+fn binpack_fills_the_fullest_node_before_it_uses_the_next_one() {
+    let mut world = cluster(3);
+    world.add_on(2, "first", 1, sized(1, 0));
+    let service = world.add("packed", 5, |spec| {
+        sized(1, 0)(spec);
+        spec.task.placement.strategy = skep_proto::model::Strategy::Binpack;
+    });
+    world.schedule();
+    let counts = world.tasks_per_node(service);
+    assert_eq!((counts[&2], counts.len()), (3, 2));
+}
+
+/// Swarm weakness S2.
+#[test]
+fn soft_constraint_gives_way_when_the_preferred_node_is_full() {
+    let mut world = cluster(2);
+    let service = world.add("web", 5, |spec| {
+        sized(1, 0)(spec);
+        spec.task.placement.preferred = vec!["node.hostname==n2".parse().unwrap()];
+    });
+    world.schedule();
+    assert_eq!(world.tasks_per_node(service), BTreeMap::from([(1, 1), (2, 4)]));
+}
+
+/// Swarm weakness S2.
+#[test]
+fn affinity_selects_the_nodes_with_or_without_the_other_service() {
+    for (is_anti, is_soft, node) in [(false, false, 1), (false, true, 1), (true, false, 2), (true, true, 2)] {
+        let mut world = cluster(2);
+        world.add_on(1, "db", 1, |_| {});
+        let service = world.add("web", 3, related("DB", is_anti, is_soft));
+        world.schedule();
+        assert_eq!(world.tasks_per_node(service), BTreeMap::from([(node, 3)]), "{is_anti} {is_soft}");
+    }
+}
+
+#[test]
+fn anti_affinity_also_binds_the_other_service_within_one_pass() {
+    for first in [0, 1] {
+        let mut world = cluster(1);
+        world.add("db", 1, sized(0, first));
+        world.add("web", 1, |spec| {
+            sized(0, 1 - first)(spec);
+            related("db", true, false)(spec);
+        });
+        let plan = world.schedule();
+        assert_eq!(plan.placed.len(), 1);
+        assert!(
+            plan.waiting[0].1.contains(["n1 has a task of web", "n1 has a task of db"][usize::from(first == 1)]),
+            "{plan:?}"
+        );
+    }
+}
+
+#[test]
+fn next_pass_follows_immediately_if_a_task_waits_for_a_neighbor_that_was_just_placed() {
+    let mut world = cluster(2);
+    let db = world.add("db", 1, |_| {});
+    let web = world.add("web", 1, |spec| {
+        sized(0, 1)(spec);
+        related("db", false, false)(spec);
+    });
+    assert_eq!(world.schedule().wake_at, Some(world.now));
+    assert_eq!((world.schedule().wake_at, world.tasks_per_node(web)), (None, world.tasks_per_node(db)));
+}
+
+/// Swarm rule 51.
+#[test]
+fn task_runs_only_on_a_node_with_one_of_its_platforms() {
+    let mut world = cluster(2);
+    world.edit_node(2, |node| node.description.platform.architecture = "aarch64".into());
+    let on =
+        |text: &'static str| move |spec: &mut ServiceSpec| spec.task.placement.platforms = vec![text.parse().unwrap()];
+    let arm = world.add("arm", 2, on("linux/arm64"));
+    world.add("other", 1, on("linux/s390x"));
+    let reason = world.schedule().waiting.remove(0).1;
+    assert_eq!(world.tasks_per_node(arm), BTreeMap::from([(2, 2)]));
+    assert!(reason.contains("(unsupported platform on 2 nodes): n1 is linux/x86_64; n2 is linux/aarch64"), "{reason}");
+}
+
+/// Swarm rules 45 and 46, weaknesses S7 and S10.
+#[test]
+fn task_needs_all_its_generic_resources_and_frees_them_only_when_it_has_ended() {
+    let mut world = cluster(2);
+    let units = |gpus| vec![GenericResource::counted("GPU", gpus), GenericResource::counted("fpga", 1)];
+    world.edit_node(1, |node| node.description.generic_resources = vec![GenericResource::counted("gpu", 9)]);
+    world.edit_node(2, |node| node.description.generic_resources = units(3));
+    let service = world.add("train", 2, |spec| spec.task.generic_reservations = units(2));
+    let plan = world.schedule();
+    assert!(plan.waiting[0].1.contains("n1 has 0 fpga free, 1 needed; n2 has 1 GPU free, 2 needed"), "{plan:?}");
+    world.set_desired(plan.placed[0].task, DesiredState::Shutdown);
+    assert_eq!((world.schedule().placed.len(), world.state.usage(node_id(2)).active), (0, 0));
+    world.report(plan.placed[0].task, TaskState::Shutdown);
+    world.schedule();
+    assert_eq!(world.tasks_per_node(service), BTreeMap::from([(2, 1)]));
+}
+
+/// Swarm weaknesses S2 and S9.
+#[test]
+fn preemption_stops_only_necessary_tasks_with_the_lowest_priority() {
+    let mut world = cluster(2);
+    let middle = world.add_on(1, "middle", 1, sized(4, 5));
+    let tiny = world.add_on(2, "tiny", 1, sized(1, 0));
+    let low = world.add_on(2, "low", 1, sized(3, 1));
+    let high = world.add("high", 1, sized(3, 9));
+    assert_eq!(world.schedule().waiting[0].1, "waits for other tasks to stop and free their resources");
+    assert!(world.schedule().preempted.is_empty(), "the room is already being made");
+    assert_eq!([middle, tiny, low].map(|service| world.preempted(service)), [0, 0, 1]);
+    world.run_agents();
+    world.schedule();
+    assert_eq!(world.tasks_per_node(high), BTreeMap::from([(2, 1)]));
+}
+
+#[test]
+fn task_with_a_low_priority_cannot_take_the_room_that_a_preemption_makes() {
+    let mut world = cluster(1);
+    let low = world.add_on(1, "low", 4, sized(1, 0));
+    world.add("high", 1, sized(2, 1));
+    world.schedule();
+    let first = world.state.tasks_of(low).find(|task| task.is_preempted).unwrap().id;
+    world.report(first, TaskState::Shutdown);
+    world.add_tasks(low, 1);
+    let plan = world.schedule();
+    assert_eq!((plan.placed.len(), plan.preempted.len()), (0, 0));
+}
+
+#[test]
+fn preemption_spares_equal_priorities_and_the_minimum_of_a_service() {
+    for (priority, minimum, stopped) in [(1, 0, 0), (0, 3, 0), (0, 2, 2)] {
+        let mut world = cluster(1);
+        let other = world.add_on(1, "other", 4, |spec| {
+            sized(1, priority)(spec);
+            spec.min_available = MinAvailable::Tasks(minimum);
+        });
+        world.add("high", 2, sized(2, 1));
+        world.schedule();
+        assert_eq!(world.preempted(other), stopped, "{priority} {minimum}");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn preemption_never_overcommits_and_ends_when_no_waiting_task_can_get_room(
+        services in prop::collection::vec((1_u32..5, 1_u64..5, 0_u32..3), 1..7),
+    ) {
+        let mut world = cluster(3);
+        for (index, (tasks, cpus, priority)) in services.into_iter().enumerate() {
+            world.add(&format!("s{index}"), tasks, sized(cpus, priority));
+            for _ in 0..3 {
+                world.schedule();
+                prop_assert!((1..=3).all(|node| world.state.usage(node_id(node)).nano_cpus <= 4 * CPU));
+                world.run_agents();
+            }
+        }
+        for ((waiting, _), _) in world.state.unassigned() {
+            let wanted = &world.service(waiting).spec.task;
+            for node in 1..=3 {
+                let specs = world.state.tasks_on(node_id(node)).filter(|task| task.holds_resources());
+                let specs = specs.map(|task| &world.service(task.service).spec.task);
+                let kept = specs.filter(|spec| spec.placement.priority >= wanted.placement.priority);
+                let used: u64 = kept.map(|spec| spec.reservations.nano_cpus).sum();
+                prop_assert!(used + wanted.reservations.nano_cpus > 4 * CPU);
+            }
+        }
+    }
+}

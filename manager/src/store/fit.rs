@@ -1,0 +1,122 @@
+//! Answers whether a task fits on a node, for the rules that depend on other tasks. The scheduler,
+//! the orchestrator and the API must give the same answers, so they share these functions.
+
+use skep_proto::model::{
+    Availability, Moment, Node, NodeId, NodeState, Placement, Revision, Service, ServiceId, Slot, Task, TaskState,
+};
+
+use super::state::State;
+
+/// An affinity whose service name was looked up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Neighbor<'a> {
+    /// Name of the other service.
+    pub name: &'a str,
+    /// The other service, or `None` if it does not exist.
+    pub service: Option<ServiceId>,
+    /// Whether the node must have no task of the other service.
+    pub is_anti: bool,
+    /// Whether the rule is only a preference.
+    pub is_soft: bool,
+}
+
+/// The node on which a task must run, because it has the volumes of the task's slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VolumeBinding {
+    /// The node.
+    pub node: NodeId,
+    /// Time from which the task may start with empty volumes on another node.
+    pub ends_at: Option<Moment>,
+}
+
+impl VolumeBinding {
+    /// Returns whether the task must still wait for the node.
+    #[must_use]
+    pub fn holds(self, now: Moment) -> bool {
+        self.ends_at.is_none_or(|end| end > now)
+    }
+}
+
+impl State {
+    /// Returns the affinities of a service. An anti-affinity applies in both directions, so the
+    /// result includes the services that avoid this one.
+    #[must_use]
+    pub fn neighbors<'a>(&'a self, service: &Service, placement: &'a Placement) -> Vec<Neighbor<'a>> {
+        let own = placement.affinities.iter().map(|rule| Neighbor {
+            name: &rule.service,
+            service: self.service_by_name(&rule.service).map(|other| other.id),
+            is_anti: rule.is_anti,
+            is_soft: rule.is_soft,
+        });
+        let mut all: Vec<Neighbor<'a>> = own.collect();
+        if !self.avoided.is_empty() {
+            let name = service.spec.name.folded();
+            let avoiding = self.avoided.range((name.clone(), ServiceId::new(0))..=(name, ServiceId::new(u128::MAX)));
+            all.extend(avoiding.filter_map(|(_, id)| self.service(*id)).map(|other| Neighbor {
+                name: other.spec.name.as_str(),
+                service: Some(other.id),
+                is_anti: true,
+                is_soft: false,
+            }));
+        }
+        all
+    }
+
+    /// Returns whether the tasks on the node satisfy an affinity.
+    #[must_use]
+    pub fn satisfies(&self, node: NodeId, neighbor: &Neighbor<'_>) -> bool {
+        neighbor.service.is_some_and(|other| self.usage(node).by_service.contains_key(&other)) != neighbor.is_anti
+    }
+
+    /// Returns whether the node satisfies all affinities of a revision that are not soft.
+    #[must_use]
+    pub fn has_right_neighbors(&self, node: NodeId, service: &Service, revision: &Revision) -> bool {
+        let neighbors = self.neighbors(service, &revision.task.placement);
+        neighbors.iter().all(|neighbor| neighbor.is_soft || self.satisfies(node, neighbor))
+    }
+
+    /// Returns how many more tasks of revision `wanted` the generic resources of a node allow. With
+    /// `held`, the units of one task of this revision count as free.
+    #[must_use]
+    pub fn room_for_units(&self, node: &Node, wanted: &Revision, held: Option<&Revision>) -> u64 {
+        let rooms = wanted.task.generic_reservations.iter().map(|need| {
+            let used = self.usage(node.id).units.get(&need.kind.to_ascii_lowercase()).copied().unwrap_or(0);
+            let mut given = held.into_iter().flat_map(|held| &held.task.generic_reservations);
+            let given = given.find(|it| it.is_kind(&need.kind)).map_or(0, |it| it.count);
+            let free = node.description.units(&need.kind).saturating_sub(used.saturating_sub(given));
+            free.checked_div(need.count).unwrap_or(u64::MAX)
+        });
+        rooms.min().unwrap_or(u64::MAX)
+    }
+
+    /// Returns the node that has the volumes of a slot. A node that has rejected the first task of
+    /// the slot has no data, so it does not count.
+    #[must_use]
+    pub fn volume_node(&self, service: &Service, slot: Slot) -> Option<NodeId> {
+        let Slot::Replica(number) = slot else { return None };
+        let found = service.placement_status.volume_nodes.get(&number)?;
+        let never_ran = |task: &Task| task.status.state == TaskState::Rejected && task.status.running_since.is_none();
+        (!self.task(found.first_task).is_some_and(never_ran)).then_some(found.node)
+    }
+
+    /// Returns the node to which the volumes of its slot bind a waiting task.
+    #[must_use]
+    pub fn volume_binding(&self, service: &Service, task: &Task) -> Option<VolumeBinding> {
+        let id = self.volume_node(service, task.slot)?;
+        let spec = &service.revision_of(task).filter(|revision| revision.task.has_slot_volumes())?.task;
+        let away_since = match self.node(id) {
+            Some(node) if node.status.state == NodeState::Down => Some(node.status.since.max(task.meta.created_at)),
+            Some(node) if node.spec.availability != Availability::Drain && spec.placement.allows(node) => None,
+            Some(_) | None => Some(task.meta.created_at),
+        };
+        let ends_at = away_since.zip(spec.placement.volume_move_after).map(|(since, after)| since + after);
+        Some(VolumeBinding { node: id, ends_at })
+    }
+
+    /// Returns the only node on which a waiting task may run, or `None` if the scheduler may choose.
+    #[must_use]
+    pub fn only_node(&self, service: &Service, task: &Task, now: Moment) -> Option<NodeId> {
+        let bound = || self.volume_binding(service, task).filter(|binding| binding.holds(now));
+        task.node.or_else(|| bound().map(|binding| binding.node))
+    }
+}

@@ -1,0 +1,99 @@
+//! The `service rebalance` command. It asks the managers for the next moves until none is left.
+
+use std::time::Duration;
+
+use anyhow::bail;
+use clap::Args;
+use skep_proto::pb;
+use tokio::time::{sleep, sleep_until};
+
+use crate::cli::connect::Daemon;
+use crate::cli::error::timed_out;
+use crate::cli::format::units::parse_duration;
+use crate::cli::output::print;
+use crate::cli::service;
+use crate::cli::wait::{WaitFlags, retry_after_delay};
+use crate::exit::Exit;
+
+/// Time between two questions whether the moves have ended.
+const POLL_EVERY: Duration = Duration::from_millis(200);
+
+/// Flags of `service rebalance`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct RebalanceFlags {
+    /// Only print the moves
+    #[arg(long)]
+    dry_run: bool,
+    /// Begin no more moves after this time, and exit with code 4
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    timeout: Option<Duration>,
+    /// Name or id of the service
+    #[arg(value_name = "SERVICE")]
+    service: String,
+}
+
+/// Moves tasks until the service is even.
+///
+/// # Errors
+/// If the tasks of the service cannot move, if a move fails, or if the time is over.
+pub(super) async fn run(daemon: &Daemon, flags: &RebalanceFlags) -> anyhow::Result<Exit> {
+    let found = service::get(daemon, &flags.service).await?;
+    let name = service::name(&found);
+    if flags.dry_run {
+        return print(&describe(name, &ask(daemon, &found, true).await?)).map(|()| Exit::Done);
+    }
+    let deadline = WaitFlags { timeout: flags.timeout, ..WaitFlags::default() }.deadline();
+    tokio::select! {
+        done = move_all(daemon, &found) => done.map(|()| Exit::Done),
+        () = sleep_until(deadline) => Err(timed_out(format!(
+            "failed to rebalance service {name} in time: the begun moves continue; repeat the command for the others"
+        ))),
+    }
+}
+
+async fn move_all(daemon: &Daemon, found: &pb::Service) -> anyhow::Result<()> {
+    let name = service::name(found);
+    let delay = found.spec.as_ref().and_then(|spec| spec.update).map_or(0, |update| update.delay_ms);
+    loop {
+        let mut reply = ask(daemon, found, false).await?;
+        if reply.begun == 0 && reply.unfinished == 0 {
+            return print(&describe(name, &reply));
+        }
+        reply.moves.truncate(usize::try_from(reply.begun).unwrap_or(usize::MAX));
+        print(&move_lines("moving", name, &reply.moves))?;
+        while reply.begun + reply.unfinished > 0 {
+            sleep(POLL_EVERY).await;
+            reply = ask(daemon, found, true).await?;
+        }
+        if let Some(failed) = reply.last_move.filter(|last| !last.error.is_empty()) {
+            bail!("rebalance service {name}: {}; the old task was not stopped for this move", failed.error);
+        }
+        if !reply.moves.is_empty() {
+            sleep(Duration::from_millis(delay)).await;
+        }
+    }
+}
+
+/// Calls the managers. A repeated call does no harm, because it begins no move while another one
+/// has not ended.
+async fn ask(daemon: &Daemon, found: &pb::Service, dry_run: bool) -> anyhow::Result<pb::RebalanceReply> {
+    let mut tries = 0;
+    loop {
+        match daemon.control().rebalance_service(pb::RebalanceRequest { r#ref: service::id(found), dry_run }).await {
+            Ok(reply) => return Ok(reply.into_inner()),
+            Err(status) => retry_after_delay(&mut tries, status).await?,
+        }
+    }
+}
+
+fn describe(name: &str, reply: &pb::RebalanceReply) -> String {
+    match (reply.unfinished, reply.moves.is_empty()) {
+        (0, true) => format!("service {name} is as even as its rules and the free resources allow\n"),
+        (0, false) => move_lines("would move", name, &reply.moves),
+        (count, _) => format!("service {name} has moves that have not ended: {count}\n"),
+    }
+}
+
+fn move_lines(verb: &str, name: &str, moves: &[pb::PlannedMove]) -> String {
+    moves.iter().map(|it| format!("{verb} {name}.{} from {} to {}\n", it.slot, it.from, it.to)).collect()
+}
