@@ -6,6 +6,7 @@ mod support;
 
 mod attacks;
 mod certificates;
+mod docker_swarm;
 mod environment;
 mod followers;
 mod interrupted_joins;

@@ -6,6 +6,7 @@ use skep_engine::event::EventKind;
 
 use super::{Answer, swarm};
 use crate::error::ApiError;
+use crate::model::swarm::body::OverlayBody;
 use crate::model::{NETWORK_FILTERS, Network, NetworkCreate, NetworkMember, NetworksPruned, Predefined};
 use crate::server::{Call, Reply};
 
@@ -32,7 +33,9 @@ async fn list(call: Call) -> Answer {
     let dangling = filters.flag("dangling")?;
     let network = |network| Network::new(network, &call.api.config.settings, call.api.started_ns);
     let all = Predefined::ALL.map(network).into_iter();
-    Ok(Reply::json(&all.filter(|network| network.is_wanted(&filters, dangling)).collect::<Vec<_>>()))
+    let local = all.filter(|network| network.is_wanted(&filters, dangling)).map(|network| serde_json::json!(network));
+    let local: Vec<_> = local.collect();
+    Ok(Reply::json(&[local, swarm::network::list(&call, &filters).await?].concat()))
 }
 
 fn find(call: &Call) -> Result<Predefined, ApiError> {
@@ -41,6 +44,9 @@ fn find(call: &Call) -> Result<Predefined, ApiError> {
 }
 
 async fn inspect(call: Call) -> Answer {
+    if call.query.text("scope") == "swarm" || find(&call).is_err() {
+        return swarm::network::inspect(&call).await;
+    }
     let (found, settings) = (find(&call)?, &call.api.config.settings);
     let network = Network::new(found, settings, call.api.started_ns);
     Ok(Reply::json(&network.with_containers(found, settings.bridge_address, &call.api.config.containers.list())))
@@ -49,7 +55,7 @@ async fn inspect(call: Call) -> Answer {
 /// Always returns an error, because Skep cannot create networks. For most drivers, it is Docker's
 /// error for a missing driver.
 async fn create(mut call: Call) -> Answer {
-    let body: NetworkCreate = call.json().await?;
+    let (body, overlay): (NetworkCreate, OverlayBody) = call.json_twice().await?;
     if body.name.trim().is_empty() {
         return Err(ApiError::invalid("invalid name: name is empty"));
     }
@@ -57,11 +63,13 @@ async fn create(mut call: Call) -> Answer {
         let message = format!("operation is not permitted on predefined {} network ", body.name);
         return Err(ApiError::forbidden(message));
     }
+    if overlay.is_for_swarm() {
+        return swarm::network::create(&call, overlay).await;
+    }
     match body.driver.as_str() {
         "host" | "null" => {
             Err(ApiError::forbidden(format!("only one instance of {:?} network is allowed", body.driver)))
         }
-        "overlay" => Err(ApiError::forbidden(swarm::refusal(&call).message)),
         driver => {
             let driver = if driver.is_empty() { "bridge" } else { driver };
             Err(ApiError::not_found(format!("plugin {driver:?} not found")))
@@ -70,7 +78,7 @@ async fn create(mut call: Call) -> Answer {
 }
 
 async fn remove(call: Call) -> Answer {
-    let name = find(&call)?.name();
+    let Ok(name) = find(&call).map(Predefined::name) else { return swarm::network::remove(&call).await };
     Err(ApiError::forbidden(format!("{name} is a pre-defined network and cannot be removed")))
 }
 
@@ -107,8 +115,9 @@ async fn disconnect(mut call: Call) -> Answer {
 
 /// Removes nothing, because the predefined networks cannot be removed.
 async fn prune(call: Call) -> Answer {
-    call.query.filters(&["label", "label!", "until"])?;
+    let filters = call.query.filters(&["label", "label!", "until"])?;
+    let removed = swarm::network::prune(&call, &filters).await?;
     let attributes = BTreeMap::from([("reclaimed".to_owned(), "0".to_owned())]);
     call.api.config.events.publish(EventKind::Network, "prune", "", attributes);
-    Ok(Reply::json(&NetworksPruned { networks_deleted: None }))
+    Ok(Reply::json(&NetworksPruned { networks_deleted: Some(removed).filter(|names| !names.is_empty()) }))
 }

@@ -6,7 +6,7 @@ use http::StatusCode;
 use skep_engine::event::EventKind;
 use skep_engine::volume::NewVolume;
 
-use super::{Answer, blocking, swarm};
+use super::{Answer, blocking};
 use crate::error::ApiError;
 use crate::model::{VOLUME_FILTERS, Volume, VolumeCreate, VolumeList, VolumesPruned, is_prunable, wants_volume};
 use crate::request::ApiVersion;
@@ -33,7 +33,7 @@ async fn list(call: Call) -> Answer {
 async fn create(mut call: Call) -> Answer {
     let body: VolumeCreate = call.json_or_default().await?;
     if body.cluster_volume_spec.is_some() {
-        return Err(swarm::refusal(&call));
+        return Err(ApiError::unsupported("Skep has no cluster volumes; create a local volume instead"));
     }
     let request = NewVolume { name: body.name, driver: body.driver, options: body.driver_opts, labels: body.labels };
     let volumes = call.api.config.volumes.clone();

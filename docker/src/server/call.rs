@@ -44,6 +44,15 @@ impl Call {
         parse_json(&self.body.collect(JSON_BYTES_MAX).await?)
     }
 
+    /// Reads one JSON body as two types, for a call whose body decides which of them applies.
+    ///
+    /// # Errors
+    /// If there is no body, or if it is not JSON of both types.
+    pub(crate) async fn json_twice<A: DeserializeOwned, B: DeserializeOwned>(&mut self) -> Result<(A, B), ApiError> {
+        let text = self.json::<serde_json::Value>().await?.to_string();
+        Ok((parse_json(text.as_bytes())?, parse_json(text.as_bytes())?))
+    }
+
     /// Reads a JSON body, which may be missing.
     ///
     /// # Errors

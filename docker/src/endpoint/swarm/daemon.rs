@@ -70,7 +70,7 @@ pub(super) fn is_manager(call: &Call) -> bool {
 }
 
 /// Returns the error for a call about the swarm on a node that is not a working manager.
-pub(in crate::endpoint) fn refusal(call: &Call) -> ApiError {
+pub(super) fn refusal(call: &Call) -> ApiError {
     let swarm = call.api.config.node.swarm();
     ApiError::unavailable(match swarm.state {
         SwarmState::Locked => {
@@ -99,6 +99,18 @@ pub(super) fn requested_version(call: &Call, kind: &str) -> Result<u64, ApiError
             "invalid {kind} version '{text}': strconv.ParseUint: parsing {text:?}: invalid syntax"
         ))
     })
+}
+
+/// Reads a stream of entries to its end.
+///
+/// # Errors
+/// If the managers end the stream with an error.
+pub(super) async fn collect<T>(mut entries: Streaming<T>) -> Result<Vec<T>, ApiError> {
+    let mut all = Vec::new();
+    while let Some(entry) = entries.message().await? {
+        all.push(entry);
+    }
+    Ok(all)
 }
 
 /// Returns the answer with one object.

@@ -12,9 +12,8 @@
 
 pub(super) mod cluster;
 mod daemon;
+pub(super) mod network;
 pub(super) mod node;
 pub(super) mod object;
 pub(super) mod service;
 pub(super) mod task;
-
-pub(super) use daemon::refusal;

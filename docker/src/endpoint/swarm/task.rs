@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use skep_proto::pb;
-use tonic::{Code, Streaming};
+use tonic::Streaming;
 
 use super::daemon::{DaemonConnection, list_reply, object_reply};
-use super::service;
+use super::{network, service};
 use crate::endpoint::Answer;
 use crate::error::ApiError;
 use crate::model::stream_type;
 use crate::model::swarm::filter::{task_filters, task_request, wants_task};
 use crate::model::swarm::log::ServiceLogFormat;
-use crate::model::swarm::task::{NetworksById, task_for_docker};
+use crate::model::swarm::task::task_for_docker;
 use crate::model::swarm::{id_text, meta_id};
 use crate::server::{Call, StreamSender, now_ns};
 use crate::status::lookup_error;
@@ -24,21 +24,6 @@ routes! {
     GET "/services/{}/logs" => service_logs,
 }
 
-/// Returns all networks of the swarm. Managers of an older version refuse this kind of object.
-pub(super) async fn networks(daemon: &DaemonConnection) -> Result<NetworksById, ApiError> {
-    let mut networks = NetworksById::new();
-    let request = pb::ListObjectsRequest { kind: pb::ObjectKind::Network.into(), ..Default::default() };
-    let mut entries = match daemon.control().list_objects(request).await {
-        Err(status) if status.code() == Code::InvalidArgument => return Ok(networks),
-        listed => listed?.into_inner(),
-    };
-    while let Some(entry) = entries.message().await? {
-        let object = entry.object.unwrap_or_default();
-        networks.insert(object.meta.clone().unwrap_or_default().id, object);
-    }
-    Ok(networks)
-}
-
 async fn get(daemon: &DaemonConnection, name: &str) -> Result<pb::TaskEntry, ApiError> {
     let found = daemon.control().get_task(pb::RefRequest { r#ref: name.to_owned() }).await;
     Ok(found.map_err(lookup_error("task", name))?.into_inner())
@@ -47,7 +32,7 @@ async fn get(daemon: &DaemonConnection, name: &str) -> Result<pb::TaskEntry, Api
 async fn list(call: Call) -> Answer {
     let filters = task_filters(&call.query)?;
     let daemon = DaemonConnection::to_manager(&call).await?;
-    let networks = networks(&daemon).await?;
+    let networks = network::all(&daemon).await?;
     let entries = daemon.control().list_tasks(task_request(&filters)).await?.into_inner();
     list_reply(&call, entries, move |entry| wants_task(&filters, &entry).then(|| task_for_docker(&entry, &networks)))
         .await
@@ -56,7 +41,7 @@ async fn list(call: Call) -> Answer {
 async fn inspect(call: Call) -> Answer {
     let daemon = DaemonConnection::to_manager(&call).await?;
     let entry = get(&daemon, &call.name).await?;
-    object_reply(task_for_docker(&entry, &networks(&daemon).await?))
+    object_reply(task_for_docker(&entry, &network::all(&daemon).await?))
 }
 
 async fn service_logs(call: Call) -> Answer {

@@ -16,6 +16,7 @@ pub(crate) mod cluster;
 mod container;
 pub(crate) mod filter;
 pub(crate) mod log;
+pub(crate) mod network;
 pub mod node;
 pub mod object;
 mod parts;

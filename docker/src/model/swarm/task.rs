@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use skep_proto::model::DesiredState;
 use skep_proto::pb;
 
+use super::network::subnet;
 use super::parts::{each_or_null, id_text, merged, number_or_null, text_or_null, time, true_or_null, with_meta};
 use super::spec::{port_list, task_spec};
 
@@ -75,7 +76,6 @@ fn attachments(addresses: &[pb::NetworkAddress], networks: &NetworksById) -> Val
 fn attached_network(object: &pb::Object) -> Value {
     let Some(spec) = &object.spec else { return Value::Null };
     let Some(pb::object_spec::Content::Network(network)) = &spec.content else { return Value::Null };
-    let subnet = |subnet: &pb::Subnet| json!({"Subnet": subnet.cidr, "Gateway": text_or_null(&subnet.gateway)});
     let fields = json!({
         "Spec": {
             "Name": spec.name,

@@ -13,11 +13,13 @@ mod cluster;
 mod container;
 mod fields;
 mod mount;
+mod network;
 mod object;
 mod service;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use cluster::{ClusterSpecBody, InitBody, JoinBody, NodeSpecBody, UnlockBody};
+pub(crate) use network::OverlayBody;
 pub(crate) use object::ObjectBody;
 pub(crate) use service::ServiceBody;

@@ -1,0 +1,158 @@
+//! The part of the calls of `/networks` that concerns the networks of the swarm. Only managers know
+//! these networks. `endpoint/network.rs` has the paths, and calls this file.
+
+use std::collections::BTreeSet;
+
+use http::StatusCode;
+use serde_json::{Value, json};
+use skep_proto::pb;
+use tonic::Code;
+
+use super::daemon::{DaemonConnection, collect, is_manager, refusal};
+use crate::endpoint::Answer;
+use crate::error::ApiError;
+use crate::model::swarm::body::OverlayBody;
+use crate::model::swarm::meta_id;
+use crate::model::swarm::network::{
+    built_in, containers, content, is_connected, overlay, services, wants_overlay, wants_overlays,
+};
+use crate::model::swarm::task::NetworksById;
+use crate::request::{Filters, parse_moment};
+use crate::server::{Call, Reply, now_ns};
+use crate::status::lookup_error;
+
+/// Returns all networks of the swarm. Managers of an older version refuse this kind of object.
+pub(super) async fn all(daemon: &DaemonConnection) -> Result<NetworksById, ApiError> {
+    let request = pb::ListObjectsRequest { kind: pb::ObjectKind::Network.into(), ..Default::default() };
+    let entries = match daemon.control().list_objects(request).await {
+        Err(status) if status.code() == Code::InvalidArgument => Vec::new(),
+        listed => collect(listed?.into_inner()).await?,
+    };
+    let objects = entries.into_iter().filter_map(|entry| entry.object);
+    Ok(objects.map(|object| (object.meta.clone().unwrap_or_default().id, object)).collect())
+}
+
+async fn all_services(daemon: &DaemonConnection) -> Result<Vec<pb::Service>, ApiError> {
+    let entries = daemon.control().list_services(pb::ListServicesRequest::default()).await?.into_inner();
+    Ok(collect(entries).await?.into_iter().filter_map(|entry| entry.service).collect())
+}
+
+fn request(name: &str) -> pb::ObjectRequest {
+    pb::ObjectRequest { kind: pb::ObjectKind::Network.into(), r#ref: name.to_owned() }
+}
+
+fn not_found(call: &Call) -> ApiError {
+    ApiError::not_found(format!("network {} not found", call.name))
+}
+
+/// Returns the networks of the swarm that pass the filters. The networks of this node must stay
+/// usable while the swarm has no leader. So an error of the managers counts only if the client has
+/// asked for networks of the swarm by their scope or driver.
+pub(in crate::endpoint) async fn list(call: &Call, filters: &Filters) -> Result<Vec<Value>, ApiError> {
+    if !wants_overlays(filters) || !is_manager(call) {
+        return Ok(Vec::new());
+    }
+    match selected(call, filters).await {
+        Err(error) if !filters.has("scope") && !filters.has("driver") => {
+            tracing::warn!(error = error.message, "a list of networks does not contain the networks of the swarm");
+            Ok(Vec::new())
+        }
+        listed => listed,
+    }
+}
+
+async fn selected(call: &Call, filters: &Filters) -> Result<Vec<Value>, ApiError> {
+    let daemon = DaemonConnection::open(call).await?;
+    let mut networks: Vec<_> = all(&daemon).await?.into_values().filter(|it| wants_overlay(filters, it)).collect();
+    if let Some(wants_unused) = filters.flag("dangling")? {
+        let services = all_services(&daemon).await?;
+        let tasks = services.iter().filter_map(|service| service.spec.as_ref()?.task.as_ref());
+        let used: BTreeSet<_> = tasks.flat_map(|task| &task.networks).map(|part| &part.network).collect();
+        let is_used = |network: &pb::Object| content(network).ingress || used.contains(&meta_id(network.meta.as_ref()));
+        networks.retain(|network| is_used(network) != wants_unused);
+    }
+    Ok(networks.iter().map(overlay).collect())
+}
+
+/// Returns a network with the tasks of this node. With `verbose`, it also has all its services.
+pub(in crate::endpoint) async fn inspect(call: &Call) -> Answer {
+    if !is_manager(call) || call.query.text("scope") == "local" {
+        return Err(not_found(call));
+    }
+    if let Some(network) = built_in(&call.name) {
+        return Ok(Reply::json(&network));
+    }
+    let daemon = DaemonConnection::open(call).await?;
+    let found = daemon.control().get_object(request(&call.name)).await.map_err(lookup_error("network", &call.name))?;
+    let network = found.into_inner().object.unwrap_or_default();
+    let (id, mut shown) = (meta_id(network.meta.as_ref()), overlay(&network));
+    let here = pb::ListTasksRequest { nodes: vec![call.api.config.node.swarm().node_id], ..Default::default() };
+    shown["Containers"] = containers(&collect(daemon.control().list_tasks(here).await?.into_inner()).await?, &id);
+    if call.query.flag("verbose") {
+        shown["Services"] = connected_services(&daemon, &id).await?;
+    }
+    Ok(Reply::json(&shown))
+}
+
+async fn connected_services(daemon: &DaemonConnection, network_id: &str) -> Result<Value, ApiError> {
+    let mut connected = all_services(daemon).await?;
+    connected.retain(|service| is_connected(service, network_id));
+    if connected.is_empty() {
+        return Ok(json!({}));
+    }
+    let ids = connected.iter().map(|service| meta_id(service.meta.as_ref())).collect();
+    let tasks = daemon.control().list_tasks(pb::ListTasksRequest { services: ids, ..Default::default() }).await?;
+    Ok(services(&connected, &collect(tasks.into_inner()).await?, network_id))
+}
+
+pub(in crate::endpoint) async fn create(call: &Call, body: OverlayBody) -> Answer {
+    if !is_manager(call) {
+        return Err(ApiError::forbidden(refusal(call).message));
+    }
+    let spec = body.into_spec()?;
+    let name = spec.name.clone();
+    let daemon = DaemonConnection::open(call).await?;
+    match daemon.control().create_object(pb::CreateObjectRequest { spec: Some(spec) }).await {
+        Ok(reply) => {
+            let id = meta_id(reply.into_inner().object.unwrap_or_default().meta.as_ref());
+            Ok(Reply::json_with(StatusCode::CREATED, &json!({"Id": id, "Warning": ""})))
+        }
+        Err(status) if status.code() == Code::AlreadyExists => {
+            Err(ApiError::conflict(format!("network with name {name} already exists")))
+        }
+        Err(status) => Err(status.into()),
+    }
+}
+
+pub(in crate::endpoint) async fn remove(call: &Call) -> Answer {
+    if !is_manager(call) {
+        return Err(not_found(call));
+    }
+    let daemon = DaemonConnection::open(call).await?;
+    daemon.control().remove_object(request(&call.name)).await.map_err(lookup_error("network", &call.name))?;
+    Ok(Reply::status(StatusCode::NO_CONTENT))
+}
+
+/// Removes the unused networks that pass the filters, and returns their names. The managers decide
+/// whether a network is in use.
+pub(in crate::endpoint) async fn prune(call: &Call, filters: &Filters) -> Result<Vec<String>, ApiError> {
+    let mut removed = Vec::new();
+    if !is_manager(call) {
+        return Ok(removed);
+    }
+    let until_ns = filters.values("until").next().map(|text| parse_moment(text, now_ns())).transpose()?;
+    let daemon = DaemonConnection::open(call).await?;
+    for network in all(&daemon).await?.into_values() {
+        let created_ms = network.meta.as_ref().map_or(0, |meta| meta.created_at);
+        let is_new = until_ns.is_some_and(|until| created_ms > until / 1_000_000);
+        if is_new || content(&network).ingress || !wants_overlay(filters, &network) {
+            continue;
+        }
+        match daemon.control().remove_object(request(&meta_id(network.meta.as_ref()))).await {
+            Ok(_) => removed.push(network.spec.unwrap_or_default().name),
+            Err(status) if matches!(status.code(), Code::FailedPrecondition | Code::NotFound) => {}
+            Err(status) => return Err(status.into()),
+        }
+    }
+    Ok(removed)
+}

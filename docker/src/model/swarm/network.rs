@@ -1,0 +1,168 @@
+//! Converts the networks of the swarm to the JSON of Docker's `/networks`.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value, json};
+use skep_proto::pb;
+use skep_proto::pb::object_spec::Content;
+
+use super::parts::{id_text, map_or_null, meta_id, text_or_null, time, without_nulls};
+use crate::request::Filters;
+
+/// The option in which Docker shows the VXLAN network identifier.
+const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
+
+/// Returns the settings of a network.
+pub(crate) fn content(object: &pb::Object) -> pb::NetworkContent {
+    match object.spec.as_ref().and_then(|spec| spec.content.as_ref()) {
+        Some(Content::Network(network)) => network.clone(),
+        _ => pb::NetworkContent::default(),
+    }
+}
+
+/// Returns a network without its containers.
+pub(crate) fn overlay(object: &pb::Object) -> Value {
+    let (spec, mut network) = (object.spec.clone().unwrap_or_default(), content(object));
+    network.options.insert(VNI_OPTION.to_owned(), network.vni.to_string());
+    json!({
+        "Name": spec.name,
+        "Id": meta_id(object.meta.as_ref()),
+        "Created": time(object.meta.as_ref().map_or(0, |meta| meta.created_at)),
+        "Scope": "swarm",
+        "Driver": "overlay",
+        "EnableIPv4": true,
+        "EnableIPv6": network.ipv6,
+        "IPAM": {"Driver": "default", "Options": null, "Config": network.subnets.iter().map(subnet).collect::<Value>()},
+        "Internal": network.internal,
+        "Attachable": network.attachable,
+        "Ingress": network.ingress,
+        "ConfigFrom": {"Network": ""},
+        "ConfigOnly": false,
+        "Containers": {},
+        "Options": network.options,
+        "Labels": spec.labels,
+    })
+}
+
+pub(super) fn subnet(part: &pb::Subnet) -> Value {
+    without_nulls(json!({
+        "Subnet": part.cidr,
+        "Gateway": text_or_null(&part.gateway),
+        "IPRange": text_or_null(&part.ip_range),
+        "AuxiliaryAddresses": map_or_null(&part.aux_addresses),
+    }))
+}
+
+/// Returns `host`, `bridge` or `none` as a network of the swarm, or `None` for another name. The
+/// `docker` command writes the id of a network into the spec of a service. So the id is the name,
+/// which is the same on all nodes.
+pub(crate) fn built_in(name: &str) -> Option<Value> {
+    let (_, driver) = [("host", "host"), ("bridge", "bridge"), ("none", "null")].into_iter().find(|it| it.0 == name)?;
+    let mut shown = overlay(&pb::Object::default());
+    for (field, value) in
+        [("Name", json!(name)), ("Id", json!(name)), ("Driver", json!(driver)), ("Options", json!({}))]
+    {
+        shown[field] = value;
+    }
+    Some(shown)
+}
+
+/// Returns whether the filters can select any network of the swarm.
+pub(crate) fn wants_overlays(filters: &Filters) -> bool {
+    filters.allows("driver", "overlay") && filters.allows("scope", "swarm") && filters.allows("type", "custom")
+}
+
+/// Returns whether the network passes the filters for ids, names and labels.
+pub(crate) fn wants_overlay(filters: &Filters, object: &pb::Object) -> bool {
+    let Some(spec) = &object.spec else { return false };
+    filters.allows_prefix_of("id", &meta_id(object.meta.as_ref()))
+        && filters.allows_pattern("name", &spec.name)
+        && filters.allows_labels(&spec.labels)
+}
+
+/// Returns whether the spec of the service names the network with this id.
+pub(crate) fn is_connected(service: &pb::Service, network_id: &str) -> bool {
+    let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+    task.is_some_and(|task| task.networks.iter().any(|attachment| attachment.network == network_id))
+}
+
+/// A running task on a network.
+struct NetworkTask<'a> {
+    name: String,
+    id: String,
+    container_id: &'a str,
+    ipv4: &'a str,
+    ipv6: &'a str,
+}
+
+fn running_task<'a>(entry: &'a pb::TaskEntry, network_id: &str) -> Option<NetworkTask<'a>> {
+    let task = entry.task.as_ref()?;
+    let status = task.status.as_ref().filter(|status| status.state() == pb::TaskState::Running)?;
+    let (id, ipv4) = (meta_id(task.meta.as_ref()), address(&task.addresses, network_id, false)?);
+    let slot = if task.slot == 0 { id_text(&task.node_id) } else { task.slot.to_string() };
+    let ipv6 = address(&task.addresses, network_id, true).unwrap_or_default();
+    Some(NetworkTask {
+        name: format!("{}.{slot}.{id}", entry.service_name),
+        id,
+        container_id: &status.container_id,
+        ipv4,
+        ipv6,
+    })
+}
+
+fn address<'a>(addresses: &'a [pb::NetworkAddress], network_id: &str, is_ipv6: bool) -> Option<&'a str> {
+    let is_wanted =
+        |it: &&pb::NetworkAddress| it.address.contains(':') == is_ipv6 && id_text(&it.network_id) == network_id;
+    addresses.iter().find(is_wanted).map(|found| found.address.as_str())
+}
+
+fn without_prefix(address: &str) -> &str {
+    address.split('/').next().unwrap_or_default()
+}
+
+/// Returns the value of `Containers`: those of these tasks that run on the network.
+pub(crate) fn containers(tasks: &[pb::TaskEntry], network_id: &str) -> Value {
+    let running = tasks.iter().filter_map(|entry| running_task(entry, network_id));
+    let container = |task: NetworkTask<'_>| {
+        let shown = json!({"Name": task.name, "EndpointID": task.id, "MacAddress": "", "IPv4Address": task.ipv4, "IPv6Address": task.ipv6});
+        (task.container_id.to_owned(), shown)
+    };
+    running.map(container).collect::<Map<_, _>>().into()
+}
+
+/// Returns the value of `Services`: the virtual address and the running tasks of each service.
+pub(crate) fn services(services: &[pb::Service], tasks: &[pb::TaskEntry], network_id: &str) -> Value {
+    let mut by_service: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
+    for (entry, task) in tasks.iter().filter_map(|entry| Some((entry, running_task(entry, network_id)?))) {
+        let info = json!({"Node": entry.node_name});
+        let shown =
+            json!({"Name": task.name, "EndpointID": task.id, "EndpointIP": without_prefix(task.ipv4), "Info": info});
+        by_service.entry(&entry.service_name).or_default().push(shown);
+    }
+    let service = |service: &pb::Service| {
+        let name = service.spec.as_ref()?.name.clone();
+        let vip = without_prefix(address(&service.virtual_addresses, network_id, false).unwrap_or_default());
+        let tasks = by_service.remove(name.as_str()).unwrap_or_default();
+        Some((name, json!({"VIP": vip, "Ports": [], "Tasks": tasks})))
+    };
+    services.iter().filter_map(service).collect::<Map<_, _>>().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn task(state: pb::TaskState, network: u128) -> pb::TaskEntry {
+        let status = pb::TaskStatus { state: state.into(), container_id: format!("c{network}"), ..Default::default() };
+        let address = pb::NetworkAddress { network_id: network.to_be_bytes().into(), address: "10.0.1.5/24".into() };
+        let task = pb::Task { slot: 1, status: Some(status), addresses: vec![address], ..Default::default() };
+        pb::TaskEntry { task: Some(task), service_name: "web".into(), ..Default::default() }
+    }
+
+    #[test]
+    fn network_lists_only_its_own_running_tasks() {
+        let id = id_text(&1_u128.to_be_bytes());
+        assert_eq!(containers(&[task(pb::TaskState::Failed, 1), task(pb::TaskState::Running, 2)], &id), json!({}));
+        assert_eq!(containers(&[task(pb::TaskState::Running, 1)], &id)["c1"]["IPv4Address"], "10.0.1.5/24");
+    }
+}

@@ -1,0 +1,115 @@
+//! The unmodified `docker` command manages a swarm.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use crate::support::{CommandResult, Machine, SOON, TestNetwork, can_run, wait_for};
+
+/// Time limit for one `docker` command in seconds. Its progress display has no limit of its own.
+const COMMAND_SECONDS_MAX: &str = "120";
+
+const STACK: &str = r#"
+version: "3.9"
+services:
+  web:
+    image: busybox
+    command: [sh, -c, "cat /run/secrets/key /motd; sleep 1000"]
+    stop_grace_period: 1ms
+    secrets: [key]
+    configs: [motd]
+    volumes: ["data:/data"]
+    ports: ["8080:80"]
+    deploy:
+      update_config: {monitor: 100ms}
+volumes:
+  data:
+secrets:
+  key: {file: ./key}
+configs:
+  motd: {file: ./motd}
+"#;
+
+/// Runs the `docker` command of `tests/docker/prepare`, or else the one in the `PATH`. The
+/// arguments are separated by spaces.
+fn docker(machine: &Machine, arguments: &str) -> CommandResult {
+    let prepared = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/docker/usr/bin/docker");
+    let mut command = Command::new("timeout");
+    command.arg(COMMAND_SECONDS_MAX).arg(if prepared.exists() { &prepared } else { Path::new("docker") });
+    command.env("DOCKER_HOST", format!("unix://{}", machine.run_dir().join("docker.sock").display()));
+    command.env("DOCKER_CONFIG", machine.scratch("docker")).current_dir(machine.scratch(""));
+    let output = command.args(arguments.split(' ')).stdin(Stdio::null()).output().unwrap();
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+    CommandResult { code: output.status.code().unwrap_or(-1), out: text(&output.stdout), err: text(&output.stderr) }
+}
+
+/// Repeats a command that fails if the managers have written the object at the same time.
+fn docker_update(machine: &Machine, arguments: &str) -> String {
+    let is_final = |result: &CommandResult| !result.err.contains("update out of sequence");
+    wait_for(arguments, SOON, || Some(docker(machine, arguments)).filter(is_final)).ok()
+}
+
+#[test]
+fn docker_command_creates_and_changes_a_swarm() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let (manager, worker) = (network.machine(), network.machine());
+    docker(&manager, &format!("swarm init --advertise-addr {}", manager.address)).ok();
+    let old_token = docker(&manager, "swarm join-token -q worker").ok();
+    let token = docker_update(&manager, "swarm join-token -q --rotate worker");
+    let join = |token: &str| docker(&worker, &format!("swarm join --token {token} {}:2377", manager.address));
+    join(&old_token).refused(1);
+    join(&token).ok();
+    assert!(docker(&worker, "node ls").refused(1).contains("Worker nodes can't be used"));
+
+    docker_update(&manager, "node update --label-add zone=a m2");
+    assert_eq!(docker(&manager, "node ls --filter node.label=zone=a --format {{.Hostname}}").ok(), "m2");
+    assert!(docker(&manager, "swarm leave").refused(1).contains("participating as a manager"));
+    docker(&worker, "swarm leave").ok();
+    docker(&manager, "node rm --force m2").ok();
+    wait_for("the event for the removed node", SOON, || {
+        let listed = docker(&manager, "events --since 1 --until 0s --filter scope=swarm --filter event=remove").ok();
+        listed.contains("(name=m2)").then_some(())
+    });
+}
+
+#[test]
+fn docker_command_deploys_a_stack_and_replaces_tasks_only_after_a_change() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = network.machine();
+    machine.init();
+    machine.import_busybox("busybox");
+    for (name, text) in [("stack.yml", STACK), ("key", "hidden\n"), ("motd", "welcome\n")] {
+        fs::write(machine.scratch(name), text).unwrap();
+    }
+    let deploy = || docker(&machine, "stack deploy --detach=false --resolve-image never -c stack.yml shop");
+    let running = || docker(&machine, "stack ps -q --filter desired-state=running shop").ok();
+    deploy().ok();
+    let first = running();
+    wait_for("the output of the task", SOON, || {
+        (docker(&machine, "service logs --raw shop_web").out == "hidden\nwelcome").then_some(())
+    });
+
+    machine.skep(&["service", "update", "--min-available", "1", "shop_web"]).ok();
+    deploy().ok();
+    docker(&machine, "service update --label-add a=b shop_web").ok();
+    assert_eq!(running(), first);
+    assert_eq!(machine.column(&["service", "inspect", "shop_web"], "{{.Spec.MinAvailable}}"), ["1"]);
+
+    docker(&machine, "service update --env-add A=b --rollback-monitor 100ms shop_web").ok();
+    assert_ne!(running(), first);
+    fs::write(machine.scratch("key"), "other\n").unwrap();
+    assert!(deploy().refused(1).contains("only updates to Labels are allowed"));
+    docker(&machine, "service rollback -d shop_web").ok();
+    assert_eq!(docker(&machine, "service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Env}} shop_web").ok(), "[]");
+
+    docker(&machine, "stack rm shop").ok();
+    for list in ["service ls -q", "secret ls -q", "config ls -q", "network ls -q --filter name=shop"] {
+        assert_eq!(docker(&machine, list).ok(), "", "{list}");
+    }
+}
