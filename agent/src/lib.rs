@@ -12,7 +12,8 @@
 //!
 //! [`node`] combines these decisions. [`session`] keeps the connection to a manager. [`contact`]
 //! records the last confirmed contact with a leader. [`identity`] holds the node's certificate,
-//! [`vault`] encrypts its keys, and [`logs`] sends the output of tasks.
+//! [`vault`] encrypts its keys, and [`logs`] sends the output of tasks. [`network`] connects the tasks
+//! to overlay networks and ingress ports.
 
 pub mod assignment;
 pub mod client;
@@ -22,6 +23,7 @@ mod error;
 pub mod executor;
 pub mod identity;
 pub mod logs;
+pub mod network;
 pub mod node;
 pub mod order;
 pub mod record;

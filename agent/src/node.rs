@@ -244,7 +244,10 @@ impl NodeMachine {
                 Some(ack.refused).filter(|why| !why.is_empty()).map(NodeEffect::ReportRefused).into_iter().collect()
             }
             FromManager::LeadershipConfirmed(contact) => self.leader_confirmed(now, contact.seq),
-            FromManager::Assignments(message) => self.receive_assignments(now, message),
+            FromManager::Assignments(mut message) => {
+                let networks = message.networks.take().map(NodeEffect::UpdateNetworks);
+                networks.into_iter().chain(self.receive_assignments(now, message)).collect()
+            }
             FromManager::EndSession(pb::EndSession { removed, leader, .. }) => {
                 self.session_step(now, AgentSessionInput::EndSession { removed, leader })
             }

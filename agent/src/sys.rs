@@ -61,6 +61,10 @@ pub trait Executor: Send + Sync + 'static {
     /// call when the session ends.
     async fn serve_session(&self, _channel: tonic::transport::Channel) {}
 
+    /// Takes a page of changes to the node's overlay networks and to the ingress ports. Must not
+    /// block.
+    fn update_networks(&self, _page: skep_proto::pb::NetworkUpdate) {}
+
     /// Waits until a started task has ended. Stops it if it becomes unhealthy. Returns immediately
     /// if it has already ended.
     async fn wait(&self, task: TaskId) -> Exited;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use ipnet::Ipv4Net;
 use skep_agent::executor::{TaskSettings, remove_task_files};
+use skep_agent::network::NodeNetworks;
 use skep_docker::{ApiConfig, DaemonSettings, DockerApi};
 use skep_engine::container::{Containers, ContainersConfig};
 use skep_engine::event::Events;
@@ -127,8 +128,9 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
     let docker = options.docker.listen(&options.run_dir).await?;
     let gate = Gate::closed("this daemon is starting");
     let (publish_api, api) = guest_api();
+    let networks = NodeNetworks::new(Arc::clone(&runtime), options.run_dir.join("swarm-networks"));
     let config = MembershipConfig {
-        tasks: TaskSettings { dir: options.run_dir.join(TASKS_DIR), gateway: BRIDGE_ADDRESS.addr(), api },
+        tasks: TaskSettings { dir: options.run_dir.join(TASKS_DIR), gateway: BRIDGE_ADDRESS.addr(), api, networks },
         data_dir: options.data_dir.clone(),
         run_dir: options.run_dir.clone(),
         hostname: options.node_name()?,

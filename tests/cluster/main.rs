@@ -16,6 +16,7 @@ mod locking;
 mod managers;
 mod nodes;
 mod outages;
+mod overlays;
 mod recovery;
 mod refusals;
 mod registry;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use skep_agent::network::NetworkView;
 use skep_agent::node::{NodeEffect, NodeMachine};
 use skep_agent::record;
 use skep_agent::task::TaskInput;
@@ -38,6 +39,7 @@ pub(crate) struct AgentDisk {
 #[derive(Debug)]
 pub(crate) struct AgentDaemon {
     pub(crate) machine: NodeMachine,
+    pub(crate) networks: NetworkView,
     time: SteadyTime,
     conn: Option<ConnId>,
     /// The agent has sent its last message on this stream.
@@ -133,6 +135,7 @@ impl SimAgent {
         let sent_reports = BTreeMap::new();
         let daemon = AgentDaemon {
             machine,
+            networks: NetworkView::default(),
             time,
             conn: None,
             is_stream_finished: false,
@@ -205,6 +208,9 @@ impl SimAgent {
                 NodeEffect::ApplyPolicy(_) => {
                     let delay = ctx.rng.delay(100 * MS, 3 * SECOND);
                     ctx.schedule_in(delay, SimEvent::ApplyRole(index));
+                }
+                NodeEffect::UpdateNetworks(page) => {
+                    daemon.networks.receive(page);
                 }
                 NodeEffect::ReportRefused(_) => {}
                 NodeEffect::InvalidAssignments(error) => panic!("the assignments are invalid: {error}"),

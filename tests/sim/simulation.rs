@@ -152,6 +152,7 @@ impl Simulation {
             feature_level: config.version,
         };
         let mut changes = vec![Change::PutCluster(Box::new(cluster))];
+        changes.extend(crate::user::create_networks().filter(|change| change.first_level() <= config.version));
         changes.extend(nodes.iter().enumerate().map(|(index, node)| {
             let mut node = new_node(*node);
             if index < self.managers.len() {

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_manager::store::State;
+use skep_manager::store::{Change, State};
 use skep_proto::model::{
-    Availability, FileContent, MinAvailable, Mode, NodeId, NodeRole, ObjectContent, ObjectId, ObjectSpec, OnDisconnect,
-    PublishMode, Resources, RestartCondition, RestartPolicy, ServiceId, ServiceName, ServiceSpec, TaskSpec,
-    UpdateConfig,
+    Availability, FileContent, MinAvailable, Mode, NetworkAttachment, NetworkContent, NodeId, NodeRole, ObjectContent,
+    ObjectId, ObjectSpec, OnDisconnect, PublishMode, Resources, RestartCondition, RestartPolicy, ServiceId,
+    ServiceName, ServiceSpec, TaskSpec, UpdateConfig,
 };
 
 use super::executor::{CRASHING, ENDING, MISSING, STEADY};
@@ -19,6 +19,8 @@ use super::time::Micros;
 /// Maximum number of services at the same time.
 const SERVICES_MAX: usize = 8;
 
+/// The overlay networks of a cluster that begins at the newest feature level.
+pub(crate) const NETWORKS: [ObjectId; 2] = [ObjectId::new(1), ObjectId::new(2)];
 /// Maximum number of configs and secrets at the same time.
 const OBJECTS_MAX: usize = 4;
 
@@ -126,7 +128,7 @@ fn random_request(rng: &mut SimRng, state: &State, number: u64) -> ApiRequest {
     };
     let create = |rng: &mut SimRng| {
         let id = ServiceId::new(rng.bits());
-        ApiRequest::Create(id, Box::new(random_spec(rng, number)))
+        ApiRequest::Create(id, Box::new(with_networks(random_spec(rng, number), id, state)))
     };
     match request {
         Some(request) => request,
@@ -171,6 +173,23 @@ fn random_object(rng: &mut SimRng, number: u64) -> ObjectSpec {
     let file = FileContent { data: number.to_be_bytes().to_vec().into(), is_template: false };
     let content = if rng.chance(500) { ObjectContent::Config(file) } else { ObjectContent::Secret(file) };
     ObjectSpec { name: format!("o{number}"), labels: BTreeMap::new(), content }
+}
+
+/// Connects a service to the existing networks that the lowest bits of its id select.
+fn with_networks(mut spec: ServiceSpec, id: ServiceId, state: &State) -> ServiceSpec {
+    let chosen =
+        NETWORKS.into_iter().filter(|network| id.bits() & network.bits() != 0 && state.network(*network).is_some());
+    spec.task.networks = chosen.map(|id| NetworkAttachment { network: id.to_string(), ..Default::default() }).collect();
+    spec
+}
+
+/// Returns the changes that create [`NETWORKS`].
+pub(crate) fn create_networks() -> impl Iterator<Item = Change> {
+    NETWORKS.into_iter().map(|id| {
+        let content = ObjectContent::Network(NetworkContent::default());
+        let spec = ObjectSpec { name: format!("network{}", id.bits()), labels: BTreeMap::new(), content };
+        Change::CreateObject { id, spec: Box::new(spec) }
+    })
 }
 
 fn is_manager(state: &State, node: NodeId) -> bool {

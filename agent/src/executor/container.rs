@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use skep_proto::model::disconnect::WATCHDOG_DELAY;
 use skep_proto::model::template::TemplateError;
-use skep_proto::model::{PortConfig, Protocol, PublishMode, Resources, TaskId, TaskSpec};
+use skep_proto::model::{PortConfig, Protocol, PublishMode, Resources, ServiceId, TaskId, TaskSpec};
 use skep_runtime::{ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, Exit, PublishedPort, Watchdog};
 
 use super::template::expand;
@@ -127,12 +127,21 @@ fn watchdog(spec: &TaskSpec) -> Option<Watchdog> {
     Some(Watchdog { after: after + WATCHDOG_DELAY, grace: spec.container.stop_grace })
 }
 
-fn published(port: &PortConfig) -> PublishedPort {
-    let protocol = match port.protocol {
+/// Returns the service of a task's container.
+pub(crate) fn service_id(info: &ContainerInfo) -> Option<ServiceId> {
+    info.spec.labels.get(&format!("{LABEL_PREFIX}service.id"))?.parse().ok()
+}
+
+pub(crate) fn runtime_protocol(protocol: Protocol) -> skep_runtime::Protocol {
+    match protocol {
         Protocol::Tcp => skep_runtime::Protocol::Tcp,
         Protocol::Udp => skep_runtime::Protocol::Udp,
         Protocol::Sctp => skep_runtime::Protocol::Sctp,
-    };
+    }
+}
+
+pub(crate) fn published(port: &PortConfig) -> PublishedPort {
+    let protocol = runtime_protocol(port.protocol);
     let PortConfig { published, target, bind_address: address, .. } = *port;
     PublishedPort { published, target, protocol, address, ..PublishedPort::default() }
 }
@@ -176,7 +185,7 @@ pub fn recovered(info: ContainerInfo) -> Recovered {
 pub(crate) mod tests {
     use std::sync::Arc;
 
-    use skep_proto::model::{NodeId, ServiceId};
+    use skep_proto::model::NodeId;
 
     use super::*;
     use crate::order::Template;

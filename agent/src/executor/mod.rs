@@ -10,8 +10,8 @@
 //!   managers, because only the node knows its hostname.
 //! - If an earlier attempt to prepare a task left a container, this container is removed before the
 //!   new one is created. A started container is never created again.
-//! - The node publishes both host-mode ports and ingress ports. A task fails if its host-mode port
-//!   is already in use, and the error of the task says so.
+//! - The container publishes the host-mode ports, and [`crate::network`] the ingress ports. A task
+//!   fails if another program of its node uses one of its ports, and the error of the task says so.
 //! - The executor asks the manager for secrets, configs and registry logins when it needs them
 //!   (`manager.rs`), and keeps no copy. So a task that needs them waits for a session.
 //! - A task is ready after its post-start hooks and its first successful health check. A task that

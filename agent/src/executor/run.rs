@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::network::NodeNetworks;
+use crate::network::run::ConnectTaskError;
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use skep_engine::container::{ContainerConfig, ContainerError, Containers, NewContainer, RemoveRequest, StopRequest};
@@ -10,6 +12,7 @@ use skep_engine::registry::{PullRequest, Registries, RegistryError};
 use skep_image_reference::ImageReference;
 use skep_proto::model::spec::STOP_GRACE_DEFAULT;
 use skep_proto::model::{ContainerSpec, Moment, MountKind, NodeDescription, TaskId};
+use skep_proto::pb;
 use skep_runtime::container::LogTarget;
 use skep_runtime::image::{ImageError, parse_reference};
 use skep_runtime::logs::{self, LogQuery, Stream};
@@ -37,6 +40,7 @@ pub struct RuntimeExecutor {
     registries: Registries,
     hostname: Option<String>,
     supervisor: Supervisor,
+    networks: NodeNetworks,
 }
 
 impl RuntimeExecutor {
@@ -49,8 +53,9 @@ impl RuntimeExecutor {
         settings: TaskSettings,
     ) -> Self {
         let runtime = Arc::clone(containers.runtime());
+        let networks = settings.networks.clone();
         let supervisor = Supervisor::new(containers.clone(), settings);
-        Self { containers, runtime, registries, hostname, supervisor }
+        Self { containers, runtime, registries, hostname, supervisor, networks }
     }
 
     fn hostname(&self) -> Result<String, ExecError> {
@@ -71,6 +76,7 @@ impl RuntimeExecutor {
             let name = parse_reference(&spec.image).map_or_else(|_| spec.image.clone(), |name| name.familiar());
             spec.image = format!("{name}@{digest}");
         }
+        self.networks.connect(order, &mut spec).await.map_err(connect_failed)?;
         let name = spec.name.clone();
         let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
         self.supervisor.configure(&mut config, order, &self.hostname()?)?;
@@ -123,6 +129,20 @@ impl RuntimeExecutor {
         pull(credentials).finish().await.map(drop)
     }
 
+    /// Runs the hooks of a task, and sends its program the stop signal.
+    async fn stop_program(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
+        let id = container_id(task);
+        let is_running = self.runtime.inspect(&id).is_ok_and(|info| info.status == ContainerStatus::Running);
+        let grace = if is_running { self.supervisor.before_stop(task, grace).await } else { grace };
+        let stopped = self.containers.stop(id.as_str(), StopRequest { signal: None, timeout: Some(grace) }).await;
+        self.supervisor.ended(task);
+        match stopped {
+            Ok(_) => Ok(self.runtime.inspect(&id).ok().and_then(|info| info.exit).map(exited)),
+            Err(ContainerError::NotFound { .. }) => Ok(None),
+            Err(error) => Err(container_failed("stop the container", error)),
+        }
+    }
+
     /// Waits for the end of a program.
     async fn exit(&self, task: TaskId) -> Exited {
         let exit = self.runtime.wait(&container_id(task)).await.map_or_else(
@@ -133,6 +153,7 @@ impl RuntimeExecutor {
             },
             exited,
         );
+        self.networks.close_ports(task);
         Exited { error: self.supervisor.ended(task).or(exit.error), ..exit }
     }
 
@@ -146,7 +167,8 @@ impl RuntimeExecutor {
         }
         self.supervisor.note_failure(task, &reason);
         let grace = self.containers.get(id.as_str()).ok().and_then(|container| container.config.stop_timeout);
-        while let Err(error) = self.stop(task, grace.unwrap_or(STOP_GRACE_DEFAULT)).await {
+        self.networks.close_ports(task);
+        while let Err(error) = self.stop_program(task, grace.unwrap_or(STOP_GRACE_DEFAULT)).await {
             tracing::warn!(task.id = %task, error = %skep_proto::chain::chain(&error), "a failed task cannot be stopped; will try again");
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -184,7 +206,7 @@ fn machine() -> Result<NodeDescription, ExecError> {
 #[async_trait]
 impl Executor for RuntimeExecutor {
     async fn describe(&self) -> Result<NodeDescription, ExecError> {
-        machine()
+        Ok(NodeDescription { data_path_key: self.networks.public_key().await, ..machine()? })
     }
 
     async fn fetch_image(&self, order: &TaskOrder) -> Result<(), ExecError> {
@@ -218,13 +240,18 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn wait_until_ready(&self, task: TaskId) -> Result<(), Exited> {
+        // After a restart of the daemon, every running program gets connections at first.
+        self.networks.close_ports(task);
         let ready = tokio::select! {
             biased;
             ready = self.supervisor.until_ready(task) => ready,
             exit = self.exit(task) => return Err(exit),
         };
         match ready {
-            Ok(()) => Ok(()),
+            Ok(()) => {
+                self.networks.open_ports(task).await;
+                Ok(())
+            }
             Err(reason) => Err(self.fail(task, reason).await),
         }
     }
@@ -241,25 +268,22 @@ impl Executor for RuntimeExecutor {
     /// Returns the exit code, or `None` if the container was never started. Such a container
     /// already has a waiting process, which ends when the container is removed.
     async fn stop(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
-        let id = container_id(task);
-        let is_running = self.runtime.inspect(&id).is_ok_and(|info| info.status == ContainerStatus::Running);
-        let grace = if is_running { self.supervisor.before_stop(task, grace).await } else { grace };
-        let stopped = self.containers.stop(id.as_str(), StopRequest { signal: None, timeout: Some(grace) }).await;
-        self.supervisor.ended(task);
-        match stopped {
-            Ok(_) => Ok(self.runtime.inspect(&id).ok().and_then(|info| info.exit).map(exited)),
-            Err(ContainerError::NotFound { .. }) => Ok(None),
-            Err(error) => Err(container_failed("stop the container", error)),
-        }
+        self.networks.drain(task, grace).await;
+        self.stop_program(task, grace).await
     }
 
     async fn remove(&self, task: TaskId) -> Result<(), ExecError> {
+        self.networks.close_ports(task);
         self.remove_container(task).await?;
         self.supervisor.remove(task)
     }
 
     async fn serve_session(&self, channel: Channel) {
         match self.supervisor.manager.serve(channel, &self.supervisor.settings.api).await {}
+    }
+
+    fn update_networks(&self, page: pb::NetworkUpdate) {
+        self.networks.receive(page);
     }
 
     fn keep_contact(&self, contact: Duration) -> Result<(), ExecError> {
@@ -273,7 +297,10 @@ impl Executor for RuntimeExecutor {
     async fn recover(&self) -> Result<Vec<(TaskId, Recovered)>, ExecError> {
         self.supervisor.recover();
         let all = self.runtime.list().into_iter().filter_map(|info| Some((task_id(&info)?, recovered(info))));
-        Ok(all.map(|(task, found)| (task, self.supervisor.complete(task, found))).collect())
+        let all: Vec<_> = all.map(|(task, found)| (task, self.supervisor.complete(task, found))).collect();
+        let running = all.iter().filter(|(_, found)| matches!(found, Recovered::Running(_) | Recovered::Starting(_)));
+        self.networks.restore(running.map(|(task, _)| *task).collect()).await;
+        Ok(all)
     }
 
     async fn logs(&self, task: TaskId, options: LogOptions) -> Result<LogStream, ExecError> {
@@ -306,6 +333,11 @@ fn log_item(item: logs::LogItem) -> LogItem {
             LogItem::Line(LogLine { at, stderr, data: bytes, partial })
         }
     }
+}
+
+fn connect_failed(error: ConnectTaskError) -> ExecError {
+    let kind = if matches!(error, ConnectTaskError::NoAddress(_)) { FaultKind::Temporary } else { FaultKind::Node };
+    ExecError { action: "connect the task to its networks", kind, source: Box::new(error) }
 }
 
 /// Converts an error of the engine.

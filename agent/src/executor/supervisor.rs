@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use crate::network::NodeNetworks;
 use parking_lot::Mutex;
 use skep_engine::container::{ContainerConfig, Containers, HealthState, HealthStatus};
 use skep_proto::chain::chain;
@@ -39,6 +40,8 @@ pub struct TaskSettings {
     pub gateway: Ipv4Addr,
     /// The Docker API for users who connect to a task from a manager.
     pub api: GuestApi,
+    /// The overlay networks and ingress ports of this node.
+    pub networks: NodeNetworks,
 }
 
 /// Removes the files of all tasks from [`TaskSettings::dir`], and unmounts their secrets. No agent

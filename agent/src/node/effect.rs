@@ -37,6 +37,9 @@ pub enum NodeEffect {
     ApplyPolicy(pb::CertificatePolicy),
     /// A manager refused a part of a report, for this reason.
     ReportRefused(String),
+    /// Apply a page of changes to the overlay networks and ingress ports. The driver must do this
+    /// before the effects that follow, because they may need these networks.
+    UpdateNetworks(pb::NetworkUpdate),
     /// A message with assignments is invalid.
     InvalidAssignments(ConvertError),
     /// Fetch the image and create the container of a task.

@@ -201,6 +201,7 @@ impl Driver {
                     let error = skep_proto::chain::chain(&error).to_string();
                     tracing::error!(%error, "received an invalid assignment; requesting a complete new set");
                 }
+                NodeEffect::UpdateNetworks(page) => self.executor.update_networks(page),
                 NodeEffect::Prepare(order) => self.steps.prepare(order),
                 NodeEffect::CancelStep(task) => self.steps.cancel_step(task),
                 NodeEffect::Start(task) => self.steps.start(task),

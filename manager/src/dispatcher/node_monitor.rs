@@ -287,8 +287,9 @@ fn ready_write(
 ) -> Option<MonitorEffect> {
     let known = known?;
     let address = address.unwrap_or_else(|| known.status.address.clone());
+    let is_ready = known.status.state == NodeState::Ready && known.status.message.is_empty();
+    let same = is_latest && is_ready && known.status.address == address && known.description == *description;
     let status = NodeStatus { since: known.status.since, ..NodeStatus::new(NodeState::Ready, "", &address) };
-    let same = is_latest && known.status == status && known.description == *description;
     (!same).then(|| MonitorEffect::Write(node_write(known, status, Some(description))))
 }
 

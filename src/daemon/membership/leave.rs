@@ -168,6 +168,7 @@ impl Membership {
             let removed = containers.remove(info.id.as_str(), RemoveRequest { force: true, volumes: true }).await;
             removed.with_context(|| format!("remove the task {}", info.spec.name))?;
         }
+        self.config.tasks.networks.remove_all().await.context("remove the networks of the swarm")?;
         Ok(runtime.purge_unused().await?)
     }
 

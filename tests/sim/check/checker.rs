@@ -6,7 +6,7 @@ use skep_manager::store::{ChangedObjects, State};
 use skep_proto::model::{FeatureLevel, NodeId, ServiceId, TaskId};
 
 use super::super::time::Micros;
-use super::{containers, levels, nodes, tasks, updates};
+use super::{containers, levels, networks, nodes, tasks, updates};
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,6 +63,9 @@ impl InvariantChecker {
         }
         for service in services {
             self.check_service(state, service, &mut nodes, &mut ended)?;
+        }
+        if !changes.traffic.is_empty() || changes.all {
+            networks::invariant_address_belongs_to_one_living_task(state)?;
         }
         nodes::invariant_published_ports_are_unique(state, changes)?;
         for node in nodes {

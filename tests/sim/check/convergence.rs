@@ -41,6 +41,7 @@ pub(crate) fn check_converged(agents: &[SimAgent], store: &Store) -> Verdict {
         invariant_reachable_nodes_are_ready(agent, &state)?;
         invariant_nodes_run_exactly_their_tasks(agent, &state)?;
         invariant_every_report_is_acknowledged(agent)?;
+        super::networks::invariant_names_answer_only_with_ready_tasks(agent, &state)?;
     }
     invariant_history_is_limited(&state)
 }

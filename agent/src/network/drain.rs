@@ -1,0 +1,86 @@
+//! Decides when a stopping task has finished its requests.
+//!
+//! An open connection alone is no reason to wait: clients keep idle connections open for minutes,
+//! and only the program can close them without losing a request. It does so after its stop signal.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::sockets::TcpSocket;
+
+/// A connection that has sent nothing for this time after an answer counts as idle.
+const IDLE_AFTER: Duration = Duration::from_millis(500);
+
+/// The requests that a task had when it stopped getting new connections.
+#[derive(Debug, Default)]
+pub(super) struct OpenRequests {
+    /// The bytes that each connection had received when it was first seen with an answer.
+    answered: BTreeMap<u64, u64>,
+    /// The bytes that each connection had sent when it was first seen.
+    first_sent: BTreeMap<u64, u64>,
+}
+
+impl OpenRequests {
+    /// Returns whether a connection to the task still waits for the end of an answer. `sockets` are
+    /// all current sockets of the task.
+    pub(super) fn remain(&mut self, sockets: &[TcpSocket]) -> bool {
+        let listening: BTreeSet<u16> = sockets.iter().filter(|it| it.is_listening).map(|it| it.port).collect();
+        let is_incoming = |socket: &&TcpSocket| listening.contains(&socket.port);
+        let connections = sockets.iter().filter(|it| !it.is_listening && !it.is_loopback).filter(is_incoming);
+        connections.filter(|socket| self.is_open(socket)).count() > 0
+    }
+
+    fn is_open(&mut self, socket: &TcpSocket) -> bool {
+        let first_sent = *self.first_sent.entry(socket.cookie).or_insert(socket.bytes_sent);
+        if socket.bytes_sent > first_sent {
+            // Bytes that arrive after a part of the answer belong to the next request.
+            let received = *self.answered.entry(socket.cookie).or_insert(socket.bytes_received);
+            if socket.bytes_received > received {
+                return false;
+            }
+        }
+        let is_unanswered = socket.since_received < socket.since_sent || socket.bytes_sent == 0;
+        (is_unanswered && socket.bytes_received > 0) || socket.unsent > 0 || socket.since_sent < IDLE_AFTER
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a connection from its bytes and from the milliseconds since its last data. Each pair
+    /// has the received side first.
+    fn connection(bytes: (u64, u64), since_ms: (u64, u64)) -> TcpSocket {
+        let (since_received, since_sent) = (Duration::from_millis(since_ms.0), Duration::from_millis(since_ms.1));
+        let (bytes_received, bytes_sent) = bytes;
+        TcpSocket { cookie: 1, port: 80, bytes_received, bytes_sent, since_received, since_sent, ..Default::default() }
+    }
+
+    fn remain(samples: &[TcpSocket]) -> Vec<bool> {
+        let listener = TcpSocket { is_listening: true, port: 80, ..Default::default() };
+        let mut requests = OpenRequests::default();
+        samples.iter().map(|socket| requests.remain(&[listener, *socket])).collect()
+    }
+
+    #[test]
+    fn slow_request_is_open_until_its_answer_has_ended() {
+        let samples = [((90, 0), (50_000, 50_000)), ((90, 700), (60_000, 10)), ((90, 700), (61_000, 1_000))];
+        assert_eq!(remain(&samples.map(|(bytes, since)| connection(bytes, since))), [true, true, false]);
+        assert_eq!(remain(&[connection((180, 700), (5_000, 9_000))]), [true], "second request of a connection");
+    }
+
+    #[test]
+    fn busy_keep_alive_connection_does_not_delay_the_signal() {
+        let samples = [(90, 700), (180, 1_400), (270, 2_100)].map(|bytes| connection(bytes, (0, 0)));
+        assert_eq!(remain(&samples), [true, true, false]);
+    }
+
+    #[test]
+    fn idle_and_outgoing_and_local_connections_do_not_delay_the_signal() {
+        let waiting = connection((90, 0), (900, 900));
+        let others = [TcpSocket { port: 40_000, ..waiting }, TcpSocket { is_loopback: true, ..waiting }];
+        for socket in others.into_iter().chain([connection((90, 700), (901, 900)), connection((0, 0), (900, 900))]) {
+            assert_eq!(remain(&[socket]), [false], "{socket:?}");
+        }
+    }
+}

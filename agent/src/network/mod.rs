@@ -1,0 +1,32 @@
+//! Connects the tasks of this node to overlay networks, names and ingress ports.
+//!
+//! - **Owns** this node's view of the cluster's networks ([`NetworkView`]), and the list of local
+//!   tasks that get connections from ingress ports.
+//! - **Input and output.** The dispatcher sends changes together with the assignments. The agent
+//!   gives the result to the runtime: peers, endpoints, virtual addresses and ports to its mesh, and
+//!   names to its name server. A change of one service touches no other service.
+//! - **Invariants.** Names, virtual addresses and ingress ports lead only to ready tasks on nodes
+//!   that are not down. An update with several pages takes effect at once, so a new session
+//!   interrupts no traffic.
+//! - **Local tasks.** The node itself decides which of its tasks get connections from ingress
+//!   ports. So a task that crashes gets none, even while there is no leader.
+//! - **Draining.** The managers remove a stopping task from the other nodes at the same time as
+//!   they tell its own node to stop it. This node waits until no new connections arrive, and then
+//!   until the open requests are answered (`drain.rs`). Only then does the program get its signal.
+//! - **Crash and leader change.** The kernel keeps carrying traffic without the daemon. The view is
+//!   stored in the run directory, so the next daemon answers names before it finds a leader.
+//! - **Why do the nodes not acknowledge the removal of a task?** Each stop would cost a message from
+//!   every node, and one slow node would delay all updates. The task's own sockets show whether any
+//!   node still sends connections.
+//!
+//! Read next: [`view`], `routes.rs` (what the view means for the runtime), [`run`] (the I/O).
+
+mod drain;
+mod routes;
+pub mod run;
+mod settings;
+mod sockets;
+pub mod view;
+
+pub use run::NodeNetworks;
+pub use view::NetworkView;

@@ -1,0 +1,255 @@
+//! Derives from the view where names, virtual addresses and ingress ports lead.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+
+use skep_proto::model::{NetworkContent, ObjectId, PortConfig, Protocol, ServiceId, TaskId};
+use skep_proto::pb;
+use skep_runtime::dns::NameRecord;
+use skep_runtime::network::mesh::{Balancer, IngressPort, OverlayEndpoint};
+use skep_runtime::network::{EndpointSpec, NetworkDriver, NetworkSpec, Subnet, hardware_address};
+
+use super::view::{NetworkView, addresses};
+
+/// A running task of this node that can get connections from ingress ports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct LocalTask {
+    /// The address on the bridge of this node.
+    pub(super) address: Ipv4Addr,
+    /// The target of each published port, as the spec was when the task was created.
+    pub(super) targets: BTreeMap<(Protocol, u16), u16>,
+    /// Whether the task is about to stop. It then gets connections only if the node has no other
+    /// task, because other nodes may still send some.
+    pub(super) is_leaving: bool,
+}
+
+impl NetworkView {
+    /// Returns the DNS records of a service on a network.
+    #[must_use]
+    pub fn records(&self, network: ObjectId, service: ServiceId) -> Vec<NameRecord> {
+        let Some(known) = self.service(network, service) else { return Vec::new() };
+        let record = |name: String, addresses: &[IpAddr], has_reverse| NameRecord {
+            name,
+            addresses: addresses.to_vec(),
+            has_reverse,
+        };
+        let tasks: Vec<IpAddr> = self.ready_addresses(network, service).collect();
+        let own: Vec<IpAddr> = addresses(&known.virtual_addresses).collect();
+        let mut records = Vec::new();
+        for name in [&known.name].into_iter().chain(&known.aliases) {
+            let has_reverse = !own.is_empty() && *name == known.name;
+            records.push(record(name.clone(), if own.is_empty() { &tasks } else { &own }, has_reverse));
+            records.push(record(format!("tasks.{name}"), &tasks, false));
+        }
+        for task in self.ready_tasks(network, service) {
+            let own: Vec<IpAddr> = addresses(&task.addresses).collect();
+            records.push(record(task.name.clone(), &own, true));
+            records.extend((!task.hostname.is_empty()).then(|| record(task.hostname.clone(), &own, false)));
+        }
+        records
+    }
+
+    /// Returns the virtual addresses of a service on a network, each with its ready tasks.
+    pub(super) fn balancers(&self, network: ObjectId, service: ServiceId) -> Vec<Balancer> {
+        let balancer = |address: IpAddr| {
+            let backends = self.ready_addresses(network, service).filter(|task| task.is_ipv4() == address.is_ipv4());
+            Balancer { address, backends: backends.collect() }
+        };
+        self.service(network, service).iter().flat_map(|it| addresses(&it.virtual_addresses)).map(balancer).collect()
+    }
+
+    /// Returns all living tasks of a service on a network. A task must be reachable before it is
+    /// ready and while it stops, because it opens connections itself.
+    pub(super) fn endpoints(&self, network: ObjectId, service: ServiceId) -> Vec<OverlayEndpoint> {
+        let endpoint = |task: &pb::NetworkEndpoint| {
+            let hardware = hardware_address(task.addresses.iter().find_map(|text| text.parse().ok())?);
+            let peer = u16::try_from(task.peer).ok()?;
+            Some(OverlayEndpoint { addresses: addresses(&task.addresses).collect(), hardware, peer })
+        };
+        self.tasks(network, service).filter_map(endpoint).collect()
+    }
+
+    /// Returns where one ingress port of a service leads. `local` are the service's tasks on this
+    /// node.
+    pub(super) fn ingress_port(&self, service: ServiceId, port: &PortConfig, local: &[&LocalTask]) -> IngressPort {
+        let has_staying = local.iter().any(|task| !task.is_leaving);
+        let backend = |task: &&LocalTask| {
+            let target = task.targets.get(&(port.protocol, port.published));
+            SocketAddrV4::new(task.address, target.copied().unwrap_or(port.target))
+        };
+        let own = self.data_path.as_ref().map(|own| own.number);
+        let targets = self.targets.get(&service).into_iter().flatten();
+        let others = targets.filter(|(peer, _)| Some(**peer) != own && self.is_up(**peer));
+        IngressPort {
+            address: port.bind_address,
+            is_local_only: port.local_only,
+            backends: local.iter().filter(|task| task.is_leaving != has_staying).map(backend).collect(),
+            peers: others.filter_map(|(peer, tasks)| Some((u16::try_from(*peer).ok()?, *tasks))).collect(),
+        }
+    }
+
+    /// Returns the settings of a network.
+    pub(super) fn content(&self, network: ObjectId) -> Option<&NetworkContent> {
+        self.networks.get(&network)?.object.spec.content.network()
+    }
+
+    /// Describes a network to the runtime. It has an MTU only if the user has chosen one.
+    pub(super) fn network_spec(&self, network: ObjectId) -> Option<NetworkSpec> {
+        let content = self.content(network)?;
+        let subnet = |is_ipv6: bool| {
+            let found = content.subnets.iter().find(|subnet| subnet.cidr.addr().is_ipv6() == is_ipv6);
+            found.map(|subnet| Subnet::new(subnet.cidr))
+        };
+        Some(NetworkSpec {
+            id: network.to_string(),
+            name: self.networks.get(&network)?.object.spec.name.clone(),
+            driver: NetworkDriver::Overlay,
+            ipv4: subnet(false)?,
+            ipv6: subnet(true),
+            is_internal: content.is_internal,
+            mtu: content.mtu(),
+            ..NetworkSpec::default()
+        })
+    }
+
+    /// Returns the interface of a task on a network, with the addresses from the managers.
+    pub(super) fn endpoint_spec(&self, network: ObjectId, key: (ServiceId, TaskId)) -> Option<EndpointSpec> {
+        let texts = &self.networks.get(&network)?.endpoints.get(&key.0)?.get(&key.1)?.addresses;
+        Some(EndpointSpec {
+            network: self.network_spec(network)?,
+            ipv4: texts.iter().find_map(|text| text.parse().ok()),
+            ipv6: texts.iter().find_map(|text| text.parse().ok()),
+            ..EndpointSpec::default()
+        })
+    }
+
+    fn service(&self, network: ObjectId, service: ServiceId) -> Option<&pb::NetworkService> {
+        self.networks.get(&network)?.services.get(&service)
+    }
+
+    fn tasks(&self, network: ObjectId, service: ServiceId) -> impl Iterator<Item = &pb::NetworkEndpoint> {
+        let tasks = self.networks.get(&network).and_then(|network| network.endpoints.get(&service));
+        tasks.into_iter().flat_map(BTreeMap::values)
+    }
+
+    fn ready_tasks(&self, network: ObjectId, service: ServiceId) -> impl Iterator<Item = &pb::NetworkEndpoint> {
+        self.tasks(network, service).filter(|task| task.ready && self.is_up(task.peer))
+    }
+
+    fn ready_addresses(&self, network: ObjectId, service: ServiceId) -> impl Iterator<Item = IpAddr> {
+        self.ready_tasks(network, service).flat_map(|task| addresses(&task.addresses))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::model::{Meta, Object, ObjectContent, ObjectSpec, PublishMode};
+    use skep_proto::pb::network_change::Change;
+
+    use super::*;
+
+    const NETWORK: ObjectId = ObjectId::new(1);
+    const WEB: ServiceId = ServiceId::new(2);
+    const PORT: PortConfig = PortConfig::new(Protocol::Tcp, 80, 8080, PublishMode::Ingress);
+
+    fn page(changes: Vec<Change>) -> pb::NetworkUpdate {
+        let changes = changes.into_iter().map(|change| pb::NetworkChange { change: Some(change) }).collect();
+        pb::NetworkUpdate { changes, ..Default::default() }
+    }
+
+    fn peer(number: u32, down: bool) -> Change {
+        Change::Peer(pb::NetworkPeer { number, address: format!("192.0.2.{number}"), down, ..Default::default() })
+    }
+
+    fn service(virtual_addresses: &[&str]) -> Change {
+        Change::Service(pb::NetworkService {
+            network_id: NETWORK.to_bytes(),
+            service_id: WEB.to_bytes(),
+            name: "web".into(),
+            aliases: vec!["www".into()],
+            virtual_addresses: virtual_addresses.iter().map(ToString::to_string).collect(),
+        })
+    }
+
+    /// Returns task N, which has the address 10.0.0.N and runs on peer N.
+    fn task(number: u32, ready: bool) -> Change {
+        Change::Endpoint(pb::NetworkEndpoint {
+            network_id: NETWORK.to_bytes(),
+            task_id: TaskId::new(number.into()).to_bytes(),
+            addresses: vec![format!("10.0.0.{number}")],
+            service_id: WEB.to_bytes(),
+            name: format!("web.{number}.x"),
+            hostname: format!("web-{number}"),
+            peer: number,
+            ready,
+        })
+    }
+
+    fn view() -> NetworkView {
+        let content = ObjectContent::Network(NetworkContent::default());
+        let spec = ObjectSpec { name: "back".into(), labels: BTreeMap::new(), content };
+        let network = Change::Network((&Object { id: NETWORK, meta: Meta::default(), spec }).into());
+        let mut changes = vec![Change::DataPath(pb::DataPath { number: 1, ..Default::default() })];
+        changes.extend([network, service(&["10.0.0.9"]), task(1, true), task(2, true), task(3, false)]);
+        changes.push(Change::Ingress(pb::IngressService { service_id: WEB.to_bytes(), ports: vec![(&PORT).into()] }));
+        for number in 1..=3 {
+            let target = pb::IngressTarget { service_id: WEB.to_bytes(), peer: number, tasks: number };
+            changes.extend([peer(number, false), Change::Target(target)]);
+        }
+        let mut view = NetworkView::default();
+        view.receive(page(changes));
+        view
+    }
+
+    fn answer(view: &NetworkView, name: &str) -> Vec<String> {
+        let records = view.records(NETWORK, WEB).into_iter().filter(|record| record.name == name);
+        records.flat_map(|record| record.addresses).map(|address| address.to_string()).collect()
+    }
+
+    #[test]
+    fn names_answer_only_with_ready_tasks_on_nodes_that_are_not_down() {
+        let mut view = view();
+        assert_eq!([answer(&view, "web"), answer(&view, "www")], [["10.0.0.9"], ["10.0.0.9"]]);
+        assert_eq!(answer(&view, "tasks.web"), ["10.0.0.1", "10.0.0.2"]);
+        assert_eq!([answer(&view, "web.2.x"), answer(&view, "web-2")], [["10.0.0.2"], ["10.0.0.2"]]);
+        assert!(answer(&view, "web.3.x").is_empty());
+
+        view.take_changed();
+        view.receive(page(vec![peer(2, true)]));
+        let changed = view.take_changed();
+        assert_eq!((changed.services, changed.ports), ([(NETWORK, WEB)].into(), [WEB].into()));
+        assert_eq!(view.balancers(NETWORK, WEB)[0].backends, [IpAddr::from([10, 0, 0, 1])]);
+        assert_eq!(view.endpoints(NETWORK, WEB).len(), 3, "all living tasks stay reachable");
+        view.receive(page(vec![service(&[])]));
+        assert_eq!(answer(&view, "web"), ["10.0.0.1"]);
+    }
+
+    #[test]
+    fn new_session_replaces_the_view_only_with_its_last_page() {
+        let mut view = view();
+        assert!(!view.receive(pb::NetworkUpdate { complete: true, more: true, ..page(vec![peer(1, false)]) }));
+        assert_eq!(answer(&view, "web"), ["10.0.0.9"]);
+        view.take_changed();
+        assert!(view.receive(page(Vec::new())));
+        assert!(!view.leads_to(WEB) && view.is_up(1));
+        assert_eq!(view.take_changed().services, [(NETWORK, WEB)].into());
+    }
+
+    #[test]
+    fn stored_view_gives_the_same_answers() {
+        let (before, mut after) = (view(), NetworkView::default());
+        after.receive(before.to_update());
+        assert_eq!(answer(&after, "tasks.web"), answer(&before, "tasks.web"));
+        assert_eq!(after.ingress_port(WEB, &PORT, &[]).peers, [(2, 2), (3, 3)]);
+    }
+
+    #[test]
+    fn leaving_task_gets_connections_only_if_its_node_has_no_other_task() {
+        let targets = BTreeMap::from([((Protocol::Tcp, 8080), 8000)]);
+        let old = LocalTask { address: [172, 16, 0, 2].into(), targets, is_leaving: true };
+        let new = LocalTask { address: [172, 16, 0, 3].into(), targets: BTreeMap::new(), is_leaving: false };
+        let backends = |local: &[&LocalTask]| format!("{:?}", view().ingress_port(WEB, &PORT, local).backends);
+        assert_eq!(backends(&[&old]), "[172.16.0.2:8000]");
+        assert_eq!(backends(&[&old, &new]), "[172.16.0.3:80]");
+    }
+}

@@ -1,0 +1,223 @@
+//! Gives the changes of the view to the runtime, and stores the view.
+#![expect(clippy::disallowed_methods, reason = "driver: owns the stored view, and applies it outside the agent's loop")]
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use prost::Message;
+use skep_proto::chain::chain;
+use skep_proto::model::TaskId;
+use skep_proto::pb;
+use skep_runtime::Runtime;
+use skep_runtime::network::NetworkSpec;
+
+use crate::executor::container::runtime_protocol;
+use crate::network::NetworkView;
+use crate::network::settings::{GivenSettings, LocalTasks, TrafficSetting};
+
+/// Delay between a change and the write of the view. All changes in this time share one write.
+const STORE_DELAY: Duration = Duration::from_millis(200);
+
+/// The networks of this node's tasks. Clones share their state.
+#[derive(Clone, Debug)]
+pub struct NodeNetworks(pub(super) Arc<SharedNetworks>);
+
+#[derive(Debug)]
+pub(super) struct SharedNetworks {
+    pub(super) runtime: Arc<Runtime>,
+    /// The file with the stored view.
+    path: PathBuf,
+    pub(super) wanted: Mutex<WantedTraffic>,
+    /// Locked during all I/O, and before `wanted`.
+    applied: Mutex<AppliedTraffic>,
+}
+
+/// The traffic that the node must carry.
+#[derive(Debug, Default)]
+pub(super) struct WantedTraffic {
+    pub(super) view: NetworkView,
+    pub(super) local: LocalTasks,
+    /// Whether the managers have described the networks, to this daemon or to an earlier one.
+    /// Until then, the kernel stays as it is.
+    is_known: bool,
+    is_apply_scheduled: bool,
+    is_store_scheduled: bool,
+}
+
+/// The traffic that the runtime carries.
+#[derive(Debug, Default)]
+struct AppliedTraffic {
+    settings: GivenSettings,
+    /// The last failure, so that the log has it only once.
+    failure: Option<String>,
+}
+
+impl NodeNetworks {
+    /// Creates the networks of a node that knows none yet. `path` must be in a directory that a
+    /// restart of the machine empties, like the containers and the kernel's rules.
+    #[must_use]
+    pub fn new(runtime: Arc<Runtime>, path: PathBuf) -> Self {
+        Self(Arc::new(SharedNetworks { runtime, path, wanted: Mutex::default(), applied: Mutex::default() }))
+    }
+
+    /// Continues with the view and the running tasks of an earlier daemon. A damaged file counts as
+    /// missing, because the next session replaces the view anyway.
+    pub(crate) async fn restore(&self, running: Vec<TaskId>) {
+        for task in running {
+            self.add_local(task);
+        }
+        let stored = std::fs::read(&self.0.path).ok().and_then(|bytes| pb::NetworkUpdate::decode(&bytes[..]).ok());
+        if let Some(stored) = stored.filter(|stored| stored.complete) {
+            self.take_page(stored);
+            self.apply().await;
+        }
+    }
+
+    /// Takes a page from the managers. The runtime and the file get the changes soon afterwards.
+    pub(crate) fn receive(&self, page: pb::NetworkUpdate) {
+        if !self.take_page(page) {
+            return;
+        }
+        self.apply_soon();
+        if !std::mem::replace(&mut self.0.wanted.lock().is_store_scheduled, true) {
+            let shared = Arc::clone(&self.0);
+            tokio::spawn(async move {
+                tokio::time::sleep(STORE_DELAY).await;
+                tokio::task::spawn_blocking(move || shared.store()).await
+            });
+        }
+    }
+
+    fn take_page(&self, page: pb::NetworkUpdate) -> bool {
+        let mut wanted = self.0.wanted.lock();
+        let is_last = wanted.view.receive(page);
+        wanted.is_known |= is_last;
+        is_last
+    }
+
+    /// Gives all changes to the runtime, without waiting.
+    pub(super) fn apply_soon(&self) {
+        if !std::mem::replace(&mut self.0.wanted.lock().is_apply_scheduled, true) {
+            let shared = Arc::clone(&self.0);
+            tokio::task::spawn_blocking(move || shared.apply());
+        }
+    }
+
+    /// Waits until the kernel has all changes so far.
+    pub(super) async fn apply(&self) {
+        self.blocking(SharedNetworks::apply).await;
+    }
+
+    /// Returns this node's public key for encrypted networks.
+    pub(crate) async fn public_key(&self) -> Option<[u8; 32]> {
+        self.blocking(|shared| shared.runtime.mesh().public_key()).await
+    }
+
+    /// Runs a function that may wait for the kernel or for the lock of the mesh.
+    pub(super) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&SharedNetworks) -> T + Send + 'static,
+    ) -> T {
+        let shared = Arc::clone(&self.0);
+        match tokio::task::spawn_blocking(move || work(&shared)).await {
+            Ok(result) => result,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            // The daemon is ending, and drops the caller, too.
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    /// Removes all networks and ports from the kernel, and the stored view. Call this when the node
+    /// has left the swarm and its agent has ended.
+    ///
+    /// # Errors
+    /// If the kernel refuses a change, or if the file cannot be removed.
+    pub async fn remove_all(&self) -> std::io::Result<()> {
+        self.blocking(SharedNetworks::remove_all).await
+    }
+}
+
+impl SharedNetworks {
+    fn apply(&self) {
+        let mut applied = self.applied.lock();
+        let mut wanted = self.wanted.lock();
+        wanted.is_apply_scheduled = false;
+        if !wanted.is_known {
+            return;
+        }
+        // The agent's loop locks `wanted`, too. So the lock is released before any call that waits.
+        let WantedTraffic { view, local, .. } = &mut *wanted;
+        let settings = applied.settings.catch_up(view, local);
+        drop(wanted);
+        let failures: Vec<String> = settings.into_iter().filter_map(|setting| self.set(setting).err()).collect();
+        let mesh = self.runtime.mesh();
+        mesh.set_complete();
+        let failure = failures.into_iter().next().or(mesh.apply().err().map(|error| chain(&error).to_string()));
+        if let Some(error) = failure.as_ref().filter(|_| failure != applied.failure) {
+            tracing::warn!(error, "a part of the swarm's networks does not work on this node; will try again");
+        }
+        applied.failure = failure;
+    }
+
+    fn set(&self, setting: TrafficSetting) -> Result<(), String> {
+        let (mesh, names, network) = (self.runtime.mesh(), self.runtime.names(), self.runtime.network());
+        match setting {
+            TrafficSetting::Local(local) => mesh.set_local(local),
+            TrafficSetting::Peer(number, peer) => mesh.set_peer(number, peer),
+            TrafficSetting::Network(spec, overlay) => {
+                let spec = self.with_mtu(*spec, overlay.is_encrypted);
+                mesh.set_overlay(&spec.id, Some(overlay));
+                network.add_network(&spec).map_err(|error| chain(&error).to_string())?;
+            }
+            TrafficSetting::NetworkLeft(id) => {
+                mesh.set_overlay(&id, None);
+                names.remove_network(&id);
+                network.remove_network(&id).map_err(|error| chain(&error).to_string())?;
+            }
+            TrafficSetting::Service { network, owner, endpoints, balancers, records } => {
+                mesh.set_endpoints(&network, &owner, endpoints);
+                mesh.set_balancers(&network, &owner, balancers);
+                names.set_records(&network, &owner, records);
+            }
+            TrafficSetting::Port((protocol, number), port) => mesh.set_port(runtime_protocol(protocol), number, port),
+        }
+        Ok(())
+    }
+
+    /// Gives a network the MTU that the path between the nodes allows, unless it has one.
+    pub(super) fn with_mtu(&self, spec: NetworkSpec, is_encrypted: bool) -> NetworkSpec {
+        NetworkSpec { mtu: spec.mtu.or_else(|| Some(self.runtime.mesh().overlay_mtu(is_encrypted))), ..spec }
+    }
+
+    fn store(&self) {
+        let _applied = self.applied.lock();
+        let mut wanted = self.wanted.lock();
+        if !std::mem::take(&mut wanted.is_store_scheduled) {
+            return;
+        }
+        let update = wanted.view.to_update();
+        drop(wanted);
+        let new = self.path.with_extension("new");
+        let result = std::fs::write(&new, update.encode_to_vec()).and_then(|()| std::fs::rename(&new, &self.path));
+        if let Err(error) = result {
+            tracing::warn!(%error, "failed to store the networks of the swarm; the next daemon must wait for a leader");
+        }
+    }
+
+    fn remove_all(&self) -> std::io::Result<()> {
+        let mut applied = self.applied.lock();
+        *self.wanted.lock() = WantedTraffic::default();
+        self.runtime.mesh().remove_all().map_err(std::io::Error::other)?;
+        let networks = std::mem::take(&mut *applied).settings.networks.into_iter();
+        networks
+            .map(|id| TrafficSetting::NetworkLeft(id.to_string()))
+            .try_for_each(|left| self.set(left))
+            .map_err(std::io::Error::other)?;
+        match std::fs::remove_file(&self.path) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! The steps in the life of a task that concern its networks and ingress ports.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use skep_proto::model::network::overlays;
+use skep_proto::model::{NetworkContent, ObjectId, PortConfig, Protocol, PublishMode, ServiceId, TaskId};
+use skep_runtime::container::NetworkMode;
+use skep_runtime::network::EndpointSpec;
+use skep_runtime::{ContainerInfo, ContainerSpec};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::apply::{NodeNetworks, SharedNetworks};
+use super::probe::SocketProbe;
+use crate::executor::container::{container_id, published, runtime_protocol, service_id, task_id};
+use crate::network::drain::OpenRequests;
+use crate::network::routes::LocalTask;
+use crate::order::TaskOrder;
+
+/// Label of a task's container with its ingress ports, such as `8080:80/tcp,53:53/udp`. An old task
+/// keeps its target ports during an update, also after a restart of the daemon.
+const PORTS_LABEL: &str = "skep.ingress-ports";
+/// Maximum time that a new task gets to listen on a published port. After this time, it counts as
+/// running nevertheless. A program that needs longer should have a health check.
+const LISTEN_TIME_MAX: Duration = Duration::from_secs(5);
+/// If no connection has arrived for this time, all nodes are taken to know that the task stops.
+const QUIET_TIME: Duration = Duration::from_millis(500);
+/// Maximum time to wait for that, as in Docker. Health checks, and clients that know the task's own
+/// address, never stop connecting.
+const QUIET_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Longest pause between two looks at the sockets of a task.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The reason why a task cannot be connected.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectTaskError {
+    /// The managers have not described the network yet.
+    #[error("find the task's address on network {0}: the managers have not sent it to this node")]
+    NoAddress(ObjectId),
+    /// A network or an ingress port does not work on this node. The text is the runtime's reason.
+    #[error("{0}")]
+    Node(String),
+}
+
+impl NodeNetworks {
+    /// Adds the networks of a task to its container, and removes the ports that the mesh serves.
+    pub(crate) async fn connect(&self, order: &TaskOrder, spec: &mut ContainerSpec) -> Result<(), ConnectTaskError> {
+        let (networks, ports) = (&order.template.spec.networks, &order.template.ports);
+        match networks.first().map(|attachment| attachment.network.as_str()) {
+            Some("host") => (spec.network, spec.ports) = (NetworkMode::Host, Vec::new()),
+            Some("none") => spec.network = NetworkMode::None,
+            _ => {}
+        }
+        // Managers before feature level 3 describe no data path. The task's own node then publishes
+        // its ingress ports.
+        let has_mesh = self.0.wanted.lock().view.data_path.is_some();
+        let (ingress, own): (Vec<PortConfig>, _) =
+            ports.iter().copied().partition(|port| has_mesh && port.mode == PublishMode::Ingress);
+        if ingress.is_empty() && overlays(networks).next().is_none() {
+            return Ok(());
+        }
+        self.apply().await;
+        let (key, checked) = ((order.template.service, order.task), ingress.clone());
+        let networks: Vec<ObjectId> = overlays(networks).collect();
+        let endpoints = self.blocking(move |shared| {
+            checked.iter().try_for_each(|port| shared.check_port(port))?;
+            networks.into_iter().map(|network| shared.endpoint(network, key)).collect::<Result<Vec<_>, _>>()
+        });
+        spec.endpoints = endpoints.await?;
+        if ingress.is_empty() {
+            return Ok(());
+        }
+        spec.ports = own.iter().map(published).collect();
+        let texts: Vec<String> =
+            ingress.iter().map(|port| format!("{}:{}/{}", port.published, port.target, port.protocol)).collect();
+        spec.labels.insert(PORTS_LABEL.to_owned(), texts.join(","));
+        if !spec.endpoints.is_empty() && spec.endpoints.iter().all(|endpoint| endpoint.network.is_internal) {
+            let network = self.0.runtime.network().gateway_network();
+            spec.endpoints.push(EndpointSpec { network, ..EndpointSpec::default() });
+        }
+        Ok(())
+    }
+
+    /// Waits until a started task listens on one of its published TCP ports. Then lets the ingress
+    /// ports of this node lead to it.
+    pub(crate) async fn open_ports(&self, task: TaskId) {
+        let Ok(info) = self.0.runtime.inspect(&container_id(task)) else { return };
+        let tcp = targets(&info).into_iter().filter(|((protocol, _), _)| *protocol == Protocol::Tcp);
+        let ports: Vec<u16> = tcp.map(|(_, target)| target).collect();
+        if let Some(pid) = info.pid.filter(|_| !ports.is_empty()) {
+            let _ = timeout(LISTEN_TIME_MAX, listens(pid, &ports)).await;
+        }
+        if self.add_local(task) {
+            self.apply().await;
+        }
+    }
+
+    /// Records a running task. Returns whether its service has ingress ports.
+    pub(super) fn add_local(&self, task: TaskId) -> bool {
+        let Ok(info) = self.0.runtime.inspect(&container_id(task)) else { return false };
+        let Some((service, address)) = service_id(&info).zip(info.address).filter(|_| info.exit.is_none()) else {
+            return false;
+        };
+        let local = LocalTask { address, targets: targets(&info), is_leaving: false };
+        self.edit_local(service, |tasks| drop(tasks.insert(task, local)))
+    }
+
+    /// Stops sending connections to a task that has ended, has failed or is not ready.
+    pub(crate) fn close_ports(&self, task: TaskId) {
+        let service = self.0.wanted.lock().local.iter().find(|(_, tasks)| tasks.contains_key(&task)).map(|(id, _)| *id);
+        if service.is_some_and(|service| self.edit_local(service, |tasks| drop(tasks.remove(&task)))) {
+            self.apply_soon();
+        }
+    }
+
+    /// Changes the local tasks of a service. Returns whether the service has ingress ports.
+    fn edit_local(&self, service: ServiceId, edit: impl FnOnce(&mut BTreeMap<TaskId, LocalTask>)) -> bool {
+        let mut wanted = self.0.wanted.lock();
+        let tasks = wanted.local.entry(service).or_default();
+        edit(tasks);
+        if tasks.is_empty() {
+            wanted.local.remove(&service);
+        }
+        let has_ports = wanted.view.ports.contains_key(&service);
+        wanted.view.changed.ports.extend(has_ports.then_some(service));
+        has_ports
+    }
+
+    /// Takes a task out of the ingress ports, and waits until it has answered its open requests.
+    /// Returns after `grace` at the latest. The task of a removed service is not waited for.
+    pub(crate) async fn drain(&self, task: TaskId, grace: Duration) {
+        let Ok(info) = self.0.runtime.inspect(&container_id(task)) else { return };
+        let Some((service, pid)) = service_id(&info).zip(info.pid).filter(|_| info.exit.is_none()) else { return };
+        if !self.0.wanted.lock().view.leads_to(service) {
+            return;
+        }
+        let begun = Instant::now();
+        self.edit_local(service, |tasks| tasks.get_mut(&task).into_iter().for_each(|local| local.is_leaving = true));
+        self.apply().await;
+        let with_udp = targets(&info).keys().any(|(protocol, _)| *protocol == Protocol::Udp);
+        let _ = timeout(grace.min(QUIET_WAIT_MAX), becomes_quiet(pid, with_udp)).await;
+        if self.edit_local(service, |tasks| drop(tasks.remove(&task))) {
+            self.apply().await;
+        }
+        let _ = timeout(grace.saturating_sub(begun.elapsed()), answers_requests(pid)).await;
+    }
+}
+
+impl SharedNetworks {
+    /// Returns the interface of a task on a network.
+    pub(super) fn endpoint(
+        &self,
+        network: ObjectId,
+        key: (ServiceId, TaskId),
+    ) -> Result<EndpointSpec, ConnectTaskError> {
+        if let Some(problem) = self.runtime.mesh().overlay_problem(&network.to_string()) {
+            return Err(ConnectTaskError::Node(problem));
+        }
+        let wanted = self.wanted.lock();
+        let is_encrypted = wanted.view.content(network).is_some_and(NetworkContent::is_encrypted);
+        let spec = wanted.view.endpoint_spec(network, key).ok_or(ConnectTaskError::NoAddress(network))?;
+        drop(wanted);
+        Ok(EndpointSpec { network: self.with_mtu(spec.network, is_encrypted), ..spec })
+    }
+
+    /// Refuses a task whose ingress port another program holds. A task that an older version of
+    /// skep has created holds its port itself, and the new task must be able to replace it.
+    fn check_port(&self, port: &PortConfig) -> Result<(), ConnectTaskError> {
+        let Some(problem) = self.runtime.mesh().port_problem(runtime_protocol(port.protocol), port.published) else {
+            return Ok(());
+        };
+        let holds_port = |info: &ContainerInfo| info.ports.iter().any(|held| held.published == port.published);
+        let is_held_by_task = self.runtime.list().iter().any(|info| task_id(info).is_some() && holds_port(info));
+        if is_held_by_task { Ok(()) } else { Err(ConnectTaskError::Node(problem)) }
+    }
+}
+
+/// Reads the target of each ingress port from the label of a container.
+fn targets(info: &ContainerInfo) -> BTreeMap<(Protocol, u16), u16> {
+    let read = |text: &str| {
+        let (ports, word) = text.split_once('/')?;
+        let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter().find(|it| it.to_string() == word)?;
+        let (published, target) = ports.split_once(':')?;
+        Some(((protocol, published.parse().ok()?), target.parse().ok()?))
+    };
+    info.spec.labels.get(PORTS_LABEL).into_iter().flat_map(|text| text.split(',')).filter_map(read).collect()
+}
+
+/// Waits until the process listens on one of the ports, or has ended.
+async fn listens(pid: u32, ports: &[u16]) {
+    let Some(probe) = SocketProbe::open(pid).await else { return };
+    let mut pause = Duration::from_millis(1);
+    while probe.sockets().await.is_some_and(|all| !all.iter().any(|it| it.is_listening && ports.contains(&it.port))) {
+        sleep(pause).await;
+        pause = (pause * 2).min(POLL_INTERVAL);
+    }
+}
+
+/// Waits until no more connections arrive. Returns immediately if the process never had one.
+async fn becomes_quiet(pid: u32, with_udp: bool) {
+    let (mut seen, mut since) = (0, Instant::now());
+    while let Some(arrivals) = SocketProbe::arrivals(pid, with_udp).filter(|arrivals| *arrivals > 0) {
+        if arrivals != seen {
+            (seen, since) = (arrivals, Instant::now());
+        } else if since.elapsed() >= QUIET_TIME {
+            return;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until the process has answered its open requests, or has ended.
+async fn answers_requests(pid: u32) {
+    let Some(probe) = SocketProbe::open(pid).await else { return };
+    let mut requests = OpenRequests::default();
+    while probe.sockets().await.is_some_and(|sockets| requests.remain(&sockets)) {
+        sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,99 @@
+//! Turns the changed parts of the view into settings of the runtime.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_proto::model::{ObjectId, Protocol, ServiceId, TaskId};
+use skep_proto::pb;
+use skep_runtime::dns::NameRecord;
+use skep_runtime::network::NetworkSpec;
+use skep_runtime::network::mesh::{Balancer, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
+
+use super::routes::LocalTask;
+use super::view::NetworkView;
+
+/// The running tasks of this node, by service.
+pub(super) type LocalTasks = BTreeMap<ServiceId, BTreeMap<TaskId, LocalTask>>;
+
+/// One setting of the runtime. It replaces the earlier one with the same key.
+#[derive(Debug)]
+pub(super) enum TrafficSetting {
+    Local(LocalPeer),
+    Peer(u16, Option<Peer>),
+    Network(Box<NetworkSpec>, Overlay),
+    NetworkLeft(String),
+    Service {
+        network: String,
+        owner: String,
+        endpoints: Vec<OverlayEndpoint>,
+        balancers: Vec<Balancer>,
+        records: Vec<NameRecord>,
+    },
+    Port((Protocol, u16), Option<IngressPort>),
+}
+
+/// The settings that the runtime has, as far as they are needed to take them back.
+#[derive(Debug, Default)]
+pub(super) struct GivenSettings {
+    data_path: Option<pb::DataPath>,
+    pub(super) networks: BTreeSet<ObjectId>,
+    ports: BTreeMap<ServiceId, Vec<(Protocol, u16)>>,
+}
+
+impl GivenSettings {
+    /// Returns the settings for all changes of the view, and records them as given.
+    pub(super) fn catch_up(&mut self, view: &mut NetworkView, local: &LocalTasks) -> Vec<TrafficSetting> {
+        let (changed, view) = (view.take_changed(), &*view);
+        let mut settings = Vec::new();
+        if view.data_path != self.data_path {
+            settings.extend(view.data_path.as_ref().and_then(local_peer).map(TrafficSetting::Local));
+            self.data_path.clone_from(&view.data_path);
+        }
+        let peers =
+            changed.peers.iter().filter_map(|number| Some((u16::try_from(*number).ok()?, view.peers.get(number))));
+        settings.extend(peers.map(|(number, known)| TrafficSetting::Peer(number, known.and_then(peer))));
+        settings.extend(changed.networks.into_iter().filter_map(|id| self.network(view, id)));
+        let services = changed.services.into_iter().filter(|(network, _)| view.networks.contains_key(network));
+        settings.extend(services.map(|(network, service)| TrafficSetting::Service {
+            network: network.to_string(),
+            owner: service.to_string(),
+            endpoints: view.endpoints(network, service),
+            balancers: view.balancers(network, service),
+            records: view.records(network, service),
+        }));
+        settings.extend(self.ports(view, local, &changed.ports));
+        settings
+    }
+
+    /// Returns the setting for a network that is new or gone. The settings of a network are constant.
+    fn network(&mut self, view: &NetworkView, id: ObjectId) -> Option<TrafficSetting> {
+        let Some((content, spec)) = view.content(id).zip(view.network_spec(id)) else {
+            return self.networks.remove(&id).then(|| TrafficSetting::NetworkLeft(id.to_string()));
+        };
+        let overlay = Overlay { vni: content.vni, bridge: spec.bridge(), is_encrypted: content.is_encrypted() };
+        self.networks.insert(id).then(|| TrafficSetting::Network(Box::new(spec), overlay))
+    }
+
+    /// Returns one setting for each old or new port of these services. A port may have moved from
+    /// one of them to another.
+    fn ports(&mut self, view: &NetworkView, local: &LocalTasks, services: &BTreeSet<ServiceId>) -> Vec<TrafficSetting> {
+        let old = services.iter().filter_map(|id| self.ports.remove(id)).flatten();
+        let mut ports: BTreeMap<_, _> = old.map(|key| (key, None)).collect();
+        for (&id, own) in services.iter().filter_map(|id| view.ports.get_key_value(id)) {
+            let tasks: Vec<&LocalTask> = local.get(&id).into_iter().flat_map(BTreeMap::values).collect();
+            for port in own {
+                ports.insert((port.protocol, port.published), Some(view.ingress_port(id, port, &tasks)));
+                self.ports.entry(id).or_default().push((port.protocol, port.published));
+            }
+        }
+        ports.into_iter().map(|(key, port)| TrafficSetting::Port(key, port)).collect()
+    }
+}
+
+fn local_peer(own: &pb::DataPath) -> Option<LocalPeer> {
+    let (number, port) = (own.number.try_into().ok()?, own.port.try_into().ok()?);
+    Some(LocalPeer { number, address: own.address.parse().ok()?, port })
+}
+
+fn peer(peer: &pb::NetworkPeer) -> Option<Peer> {
+    Some(Peer { address: peer.address.parse().ok()?, public_key: peer.public_key.as_slice().try_into().ok() })
+}

@@ -1,0 +1,118 @@
+//! Reads the kernel's descriptions of the sockets of a container. *Source*: sock_diag(7), and
+//! `struct tcp_info` in `linux/tcp.h`.
+
+use std::net::{IpAddr, Ipv6Addr};
+use std::time::Duration;
+
+const NLMSG_DONE: u16 = 3;
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+/// `NLM_F_REQUEST | NLM_F_DUMP`.
+const DUMP: u16 = 0x301;
+const HEADER_LEN: usize = 16;
+/// Length of `struct inet_diag_msg`.
+const DESCRIPTION_LEN: usize = 72;
+/// The attribute with `struct tcp_info`.
+const INET_DIAG_INFO: u8 = 2;
+const IPPROTO_TCP: u8 = 6;
+const LISTEN: u8 = 10;
+/// ESTABLISHED, SYN_RECV, CLOSE_WAIT and LISTEN. In all other states, the program has closed the
+/// socket.
+const STATES: u32 = (1 << 1) | (1 << 3) | (1 << 8) | (1 << LISTEN);
+/// `AF_INET` and `AF_INET6`.
+pub(super) const FAMILIES: [u8; 2] = [2, 10];
+
+/// A TCP socket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct TcpSocket {
+    /// Identifies the socket among all sockets of the machine.
+    pub(super) cookie: u64,
+    pub(super) is_listening: bool,
+    pub(super) is_loopback: bool,
+    pub(super) port: u16,
+    /// Bytes that the other side has not acknowledged yet.
+    pub(super) unsent: u32,
+    pub(super) bytes_sent: u64,
+    pub(super) bytes_received: u64,
+    pub(super) since_sent: Duration,
+    pub(super) since_received: Duration,
+}
+
+/// Returns the request for all TCP sockets of one address family.
+pub(super) fn request(family: u8) -> Vec<u8> {
+    let header = [&72u32.to_ne_bytes()[..], &SOCK_DIAG_BY_FAMILY.to_ne_bytes(), &DUMP.to_ne_bytes(), &[0; 8]].concat();
+    [&header[..], &[family, IPPROTO_TCP, 1 << (INET_DIAG_INFO - 1), 0], &STATES.to_ne_bytes(), &[0; 48]].concat()
+}
+
+/// Adds the sockets in one datagram of the answer. Returns whether more datagrams follow, or `None`
+/// if the kernel has refused the request.
+pub(super) fn read_answer(mut datagram: &[u8], sockets: &mut Vec<TcpSocket>) -> Option<bool> {
+    while let (Some(length), Some(kind)) = (field(datagram, 0), field(datagram, 4)) {
+        let length = u32::from_ne_bytes(length) as usize;
+        let body = datagram.get(HEADER_LEN..length)?;
+        match u16::from_ne_bytes(kind) {
+            SOCK_DIAG_BY_FAMILY => sockets.extend(socket(body)),
+            NLMSG_DONE if field(body, 0) == Some([0; 4]) => return Some(false),
+            _ => return None,
+        }
+        datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
+    }
+    Some(true)
+}
+
+fn socket(body: &[u8]) -> Option<TcpSocket> {
+    let [family, state] = field(body, 0)?;
+    let address: IpAddr =
+        if family == FAMILIES[0] { field::<4>(body, 8)?.into() } else { Ipv6Addr::from(field::<16>(body, 8)?).into() };
+    let info = tcp_info(body.get(DESCRIPTION_LEN..)?).unwrap_or_default();
+    let count = |at| field(info, at).map_or(0, u64::from_ne_bytes);
+    let age = |at| Duration::from_millis(field(info, at).map_or(0, u32::from_ne_bytes).into());
+    Some(TcpSocket {
+        cookie: u64::from_ne_bytes(field(body, 44)?),
+        is_listening: state == LISTEN,
+        is_loopback: address.to_canonical().is_loopback(),
+        port: u16::from_be_bytes(field(body, 4)?),
+        unsent: u32::from_ne_bytes(field(body, 60)?),
+        bytes_sent: count(120),
+        bytes_received: count(128),
+        since_sent: age(44),
+        since_received: age(52),
+    })
+}
+
+fn tcp_info(mut attributes: &[u8]) -> Option<&[u8]> {
+    loop {
+        let length = usize::from(u16::from_ne_bytes(field(attributes, 0)?));
+        let value = attributes.get(4..length)?;
+        if u16::from_ne_bytes(field(attributes, 2)?) == u16::from(INET_DIAG_INFO) {
+            return Some(value);
+        }
+        attributes = attributes.get(length.next_multiple_of(4)..)?;
+    }
+}
+
+fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+    bytes.get(at..at + N)?.try_into().ok()
+}
+
+/// Returns the number of TCP connections that a network namespace has accepted, from the text of
+/// its `/proc/net/snmp`. With `with_udp`, each received UDP datagram counts as well.
+pub(super) fn arrivals(snmp: &str, with_udp: bool) -> u64 {
+    let counter = |protocol: &str, name: &str| {
+        let mut lines = snmp.lines().filter(|line| line.starts_with(protocol)).map(str::split_whitespace);
+        let mut pairs = lines.next()?.zip(lines.next()?);
+        pairs.find(|(title, _)| *title == name)?.1.parse::<u64>().ok()
+    };
+    counter("Tcp:", "PassiveOpens").unwrap_or(0) + counter("Udp:", "InDatagrams").filter(|_| with_udp).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arrivals_are_read_by_the_names_of_their_columns() {
+        let snmp =
+            "Tcp: ActiveOpens PassiveOpens\nTcp: 5 7\nUdp: InDatagrams NoPorts\nUdp: 20 1\nUdpLite: InDatagrams\n";
+        assert_eq!([arrivals(snmp, false), arrivals(snmp, true), arrivals("", true)], [7, 27, 0]);
+    }
+}

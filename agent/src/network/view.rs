@@ -1,0 +1,222 @@
+//! What this node knows about the networks and ingress ports of the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use skep_proto::model::{Object, ObjectId, PortConfig, ServiceId, TaskId};
+use skep_proto::pb;
+use skep_proto::pb::network_change::Change;
+
+/// The networks and ingress ports, as the managers have described them.
+#[derive(Debug, Default)]
+pub struct NetworkView {
+    pub(super) data_path: Option<pb::DataPath>,
+    pub(super) peers: BTreeMap<u32, pb::NetworkPeer>,
+    pub(super) networks: BTreeMap<ObjectId, KnownNetwork>,
+    pub(super) ports: BTreeMap<ServiceId, Vec<PortConfig>>,
+    /// The number of ready tasks by service and peer.
+    pub(super) targets: BTreeMap<ServiceId, BTreeMap<u32, u32>>,
+    /// The pages of an update whose last page is still missing.
+    unfinished: pb::NetworkUpdate,
+    pub(super) changed: ChangedParts,
+}
+
+/// An overlay network on which this node has a task.
+#[derive(Debug)]
+pub(super) struct KnownNetwork {
+    pub(super) object: Object,
+    pub(super) services: BTreeMap<ServiceId, pb::NetworkService>,
+    /// The living tasks of each service.
+    pub(super) endpoints: BTreeMap<ServiceId, BTreeMap<TaskId, pb::NetworkEndpoint>>,
+    owners: BTreeMap<TaskId, ServiceId>,
+}
+
+/// The parts of a view that the runtime does not know yet.
+#[derive(Debug, Default)]
+pub(super) struct ChangedParts {
+    pub(super) peers: BTreeSet<u32>,
+    pub(super) networks: BTreeSet<ObjectId>,
+    pub(super) services: BTreeSet<(ObjectId, ServiceId)>,
+    pub(super) ports: BTreeSet<ServiceId>,
+}
+
+/// Reads IP addresses, and skips texts that are not addresses.
+pub(super) fn addresses(texts: &[String]) -> impl Iterator<Item = IpAddr> {
+    texts.iter().filter_map(|text| text.parse().ok())
+}
+
+impl NetworkView {
+    /// Takes one page of an update. Returns whether it was the last one, so that the view has
+    /// changed. A change that this version cannot read is skipped.
+    pub fn receive(&mut self, page: pb::NetworkUpdate) -> bool {
+        if page.complete {
+            self.unfinished = pb::NetworkUpdate { complete: true, ..pb::NetworkUpdate::default() };
+        }
+        self.unfinished.changes.extend(page.changes);
+        if page.more {
+            return false;
+        }
+        let update = std::mem::take(&mut self.unfinished);
+        if update.complete {
+            self.forget_peers();
+            self.networks.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.forget_network(id));
+        }
+        for change in update.changes.into_iter().filter_map(|change| change.change) {
+            self.apply(change);
+        }
+        true
+    }
+
+    /// Returns an update from which [`NetworkView::receive`] restores this view.
+    #[must_use]
+    pub fn to_update(&self) -> pb::NetworkUpdate {
+        let mut changes: Vec<Change> = self.data_path.iter().cloned().map(Change::DataPath).collect();
+        changes.extend(self.peers.values().cloned().map(Change::Peer));
+        for (id, ports) in &self.ports {
+            let ports = ports.iter().map(Into::into).collect();
+            changes.push(Change::Ingress(pb::IngressService { service_id: id.to_bytes(), ports }));
+            let target = |(&peer, &tasks)| Change::Target(pb::IngressTarget { service_id: id.to_bytes(), peer, tasks });
+            changes.extend(self.targets.get(id).into_iter().flatten().map(target));
+        }
+        for network in self.networks.values() {
+            changes.push(Change::Network((&network.object).into()));
+            changes.extend(network.services.values().cloned().map(Change::Service));
+            changes.extend(network.endpoints.values().flat_map(BTreeMap::values).cloned().map(Change::Endpoint));
+        }
+        let changes = changes.into_iter().map(|change| pb::NetworkChange { change: Some(change) }).collect();
+        pb::NetworkUpdate { complete: true, more: false, changes }
+    }
+
+    /// Returns whether a service has a name or an ingress port that this node knows.
+    #[must_use]
+    pub fn leads_to(&self, service: ServiceId) -> bool {
+        self.ports.contains_key(&service) || self.networks.values().any(|it| it.services.contains_key(&service))
+    }
+
+    /// Returns whether the tasks of a peer may get new connections.
+    pub(super) fn is_up(&self, peer: u32) -> bool {
+        self.peers.get(&peer).is_some_and(|peer| !peer.down)
+    }
+
+    fn apply(&mut self, change: Change) -> Option<()> {
+        match change {
+            Change::DataPath(data_path) => self.data_path = Some(data_path),
+            Change::AllPeers(_) => self.forget_peers(),
+            Change::Peer(peer) => self.set_peer(peer),
+            Change::Network(object) => self.begin_network(object.try_into().ok()?),
+            Change::NetworkLeft(id) => self.forget_network(ObjectId::from_bytes(&id).ok()?),
+            Change::Endpoint(endpoint) => self.set_endpoint(endpoint)?,
+            Change::Service(service) => self.set_service(service)?,
+            Change::Ingress(service) => self.set_ports(service)?,
+            Change::Target(target) => self.set_target(&target)?,
+        }
+        Some(())
+    }
+
+    fn forget_peers(&mut self) {
+        self.changed.peers.extend(std::mem::take(&mut self.peers).into_keys());
+        self.changed.ports.extend(std::mem::take(&mut self.ports).into_keys());
+        self.targets.clear();
+    }
+
+    fn set_peer(&mut self, peer: pb::NetworkPeer) {
+        let number = peer.number;
+        if peer.address.is_empty() {
+            self.peers.remove(&number);
+        } else {
+            self.peers.insert(number, peer);
+        }
+        self.changed.peers.insert(number);
+    }
+
+    /// Returns the parts that have changed since the last call, including the services that have a
+    /// task on a changed peer.
+    pub(super) fn take_changed(&mut self) -> ChangedParts {
+        let mut changed = std::mem::take(&mut self.changed);
+        if changed.peers.is_empty() {
+            return changed;
+        }
+        for (&id, network) in &self.networks {
+            let affected =
+                network.endpoints.iter().filter(|(_, tasks)| tasks.values().any(|it| changed.peers.contains(&it.peer)));
+            changed.services.extend(affected.map(|(&service, _)| (id, service)));
+        }
+        let affected = self.targets.iter().filter(|(_, peers)| peers.keys().any(|it| changed.peers.contains(it)));
+        changed.ports.extend(affected.map(|(service, _)| service));
+        changed
+    }
+
+    fn begin_network(&mut self, object: Object) {
+        let id = object.id;
+        self.forget_network(id);
+        let (services, endpoints, owners) = Default::default();
+        self.networks.insert(id, KnownNetwork { object, services, endpoints, owners });
+    }
+
+    fn forget_network(&mut self, id: ObjectId) {
+        self.changed.networks.insert(id);
+        if let Some(network) = self.networks.remove(&id) {
+            let services = network.services.keys().chain(network.endpoints.keys());
+            self.changed.services.extend(services.map(|&service| (id, service)));
+        }
+    }
+
+    fn set_endpoint(&mut self, endpoint: pb::NetworkEndpoint) -> Option<()> {
+        let (id, task) =
+            (ObjectId::from_bytes(&endpoint.network_id).ok()?, TaskId::from_bytes(&endpoint.task_id).ok()?);
+        let network = self.networks.get_mut(&id)?;
+        let service = if endpoint.addresses.is_empty() {
+            let service = network.owners.remove(&task)?;
+            let tasks = network.endpoints.get_mut(&service)?;
+            tasks.remove(&task);
+            if tasks.is_empty() {
+                network.endpoints.remove(&service);
+            }
+            service
+        } else {
+            let service = ServiceId::from_bytes(&endpoint.service_id).ok()?;
+            network.owners.insert(task, service);
+            network.endpoints.entry(service).or_default().insert(task, endpoint);
+            service
+        };
+        self.changed.services.insert((id, service));
+        Some(())
+    }
+
+    fn set_service(&mut self, service: pb::NetworkService) -> Option<()> {
+        let key = (ObjectId::from_bytes(&service.network_id).ok()?, ServiceId::from_bytes(&service.service_id).ok()?);
+        let services = &mut self.networks.get_mut(&key.0)?.services;
+        if service.name.is_empty() {
+            services.remove(&key.1);
+        } else {
+            services.insert(key.1, service);
+        }
+        self.changed.services.insert(key);
+        Some(())
+    }
+
+    fn set_ports(&mut self, service: pb::IngressService) -> Option<()> {
+        let id = ServiceId::from_bytes(&service.service_id).ok()?;
+        let ports: Vec<PortConfig> = service.ports.into_iter().filter_map(|port| port.try_into().ok()).collect();
+        if ports.is_empty() {
+            self.ports.remove(&id);
+            self.targets.remove(&id);
+        } else {
+            self.ports.insert(id, ports);
+        }
+        self.changed.ports.insert(id);
+        Some(())
+    }
+
+    fn set_target(&mut self, target: &pb::IngressTarget) -> Option<()> {
+        let id = ServiceId::from_bytes(&target.service_id).ok().filter(|id| self.ports.contains_key(id))?;
+        let peers = self.targets.entry(id).or_default();
+        if target.tasks == 0 {
+            peers.remove(&target.peer);
+        } else {
+            peers.insert(target.peer, target.tasks);
+        }
+        self.changed.ports.insert(id);
+        Some(())
+    }
+}

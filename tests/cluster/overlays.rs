@@ -1,0 +1,90 @@
+//! Tests overlay networks and ingress ports across three nodes.
+
+use std::collections::BTreeSet;
+
+use crate::support::swarm::Swarm;
+use crate::support::{Machine, SOON, can_run, wait_for};
+
+/// Answers each connection to port 80 with the name of the node and the address of the client.
+const SERVER: &str = "exec nc -ll -p 80 -e sh -c 'echo $SKEP_NODE; busybox netstat -tn'";
+
+/// Creates a service of the image `box` that runs `script`. `options` are separated by spaces.
+fn create(manager: &Machine, options: &str, script: &str) {
+    let common = "service create --no-resolve-image --update-monitor 100ms --stop-grace-period 1s";
+    let words: Vec<&str> = common.split(' ').chain(options.split(' ')).chain(["box", "sh", "-c", script]).collect();
+    manager.skep(&words).ok();
+}
+
+/// Runs a script in the task of a service on this machine, and returns its output.
+fn in_task(machine: &Machine, service: &str, script: &str) -> String {
+    let container = machine.skep(&["ps", "-q", "--filter", &format!("name={service}.")]).ok();
+    machine.skep(&["exec", container.trim(), "sh", "-c", script]).out
+}
+
+/// Waits until connections from `client` to a name have reached exactly these nodes.
+fn expect_answers(client: &Machine, name: &str, nodes: &[&str]) {
+    let script = format!("for i in $(seq 12); do nc -w 1 {name} 80 </dev/null | head -n 1; done");
+    wait_for(&format!("{name} to lead to {nodes:?}"), SOON, || {
+        let output = in_task(client, "client", &script);
+        let answers: Vec<&str> = output.lines().collect();
+        (answers.len() == 12 && BTreeSet::from_iter(answers) == nodes.iter().copied().collect()).then_some(())
+    });
+}
+
+/// Returns the addresses on the network `back` with which a name resolves.
+fn resolve(machine: &Machine, service: &str, name: &str) -> BTreeSet<String> {
+    let output = in_task(machine, service, &format!("busybox nslookup -type=a {name}."));
+    output.split_whitespace().filter(|word| word.starts_with("10.1.0.")).map(str::to_owned).collect()
+}
+
+#[test]
+fn services_on_different_nodes_reach_each_other_by_name_and_through_published_ports() {
+    if !can_run() {
+        return;
+    }
+    let mut swarm = Swarm::new(1, 2);
+    swarm.machines.iter().for_each(|machine| machine.import_busybox("box"));
+    let [first, second, third] = &swarm.machines[..] else { panic!("three machines") };
+    first.skep(&["network", "create", "--driver", "overlay", "--subnet", "10.1.0.0/24", "back"]).ok();
+    first.skep(&["network", "create", "--driver", "overlay", "other"]).ok();
+    let web = "--name web --network name=back,alias=www -p 8080:80 --mode global --constraint node.hostname!=m3";
+    create(first, web, SERVER);
+    create(first, "--name client --network back --constraint node.hostname==m3", "exec sleep 1000");
+    create(first, "--name stranger --network other --constraint node.hostname==m2", "exec sleep 1000");
+
+    expect_answers(third, "web", &["m1", "m2"]);
+    let (tasks, own) = (resolve(third, "client", "tasks.web"), resolve(third, "client", "www"));
+    assert_eq!((tasks.len(), own), (2, ["10.1.0.2".to_owned()].into()), "{tasks:?}");
+
+    assert!(resolve(second, "stranger", "tasks.web").is_empty());
+    for task in &tasks {
+        assert_eq!(in_task(second, "stranger", &format!("nc -w 1 {task} 80 </dev/null")), "", "networks are isolated");
+    }
+
+    let expect_port = |swarm: &Swarm, index: usize| {
+        let script = format!("sleep 0.2 | busybox nc -w 2 {} 8080", swarm.machines[index].address);
+        wait_for("a task to see the address of the client", SOON, || {
+            let answer = swarm.network.run(&["sh", "-c", &script]);
+            String::from_utf8_lossy(&answer.stdout).contains("10.99.0.1:").then_some(())
+        });
+    };
+    (0..3).for_each(|index| expect_port(&swarm, index));
+    assert!(first.skep(&["network", "rm", "back"]).refused(1).contains("client, web"));
+
+    let delete = "ip -o link show type vxlan | cut -d: -f2 | xargs -n 1 ip link delete";
+    assert!(third.run(&["sh", "-c", delete]).status.success());
+    expect_answers(third, "web", &["m1", "m2"]);
+    expect_port(&swarm, 2);
+
+    first.skep(&["service", "update", "--constraint-add", "node.hostname!=m2", "web"]).ok();
+    expect_answers(third, "web", &["m1"]);
+    assert_eq!(resolve(third, "client", "tasks.web").len(), 1);
+
+    // Without a leader, a new daemon continues with the networks that the old one has stored.
+    wait_for("the node to store its networks", SOON, || third.run_dir().join("swarm-networks").exists().then_some(()));
+    swarm.machines[0].kill();
+    swarm.machines[2].stop();
+    swarm.machines[2].start();
+    expect_answers(&swarm.machines[2], "web", &["m1"]);
+    expect_port(&swarm, 2);
+}
