@@ -267,6 +267,7 @@ pub(crate) fn new_node(id: NodeId) -> Node {
             address: String::new(),
             since: Moment(0),
             number: 0,
+            containers: Vec::new(),
         },
         role: NodeRole::Worker,
         manager: None,

@@ -279,7 +279,10 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn serve_session(&self, channel: Channel) {
-        match self.supervisor.manager.serve(channel, &self.supervisor.settings.api).await {}
+        tokio::select! {
+            never = self.networks.serve_attachments(channel.clone()) => match never {},
+            never = self.supervisor.manager.serve(channel, &self.supervisor.settings.api) => match never {},
+        }
     }
 
     fn update_networks(&self, page: pb::NetworkUpdate) {

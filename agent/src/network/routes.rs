@@ -24,27 +24,30 @@ pub(super) struct LocalTask {
 }
 
 impl NetworkView {
-    /// Returns the DNS records of a service on a network.
+    /// Returns the DNS records of a service, or of a user's container, on a network.
     #[must_use]
     pub fn records(&self, network: ObjectId, service: ServiceId) -> Vec<NameRecord> {
-        let Some(known) = self.service(network, service) else { return Vec::new() };
+        let known = self.service(network, service);
         let record = |name: String, addresses: &[IpAddr], has_reverse| NameRecord {
             name,
             addresses: addresses.to_vec(),
             has_reverse,
         };
         let tasks: Vec<IpAddr> = self.ready_addresses(network, service).collect();
-        let own: Vec<IpAddr> = addresses(&known.virtual_addresses).collect();
         let mut records = Vec::new();
-        for name in [&known.name].into_iter().chain(&known.aliases) {
-            let has_reverse = !own.is_empty() && *name == known.name;
-            records.push(record(name.clone(), if own.is_empty() { &tasks } else { &own }, has_reverse));
-            records.push(record(format!("tasks.{name}"), &tasks, false));
+        if let Some(known) = known {
+            let own: Vec<IpAddr> = addresses(&known.virtual_addresses).collect();
+            for name in [&known.name].into_iter().chain(&known.aliases) {
+                let has_reverse = !own.is_empty() && *name == known.name;
+                records.push(record(name.clone(), if own.is_empty() { &tasks } else { &own }, has_reverse));
+                records.push(record(format!("tasks.{name}"), &tasks, false));
+            }
         }
-        for task in self.ready_tasks(network, service) {
+        for task in self.ready_tasks(network, service).filter(|it| known.is_some() || !it.container_id.is_empty()) {
             let own: Vec<IpAddr> = addresses(&task.addresses).collect();
             records.push(record(task.name.clone(), &own, true));
-            records.extend((!task.hostname.is_empty()).then(|| record(task.hostname.clone(), &own, false)));
+            let others = task.aliases.iter().chain([&task.hostname]).filter(|name| !name.is_empty());
+            records.extend(others.map(|name| record(name.clone(), &own, false)));
         }
         records
     }
@@ -182,6 +185,7 @@ mod tests {
             hostname: format!("web-{number}"),
             peer: number,
             ready,
+            ..Default::default()
         })
     }
 

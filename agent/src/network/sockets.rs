@@ -60,7 +60,7 @@ pub(super) fn read_answer(mut datagram: &[u8], sockets: &mut Vec<TcpSocket>) -> 
 }
 
 fn socket(body: &[u8]) -> Option<TcpSocket> {
-    let [family, state] = field(body, 0)?;
+    let [family, state] = field::<2>(body, 0)?;
     let address: IpAddr =
         if family == FAMILIES[0] { field::<4>(body, 8)?.into() } else { Ipv6Addr::from(field::<16>(body, 8)?).into() };
     let info = tcp_info(body.get(DESCRIPTION_LEN..)?).unwrap_or_default();

@@ -93,6 +93,24 @@ impl NetworkView {
         self.ports.contains_key(&service) || self.networks.values().any(|it| it.services.contains_key(&service))
     }
 
+    /// Returns the containers of users that the managers list for this node, each with a network.
+    pub(super) fn own_containers(&self) -> Vec<(String, ObjectId)> {
+        let own = self.data_path.as_ref().map(|own| own.number);
+        let endpoints = self.networks.iter().flat_map(|(&id, network)| {
+            // A container is the only endpoint of its owner.
+            network.endpoints.values().filter_map(|tasks| tasks.values().next()).map(move |endpoint| (endpoint, id))
+        });
+        let containers = endpoints.filter(|(it, _)| Some(it.peer) == own && !it.container_id.is_empty());
+        containers.map(|(endpoint, id)| (endpoint.container_id.clone(), id)).collect()
+    }
+
+    /// Returns the key of the endpoint that has the same id and the same addresses as `like`.
+    pub(super) fn find_endpoint(&self, network: ObjectId, like: &pb::NetworkEndpoint) -> Option<(ServiceId, TaskId)> {
+        let (network, task) = (self.networks.get(&network)?, TaskId::from_bytes(&like.task_id).ok()?);
+        let service = *network.owners.get(&task)?;
+        (network.endpoints.get(&service)?.get(&task)?.addresses == like.addresses).then_some((service, task))
+    }
+
     /// Returns whether the tasks of a peer may get new connections.
     pub(super) fn is_up(&self, peer: u32) -> bool {
         self.peers.get(&peer).is_some_and(|peer| !peer.down)

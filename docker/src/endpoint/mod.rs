@@ -80,6 +80,7 @@ const TABLES: &[&[Route]] = &[
     swarm::node::ROUTES,
     swarm::object::ROUTES,
     swarm::task::ROUTES,
+    swarm::ready::ROUTES,
     swarm::service::ROUTES,
     #[cfg(test)]
     crate::server::tests::ROUTES,

@@ -40,6 +40,15 @@ pub enum AccessError {
     /// The first message of a tunnel is missing, or names an unknown tunnel.
     #[error("open the tunnel: the first message must name a task, or a tunnel that waits for this node")]
     NoStart,
+    /// No network has the name or id.
+    #[error("find the network: there is none with this name or id")]
+    NoNetwork,
+    /// The request for an attachment is malformed or too large.
+    #[error("connect the container: it can have 64 names of 253 bytes, and one address of each family")]
+    Attachment,
+    /// The attachment was not stored.
+    #[error(transparent)]
+    Write(#[from] crate::store::ProposeError),
     /// Too many tunnels are open.
     #[error("open the tunnel: {max} connections to tasks are already open; try again later")]
     Full {

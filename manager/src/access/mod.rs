@@ -5,9 +5,11 @@
 //! - **Input and output.** A node asks for the secrets and configs of a task, or for its registry
 //!   login, at the moment when it needs them. A user opens a tunnel, the node gets an offer on its
 //!   permanent stream, and it accepts the offer with a new stream.
+//! - **Attachable networks.** A node also asks for the addresses of its users' containers on these
+//!   networks ([`attachment`]). The store keeps them.
 //! - **Invariants.** A node gets data only for a task that is assigned to it, should run, and has
 //!   not ended. Each tunnel is logged with its user. A slow tunnel delays no other stream.
-//! - **Crash and leader change.** Nothing is stored. Nodes ask the next leader again. All tunnels
+//! - **Crash and leader change.** This component stores nothing. Nodes ask the next leader again. All tunnels
 //!   break, and their users get an error.
 //! - **Why do secrets not travel with the assignments?** The agent would have to keep them in its
 //!   memory and out of its task list, and large files would delay the heartbeats of the session.
@@ -16,6 +18,7 @@
 //!
 //! Read next: [`rules`] (who gets what), then [`service`] (the RPCs).
 
+pub mod attachment;
 pub mod error;
 pub mod rules;
 pub mod service;

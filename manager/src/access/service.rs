@@ -23,7 +23,7 @@ use super::AccessError;
 use super::rules::{OwnTask, target};
 use crate::caller::{Caller, ForwardedBy};
 use crate::limits::TUNNELS_MAX;
-use crate::store::{Store, Topics};
+use crate::store::{Change, Store, Topics, Transaction};
 use crate::sys;
 
 /// Maximum time until a node accepts a tunnel. It includes the time in which the node connects to a
@@ -165,6 +165,26 @@ impl TaskAccess for AccessService {
         let task = TaskId::from_bytes(&request.task).map_err(AccessError::Id)?;
         let login = OwnTask::find(&self.store.read(), node, task)?.login(&request.registry);
         Ok(Response::new(pb::TaskLoginReply { login }))
+    }
+
+    async fn set_attachment(
+        &self,
+        request: Request<pb::AttachmentRequest>,
+    ) -> Result<Response<pb::AttachmentReply>, Status> {
+        let node = self.calling_node(&request)?;
+        let wanted = super::attachment::attachment(&self.store.read(), request.into_inner())?;
+        let changes = vec![Change::SetAttachment(node, Box::new(wanted.clone()))];
+        self.store.propose(Transaction { changes, at: sys::now() }).await.map_err(AccessError::Write)?;
+        let state = self.store.read();
+        let mut stored = state.node(node).into_iter().flat_map(|node| &node.status.containers);
+        let endpoint =
+            stored.find(|it| (&it.id, it.network) == (&wanted.id, wanted.network)).map(|it| pb::NetworkEndpoint {
+                network_id: it.network.to_bytes(),
+                task_id: it.key(node).to_be_bytes().to_vec(),
+                addresses: it.addresses.iter().map(|given| given.address.addr().to_string()).collect(),
+                ..Default::default()
+            });
+        Ok(Response::new(pb::AttachmentReply { endpoint }))
     }
 
     async fn listen_for_tunnels(

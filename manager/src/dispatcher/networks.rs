@@ -88,6 +88,7 @@ fn add_network(state: &State, id: ObjectId, seen: Option<u64>, changes: &mut Vec
     let describe = |member| match member {
         NetworkMember::Service(service) => Change::Service(network_service(state, id, service)),
         NetworkMember::Task(task) => Change::Endpoint(endpoint(state, id, task)),
+        NetworkMember::Container(node, key) => Change::Endpoint(container_endpoint(state, id, node, key)),
     };
     match (seen.and_then(|seen| state.networks().members_since(id, seen)), state.object(ObjectKind::Network, id)) {
         (Some(changed), _) => changes.extend(changed.into_iter().map(describe)),
@@ -147,6 +148,23 @@ fn endpoint(state: &State, network: ObjectId, id: TaskId) -> pb::NetworkEndpoint
         ready: is_ready(task),
         hostname: hostname(state, service, task, &slot).unwrap_or_default(),
         ..ended
+    }
+}
+
+fn container_endpoint(state: &State, network: ObjectId, node: NodeId, key: u128) -> pb::NetworkEndpoint {
+    let id = key.to_be_bytes().to_vec();
+    let gone = pb::NetworkEndpoint { network_id: network.to_bytes(), task_id: id.clone(), ..Default::default() };
+    let mut containers = state.node(node).into_iter().flat_map(|node| &node.status.containers);
+    let Some(container) = containers.find(|it| it.network == network && it.key(node) == key) else { return gone };
+    pb::NetworkEndpoint {
+        addresses: texts(&container.addresses, network),
+        service_id: id,
+        name: container.names.first().cloned().unwrap_or_default(),
+        aliases: container.names.iter().skip(1).cloned().collect(),
+        peer: state.networks().number(node).unwrap_or(0).into(),
+        ready: true,
+        container_id: container.id.clone(),
+        ..gone
     }
 }
 

@@ -124,6 +124,7 @@ impl<'a> ApplyContext<'a> {
             Change::UseToken(token) => self.use_token(&token.0),
             Change::SetRegistryLogin { service, login } => self.set_registry_login(service, *login),
             Change::AddObjectVersion { id, if_version, content } => self.add_object_version(id, if_version, content),
+            Change::SetAttachment(node, container) => self.set_attachment(node, *container),
             Change::PutNode(node) => self.put_node(*node),
             Change::SetNodeSpec { node, if_version, spec } => self.set_node_spec(node, if_version, spec),
             Change::SetNodeStatus { node, status, description } => self.set_node_status(node, status, description),

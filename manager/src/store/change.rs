@@ -52,6 +52,7 @@ impl Change {
             Self::SetNodeSpec { node, spec, .. } => state.node(*node).is_some_and(|node| is_given_up(&node.spec, spec)),
             // A failed update must not keep its slots down until an operator frees disk space.
             Self::RollbackService { cause, .. } => cause.is_some(),
+            Self::SetAttachment(_, container) => container.names.is_empty(),
             Self::CreateTask(_) => !self.adds_task(),
             // A placement is always allowed, because a task that leaves its node needs another one.
             Self::Assign(_) => true,
@@ -253,6 +254,8 @@ pub enum Change {
         /// The spec. All other fields of the new object are derived from it.
         spec: Box<ObjectSpec>,
     },
+    /// Connects a container of a node to a network. Without names, disconnects it.
+    SetAttachment(NodeId, Box<skep_proto::model::AttachedContainer>),
     /// Stores the login of a service for one registry.
     SetRegistryLogin {
         /// The service.
@@ -293,6 +296,7 @@ impl Change {
     #[must_use]
     pub fn first_level(&self) -> FeatureLevel {
         match self {
+            Self::SetAttachment(..) => feature::WORKLOADS,
             Self::CreateObject { spec, .. } if spec.content.network().is_some() => feature::WORKLOADS,
             Self::CreateObject { .. } | Self::SetObjectLabels { .. } | Self::RemoveObject { .. } => feature::OBJECTS,
             Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => feature::WORKLOADS,

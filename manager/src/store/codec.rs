@@ -115,6 +115,10 @@ impl From<&Change> for Wire {
                 status: Some(status.into()),
             }),
             Change::PreemptTask { task, if_version } => Self::PreemptTask(new_ref(task.to_bytes(), *if_version)),
+            Change::SetAttachment(node, container) => Self::SetAttachment(pb::NodeAttachment {
+                node: node.to_bytes(),
+                container: Some((&**container).into()),
+            }),
             Change::SetRegistryLogin { service, login } => Self::SetRegistryLogin(login.stored(service.to_bytes())),
             Change::AddObjectVersion { id, if_version, content } => Self::AddObjectVersion(pb::NewObjectVersion {
                 r#ref: some_ref(id.to_bytes(), *if_version),
@@ -150,6 +154,7 @@ impl TryFrom<Wire> for Change {
         Ok(match wire {
             Wire::PutCluster(cluster) => Self::PutCluster(Box::new(cluster.try_into()?)),
             Wire::UseToken(wire) => Self::UseToken(TokenText(wire.token)),
+            Wire::SetAttachment(change) => set_attachment(change)?,
             Wire::SetRegistryLogin(stored) => Self::SetRegistryLogin {
                 service: ServiceId::from_bytes(&stored.service)?,
                 login: Box::new(stored.into()),
@@ -315,4 +320,9 @@ fn some_ref(id: Vec<u8>, if_version: u64) -> Option<pb::Ref> {
 
 fn read_ref(wire: Option<pb::Ref>) -> Result<(Vec<u8>, u64), ConvertError> {
     required(wire, "change", "ref").map(|wire| (wire.id, wire.if_version))
+}
+
+fn set_attachment(wire: pb::NodeAttachment) -> Result<Change, ConvertError> {
+    let container = required(wire.container, "attachment", "container")?.try_into()?;
+    Ok(Change::SetAttachment(NodeId::from_bytes(&wire.node)?, Box::new(container)))
 }

@@ -233,6 +233,24 @@ pub enum NetworkRefusal {
         /// The services.
         users: String,
     },
+    /// A container cannot be connected to the network.
+    #[error("get an address on network {name}: {why}")]
+    Attach {
+        /// Name of the network.
+        name: String,
+        /// The reason, and what the user can do.
+        why: String,
+    },
+    /// A container of a user is still connected to the network.
+    #[error("remove network {name}: it is in use by container {container} on node {node}; stop or disconnect it")]
+    HasContainer {
+        /// Name of the network.
+        name: String,
+        /// Name of the container.
+        container: String,
+        /// Hostname of its node.
+        node: String,
+    },
     /// The ingress network cannot be removed.
     #[error("remove network ingress: it is built in and carries the traffic of published ports")]
     BuiltIn,

@@ -66,6 +66,7 @@ mod fit;
 pub(crate) mod fixture;
 mod freeze;
 mod index;
+mod journal;
 pub mod leader_state;
 mod level;
 mod network_index;

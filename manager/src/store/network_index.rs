@@ -7,7 +7,7 @@
 //! All sessions of the dispatcher read the same journals. A session only remembers its position,
 //! and needs no copy of what it has sent. The journals are not part of the replicated state.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use skep_proto::model::network::overlays;
@@ -16,48 +16,17 @@ use skep_proto::model::{
 };
 
 use super::index::count_down;
+use super::journal::Journal;
 
-/// Minimum number of changes that a journal keeps. A session that has missed more changes sends
-/// everything again.
-const JOURNAL_MIN: usize = 1_024;
-
-/// The keys that changed lately, each with its position among all changes.
-#[derive(Clone, Debug)]
-struct Journal<K> {
-    entries: VecDeque<(u64, K)>,
-    /// The journal has all changes after this position.
-    complete_after: u64,
-}
-
-impl<K> Default for Journal<K> {
-    fn default() -> Self {
-        Self { entries: VecDeque::new(), complete_after: 0 }
-    }
-}
-
-impl<K: Copy + Ord> Journal<K> {
-    /// Adds a change. `keys` is the number of existing keys: a longer journal would cost a session
-    /// more than sending everything.
-    fn add(&mut self, position: u64, key: K, keys: usize) {
-        self.entries.push_back((position, key));
-        while self.entries.len() > JOURNAL_MIN.max(keys) {
-            self.complete_after = self.entries.pop_front().map_or(position, |(lost, _)| lost);
-        }
-    }
-
-    fn since(&self, position: u64) -> Option<BTreeSet<K>> {
-        let newer = self.entries.iter().rev().take_while(|(at, _)| *at > position);
-        (position >= self.complete_after).then(|| newer.map(|(_, key)| *key).collect())
-    }
-}
-
-/// A task or service on an overlay network.
+/// A user of an overlay network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NetworkMember {
     /// A service whose spec names the network.
     Service(ServiceId),
     /// A living task with an address on the network.
     Task(TaskId),
+    /// A container of a user, with its node and its key.
+    Container(NodeId, u128),
 }
 
 /// A fact that concerns all nodes.
@@ -77,7 +46,7 @@ struct NetworkEntry {
     /// The taken IPv4 addresses, and the taken IPv6 addresses.
     taken: [BTreeSet<IpAddr>; 2],
     members: BTreeSet<NetworkMember>,
-    /// Number of living tasks on each node.
+    /// Number of living tasks and attached containers on each node.
     nodes: BTreeMap<NodeId, u32>,
     journal: Journal<NetworkMember>,
 }
@@ -231,6 +200,7 @@ impl NetworkIndex {
 
     /// Updates the indexes after a node was added, changed or removed.
     pub(super) fn update_node(&mut self, before: Option<&Node>, after: Option<&Node>) {
+        self.update_containers(before, after);
         let [before, after] = [before, after].map(|node| node.filter(|node| node.status.number != 0));
         let facts = |node: &Node| {
             let key = node.description.data_path_key.clone();
@@ -307,35 +277,45 @@ impl NetworkIndex {
 
     fn set_task(&mut self, task: &TaskTraffic, is_added: bool) {
         for network in task.networks() {
-            let entry = self.set_member(network, NetworkMember::Task(task.task), &task.addresses, is_added);
-            if is_added {
-                *entry.nodes.entry(task.node).or_default() += 1;
-            } else {
-                count_down(&mut entry.nodes, task.node);
-            }
-            let is_on_node = entry.nodes.contains_key(&task.node);
-            set(&mut self.on_nodes, (task.node, network), is_on_node);
-            self.audience.nodes.insert(task.node);
+            self.set_member(network, NetworkMember::Task(task.task), &task.addresses, is_added);
+            self.count_on_node(network, task.node, is_added);
         }
     }
 
-    fn set_member(
-        &mut self,
-        network: ObjectId,
-        member: NetworkMember,
-        addresses: &[NetworkAddress],
-        is_added: bool,
-    ) -> &mut NetworkEntry {
+    fn update_containers(&mut self, before: Option<&Node>, after: Option<&Node>) {
+        let [old, new] = [before, after].map(|node| node.map_or(&[][..], |node| &node.status.containers[..]));
+        let Some(node) = after.or(before).map(|node| node.id).filter(|_| old != new) else { return };
+        for (containers, others, is_added) in [(old, new, false), (new, old, true)] {
+            for container in containers.iter().filter(|container| !others.contains(container)) {
+                let member = NetworkMember::Container(node, container.key(node));
+                self.set_member(container.network, member, &container.addresses, is_added);
+                self.count_on_node(container.network, node, is_added);
+            }
+        }
+        old.iter().for_each(|container| self.tidy(container.network));
+    }
+
+    fn count_on_node(&mut self, network: ObjectId, node: NodeId, is_added: bool) {
+        let nodes = &mut self.networks.entry(network).or_default().nodes;
+        if is_added {
+            *nodes.entry(node).or_default() += 1;
+        } else {
+            count_down(nodes, node);
+        }
+        set(&mut self.on_nodes, (node, network), nodes.contains_key(&node));
+        self.audience.nodes.insert(node);
+    }
+
+    fn set_member(&mut self, network: ObjectId, member: NetworkMember, addresses: &[NetworkAddress], is_added: bool) {
         self.position += 1;
         self.audience.networks.insert(network);
-        let journal = Journal { entries: VecDeque::new(), complete_after: self.position };
+        let journal = Journal::begin(self.position);
         let entry = self.networks.entry(network).or_insert_with(|| NetworkEntry { journal, ..NetworkEntry::default() });
         set(&mut entry.members, member, is_added);
         for address in addresses.iter().filter(|address| address.network == network).map(|it| it.address.addr()) {
             set(&mut entry.taken[usize::from(address.is_ipv6())], address, is_added);
         }
         entry.journal.add(self.position, member, entry.members.len());
-        entry
     }
 
     fn set_target(&mut self, task: &TaskTraffic, is_added: bool) {

@@ -10,7 +10,8 @@ use super::fields::{each, in_range, unknown};
 use crate::model::network::is_usable_range;
 use crate::model::subnet::{DATA_PATH_PORT_DEFAULT, POOLS_MAX, SUBNET_BITS_DEFAULT};
 use crate::model::{
-    EndpointMode, NetworkAddress, NetworkAttachment, NetworkContent, ObjectId, OverlaySettings, Subnet,
+    AttachedContainer, EndpointMode, NetworkAddress, NetworkAttachment, NetworkContent, ObjectId, OverlaySettings,
+    Subnet,
 };
 use crate::pb;
 
@@ -133,6 +134,22 @@ impl TryFrom<pb::NetworkAddress> for NetworkAddress {
 impl From<&NetworkAddress> for pb::NetworkAddress {
     fn from(part: &NetworkAddress) -> Self {
         Self { network_id: part.network.to_bytes(), address: part.address.to_string() }
+    }
+}
+
+impl TryFrom<pb::AttachedContainer> for AttachedContainer {
+    type Error = ConvertError;
+
+    fn try_from(part: pb::AttachedContainer) -> Result<Self, ConvertError> {
+        let network = ObjectId::from_bytes(&part.network_id)?;
+        Ok(Self { id: part.id, network, names: part.names, addresses: each(part.addresses)? })
+    }
+}
+
+impl From<&AttachedContainer> for pb::AttachedContainer {
+    fn from(part: &AttachedContainer) -> Self {
+        let addresses = part.addresses.iter().map(Into::into).collect();
+        Self { id: part.id.clone(), network_id: part.network.to_bytes(), names: part.names.clone(), addresses }
     }
 }
 

@@ -73,8 +73,16 @@ impl TryFrom<pb::NodeStatus> for NodeStatus {
             pb::NodeState::Down => NodeState::Down,
             pb::NodeState::Disconnected => NodeState::Disconnected,
         };
+        let containers = super::fields::each(status.containers)?;
         let number = u16::try_from(status.number).unwrap_or(0);
-        Ok(Self { state, message: status.message, address: status.address, since: Moment(status.since), number })
+        Ok(Self {
+            state,
+            message: status.message,
+            address: status.address,
+            since: Moment(status.since),
+            number,
+            containers,
+        })
     }
 }
 
@@ -87,7 +95,14 @@ impl From<&NodeStatus> for pb::NodeStatus {
             NodeState::Disconnected => pb::NodeState::Disconnected,
         };
         let (message, address) = (status.message.clone(), status.address.clone());
-        Self { state: state.into(), message, address, since: status.since.0, number: status.number.into() }
+        Self {
+            state: state.into(),
+            message,
+            address,
+            since: status.since.0,
+            number: status.number.into(),
+            containers: status.containers.iter().map(Into::into).collect(),
+        }
     }
 }
 

@@ -70,7 +70,7 @@ pub use login::{RegistryLogin, RegistryLogins};
 pub use moment::{Moment, Seed};
 pub use mount::{Mount, MountKind};
 pub use name::{NameError, ServiceName};
-pub use network::{EndpointMode, NetworkAddress, NetworkAttachment, NetworkContent, NetworkProblem};
+pub use network::{AttachedContainer, EndpointMode, NetworkAddress, NetworkAttachment, NetworkContent, NetworkProblem};
 pub use node::{
     Availability, KeyFingerprint, ManagerStatus, NODE_LEFT, Node, NodeDescription, NodeRole, NodeSpec, NodeState,
     NodeStatus, Platform,

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use sha2::{Digest, Sha256};
 
-use super::id::ObjectId;
+use super::id::{NodeId, ObjectId};
 use super::subnet::{Subnet, overlap};
 
 /// Name of the built-in network that stands for the ingress ports.
@@ -236,6 +237,29 @@ pub struct NetworkAddress {
     pub network: ObjectId,
     /// The address, with the prefix length of its subnet.
     pub address: IpNet,
+}
+
+/// A container of a user on an attachable network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AttachedContainer {
+    /// Id of the container on its node.
+    pub id: String,
+    /// The network.
+    pub network: ObjectId,
+    /// DNS names, the container's own name first.
+    pub names: Vec<String>,
+    /// One address in each subnet of the network.
+    pub addresses: Vec<NetworkAddress>,
+}
+
+impl AttachedContainer {
+    /// Returns the number that stands for the container where a task has its id. It is a digest, so
+    /// a node cannot choose the id of a task.
+    #[must_use]
+    pub fn key(&self, node: NodeId) -> u128 {
+        let digest = Sha256::new().chain_update(node.to_bytes()).chain_update(&self.id).finalize();
+        digest.iter().fold(0, |key, byte| (key << 8) | u128::from(*byte))
+    }
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use sha2::{Digest, Sha256};
 use super::Meta;
 use super::id::NodeId;
 use super::moment::Moment;
+use super::network::AttachedContainer;
 use super::placement::GenericResource;
 use super::spec::Resources;
 
@@ -175,13 +176,22 @@ pub struct NodeStatus {
     /// Identifies the node in the traffic of ingress ports. The store sets it and ignores the value
     /// in a change. 0: the node has no number.
     pub number: u16,
+    /// The containers of users on attachable networks. The store ignores this list in a change.
+    pub containers: Vec<AttachedContainer>,
 }
 
 impl NodeStatus {
     /// Returns a status without a time. The store sets the time when the status is written.
     #[must_use]
     pub fn new(state: NodeState, message: &str, address: &str) -> Self {
-        Self { state, message: message.to_owned(), address: address.to_owned(), since: Moment(0), number: 0 }
+        Self {
+            state,
+            message: message.to_owned(),
+            address: address.to_owned(),
+            since: Moment(0),
+            number: 0,
+            containers: Vec::new(),
+        }
     }
 }
 

@@ -49,11 +49,28 @@ impl Subnet {
         size - reserved.len() as u128
     }
 
+    /// Returns how many addresses can still be given out. A user can choose an address outside the
+    /// range, and such an address in `taken` does not count.
+    #[must_use]
+    pub fn free(&self, taken: &BTreeSet<IpAddr>) -> u128 {
+        let (first, size) = self.span();
+        let below = taken.iter().take_while(|address| number(**address) < first).count();
+        let above = taken.iter().rev().take_while(|address| number(**address) >= first + size).count();
+        self.capacity().saturating_sub(taken.len().saturating_sub(below + above) as u128)
+    }
+
+    /// Returns whether a user may choose this address for a container.
+    #[must_use]
+    pub fn allows(&self, address: IpAddr) -> bool {
+        let special = [self.cidr.network(), self.cidr.broadcast(), self.gateway];
+        self.cidr.contains(&address) && !special.iter().chain(self.reserved.values()).any(|it| *it == address)
+    }
+
     /// Returns the next address that is neither reserved nor in `taken`. All addresses in `taken`
     /// must be from this subnet.
     #[must_use]
     pub fn next_free(&self, taken: &BTreeSet<IpAddr>) -> Option<IpAddr> {
-        if taken.len() as u128 >= self.capacity() {
+        if self.free(taken) == 0 {
             return None;
         }
         let (first, size) = self.span();

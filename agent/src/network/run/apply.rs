@@ -13,6 +13,7 @@ use skep_proto::pb;
 use skep_runtime::Runtime;
 use skep_runtime::network::NetworkSpec;
 
+use super::containers::ContainerAttachments;
 use crate::executor::container::runtime_protocol;
 use crate::network::NetworkView;
 use crate::network::settings::{GivenSettings, LocalTasks, TrafficSetting};
@@ -32,6 +33,7 @@ pub(super) struct SharedNetworks {
     pub(super) wanted: Mutex<WantedTraffic>,
     /// Locked during all I/O, and before `wanted`.
     applied: Mutex<AppliedTraffic>,
+    pub(super) attachments: ContainerAttachments,
 }
 
 /// The traffic that the node must carry.
@@ -59,12 +61,14 @@ impl NodeNetworks {
     /// restart of the machine empties, like the containers and the kernel's rules.
     #[must_use]
     pub fn new(runtime: Arc<Runtime>, path: PathBuf) -> Self {
-        Self(Arc::new(SharedNetworks { runtime, path, wanted: Mutex::default(), applied: Mutex::default() }))
+        let (wanted, applied, attachments) = Default::default();
+        Self(Arc::new(SharedNetworks { runtime, path, wanted, applied, attachments }))
     }
 
     /// Continues with the view and the running tasks of an earlier daemon. A damaged file counts as
     /// missing, because the next session replaces the view anyway.
     pub(crate) async fn restore(&self, running: Vec<TaskId>) {
+        self.0.attachments.restore(&self.0.runtime.list());
         for task in running {
             self.add_local(task);
         }
@@ -80,6 +84,7 @@ impl NodeNetworks {
         if !self.take_page(page) {
             return;
         }
+        self.0.attachments.updates.send_replace(());
         self.apply_soon();
         if !std::mem::replace(&mut self.0.wanted.lock().is_store_scheduled, true) {
             let shared = Arc::clone(&self.0);
@@ -208,6 +213,7 @@ impl SharedNetworks {
 
     fn remove_all(&self) -> std::io::Result<()> {
         let mut applied = self.applied.lock();
+        self.attachments.clear();
         *self.wanted.lock() = WantedTraffic::default();
         self.runtime.mesh().remove_all().map_err(std::io::Error::other)?;
         let networks = std::mem::take(&mut *applied).settings.networks.into_iter();

@@ -1,6 +1,7 @@
-//! Gives the view to the runtime, stores it, and connects and drains tasks.
+//! Gives the view to the runtime, stores it, connects containers and tasks, and drains tasks.
 
 mod apply;
+mod containers;
 mod probe;
 mod tasks;
 

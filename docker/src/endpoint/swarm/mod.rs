@@ -15,5 +15,6 @@ mod daemon;
 pub(super) mod network;
 pub(super) mod node;
 pub(super) mod object;
+pub(super) mod ready;
 pub(super) mod service;
 pub(super) mod task;

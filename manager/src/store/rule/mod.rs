@@ -1,6 +1,7 @@
 //! The conditions and effects of each kind of change. Each function checks all conditions before it
 //! writes, so a refused change has written nothing.
 
+mod attachment;
 mod container;
 mod network;
 mod node;

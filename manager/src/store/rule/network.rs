@@ -43,8 +43,8 @@ impl State {
     pub fn free_addresses(&self, id: ObjectId, planned: u128) -> Result<u128, NetworkRefusal> {
         let (name, network) = self.network(id).ok_or(NetworkRefusal::Missing(id))?;
         let free = |subnet: &Subnet| {
-            let used = self.networks.taken(id, subnet.cidr.addr()).len() as u128 + planned;
-            Some(subnet.capacity().saturating_sub(used)).filter(|free| *free > 0).ok_or_else(|| full(name, subnet))
+            let free = subnet.free(self.networks.taken(id, subnet.cidr.addr()));
+            Some(free.saturating_sub(planned)).filter(|free| *free > 0).ok_or_else(|| full(name, subnet))
         };
         network.subnets.iter().try_fold(u128::MAX, |least, subnet| Ok(least.min(free(subnet)?)))
     }
@@ -69,7 +69,7 @@ impl State {
     }
 }
 
-fn full(name: &str, subnet: &Subnet) -> NetworkRefusal {
+pub(super) fn full(name: &str, subnet: &Subnet) -> NetworkRefusal {
     NetworkRefusal::Full { name: name.to_owned(), subnet: subnet.range.unwrap_or(subnet.cidr) }
 }
 
@@ -125,7 +125,15 @@ impl ApplyContext<'_> {
         if network.is_ingress {
             return Err(NetworkRefusal::BuiltIn.into());
         }
+        for node in self.state.nodes().filter(|node| node.has_contact()) {
+            if let Some(found) = node.status.containers.iter().find(|container| container.network == object.id) {
+                let (name, node) = (object.spec.name.clone(), node.description.hostname.clone());
+                let container = found.names.first().unwrap_or(&found.id).clone();
+                return Err(NetworkRefusal::HasContainer { name, container, node }.into());
+            }
+        }
         let user = |member| match member {
+            NetworkMember::Container(..) => None,
             NetworkMember::Service(id) => self.state.service(id),
             NetworkMember::Task(id) => self.state.service(self.state.task(id).filter(|task| task.is_live())?.service),
         };
@@ -175,7 +183,7 @@ impl ApplyContext<'_> {
     }
 
     /// Stores in each subnet which address it gave out last.
-    fn record_given(&mut self, addresses: &[NetworkAddress]) {
+    pub(super) fn record_given(&mut self, addresses: &[NetworkAddress]) {
         for given in addresses {
             let Some(before) = self.state.object(ObjectKind::Network, given.network) else { continue };
             let mut after = Object::clone(before);

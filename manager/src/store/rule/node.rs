@@ -101,7 +101,8 @@ impl ApplyContext<'_> {
         let before = self.node(id)?;
         let description = description.map_or_else(|| before.description.clone(), |told| *told);
         let description = self.known_at_level(description);
-        let status = NodeStatus { since: before.status.since, number: before.status.number, ..status };
+        let NodeStatus { state, message, address, .. } = status;
+        let status = NodeStatus { state, message, address, ..before.status.clone() };
         if status == before.status && description == before.description {
             return Ok(());
         }
@@ -147,7 +148,8 @@ impl ApplyContext<'_> {
         }
         let since = before.map(|before| &before.status).filter(|was| was.state == after.status.state);
         let since = since.map_or(self.at, |was| was.since);
-        let status = NodeStatus { since, number: self.node_number(id), ..after.status };
+        let containers = before.map(|before| before.status.containers.clone()).unwrap_or_default();
+        let status = NodeStatus { since, number: self.node_number(id), containers, ..after.status };
         self.write_node(id, Some(Node { meta, status, ..after }));
         if affects_decisions {
             self.mark_services_changed(id);

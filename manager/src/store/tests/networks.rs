@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use skep_proto::model::{DesiredState, EndpointMode, ObjectId, ObjectKind, Slot, TaskId, TaskState};
+use skep_proto::model::{
+    AttachedContainer, DesiredState, EndpointMode, NetworkAddress, ObjectContent, ObjectId, ObjectKind, Slot, TaskId,
+    TaskState,
+};
 
 use super::super::fixture::transaction;
 use super::super::{Change, ChangedObjects, State, StateBuilder, Store};
@@ -151,4 +154,37 @@ fn nodes_get_distinct_numbers_when_the_cluster_reaches_the_level_of_networks() {
     world.edit_node(1, |node| node.status.number = 2);
     let numbers: BTreeSet<u16> = world.state.nodes().map(|node| node.status.number).collect();
     assert_eq!(numbers, [1, 2].into());
+}
+
+#[test]
+fn container_keeps_its_address_until_it_is_detached_or_its_node_is_removed() {
+    let mut world = World::with_networks(2);
+    let (open, closed) = (ObjectId::new(5), world.network("closed", &[]));
+    let mut create = create_network(open, "open", &["10.1.0.0/24"]);
+    if let Change::CreateObject { spec, .. } = &mut create
+        && let ObjectContent::Network(network) = &mut spec.content
+    {
+        (network.is_attachable, network.subnets[0].range) = (true, "10.1.0.0/29".parse().ok());
+    }
+    world.apply(vec![create]);
+    let attach = |node, network, names: &[&str], address: Option<&str>| {
+        let addresses = address.iter().map(|it| NetworkAddress { network, address: it.parse().unwrap() }).collect();
+        let names = names.iter().map(ToString::to_string).collect();
+        Change::SetAttachment(node_id(node), Box::new(AttachedContainer { id: "c".into(), network, names, addresses }))
+    };
+    assert!(refusal(&mut world, vec![attach(1, closed, &["a"], None)]).contains("--attachable"));
+    world.apply(vec![attach(1, open, &["a"], None), attach(1, open, &["b"], None)]);
+    assert!(refusal(&mut world, vec![attach(2, open, &["c"], Some("10.1.0.2/32"))]).contains("10.1.0.2 is in use"));
+    assert!(refusal(&mut world, vec![attach(2, open, &["c"], Some("10.1.0.1/32"))]).contains("is reserved"));
+    world.apply(vec![attach(2, open, &["c"], Some("10.1.0.99/32"))]);
+    world.edit_node(1, |node| node.status.containers.clear());
+    world.state = from_snapshot(&world.state);
+    assert_eq!(world.state.free_addresses(open, 0), Ok(5));
+
+    let remove = removal(&world, open);
+    assert!(refusal(&mut world, vec![remove.clone()]).contains("container b on node n1"));
+    world.apply(vec![attach(1, open, &[], None)]);
+    world.remove_node(2);
+    assert_eq!(world.state.networks().members(open).count(), 0);
+    world.apply(vec![remove]);
 }

@@ -1,0 +1,168 @@
+//! Connects containers of users to attachable overlay networks.
+//!
+//! The managers store the attachments of each node. This node compares them with the containers
+//! that hold one, and releases the others. So a crash of the daemon leaks no address.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use skep_proto::chain::chain;
+use skep_proto::model::ObjectId;
+use skep_proto::pb;
+use skep_proto::pb::task_access_client::TaskAccessClient;
+use skep_runtime::ContainerInfo;
+use skep_runtime::network::{EndpointSpec, NetworkDriver};
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::apply::NodeNetworks;
+use crate::executor::container::task_id;
+
+/// Maximum time for an attachment. It includes an election. After it, the container does not start.
+const ATTACH_TIME_MAX: Duration = Duration::from_secs(15);
+/// Delay before a call is repeated after the leader was lost.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Interval between two searches for attachments without a container. A search also follows each
+/// exit of a container, so this interval matters only after a failed call.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Length of the short form of a container's id, which is a DNS name of the container.
+const SHORT_ID_LEN: usize = 12;
+
+/// The attachments of this node's containers.
+#[derive(Debug, Default)]
+pub(super) struct ContainerAttachments {
+    /// The attachments that containers use, by container id and network. `None` while the node is
+    /// not part of a swarm.
+    held: parking_lot::Mutex<Option<BTreeSet<(String, ObjectId)>>>,
+    /// Locked during each call, so that a release cannot overtake the next attachment.
+    calls: Mutex<()>,
+    /// The connection of the newest session.
+    session: watch::Sender<Option<Channel>>,
+    released: Notify,
+    /// Changes with each update of the view.
+    pub(super) updates: watch::Sender<()>,
+}
+
+impl ContainerAttachments {
+    /// Records the attachments of the existing containers.
+    pub(super) fn restore(&self, containers: &[ContainerInfo]) {
+        let of_users = containers.iter().filter(|info| task_id(info).is_none() && info.exit.is_none());
+        let held = of_users.flat_map(|info| {
+            let networks = info.endpoints.iter().map(|endpoint| &endpoint.spec.network);
+            let overlays = networks.filter(|network| network.driver == NetworkDriver::Overlay);
+            overlays.filter_map(|network| Some((info.id.to_string(), network.id.parse().ok()?)))
+        });
+        *self.held.lock() = Some(held.collect());
+    }
+
+    /// Forgets all attachments, because the node has left the swarm.
+    pub(super) fn clear(&self) {
+        *self.held.lock() = None;
+        self.session.send_replace(None);
+    }
+
+    fn set_held(&self, key: (String, ObjectId), is_held: bool) {
+        if let Some(held) = &mut *self.held.lock() {
+            if is_held {
+                held.insert(key)
+            } else {
+                held.remove(&key)
+            };
+        }
+    }
+
+    /// Sends a request until a leader answers it.
+    async fn ask(&self, request: &pb::AttachmentRequest) -> Result<pb::AttachmentReply, Status> {
+        loop {
+            let channel = self.session.borrow().clone();
+            if let Some(channel) = channel {
+                match TaskAccessClient::new(channel).set_attachment(request.clone()).await {
+                    Err(status) if matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled) => {}
+                    answer => return answer.map(tonic::Response::into_inner),
+                }
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+impl NodeNetworks {
+    /// Uses the connection of a session for attachments, until the caller drops the future.
+    pub(crate) async fn serve_attachments(&self, channel: Channel) -> Infallible {
+        let attachments = &self.0.attachments;
+        attachments.session.send_replace(Some(channel));
+        loop {
+            let _ = timeout(CHECK_INTERVAL, attachments.released.notified()).await;
+            let own = self.0.wanted.lock().view.own_containers();
+            for key in own {
+                let _call = attachments.calls.lock().await;
+                if attachments.held.lock().as_ref().is_some_and(|held| !held.contains(&key)) {
+                    let (container_id, network) = (key.0, key.1.to_string());
+                    let request = pb::AttachmentRequest { container_id, network, ..Default::default() };
+                    // After a failure, the next search finds the attachment again.
+                    let _ = timeout(ATTACH_TIME_MAX, attachments.ask(&request)).await;
+                }
+            }
+        }
+    }
+
+    /// Gets the addresses of a container, and waits until this node knows its network.
+    async fn attach_container(&self, request: &pb::AttachmentRequest) -> Result<Option<EndpointSpec>, String> {
+        let attachments = &self.0.attachments;
+        let _call = attachments.calls.lock().await;
+        let mut updates = attachments.updates.subscribe();
+        let reply = match attachments.ask(request).await {
+            Err(status) if matches!(status.code(), Code::NotFound | Code::Unimplemented) => return Ok(None),
+            answer => answer.map_err(|status| status.message().trim_start_matches("failed to ").to_owned())?,
+        };
+        let endpoint = reply.endpoint.unwrap_or_default();
+        let network = ObjectId::from_bytes(&endpoint.network_id).map_err(|error| error.to_string())?;
+        let key = loop {
+            if let Some(key) = self.0.wanted.lock().view.find_endpoint(network, &endpoint) {
+                break key;
+            }
+            let _ = updates.changed().await;
+        };
+        self.apply().await;
+        let spec = self.blocking(move |shared| shared.endpoint(network, key)).await;
+        let spec = spec.map_err(|error| chain(&error).to_string())?;
+        attachments.set_held((request.container_id.clone(), network), true);
+        Ok(Some(spec))
+    }
+
+    /// Connects a container to the network with this name or id. `names` are its name and its
+    /// aliases, and `addresses` are those that the user has chosen. Returns `None` if the swarm has no
+    /// such network.
+    ///
+    /// # Errors
+    /// The reason why the container cannot use the network.
+    pub async fn attach(
+        &self,
+        id: &str,
+        network: &str,
+        mut names: Vec<String>,
+        addresses: &[IpAddr],
+    ) -> Result<Option<EndpointSpec>, String> {
+        if self.0.attachments.held.lock().is_none() {
+            return Ok(None);
+        }
+        names.extend(id.get(..SHORT_ID_LEN).map(str::to_owned));
+        let addresses = addresses.iter().map(IpAddr::to_string).collect();
+        let request =
+            pb::AttachmentRequest { container_id: id.to_owned(), network: network.to_owned(), names, addresses };
+        let late = |_| Err("the managers of the swarm do not answer; see `skep info`".to_owned());
+        timeout(ATTACH_TIME_MAX, self.attach_container(&request)).await.unwrap_or_else(late)
+    }
+
+    /// Releases the addresses of a container on a network, without waiting for the managers.
+    pub fn detach(&self, id: &str, network_id: &str) {
+        if let Ok(network) = network_id.parse() {
+            self.0.attachments.set_held((id.to_owned(), network), false);
+            self.0.attachments.released.notify_one();
+        }
+    }
+}

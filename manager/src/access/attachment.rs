@@ -1,0 +1,38 @@
+//! Reads the requests with which a node connects its containers to attachable networks.
+
+use skep_proto::model::id::prefix_range;
+use skep_proto::model::{AttachedContainer, NetworkAddress, ObjectId, ObjectKind};
+use skep_proto::pb;
+
+use super::AccessError;
+use crate::store::State;
+
+/// Maximum number of DNS names of a container on one network.
+const NAMES_MAX: usize = 64;
+/// Maximum length of a DNS name, and of the id of a container.
+const TEXT_LEN_MAX: usize = 253;
+
+/// Returns the attachment that a request describes.
+///
+/// # Errors
+/// If the network does not exist, or if the request is malformed or too large.
+pub fn attachment(state: &State, request: pb::AttachmentRequest) -> Result<AttachedContainer, AccessError> {
+    let pb::AttachmentRequest { container_id: id, network: word, names, addresses } = request;
+    let network = find_network(state, &word).ok_or(AccessError::NoNetwork)?;
+    let read = |text: &String| Some(NetworkAddress { network, address: text.parse::<std::net::IpAddr>().ok()?.into() });
+    let addresses: Option<Vec<NetworkAddress>> = addresses.iter().map(read).collect();
+    let is_short = |text: &String| (1..=TEXT_LEN_MAX).contains(&text.len());
+    let fits = names.len() <= NAMES_MAX && names.iter().chain([&id]).all(is_short);
+    let addresses = addresses.filter(|addresses| fits && addresses.len() <= 2).ok_or(AccessError::Attachment)?;
+    Ok(AttachedContainer { id, network, names, addresses })
+}
+
+/// Returns the network with this name, or the only one whose id begins with `word`.
+fn find_network(state: &State, word: &str) -> Option<ObjectId> {
+    if let Some(object) = state.object_by_name(ObjectKind::Network, word) {
+        return Some(object.id);
+    }
+    let (low, high) = prefix_range(word)?;
+    let mut ids = state.objects(ObjectKind::Network).map(|it| it.id).filter(|id| (low..=high).contains(&id.bits()));
+    ids.next().filter(|_| ids.next().is_none())
+}

@@ -1,0 +1,44 @@
+//! A list of the latest changes with a limited length. Many readers can follow it, each at its own
+//! position.
+
+use std::collections::{BTreeSet, VecDeque};
+
+/// Minimum number of changes that a journal keeps. A session that has missed more changes sends
+/// everything again.
+const JOURNAL_MIN: usize = 1_024;
+
+/// The keys that changed lately, each with its position among all changes.
+#[derive(Clone, Debug)]
+pub(super) struct Journal<K> {
+    entries: VecDeque<(u64, K)>,
+    /// The journal has all changes after this position.
+    complete_after: u64,
+}
+
+impl<K> Default for Journal<K> {
+    fn default() -> Self {
+        Self { entries: VecDeque::new(), complete_after: 0 }
+    }
+}
+
+impl<K: Copy + Ord> Journal<K> {
+    /// Creates a journal that knows no change up to `position`.
+    pub(super) fn begin(position: u64) -> Self {
+        Self { entries: VecDeque::new(), complete_after: position }
+    }
+
+    /// Adds a change. `keys` is the number of existing keys: a longer journal would cost a session
+    /// more than sending everything.
+    pub(super) fn add(&mut self, position: u64, key: K, keys: usize) {
+        self.entries.push_back((position, key));
+        while self.entries.len() > JOURNAL_MIN.max(keys) {
+            self.complete_after = self.entries.pop_front().map_or(position, |(lost, _)| lost);
+        }
+    }
+
+    /// Returns the keys that changed after `position`, or `None` if some of them were dropped.
+    pub(super) fn since(&self, position: u64) -> Option<BTreeSet<K>> {
+        let newer = self.entries.iter().rev().take_while(|(at, _)| *at > position);
+        (position >= self.complete_after).then(|| newer.map(|(_, key)| *key).collect())
+    }
+}

@@ -1,0 +1,75 @@
+//! The rules for containers of users on attachable networks. The status of a node lists its
+//! containers, so their addresses are free as soon as the node is removed.
+
+use ipnet::IpNet;
+use skep_proto::model::{AttachedContainer, NetworkAddress, Node, NodeId};
+
+use super::super::apply::ApplyContext;
+use super::super::error::{NetworkRefusal, Refusal};
+
+/// Maximum number of attachments on one node. A further one is refused, because each change copies
+/// the list.
+const ATTACHMENTS_MAX: usize = 1_024;
+
+impl ApplyContext<'_> {
+    /// Replaces the attachment of a container to a network. Without names, only removes it.
+    pub(in super::super) fn set_attachment(
+        &mut self,
+        id: NodeId,
+        mut wanted: AttachedContainer,
+    ) -> Result<(), Refusal> {
+        let mut node = Node::clone(self.state.node(id).ok_or(Refusal::NoNode(id))?);
+        let containers = &mut node.status.containers;
+        let before = containers.iter().position(|it| (&it.id, it.network) == (&wanted.id, wanted.network));
+        let before = before.map(|position| containers.remove(position).addresses).unwrap_or_default();
+        containers.retain(|container| self.state.network(container.network).is_some());
+        if wanted.names.is_empty() {
+            self.freed = true;
+        } else {
+            wanted.addresses = self.container_addresses(&wanted, &before, containers.len())?;
+            containers.push(wanted);
+        }
+        self.write_node(id, Some(node));
+        Ok(())
+    }
+
+    /// Returns one address in each subnet: the requested one, the one that the container had
+    /// `before`, or the next free one. `others` is the number of other attachments on the node.
+    fn container_addresses(
+        &mut self,
+        wanted: &AttachedContainer,
+        before: &[NetworkAddress],
+        others: usize,
+    ) -> Result<Vec<NetworkAddress>, NetworkRefusal> {
+        let id = wanted.network;
+        let (name, network) = self.state.network(id).ok_or(NetworkRefusal::Missing(id))?;
+        let refuse = |why: String| Err(NetworkRefusal::Attach { name: name.to_owned(), why });
+        if !network.is_attachable {
+            return refuse("it is only for services; create the network with --attachable".to_owned());
+        }
+        if others >= ATTACHMENTS_MAX {
+            return refuse(format!("a node has at most {ATTACHMENTS_MAX} containers on overlay networks"));
+        }
+        let requested = || wanted.addresses.iter().map(|it| it.address.addr());
+        if let Some(address) = requested().find(|it| !network.subnets.iter().any(|subnet| subnet.allows(*it))) {
+            return refuse(format!("{address} is reserved or is not in its subnet; use another address"));
+        }
+        let (mut addresses, mut chosen) = (Vec::new(), Vec::new());
+        for subnet in &network.subnets {
+            let taken = self.state.networks.taken(id, subnet.cidr.addr());
+            let own = before.iter().map(|it| it.address.addr()).find(|it| subnet.allows(*it));
+            let fixed = requested().find(|it| subnet.allows(*it));
+            if let Some(address) = fixed.filter(|it| taken.contains(it) && fixed != own) {
+                return refuse(format!("{address} is in use; use another address"));
+            }
+            let address = fixed.or(own).or_else(|| subnet.next_free(taken));
+            let Some(address) = address.and_then(|it| IpNet::new(it, subnet.cidr.prefix_len()).ok()) else {
+                return Err(super::network::full(name, subnet));
+            };
+            addresses.push(NetworkAddress { network: id, address });
+            chosen.extend(fixed.or(own).is_none().then_some(NetworkAddress { network: id, address }));
+        }
+        self.record_given(&chosen);
+        Ok(addresses)
+    }
+}
