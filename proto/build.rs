@@ -6,6 +6,7 @@ use std::path::Path;
 const FILES: &[&str] = &[
     "types",
     "container",
+    "stack",
     "objects",
     "network",
     "store",
@@ -27,6 +28,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .bytes(".skep.v1.ImageUpload.data")
         .bytes(".skep.v1.LogLine.data")
+        .bytes(".skep.v1.StackRevision.snapshot")
         // Only one of many chunks contains this field. The box keeps the other chunks small.
         .boxed(".skep.v1.SnapshotChunk.cluster")
         .boxed(".skep.v1.AgentMessage.message.hello")

@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The crates that the binary uses.
-const CRATES: [&str; 7] = ["image-reference", "proto", "manager", "agent", "docker", "engine", "runtime"];
+const CRATES: [&str; 8] = ["image-reference", "proto", "compose", "manager", "agent", "docker", "engine", "runtime"];
 
 /// Files and folders with these names may do I/O. All other files of a crate must work without I/O.
 const DRIVERS: [&str; 9] = ["run", "service", "client", "disk", "net", "sys", "executor", "server", "endpoint"];
@@ -106,6 +106,7 @@ fn crates_do_not_use_forbidden_crates() {
             &["skep_proto", "skep_manager", "skep_agent", "skep_docker", "skep_engine", "skep_runtime"][..],
         ),
         ("proto", &["skep_manager", "skep_agent", "skep_docker", "skep_engine", "skep_runtime"][..]),
+        ("compose", &["skep_manager", "skep_agent", "skep_docker", "skep_engine", "skep_runtime"][..]),
         ("manager", &["skep_agent", "skep_docker", "skep_engine", "skep_runtime"][..]),
         ("agent", &["skep_manager", "skep_docker"][..]),
         ("docker", &["skep_manager", "skep_agent"][..]),

@@ -18,6 +18,7 @@
 //! - [`job`]: services that run to completion. [`schedule`]: the times at which they start.
 //! - [`object`]: configs and secrets, which differ only in their content.
 //! - [`network`]: overlay networks. [`subnet`]: their addresses, and the pools of the cluster.
+//! - [`stack`]: groups of services that are deployed together.
 //! - [`text`]: length limits for the texts of agents.
 //! - [`token`]: join tokens. [`grant`]: limits of join tokens. [`attempt`]: identifies a join that
 //!   was not completed yet.
@@ -49,6 +50,7 @@ pub mod schedule;
 pub mod service;
 pub mod spec;
 pub mod subnet;
+pub mod stack;
 pub mod task;
 pub mod template;
 pub mod text;

@@ -1,0 +1,176 @@
+//! Converts the keys that describe the container of a task.
+
+use std::net::IpAddr;
+
+use skep_proto::model::ContainerSpec;
+use skep_proto::model::template::pieces;
+use skep_proto::pb;
+
+use super::field::{Field, Fields};
+use super::stack::Converter;
+use crate::remark::Result;
+
+impl Converter<'_> {
+    pub(super) fn container(&mut self, service: &Fields<'_>) -> Result<pb::ContainerSpec> {
+        let defaults = pb::ContainerSpec::from(&ContainerSpec::default());
+        let text = |key| service.get(key).text();
+        let texts = |key| service.get(key).texts();
+        let flag = |key| service.get(key).flag();
+        // The loader has left only those env files here that it has reported as missing.
+        service.get("env_file");
+        service.get("label_file");
+        Ok(pb::ContainerSpec {
+            image: self.image(service)?,
+            command: entrypoint(service.get("entrypoint"))?,
+            args: service.get("command").words()?,
+            env: environment(service.get("environment"))?.iter().map(|line| escape_braces(line)).collect(),
+            labels: self.labels(service.get("labels"))?,
+            dir: text("working_dir")?,
+            user: text("user")?,
+            groups: texts("group_add")?,
+            hostname: text("hostname")?,
+            domainname: text("domainname")?,
+            read_only: flag("read_only")?,
+            tty: flag("tty")?,
+            open_stdin: flag("stdin_open")?,
+            init: flag("init")?,
+            stop_signal: text("stop_signal")?,
+            stop_grace_ms: service.get("stop_grace_period").duration_ms()?.unwrap_or(defaults.stop_grace_ms),
+            cap_add: capabilities(service.get("cap_add"))?,
+            cap_drop: capabilities(service.get("cap_drop"))?,
+            hosts: service.get("extra_hosts").items()?.into_iter().map(host).collect::<Result<_>>()?,
+            dns: texts("dns")?,
+            dns_search: texts("dns_search")?,
+            dns_options: texts("dns_opt")?,
+            mounts: self.mounts(service)?,
+            secrets: self.files(service.get("secrets"))?,
+            configs: self.files(service.get("configs"))?,
+            health: health(service.get("healthcheck"))?,
+            sysctls: service.get("sysctls").pairs()?,
+            ulimits: service.get("ulimits").entries()?.into_iter().map(ulimit).collect::<Result<_>>()?,
+            oom_score_adj: service.get("oom_score_adj").number()?.unwrap_or(0),
+            shm_bytes: service.get("shm_size").bytes()?.unwrap_or(0),
+            privileges: self.privileges(service)?,
+            cgroup: super::resources::cgroup(service)?,
+            log_driver: log_driver(service.get("logging"))?,
+            post_start: hooks(service.get("post_start"))?,
+            pre_stop: hooks(service.get("pre_stop"))?,
+            ..defaults
+        })
+    }
+
+    /// Returns the image. Without the key `image`, it has the name that `docker compose build`
+    /// gives it.
+    fn image(&mut self, service: &Fields<'_>) -> Result<String> {
+        let (image, build) = (service.get("image"), service.get("build"));
+        if image.is_set() {
+            self.no_effect(build, "a deploy builds no images; build and push the image first");
+            return image.text();
+        }
+        if !build.is_set() {
+            // A misspelled "image" is more helpful to know than a missing one.
+            let keys = service.own.entries()?;
+            let similar = keys.iter().find(|(key, _)| *key != "image" && super::text::similar(key, &["image"]).is_some());
+            return Err(match similar {
+                Some((_, field)) => field.error("is not a key of a service; write \"image\""),
+                None => service.own.error("has no image; add \"image: NAME\""),
+            });
+        }
+        let name = format!("{}-{}", self.project.name, service.own.key).to_ascii_lowercase();
+        self.no_effect(build, &format!("a deploy builds no images; each node needs an image {name}, or set \"image\""));
+        Ok(name)
+    }
+}
+
+/// Returns the entrypoint. One empty word removes the entrypoint of the image.
+fn entrypoint(field: Field<'_>) -> Result<Vec<String>> {
+    let words = field.words()?;
+    Ok(if words.is_empty() && !field.is_null() { vec![String::new()] } else { words })
+}
+
+fn environment(field: Field<'_>) -> Result<Vec<String>> {
+    Ok(field.pairs()?.into_iter().map(|(name, value)| format!("{name}={value}")).collect())
+}
+
+/// Protects double braces that are not placeholders of a swarm. Many programs have their own
+/// templates in variables, and `docker compose` passes them on.
+fn escape_braces(text: &str) -> String {
+    if pieces(text).is_ok() { text.to_owned() } else { text.replace("{{", "{{\"{{\"}}") }
+}
+
+fn capabilities(field: Field<'_>) -> Result<Vec<String>> {
+    let names = field.texts()?.into_iter().map(|name| name.to_ascii_uppercase());
+    Ok(names.map(|name| if name == "ALL" || name.starts_with("CAP_") { name } else { format!("CAP_{name}") }).collect())
+}
+
+fn host(field: Field<'_>) -> Result<String> {
+    let form = "NAME=ADDRESS, as in db=10.0.0.5";
+    let line = field.parsed(form, |text| {
+        let (name, address) = text.split_once('=').or_else(|| text.split_once(':'))?;
+        let address = address.trim().trim_matches(['[', ']']);
+        (address == "host-gateway" || address.parse::<IpAddr>().is_ok()).then(|| format!("{address} {}", name.trim()))
+    });
+    line?.ok_or_else(|| field.expected(form))
+}
+
+fn health(field: Field<'_>) -> Result<Option<pb::HealthCheck>> {
+    let fields = field.fields()?;
+    let (command, is_disabled) = (fields.get("test"), fields.get("disable").flag()?);
+    let test = if command.is_text() { vec!["CMD-SHELL".to_owned(), command.text()?] } else { command.texts()? };
+    if test.first().is_some_and(|kind| !["NONE", "CMD", "CMD-SHELL"].contains(&kind.as_str())) {
+        return Err(command.error("must begin with CMD, CMD-SHELL or NONE, as in [CMD, curl, -f, localhost]"));
+    }
+    let duration = |key| fields.get(key).duration_ms().map(Option::unwrap_or_default);
+    let check = pb::HealthCheck {
+        test,
+        interval_ms: duration("interval")?,
+        timeout_ms: duration("timeout")?,
+        retries: fields.get("retries").number()?.unwrap_or(0),
+        start_period_ms: duration("start_period")?,
+        start_interval_ms: duration("start_interval")?,
+    };
+    fields.finish()?;
+    let disabled = pb::HealthCheck { test: vec!["NONE".to_owned()], ..Default::default() };
+    Ok(if is_disabled { Some(disabled) } else { unless_default(check) })
+}
+
+/// Returns `None` for a message without content, as the managers store it.
+pub(super) fn unless_default<T: Default + PartialEq>(message: T) -> Option<T> {
+    (message != T::default()).then_some(message)
+}
+
+fn ulimit((name, field): (&str, Field<'_>)) -> Result<pb::Ulimit> {
+    let (soft, hard) = if field.is_text() {
+        (field.number()?, field.number()?)
+    } else {
+        let fields = field.fields()?;
+        let limits = (fields.get("soft").number()?, fields.get("hard").number()?);
+        fields.finish()?;
+        limits
+    };
+    let (soft, hard) = soft.zip(hard).ok_or_else(|| field.error("needs one number, or both \"soft\" and \"hard\""))?;
+    Ok(pb::Ulimit { name: name.to_owned(), soft, hard })
+}
+
+fn log_driver(field: Field<'_>) -> Result<Option<pb::LogDriver>> {
+    let fields = field.fields()?;
+    let driver = pb::LogDriver { name: fields.get("driver").text()?, options: fields.get("options").pairs()? };
+    fields.finish()?;
+    Ok(unless_default(driver))
+}
+
+fn hooks(field: Field<'_>) -> Result<Vec<pb::Hook>> {
+    let hook = |item: Field<'_>| {
+        let fields = item.fields()?;
+        let hook = pb::Hook {
+            command: fields.get("command").words()?,
+            user: fields.get("user").text()?,
+            dir: fields.get("working_dir").text()?,
+            env: environment(fields.get("environment"))?,
+            privileged: fields.get("privileged").flag()?,
+        };
+        fields.finish()?;
+        if hook.command.is_empty() { Err(item.error("needs \"command\"")) } else { Ok(hook) }
+    };
+    field.items()?.into_iter().map(hook).collect()
+}

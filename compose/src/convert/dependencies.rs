@@ -1,0 +1,69 @@
+//! Converts `depends_on` and `links`, which decide the order in which new services start.
+
+use std::collections::BTreeSet;
+
+use skep_proto::model::stack::find_cycle;
+use skep_proto::pb;
+use skep_proto::pb::DependencyCondition::{Completed, Healthy, Started};
+use skep_proto::pb::service_spec::Mode;
+
+use super::field::Fields;
+use super::stack::Converter;
+use crate::remark::Result;
+
+impl Converter<'_> {
+    pub(super) fn dependencies(&mut self, service: &Fields<'_>) -> Result<Vec<pb::Dependency>> {
+        let conditions = [("service_started", Started), ("service_healthy", Healthy), ("service_completed_successfully", Completed)];
+        let mut all = Vec::new();
+        for (key, field) in service.get("depends_on").entries()? {
+            let fields = field.fields()?;
+            let condition = fields.get("condition").choice(&conditions)?.unwrap_or(Started).into();
+            let optional = fields.get("required").optional_flag()? == Some(false);
+            if fields.get("restart").flag()? {
+                self.no_effect(fields.get("restart"), "an update of one service does not restart others");
+            }
+            fields.finish()?;
+            if !optional || self.service_keys.contains(key) {
+                all.push(pb::Dependency { service: self.known_service(key, field)?, condition, optional });
+            }
+        }
+        for link in service.get("links").items()? {
+            let text = link.text()?;
+            let service = self.known_service(text.split_once(':').map_or(&text, |(key, _)| key), link)?;
+            if !all.iter().any(|dependency| dependency.service == service) {
+                all.push(pb::Dependency { service, condition: Started.into(), optional: false });
+            }
+        }
+        Ok(all)
+    }
+
+    /// Lets each service end whose completion another service waits for. By default, a swarm would
+    /// restart it forever.
+    pub(super) fn end_awaited_services(&mut self, fields: &[Fields<'_>], services: &mut [pb::StackService]) -> Result<()> {
+        let dependencies = services.iter().flat_map(|service| &service.dependencies);
+        let awaited: BTreeSet<String> =
+            dependencies.filter(|other| other.condition() == Completed).map(|other| other.service.clone()).collect();
+        for (spec, fields) in services.iter_mut().filter_map(|service| service.spec.as_mut()).zip(fields) {
+            let is_job = matches!(spec.mode, Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)));
+            let Some(restart) = spec.task.as_mut().and_then(|task| task.restart.as_mut()) else { continue };
+            if awaited.contains(&spec.name) && !is_job && restart.condition() == pb::RestartCondition::Any {
+                restart.set_condition(pb::RestartCondition::OnFailure);
+                let chosen = fields.get("deploy").fields()?.get("restart_policy").or(fields.get("restart"));
+                let message = "the service restarts only after a failure, because another service waits for its completion";
+                if chosen.is_set() {
+                    self.remarks.notice(chosen.place, message);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Refuses services that wait for each other.
+pub(super) fn check_cycles(fields: &[Fields<'_>], services: &[pb::StackService]) -> Result<()> {
+    let Some(cycle) = find_cycle(services) else { return Ok(()) };
+    let keys: Vec<&str> = cycle.iter().map(|position| fields[*position].own.key).collect();
+    let first = &fields[cycle[0]];
+    let field = first.get("depends_on").or(first.get("links"));
+    Err(field.error(format!("has a cycle: {}; remove one of these dependencies", keys.join(" -> "))))
+}

@@ -1,0 +1,63 @@
+//! The keys of a service that a swarm cannot honour.
+//!
+//! A key causes a notice if the service works as intended without it. Otherwise, it is refused.
+
+use super::field::Fields;
+use super::stack::Converter;
+use crate::remark::Result;
+
+/// Keys without an effect, with the reason.
+const WITHOUT_EFFECT: [(&str, &str); 10] = [
+    ("develop", "it is for `docker compose watch`"),
+    ("attach", "`skep service logs` shows the output of every service"),
+    ("annotations", "Skep's runtime reads no annotations; use \"labels\""),
+    ("pull_policy", "each node pulls the image that --resolve-image has chosen"),
+    ("pull_refresh_after", "each node pulls the image that --resolve-image has chosen"),
+    ("mac_address", "each task gets its own address"),
+    ("external_links", "a service reaches all others on its networks by their own names"),
+    ("cpu_count", "it is for Windows; use \"cpus\""),
+    ("cpu_percent", "it is for Windows; use \"cpus\""),
+    ("credential_spec", "it is for Windows"),
+];
+
+/// Keys that are refused, with the way out.
+const REFUSED: [(&str, &str); 10] = [
+    ("provider", "run the provider yourself, and pass its address in \"environment\""),
+    ("models", "run the model server as a service, and pass its address in \"environment\""),
+    (
+        "pre_start",
+        "make each step a service with \"deploy: {mode: replicated-job}\", and name it in \"depends_on\" with the \
+         condition service_completed_successfully",
+    ),
+    ("volumes_from", "name the same volumes in \"volumes\" of both services"),
+    ("volume_driver", "set \"driver\" for the volume in the top-level \"volumes\""),
+    ("cgroup_parent", "remove it, or start the daemon with --cgroup-parent"),
+    ("cpu_rt_period", "remove it, and use \"cpus\" or \"cpu_shares\""),
+    ("cpu_rt_runtime", "remove it, and use \"cpus\" or \"cpu_shares\""),
+    ("storage_opt", "remove it, and keep large data in a volume"),
+    ("net", "write \"network_mode\""),
+];
+
+impl Converter<'_> {
+    pub(super) fn foreign_keys(&mut self, service: &Fields<'_>) -> Result<()> {
+        if let Some((key, advice)) = REFUSED.iter().find(|(key, _)| service.get(key).is_set()) {
+            return Err(service.get(key).error(format!("is not possible in a stack; {advice}")));
+        }
+        for (key, reason) in WITHOUT_EFFECT {
+            self.no_effect(service.get(key), reason);
+        }
+        let socket = service.get("use_api_socket");
+        if socket.flag()? {
+            return Err(socket.error("is not possible in a stack; mount the socket of the node in \"volumes\""));
+        }
+        // The next keys can only ask for something that is always true. All ports of a task are
+        // open on its networks, and all tasks use the user namespace of their node.
+        service.get("expose").texts()?;
+        service.get("userns_mode").choice(&[("host", ())])?;
+        service.get("isolation").choice(&[("default", ())])?;
+        let runtime = service.get("runtime");
+        runtime.choice(&[("runc", ()), ("crun", ()), ("nvidia", ())])?;
+        self.no_effect(runtime, "Skep has its own runtime, and gives a task the GPUs that \"gpus\" asks for");
+        Ok(())
+    }
+}

@@ -1,0 +1,148 @@
+//! Converts the mounts of a service, and its references to secrets and configs.
+
+use skep_proto::pb;
+
+use super::container::unless_default;
+use super::field::{Field, Fields};
+use super::stack::Converter;
+use super::text;
+use crate::remark::Result;
+
+/// The permissions of a secret or config, if the file sets none.
+const FILE_MODE_DEFAULT: u32 = 0o444;
+
+impl Converter<'_> {
+    pub(super) fn mounts(&mut self, service: &Fields<'_>) -> Result<Vec<pb::Mount>> {
+        let mut mounts: Vec<pb::Mount> = Vec::new();
+        for item in service.get("volumes").items()? {
+            let mount = self.mount(item)?;
+            if let Some(earlier) = mounts.iter().position(|earlier| earlier.target == mount.target) {
+                self.remarks.notice(item.place, format!("this mount replaces the earlier one at {}", mount.target));
+                mounts.remove(earlier);
+            }
+            mounts.push(mount);
+        }
+        for item in service.get("tmpfs").items()? {
+            mounts.push(short_tmpfs(item)?);
+        }
+        Ok(mounts)
+    }
+
+    fn mount(&mut self, item: Field<'_>) -> Result<pb::Mount> {
+        use pb::MountKind::{Bind, Image, Tmpfs, Volume};
+        let fields = item.fields()?;
+        let kinds = [("volume", Volume), ("bind", Bind), ("tmpfs", Tmpfs), ("image", Image)];
+        let kind = fields.get("type").choice(&kinds)?.unwrap_or(Volume);
+        let source = fields.get("source");
+        let mut mount = pb::Mount {
+            kind: kind.into(),
+            source: if matches!(kind, Bind | Image) { source.required_text()? } else { source.text()? },
+            target: target(fields.get("target").required_text()?.as_str(), item)?,
+            read_only: fields.get("read_only").flag()?,
+            ..Default::default()
+        };
+        self.no_effect(fields.get("consistency"), "it is for Docker Desktop");
+        let mut settings = None;
+        for (key, other) in kinds {
+            match fields.get(key) {
+                field if other == kind => settings = Some(field),
+                field => self.no_effect(field, "the mount has another type"),
+            }
+        }
+        fields.finish()?;
+        let settings = settings.unwrap_or(item).fields()?;
+        self.no_effect(settings.get("selinux"), "Skep sets no SELinux labels");
+        match kind {
+            Bind => self.bind(&settings, item, &mut mount)?,
+            Tmpfs => {
+                let (size_bytes, mode) = (settings.get("size").bytes()?.unwrap_or(0), settings.get("mode").mode()?);
+                mount.tmpfs = unless_default(pb::TmpfsOptions { size_bytes, mode: mode.unwrap_or(0), options: Vec::new() });
+            }
+            Image => mount.subpath = settings.get("subpath").text()?,
+            _ => self.volume(&settings, item, &mut mount)?,
+        }
+        settings.finish()?;
+        Ok(mount)
+    }
+
+    fn bind(&mut self, settings: &Fields<'_>, item: Field<'_>, mount: &mut pb::Mount) -> Result<()> {
+        let folder = self.project.folder.trim_end_matches('/');
+        if !folder.is_empty() && mount.source.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) {
+            let message = format!("each task mounts {} of its own node; only configs and secrets are sent to the nodes", mount.source);
+            self.remarks.notice(item.place, message);
+        }
+        let recursion = ["enabled", "disabled", "writable", "readonly"].map(|word| (word, word));
+        let recursion = settings.get("recursive").choice(&recursion)?;
+        mount.bind = unless_default(pb::BindOptions {
+            propagation: settings.get("propagation").text()?,
+            create_source: settings.get("create_host_path").flag()?,
+            non_recursive: recursion == Some("disabled"),
+            read_only_non_recursive: recursion == Some("writable"),
+            read_only_force_recursive: recursion == Some("readonly"),
+        });
+        Ok(())
+    }
+
+    fn volume(&mut self, settings: &Fields<'_>, item: Field<'_>, mount: &mut pb::Mount) -> Result<()> {
+        let mut options = pb::VolumeOptions::default();
+        if !mount.source.is_empty() {
+            let key = &mount.source;
+            (mount.source, options) = self.declared.volumes.get(key).cloned().ok_or_else(|| {
+                item.place.error(format!(
+                    "the volume {key:?} is not declared; add it to the top-level \"volumes\", or write ./{key} for a path"
+                ))
+            })?;
+        }
+        options.no_copy = settings.get("nocopy").flag()?;
+        options.labels.extend(settings.get("labels").pairs()?);
+        mount.subpath = settings.get("subpath").text()?;
+        mount.volume = unless_default(options);
+        Ok(())
+    }
+
+    /// Converts `secrets` or `configs` of a service.
+    pub(super) fn files(&mut self, field: Field<'_>) -> Result<Vec<pb::FileReference>> {
+        let mut references = Vec::new();
+        for item in field.items()? {
+            let fields = item.fields()?;
+            let (source, target) = (fields.get("source"), fields.get("target"));
+            let reference = pb::FileReference {
+                target: target.or(source).text()?,
+                uid: fields.get("uid").text()?,
+                gid: fields.get("gid").text()?,
+                mode: fields.get("mode").mode()?.unwrap_or(FILE_MODE_DEFAULT),
+                ..Default::default()
+            };
+            fields.finish()?;
+            let name = self.use_object(field.key, &source.required_text()?, item)?;
+            references.push(pb::FileReference { name, ..reference });
+        }
+        Ok(references)
+    }
+}
+
+fn target(path: &str, item: Field<'_>) -> Result<String> {
+    if !path.starts_with('/') {
+        return Err(item.error(format!("needs an absolute path in the container; write /{path}")));
+    }
+    Ok(format!("/{}", path.trim_matches('/')))
+}
+
+/// Converts `PATH[:OPTIONS]`.
+fn short_tmpfs(item: Field<'_>) -> Result<pb::Mount> {
+    let line = item.required_text()?;
+    let (path, list) = line.split_once(':').unwrap_or((&line, ""));
+    let mut mount = pb::Mount { kind: pb::MountKind::Tmpfs.into(), target: target(path, item)?, ..Default::default() };
+    let mut tmpfs = pb::TmpfsOptions::default();
+    let invalid = || item.expected("a path with options, as in /run:size=64m,mode=1777");
+    for option in list.split(',') {
+        match option.split_once('=').unwrap_or((option, "")) {
+            ("" | "rw", _) => {}
+            ("ro", _) => mount.read_only = true,
+            ("size", size) => tmpfs.size_bytes = text::bytes(size).ok_or_else(invalid)?,
+            ("mode", mode) => tmpfs.mode = u32::from_str_radix(mode, 8).map_err(|_| invalid())?,
+            _ => tmpfs.options.push(option.to_owned()),
+        }
+    }
+    Ok(pb::Mount { tmpfs: unless_default(tmpfs), ..mount })
+}

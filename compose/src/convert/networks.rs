@@ -1,0 +1,88 @@
+//! Converts the networks of a service, and the names by which other services reach it.
+
+use skep_proto::pb;
+
+use super::field::{Field, Fields};
+use super::stack::Converter;
+use crate::remark::Result;
+
+/// The networks that each node has for itself.
+pub(super) const NODE_NETWORKS: [&str; 3] = ["host", "none", "bridge"];
+
+/// Settings of a connection that have no effect, with the reason.
+const WITHOUT_EFFECT: [(&str, &str); 7] = [
+    ("ipv4_address", "each new task gets a new address; use the name of the service"),
+    ("ipv6_address", "each new task gets a new address; use the name of the service"),
+    ("link_local_ips", "each new task gets a new address; use the name of the service"),
+    ("mac_address", "each task gets its own address"),
+    ("interface_name", "the interfaces of a task are named eth0, eth1 and so on"),
+    ("gw_priority", "the default route of a task leads through its node"),
+    ("driver_opts", "overlay networks have no options for one connection"),
+];
+
+impl Converter<'_> {
+    pub(super) fn networks(&mut self, service: &Fields<'_>) -> Result<Vec<pb::NetworkAttachment>> {
+        let (mode, networks) = (service.get("network_mode"), service.get("networks"));
+        let (container_name, entries) = (service.get("container_name"), networks.entries()?);
+        // Compose's DNS also answers the name and the host name of a container.
+        let mut names = vec![service.own.key.to_owned(), container_name.text()?, service.get("hostname").text()?];
+        names.retain(|name| !name.is_empty() && !name.contains("{{"));
+        if let Some(network) = node_network(mode)? {
+            if !entries.is_empty() {
+                return Err(mode.error("contradicts \"networks\"; remove one of them"));
+            }
+            self.no_effect(container_name, "each task gets its own name");
+            return Ok(vec![pb::NetworkAttachment { network, ..Default::default() }]);
+        }
+        let mut attachments = Vec::new();
+        for (key, field) in if entries.is_empty() { vec![("default", networks)] } else { entries } {
+            let fields = field.fields()?;
+            let mut attachment = pb::NetworkAttachment { network: self.use_object("networks", key, field)?, ..Default::default() };
+            for alias in names.iter().cloned().chain(fields.get("aliases").texts()?) {
+                add_alias(&mut attachment, alias);
+            }
+            for (key, reason) in WITHOUT_EFFECT {
+                self.no_effect(fields.get(key), reason);
+            }
+            attachments.push((fields.get("priority").number::<i64>()?.unwrap_or(0), attachment));
+            fields.finish()?;
+        }
+        attachments.sort_by_key(|(priority, _)| std::cmp::Reverse(*priority));
+        Ok(attachments.into_iter().map(|(_, attachment)| attachment).collect())
+    }
+
+    /// Gives each linked service the names under which other services link to it.
+    pub(super) fn add_link_aliases(&self, fields: &[Fields<'_>], services: &mut [pb::StackService]) -> Result<()> {
+        for service in fields {
+            for link in service.get("links").texts()? {
+                let Some((key, alias)) = link.split_once(':') else { continue };
+                let name = self.service_name(key);
+                let linked = services.iter_mut().filter_map(|linked| linked.spec.as_mut()).filter(|spec| spec.name == name);
+                for attachment in linked.filter_map(|spec| spec.task.as_mut()).flat_map(|task| &mut task.networks) {
+                    add_alias(attachment, alias.to_owned());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn add_alias(attachment: &mut pb::NetworkAttachment, alias: String) {
+    if !NODE_NETWORKS.contains(&attachment.network.as_str()) && !attachment.aliases.contains(&alias) {
+        attachment.aliases.push(alias);
+    }
+}
+
+/// Returns the network that `network_mode` names.
+fn node_network(mode: Field<'_>) -> Result<Option<String>> {
+    match mode.text()?.as_str() {
+        "" => Ok(None),
+        "default" => Ok(Some("bridge".to_owned())),
+        name if NODE_NETWORKS.contains(&name) => Ok(Some(name.to_owned())),
+        name if name.contains(':') => Err(mode.error(
+            "cannot name another container, because it can be on another node; connect both services to one network, \
+             or run both programs in one container",
+        )),
+        _ => Err(mode.error("must be host, none or bridge; name other networks in \"networks\"")),
+    }
+}

@@ -1,0 +1,218 @@
+//! Converts the top-level networks, volumes, secrets and configs. A stack creates only those that a
+//! service uses.
+
+use std::collections::BTreeMap;
+
+use skep_proto::model::object::{CONFIG_BYTES_MAX, SECRET_BYTES_MAX};
+use skep_proto::pb;
+use skep_proto::pb::object_spec::Content;
+
+use super::field::{Field, Fields};
+use super::networks::NODE_NETWORKS;
+use super::stack::Converter;
+use crate::remark::{Place, Remarks, Result};
+
+/// The options of a network that an overlay network honours.
+const NETWORK_OPTIONS: [&str; 2] = ["encrypted", "com.docker.network.driver.mtu"];
+
+/// The top-level definitions of a project.
+#[derive(Debug, Default)]
+pub(super) struct Declarations {
+    /// The name and the options of each volume, by its key.
+    pub(super) volumes: BTreeMap<String, (String, pb::VolumeOptions)>,
+    /// Networks, secrets and configs, by their section and key.
+    objects: BTreeMap<(String, String), Declaration>,
+}
+
+#[derive(Debug)]
+struct Declaration {
+    /// The object. An external one has no content.
+    spec: pb::ObjectSpec,
+    place: Place,
+    /// Remarks that matter only if a service uses the object.
+    remarks: Remarks,
+    is_used: bool,
+}
+
+impl Converter<'_> {
+    pub(super) fn declare(&mut self, root: &Fields<'_>) -> Result<()> {
+        for (key, field) in root.get("volumes").entries()? {
+            let volume = self.volume_declaration(field)?;
+            self.declared.volumes.insert(key.to_owned(), volume);
+        }
+        for section in ["networks", "secrets", "configs"] {
+            for (key, field) in root.get(section).entries()? {
+                let outer = std::mem::take(&mut self.remarks);
+                let spec = self.object(section, field)?;
+                let remarks = std::mem::replace(&mut self.remarks, outer);
+                let declaration = Declaration { spec, place: field.place.clone(), remarks, is_used: false };
+                self.declared.objects.insert((section.to_owned(), key.to_owned()), declaration);
+            }
+        }
+        Ok(())
+    }
+
+    /// Marks an object as used, and returns its name in the cluster.
+    pub(super) fn use_object(&mut self, section: &str, key: &str, user: Field<'_>) -> Result<String> {
+        let index = (section.to_owned(), key.to_owned());
+        if (section, key) == ("networks", "default") && !self.declared.objects.contains_key(&index) {
+            let content = Some(Content::Network(pb::NetworkContent::default()));
+            let spec = pb::ObjectSpec { name: self.scoped(key), labels: self.labels(user)?, content };
+            let declaration = Declaration { spec, place: user.place.clone(), remarks: Remarks::default(), is_used: true };
+            self.declared.objects.insert(index.clone(), declaration);
+        }
+        let declaration = self.declared.objects.get_mut(&index);
+        let declaration = declaration
+            .ok_or_else(|| user.place.error(format!("{key:?} is not declared; add it to the top-level {section:?}")))?;
+        declaration.is_used = true;
+        Ok(declaration.spec.name.clone())
+    }
+
+    /// Returns the objects that the stack must create.
+    pub(super) fn used_objects(&mut self) -> Result<Vec<pb::ObjectSpec>> {
+        let mut used = BTreeMap::new();
+        for ((section, key), Declaration { spec, place, remarks, is_used }) in std::mem::take(&mut self.declared.objects) {
+            if !is_used {
+                self.remarks.notice(&place, format!("{key:?} has no effect: no service uses it"));
+                continue;
+            }
+            self.remarks.notices.extend(remarks.notices);
+            self.remarks.missing.extend(remarks.missing);
+            self.places.entry(spec.name.clone()).or_insert_with(|| place.clone());
+            if spec.content.is_some() && *used.entry((section, spec.name.clone())).or_insert_with(|| spec.clone()) != spec {
+                return Err(place.error(format!("two different objects have the name {}; rename one of them", spec.name)));
+            }
+        }
+        Ok(used.into_values().collect())
+    }
+
+    /// Returns the name in the cluster, and whether the object is external.
+    fn identity(&mut self, fields: &Fields<'_>) -> Result<(String, bool)> {
+        let (external, name) = (fields.get("external"), fields.get("name"));
+        let (is_external, name) = if external.is_set() && !external.is_text() {
+            let inner = external.fields()?;
+            let name = self.prefer(inner.get("name"), name);
+            inner.finish()?;
+            (true, name)
+        } else {
+            (external.flag()?, name)
+        };
+        let default = if is_external { fields.own.key.to_owned() } else { self.scoped(fields.own.key) };
+        if is_external {
+            for (_, field) in fields.own.entries()?.into_iter().filter(|(key, _)| !matches!(*key, "name" | "external")) {
+                self.no_effect(field, "the stack does not create an external object");
+            }
+        }
+        Ok((if name.is_set() { name.text()? } else { default }, is_external))
+    }
+
+    fn volume_declaration(&mut self, field: Field<'_>) -> Result<(String, pb::VolumeOptions)> {
+        let fields = field.fields()?;
+        let (name, is_external) = self.identity(&fields)?;
+        let options = pb::VolumeOptions {
+            labels: self.labels(fields.get("labels"))?,
+            driver: fields.get("driver").text()?,
+            driver_options: fields.get("driver_opts").pairs()?,
+            no_copy: false,
+        };
+        fields.finish()?;
+        if is_external {
+            self.remarks.notice(field.place, format!("a node without the volume {name} creates an empty one"));
+        }
+        Ok((name, if is_external { pb::VolumeOptions::default() } else { options }))
+    }
+
+    fn object(&mut self, section: &str, field: Field<'_>) -> Result<pb::ObjectSpec> {
+        let fields = field.fields()?;
+        let (name, is_external) = self.identity(&fields)?;
+        let labels = self.labels(fields.get("labels"))?;
+        if is_external || (section == "networks" && NODE_NETWORKS.contains(&name.as_str())) {
+            return Ok(pb::ObjectSpec { name, labels, content: None });
+        }
+        let content = match section {
+            "networks" => Content::Network(self.network(&fields)?),
+            "secrets" => Content::Secret(self.file_content(&fields, SECRET_BYTES_MAX - 1)?),
+            _ => Content::Config(self.file_content(&fields, CONFIG_BYTES_MAX)?),
+        };
+        fields.finish()?;
+        Ok(pb::ObjectSpec { name, labels, content: Some(content) })
+    }
+
+    fn network(&mut self, fields: &Fields<'_>) -> Result<pb::NetworkContent> {
+        let driver = fields.get("driver");
+        match driver.text()?.as_str() {
+            "" | "overlay" => {}
+            "bridge" => self.no_effect(driver, "the networks of a stack are overlay networks, which reach all nodes"),
+            _ => return Err(driver.error("must be overlay; for the network of the node, write \"network_mode: host\"")),
+        }
+        let mut options = BTreeMap::new();
+        for (key, option) in fields.get("driver_opts").entries()? {
+            if NETWORK_OPTIONS.contains(&key) {
+                options.insert(key.to_owned(), option.text()?);
+            } else {
+                self.remarks.notice(option.place, format!("{key:?} has no effect: overlay networks have no such option"));
+            }
+        }
+        if fields.get("enable_ipv4").optional_flag()? == Some(false) {
+            return Err(fields.get("enable_ipv4").error("cannot be false, because each overlay network has IPv4; remove it"));
+        }
+        let ipam = fields.get("ipam").fields()?;
+        ipam.get("driver").choice(&[("default", ())])?;
+        self.no_effect(ipam.get("options"), "the managers give out the addresses");
+        let subnets = ipam.get("config").items()?.into_iter().map(subnet).collect::<Result<_>>()?;
+        ipam.finish()?;
+        Ok(pb::NetworkContent {
+            attachable: fields.get("attachable").flag()?,
+            internal: fields.get("internal").flag()?,
+            ipv6: fields.get("enable_ipv6").flag()?,
+            subnets,
+            options,
+            ..Default::default()
+        })
+    }
+
+    /// Returns the content of a secret or config. Its data is empty if its source is missing.
+    fn file_content(&mut self, fields: &Fields<'_>, bytes_max: usize) -> Result<pb::FileContent> {
+        if let Some(driver) = ["driver", "driver_opts"].map(|key| fields.get(key)).iter().find(|field| field.is_set()) {
+            return Err(driver.error("is not possible, because Skep has no plugins for secrets; use \"file\" or \"environment\""));
+        }
+        let template_driver = fields.get("template_driver").text()?;
+        let sources = ["file", "environment", "content"].map(|key| fields.get(key));
+        fields.finish()?;
+        let given: Vec<Field<'_>> = sources.into_iter().filter(|source| source.is_set()).collect();
+        let [source] = given[..] else {
+            return Err(fields.own.error("needs exactly one of \"file\", \"environment\", \"content\" and \"external\""));
+        };
+        let text = source.text()?;
+        let data = match source.key {
+            "file" => self.file(&text, source),
+            "content" => Some(text.into_bytes()),
+            _ => self.project.variables.get(&text).map(|value| value.clone().into_bytes()).or_else(|| {
+                self.remarks.miss(source.place, format!("the variable {text} needs a value: set it in the environment or in .env"));
+                None
+            }),
+        };
+        match data.as_ref().map(Vec::len) {
+            Some(0) => self.remarks.miss(source.place, format!("{:?} is empty, but it needs content", fields.own.key)),
+            Some(bytes) if bytes > bytes_max => {
+                return Err(source.error(format!("has {bytes} bytes, and at most {bytes_max} are possible; use a volume")));
+            }
+            _ => {}
+        }
+        Ok(pb::FileContent { data: data.unwrap_or_default(), template_driver, ..Default::default() })
+    }
+
+    /// Returns the content of a file, or reports it as missing.
+    pub(super) fn file(&mut self, path: &str, user: Field<'_>) -> Option<Vec<u8>> {
+        let content = self.machine.read(path);
+        content.map_err(|error| self.remarks.miss(user.place, format!("the file {path} cannot be read: {error}"))).ok()
+    }
+}
+
+fn subnet(field: Field<'_>) -> Result<pb::Subnet> {
+    let fields = field.fields()?;
+    let (cidr, gateway) = (fields.get("subnet"), fields.get("gateway").text()?);
+    let (ip_range, aux_addresses) = (fields.get("ip_range").text()?, fields.get("aux_addresses").pairs()?);
+    fields.finish()?;
+    Ok(pb::Subnet { cidr: cidr.required_text()?, gateway, ip_range, aux_addresses })
+}

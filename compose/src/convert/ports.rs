@@ -1,0 +1,71 @@
+//! Converts published ports.
+
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use skep_proto::pb;
+
+use super::field::Field;
+use crate::remark::{Remarks, Result};
+
+/// Maximum number of ports of a service, as in the managers. It is checked here too, so that a few
+/// lines with ranges cannot fill the memory.
+const PORTS_MAX: usize = 1_024;
+
+pub(super) fn ports(field: Field<'_>, remarks: &mut Remarks) -> Result<Vec<pb::PortConfig>> {
+    let mut all = Vec::new();
+    for item in field.items()? {
+        for port in entry(item, remarks)? {
+            // Files often name a port once for IPv4 and once for IPv6.
+            if !all.contains(&port) {
+                all.push(port);
+            }
+            if all.len() > PORTS_MAX {
+                return Err(item.error(format!("has more than {PORTS_MAX} ports; use \"network_mode: host\" instead")));
+            }
+        }
+    }
+    Ok(all)
+}
+
+fn entry(item: Field<'_>, remarks: &mut Remarks) -> Result<Vec<pb::PortConfig>> {
+    let fields = item.fields()?;
+    let protocols = [("tcp", pb::Protocol::Tcp), ("udp", pb::Protocol::Udp), ("sctp", pb::Protocol::Sctp)];
+    let modes = [("ingress", pb::PublishMode::Ingress), ("host", pb::PublishMode::Host)];
+    let address = fields.get("host_ip").parsed("an IP address", |text| text.trim_matches(['[', ']']).parse::<IpAddr>().ok())?;
+    let port = pb::PortConfig {
+        protocol: fields.get("protocol").choice(&protocols)?.unwrap_or(pb::Protocol::Tcp).into(),
+        mode: fields.get("mode").choice(&modes)?.unwrap_or(pb::PublishMode::Ingress).into(),
+        bind_address: address.filter(|address| !address.is_unspecified()).map(|ip| ip.to_string()).unwrap_or_default(),
+        ..Default::default()
+    };
+    let (targets, published) = (range(fields.get("target"))?, range(fields.get("published"))?);
+    for label in ["name", "app_protocol"].map(|key| fields.get(key)).into_iter().filter(|label| label.is_set()) {
+        remarks.notice(label.place, format!("{:?} has no effect: it only describes the port", label.key));
+    }
+    fields.finish()?;
+    let targets = targets.filter(|targets| *targets.start() > 0).ok_or_else(|| item.error("needs a target port from 1"))?;
+    let numbers: Vec<u16> = match published {
+        None => vec![0; targets.len()],
+        Some(published) if published.len() == targets.len() => published.collect(),
+        Some(published) if targets.len() == 1 => {
+            let first = *published.start();
+            remarks.notice(item.place, format!("only port {first} of the range is published, and it leads to all tasks"));
+            vec![first]
+        }
+        Some(_) => return Err(item.error("has two ranges of different lengths; make them equally long")),
+    };
+    let pair = |(target, published): (u16, u16)| pb::PortConfig {
+        target: target.into(),
+        published: published.into(),
+        ..port.clone()
+    };
+    Ok(targets.zip(numbers).map(pair).collect())
+}
+
+fn range(field: Field<'_>) -> Result<Option<RangeInclusive<u16>>> {
+    field.parsed("a port up to 65535, or a range such as 8000-8010", |text| {
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        Some(first.trim().parse().ok()?..=last.trim().parse().ok()?).filter(|range| !range.is_empty())
+    })
+}

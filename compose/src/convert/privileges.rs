@@ -1,0 +1,63 @@
+//! Converts the keys that change how a container is separated from its node.
+
+use skep_proto::pb;
+
+use super::container::unless_default;
+use super::field::{Field, Fields};
+use super::stack::Converter;
+use crate::remark::Result;
+
+impl Converter<'_> {
+    pub(super) fn privileges(&mut self, service: &Fields<'_>) -> Result<Option<pb::Privileges>> {
+        let mut privileges = pb::Privileges {
+            privileged: service.get("privileged").flag()?,
+            devices: service.get("devices").items()?.into_iter().map(device).collect::<Result<_>>()?,
+            device_rules: service.get("device_cgroup_rules").texts()?,
+            host_pid: uses_host_namespace(service.get("pid"))?,
+            host_ipc: uses_host_namespace(service.get("ipc"))?,
+            host_uts: uses_host_namespace(service.get("uts"))?,
+            host_cgroup: uses_host_namespace(service.get("cgroup"))?,
+            ..Default::default()
+        };
+        for option in service.get("security_opt").items()? {
+            self.security_option(option, &mut privileges)?;
+        }
+        Ok(unless_default(privileges))
+    }
+
+    fn security_option(&mut self, field: Field<'_>, privileges: &mut pb::Privileges) -> Result<()> {
+        let text = field.text()?;
+        match text.split_once(['=', ':']).unwrap_or((&text, "true")) {
+            ("no-new-privileges", value @ ("true" | "false")) => privileges.no_new_privileges = value == "true",
+            ("apparmor", "docker-default") | ("seccomp", "builtin") => {}
+            ("apparmor", profile) => profile.clone_into(&mut privileges.apparmor),
+            ("seccomp", "unconfined") => "unconfined".clone_into(&mut privileges.seccomp),
+            ("seccomp", path) => {
+                let folder = if path.starts_with('/') { "" } else { &self.project.folder };
+                let profile = self.file(&format!("{folder}/{}", path.trim_start_matches('/')), field);
+                privileges.seccomp = String::from_utf8_lossy(&profile.unwrap_or_default()).into_owned();
+            }
+            ("label", _) => self.no_effect(field, "Skep sets no SELinux labels"),
+            _ => return Err(field.expected("no-new-privileges, seccomp=PROFILE, apparmor=PROFILE or label=…")),
+        }
+        Ok(())
+    }
+}
+
+fn uses_host_namespace(field: Field<'_>) -> Result<bool> {
+    if field.text()?.contains(':') {
+        return Err(field.error("cannot name another container, because it can be on another node; write host, or remove it"));
+    }
+    Ok(field.choice(&[("host", true), ("private", false), ("shareable", false)])?.unwrap_or(false))
+}
+
+fn device(field: Field<'_>) -> Result<pb::Device> {
+    let fields = field.fields()?;
+    let (source, path, access) = (fields.get("source"), fields.get("target").text()?, fields.get("permissions").text()?);
+    fields.finish()?;
+    let host_path = source.required_text()?;
+    if !host_path.starts_with('/') {
+        return Err(field.error(format!("needs a path such as /dev/dri, not {host_path:?}; for a GPU, write \"gpus: all\"")));
+    }
+    Ok(pb::Device { host_path, path, access })
+}

@@ -1,0 +1,159 @@
+//! Converts a project to a stack, and assembles each service from its groups of keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL};
+use skep_proto::model::{ServiceName, ServiceSpec};
+use skep_proto::pb;
+
+use super::field::{Field, Fields};
+use super::objects::Declarations;
+use super::{dependencies, extension, ports, text};
+use crate::load::{Machine, Project};
+use crate::remark::{ComposeError, Place, Remarks, Result};
+
+/// A project as the managers need it.
+#[derive(Clone, Debug)]
+pub struct Stack {
+    /// The services, and the networks, secrets and configs that are not external.
+    pub spec: pb::StackSpec,
+    /// The line of each service and object, by its name in the cluster.
+    pub places: BTreeMap<String, Place>,
+    /// All remarks about the project.
+    pub remarks: Remarks,
+}
+
+impl Project {
+    /// Converts the project. The files of secrets and configs are read from `machine`.
+    ///
+    /// # Errors
+    /// If a key is unknown, has an invalid value, or cannot be honoured.
+    pub fn stack(&self, machine: &dyn Machine) -> std::result::Result<Stack, ComposeError> {
+        let mut converter = Converter {
+            project: self,
+            machine,
+            remarks: self.remarks.clone(),
+            declared: Declarations::default(),
+            service_keys: BTreeSet::new(),
+            places: BTreeMap::new(),
+        };
+        let spec = converter.stack().map_err(|error| self.remarks.explain(error))?;
+        converter.remarks.tidy();
+        Ok(Stack { spec, places: converter.places, remarks: converter.remarks })
+    }
+}
+
+/// The state of a conversion.
+pub(super) struct Converter<'a> {
+    pub(super) project: &'a Project,
+    pub(super) machine: &'a dyn Machine,
+    pub(super) remarks: Remarks,
+    pub(super) declared: Declarations,
+    pub(super) service_keys: BTreeSet<&'a str>,
+    pub(super) places: BTreeMap<String, Place>,
+}
+
+impl<'a> Converter<'a> {
+    fn stack(&mut self) -> Result<pb::StackSpec> {
+        let project: &'a Project = self.project;
+        let root = Field::new("the file", &project.document).fields()?;
+        let entries = root.get("services").entries()?;
+        self.service_keys = entries.iter().map(|(key, _)| *key).collect();
+        self.declare(&root)?;
+        self.header(&root)?;
+        let is_old_format = |(_, field): &(&str, Field<'_>)| field.fields().is_ok_and(|keys| keys.get("image").is_set());
+        if entries.is_empty() && root.own.entries()?.iter().any(is_old_format) {
+            return Err(root.own.place.error("the file has the format of version 1; move the services below \"services:\""));
+        }
+        root.finish()?;
+        if entries.is_empty() {
+            return Err(root.own.place.error("the stack has no service; add one below \"services:\", or use --profile"));
+        }
+        let fields: Vec<Fields<'a>> = entries.iter().map(|(_, field)| field.fields()).collect::<Result<_>>()?;
+        let mut services: Vec<pb::StackService> = fields.iter().map(|service| self.service(service)).collect::<Result<_>>()?;
+        self.add_link_aliases(&fields, &mut services)?;
+        dependencies::check_cycles(&fields, &services)?;
+        self.end_awaited_services(&fields, &mut services)?;
+        for (service, fields) in services.iter().zip(&fields) {
+            let checked = service.spec.clone().map(ServiceSpec::try_from).transpose();
+            checked.map_err(|error| fields.own.error(format!("is not valid: failed to {error}")))?;
+        }
+        Ok(pb::StackSpec { name: project.name.clone(), services, objects: self.used_objects()? })
+    }
+
+    fn header(&mut self, root: &Fields<'a>) -> Result<()> {
+        self.no_effect(root.get("version"), "each file is read by the current Compose Specification");
+        let name = root.get("name");
+        if name.text()? != self.project.name {
+            self.no_effect(name, &format!("the stack has the name {}", self.project.name));
+        }
+        self.no_effect(root.get("models"), "Skep runs no AI models");
+        Ok(())
+    }
+
+    fn service(&mut self, service: &Fields<'a>) -> Result<pb::StackService> {
+        let name = self.service_name(service.own.key);
+        ServiceName::new(&name).map_err(|error| service.own.place.error(format!("failed to {error}")))?;
+        if let Some(other) = self.places.insert(name.clone(), service.own.place.clone()) {
+            return Err(service.own.error(format!("gets the name {name}, like the service in {other}; rename one")));
+        }
+        self.foreign_keys(service)?;
+        let deploy = service.get("deploy").fields()?;
+        let mut task = pb::TaskSpec {
+            container: Some(self.container(service)?),
+            networks: self.networks(service)?,
+            ..Default::default()
+        };
+        self.resources(service, &deploy, &mut task)?;
+        let mut labels = self.labels(deploy.get("labels"))?;
+        labels.extend(task.container.iter().map(|container| (IMAGE_LABEL.to_owned(), container.image.clone())));
+        let mut ports = ports::ports(service.get("ports"), &mut self.remarks)?;
+        if task.networks.iter().any(|attachment| attachment.network == "host") && !ports.is_empty() {
+            self.no_effect(service.get("ports"), "the tasks use the network of their node");
+            ports.clear();
+        }
+        let mut spec = pb::ServiceSpec { name, labels, ports, ..Default::default() };
+        self.deploy(service, &deploy, (&mut spec, &mut task))?;
+        extension::apply(self, service.get("x-skep"), (&mut spec, &mut task))?;
+        spec.task = Some(task);
+        let dependencies = self.dependencies(service)?;
+        deploy.finish()?;
+        service.finish()?;
+        Ok(pb::StackService { spec: Some(spec), dependencies })
+    }
+
+    /// Returns the name in the cluster for a key of the file.
+    pub(super) fn scoped(&self, key: &str) -> String {
+        format!("{}_{key}", self.project.name)
+    }
+
+    /// Returns the name of a service in the cluster. Such a name is one DNS label.
+    pub(super) fn service_name(&self, key: &str) -> String {
+        self.scoped(key).replace('.', "-")
+    }
+
+    /// Returns the name in the cluster of a service that a field names.
+    pub(super) fn known_service(&self, key: &str, field: Field<'_>) -> Result<String> {
+        if self.service_keys.contains(key) {
+            return Ok(self.service_name(key));
+        }
+        let keys: Vec<&str> = self.service_keys.iter().copied().collect();
+        let advice = text::similar(key, &keys)
+            .map_or_else(|| "add it, or activate its profile".to_owned(), |meant| format!("write {meant:?}"));
+        Err(field.place.error(format!("the stack has no service {key:?}; {advice}")))
+    }
+
+    /// Returns the labels of a field, and the label that names the stack.
+    pub(super) fn labels(&self, field: Field<'_>) -> Result<BTreeMap<String, String>> {
+        let mut labels = field.pairs()?;
+        labels.insert(NAMESPACE_LABEL.to_owned(), self.project.name.clone());
+        Ok(labels)
+    }
+
+    /// Adds a notice if the key is set.
+    pub(super) fn no_effect(&mut self, field: Field<'_>, reason: &str) {
+        if field.is_set() {
+            self.remarks.notice(field.place, format!("{:?} has no effect: {reason}", field.key));
+        }
+    }
+}

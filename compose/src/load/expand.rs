@@ -1,0 +1,187 @@
+//! Replaces the short syntax of a file by the long syntax, and makes its paths absolute.
+//!
+//! A value of a wrong type stays as it is. The conversion refuses it later.
+
+use super::path::absolute;
+use crate::remark::{Place, Result};
+use crate::yaml::{Map, Node, Value};
+
+/// Expands the values of one file.
+pub(super) struct Expander<'a> {
+    /// Relative paths start in this folder.
+    pub(super) folder: &'a str,
+    /// The folder that `~` stands for.
+    pub(super) home: Option<&'a str>,
+    /// Whether the texts still contain variables. Such texts are not expanded.
+    pub(super) keeps_variables: bool,
+}
+
+impl Expander<'_> {
+    pub(super) fn document(&self, document: &mut Node) -> Result<()> {
+        for section in ["networks", "volumes", "secrets", "configs"] {
+            for object in children(document, section) {
+                pairs_to_map(object.get_mut("labels"))?;
+                self.path(object.get_mut("file"))?;
+            }
+        }
+        children(document, "services").into_iter().try_for_each(|service| self.service(service))
+    }
+
+    fn service(&self, service: &mut Node) -> Result<()> {
+        for key in ["environment", "labels", "annotations", "sysctls"] {
+            pairs_to_map(service.get_mut(key))?;
+        }
+        pairs_to_map(service.get_mut("deploy").and_then(|deploy| deploy.get_mut("labels")))?;
+        for key in ["post_start", "pre_stop"] {
+            children(service, key).into_iter().try_for_each(|hook| pairs_to_map(hook.get_mut("environment")))?;
+        }
+        for key in ["dns", "dns_search", "tmpfs", "env_file", "label_file"] {
+            if let Some(node) = service.get_mut(key).filter(|node| node.text().is_some()) {
+                node.value = Value::List(vec![Node::new(&node.place, node.value.clone())]);
+            }
+        }
+        names_to_map(service.get_mut("networks"), &[]);
+        names_to_map(service.get_mut("depends_on"), &[("condition", "service_started")]);
+        hosts_to_list(service.get_mut("extra_hosts"));
+        self.items(service, "ports", port)?;
+        self.items(service, "volumes", volume)?;
+        self.items(service, "devices", device)?;
+        self.items(service, "env_file", |text, place| Ok(Node::from_pairs(place, &[("path", text)])))?;
+        for key in ["secrets", "configs"] {
+            self.items(service, key, |text, place| Ok(Node::from_pairs(place, &[("source", text)])))?;
+        }
+        children(service, "env_file").into_iter().try_for_each(|file| self.path(file.get_mut("path")))?;
+        children(service, "label_file").into_iter().try_for_each(|file| self.path(Some(file)))?;
+        let mut binds = children(service, "volumes").into_iter().filter(|mount| mount.text_of("type") == "bind");
+        binds.try_for_each(|bind| self.path(bind.get_mut("source")))
+    }
+
+    /// Expands each item of a list that is a text.
+    fn items(&self, service: &mut Node, key: &str, expand: fn(&str, &Place) -> Result<Node>) -> Result<()> {
+        let Some(Node { value: Value::List(items), .. }) = service.get_mut(key) else { return Ok(()) };
+        for item in items {
+            if let Some(text) = self.final_text(item) {
+                item.value = expand(text, &item.place)?.value;
+            }
+        }
+        Ok(())
+    }
+
+    fn path(&self, node: Option<&mut Node>) -> Result<()> {
+        let Some(node) = node else { return Ok(()) };
+        let Some(path) = self.final_text(node).filter(|path| !path.is_empty()) else { return Ok(()) };
+        let path = match (path.strip_prefix('~'), self.home) {
+            (None, _) => absolute(self.folder, path),
+            (Some(rest), Some(home)) => absolute(home, rest.trim_start_matches('/')),
+            (Some(_), None) => return Err(node.place.error("\"~\" needs the variable HOME; write an absolute path")),
+        };
+        node.value = Value::Text { text: path, is_plain: false };
+        Ok(())
+    }
+
+    fn final_text<'n>(&self, node: &'n Node) -> Option<&'n str> {
+        node.text().filter(|text| !(self.keeps_variables && text.contains('$')))
+    }
+}
+
+fn children<'a>(node: &'a mut Node, key: &str) -> Vec<&'a mut Node> {
+    node.get_mut(key).map(Node::children_mut).unwrap_or_default()
+}
+
+/// Replaces a list of `NAME=value` by a mapping. A name without a value gets null.
+fn pairs_to_map(node: Option<&mut Node>) -> Result<()> {
+    let Some(node) = node else { return Ok(()) };
+    let Value::List(items) = &node.value else { return Ok(()) };
+    let mut map = Map::new();
+    for item in items {
+        let text = item.text().ok_or_else(|| {
+            item.place.error("this item must be a text; write NAME=value, in quotes if it contains \": \"")
+        })?;
+        match text.split_once('=') {
+            Some((name, value)) => map.insert(name.to_owned(), Node::from_text(&item.place, value)),
+            None => map.insert(text.to_owned(), Node::new(&item.place, Value::Null)),
+        };
+    }
+    node.value = Value::Map(map);
+    Ok(())
+}
+
+/// Replaces a list of names by a mapping in which each name has the given settings.
+fn names_to_map(node: Option<&mut Node>, settings: &[(&str, &str)]) {
+    let Some(node) = node else { return };
+    let Value::List(items) = &node.value else { return };
+    let entry = |item: &Node| Some((item.text()?.to_owned(), Node::from_pairs(&item.place, settings)));
+    if let Some(map) = items.iter().map(entry).collect() {
+        node.value = Value::Map(map);
+    }
+}
+
+/// Replaces a mapping from host names to addresses by a list of `NAME=ADDRESS`.
+fn hosts_to_list(node: Option<&mut Node>) {
+    let Some(node) = node else { return };
+    let Some(map) = node.map() else { return };
+    let lines = map.iter().flat_map(|(name, value)| {
+        let addresses = if let Value::List(items) = &value.value { &items[..] } else { std::slice::from_ref(value) };
+        addresses.iter().map(move |ip| Node::from_text(&ip.place, format!("{name}={}", ip.text().unwrap_or_default())))
+    });
+    node.value = Value::List(lines.collect());
+}
+
+/// Expands `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`.
+fn port(text: &str, place: &Place) -> Result<Node> {
+    let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let mut parts = ports.rsplitn(3, ':');
+    let [target, published, address] = [(); 3].map(|()| parts.next().unwrap_or_default());
+    if target.is_empty() {
+        return Err(place.error(format!("{text:?} has no port of the container; write PUBLISHED:TARGET, as in 8080:80")));
+    }
+    let pairs = [("target", target), ("published", published), ("host_ip", address), ("protocol", protocol)];
+    Ok(Node::from_pairs(place, &pairs))
+}
+
+/// Expands `[SOURCE:]TARGET[:OPTIONS]`.
+fn volume(text: &str, place: &Place) -> Result<Node> {
+    let parts: Vec<&str> = text.split(':').collect();
+    let (source, target, options) = match parts[..] {
+        [target] => ("", target, ""),
+        [target, options @ ("ro" | "rw")] => ("", target, options),
+        [source, target] if !source.is_empty() => (source, target, ""),
+        [source, target, options] if !source.is_empty() => (source, target, options),
+        _ => return Err(place.error(format!("{text:?} is not a mount; write SOURCE:TARGET, as in data:/var/lib/db"))),
+    };
+    let is_bind = source.starts_with(['/', '.', '~']);
+    let kind = if is_bind { "bind" } else { "volume" };
+    let mut mount = vec![("type", kind), ("source", source), ("target", target)];
+    let mut settings = if is_bind { vec![("create_host_path", "true")] } else { Vec::new() };
+    for option in options.split(',') {
+        match option {
+            "" | "rw" => {}
+            "ro" => mount.push(("read_only", "true")),
+            "cached" | "delegated" | "consistent" => mount.push(("consistency", option)),
+            "z" | "Z" => settings.push(("selinux", option)),
+            "nocopy" if !is_bind => settings.push(("nocopy", "true")),
+            "shared" | "rshared" | "slave" | "rslave" | "private" | "rprivate" if is_bind => {
+                settings.push(("propagation", option));
+            }
+            _ => return Err(place.error(format!("{option:?} is not an option of a {kind} mount; write ro or rw"))),
+        }
+    }
+    let mut mount = Node::from_pairs(place, &mount);
+    if !settings.is_empty() {
+        mount.insert(kind, Node::from_pairs(place, &settings));
+    }
+    Ok(mount)
+}
+
+/// Expands `SOURCE[:TARGET][:PERMISSIONS]`.
+fn device(text: &str, place: &Place) -> Result<Node> {
+    let parts: Vec<&str> = text.split(':').collect();
+    let (source, target, permissions) = match parts[..] {
+        [source] => (source, source, ""),
+        [source, permissions] if !permissions.starts_with('/') => (source, source, permissions),
+        [source, target] => (source, target, ""),
+        [source, target, permissions] => (source, target, permissions),
+        _ => return Err(place.error(format!("{text:?} is not a device; write SOURCE:TARGET, as in /dev/sda:/dev/xvda"))),
+    };
+    Ok(Node::from_pairs(place, &[("source", source), ("target", target), ("permissions", permissions)]))
+}

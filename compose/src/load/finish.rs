@@ -1,0 +1,89 @@
+//! The steps after merging: profiles, env files and label files.
+
+use std::collections::BTreeSet;
+
+use super::env_file::EnvFileReader;
+use super::interpolate::Variables;
+use super::project::Loader;
+use crate::convert::Field;
+use crate::remark::Result;
+use crate::yaml::{Map, Node, Value};
+
+impl Loader<'_> {
+    /// Removes the services whose profiles are not active.
+    pub(super) fn select_profiles(&mut self, document: &mut Node, variables: &Variables) -> Result<()> {
+        let mut active: BTreeSet<&str> = self.options.profiles.iter().map(String::as_str).collect();
+        if active.is_empty() {
+            active.extend(variables.get("COMPOSE_PROFILES").into_iter().flat_map(|list| list.split(',')).map(str::trim));
+        }
+        let Some(services) = document.get_mut("services").and_then(Node::map_mut) else { return Ok(()) };
+        let mut inactive = Vec::new();
+        for (name, service) in services.iter_mut() {
+            let Some(node) = service.remove("profiles") else { continue };
+            let profiles = Field::new("profiles", &node).texts()?;
+            let is_active = active.contains("*") || profiles.iter().any(|profile| active.contains(profile.as_str()));
+            if let Some(first) = profiles.first().filter(|_| !is_active) {
+                self.remarks.notice(&node.place, format!("the service {name} is left out; --profile {first} adds it"));
+                inactive.push(name.clone());
+            }
+        }
+        services.retain(|name, _| !inactive.contains(name));
+        Ok(())
+    }
+
+    /// Moves the content of env files and label files into the services. A variable without a value
+    /// gets the value that it has for the project, or it is removed.
+    pub(super) fn read_service_files(&mut self, document: &mut Node, variables: &Variables) -> Result<()> {
+        if self.options.keeps_variables {
+            return Ok(());
+        }
+        for service in document.get_mut("services").map(Node::children_mut).unwrap_or_default() {
+            if let Some(environment) = service.get_mut("environment").and_then(Node::map_mut) {
+                environment.retain(|name, node| {
+                    if let (Value::Null, Some(value)) = (&node.value, variables.get(name)) {
+                        *node = Node::from_text(&node.place, value);
+                    }
+                    !matches!(node.value, Value::Null)
+                });
+            }
+            for (files_key, key) in [("env_file", "environment"), ("label_file", "labels")] {
+                let Some(files) = service.remove(files_key) else { continue };
+                let (mut found, missing_before) = (Variables::new(), self.remarks.missing.len());
+                for file in Field::new(files_key, &files).items()? {
+                    self.read_variables(file, variables, &mut found)?;
+                }
+                let mut all: Map = found.into_iter().map(|(name, text)| (name, Node::from_text(&files.place, text))).collect();
+                if let Some(mut own) = service.remove(key) {
+                    Field::new(key, &own).entries()?;
+                    all.append(own.map_mut().unwrap_or(&mut Map::new()));
+                }
+                service.insert(key, Node::new(&files.place, Value::Map(all)));
+                // The printed project must not look complete if a file is missing.
+                if self.remarks.missing.len() > missing_before {
+                    service.insert(files_key, files);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn read_variables(&mut self, file: Field<'_>, outer: &Variables, found: &mut Variables) -> Result<()> {
+        let (path, is_required, is_raw) = if file.is_text() {
+            (file.text()?, true, false)
+        } else {
+            let fields = file.fields()?;
+            let (path, is_required) = (fields.get("path"), fields.get("required").optional_flag()?);
+            let is_raw = fields.get("format").choice(&[("raw", true)])?;
+            fields.finish()?;
+            (path.required_text()?, is_required.unwrap_or(true), is_raw.unwrap_or(false))
+        };
+        let place = self.place(&path);
+        match self.text(&path)? {
+            Ok(text) => EnvFileReader { outer, is_raw, remarks: &mut self.remarks, budget: &mut self.budget }
+                .read(&text, &place, found)?,
+            Err(error) if !is_required && error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => self.remarks.miss(file.place, format!("the file {place} cannot be read: {error}")),
+        }
+        Ok(())
+    }
+}

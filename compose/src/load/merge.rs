@@ -1,0 +1,73 @@
+//! Merges the tree of a later file into the tree of an earlier one. `extends` uses the same rules.
+
+use std::collections::BTreeMap;
+
+use crate::yaml::{MergeTag, Node, Value};
+
+/// Merges `later` into `earlier`. `key` is the key of both nodes.
+///
+/// The tags stay in the result. So a `!reset` in a service that extends another one also applies to
+/// the earlier files. [`remove_resets`] removes these nodes at the end.
+pub(super) fn merge(earlier: &mut Node, later: Node, key: &str) {
+    let is_replaced = later.tag != MergeTag::Merge || earlier.tag == MergeTag::Reset;
+    if is_replaced || (key == "logging" && has_other_driver(earlier, &later)) {
+        *earlier = later;
+        return;
+    }
+    match (&mut earlier.value, later.value) {
+        (Value::Map(map), Value::Map(entries)) => {
+            for (key, node) in entries {
+                match map.get_mut(&key) {
+                    Some(existing) => merge(existing, node, &key),
+                    None => drop(map.insert(key, node)),
+                }
+            }
+        }
+        (Value::List(items), Value::List(more)) if !matches!(key, "command" | "entrypoint" | "test") => {
+            append(items, more, key);
+        }
+        (Value::Map(_) | Value::List(_), Value::Null) if !matches!(key, "command" | "entrypoint") => {}
+        (_, value) => *earlier = Node { value, place: later.place, tag: earlier.tag },
+    }
+}
+
+/// Returns whether the later file chooses another log driver. The earlier options do not fit it.
+fn has_other_driver(earlier: &Node, later: &Node) -> bool {
+    let (before, after) = (earlier.text_of("driver"), later.text_of("driver"));
+    !before.is_empty() && !after.is_empty() && before != after
+}
+
+/// Appends items to a list. An item replaces an earlier item with the same identity.
+fn append(items: &mut Vec<Node>, more: Vec<Node>, key: &str) {
+    let positions: BTreeMap<String, usize> =
+        items.iter().enumerate().filter_map(|(position, item)| Some((identity(item, key)?, position))).collect();
+    for item in more {
+        match identity(&item, key).and_then(|identity| positions.get(&identity)) {
+            Some(&position) => items[position] = item,
+            None => items.push(item),
+        }
+    }
+}
+
+/// Returns the text that must be unique in a list, or `None` if the item is always appended.
+fn identity(item: &Node, key: &str) -> Option<String> {
+    let or = |key, default| Some(item.text_of(key)).filter(|text| !text.is_empty()).unwrap_or(default);
+    match (item.text(), key) {
+        (Some(text), _) => Some(text.to_owned()),
+        (None, "volumes" | "devices" | "secrets" | "configs") => Some(or("target", item.text_of("source")).to_owned()),
+        (None, "ports") => {
+            Some([or("host_ip", "0.0.0.0"), or("published", ""), or("target", ""), or("protocol", "tcp")].join(" "))
+        }
+        (None, _) => None,
+    }
+}
+
+/// Removes all nodes with the tag `!reset`.
+pub(super) fn remove_resets(node: &mut Node) {
+    match &mut node.value {
+        Value::Map(map) => map.retain(|_, child| child.tag != MergeTag::Reset),
+        Value::List(items) => items.retain(|child| child.tag != MergeTag::Reset),
+        Value::Null | Value::Text { .. } => {}
+    }
+    node.children_mut().into_iter().for_each(remove_resets);
+}

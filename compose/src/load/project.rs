@@ -1,0 +1,332 @@
+//! Reads the files of a project, with the files that they extend and include.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+
+use super::env_file::EnvFileReader;
+use super::expand::Expander;
+use super::interpolate::{Interpolator, Variables};
+use super::merge::{merge, remove_resets};
+use super::path::{absolute, parent, shown};
+use crate::convert::Field;
+use crate::remark::{ComposeError, Place, Remarks, Result};
+use crate::yaml::{self, Budget, Map, Node, Value};
+
+/// The path that stands for the standard input.
+pub const STANDARD_INPUT: &str = "-";
+
+/// Maximum length of a chain of `extends` or `include`. A longer chain is refused.
+const CHAIN_MAX: usize = 32;
+
+/// Each file counts as at least this many bytes of the budget. So a project has at most a few
+/// thousand files, even if small files include each other many times.
+const FILE_BYTES_MIN: usize = 16 << 10;
+
+/// The files of the machine on which the user runs the command.
+pub trait Machine {
+    /// Returns the content of a file. The path is absolute, or it is [`STANDARD_INPUT`].
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    fn read(&self, path: &str) -> io::Result<Vec<u8>>;
+
+    /// Returns the rule of a time zone such as `Europe/Berlin`, in POSIX format.
+    ///
+    /// # Errors
+    /// If the machine does not know the zone. The text completes "failed to".
+    fn time_zone_rule(&self, name: &str) -> std::result::Result<String, String>;
+}
+
+/// The choices of the user.
+#[derive(Clone, Debug, Default)]
+pub struct LoadOptions {
+    /// The name of the stack. Without it, the key `name` or the folder of the first file decides.
+    pub name: Option<String>,
+    /// The Compose files. Later files override earlier ones.
+    pub files: Vec<String>,
+    /// The files with variables. If there is none, `.env` beside the first file is read.
+    pub env_files: Vec<String>,
+    /// The active profiles. If there is none, the variable `COMPOSE_PROFILES` decides.
+    pub profiles: Vec<String>,
+    /// The absolute path of the working directory.
+    pub working_directory: String,
+    /// The environment of the command. It has priority over the files with variables.
+    pub environment: BTreeMap<String, String>,
+    /// Whether variables stay in the values. Such a project can be printed, but not converted.
+    pub keeps_variables: bool,
+}
+
+/// The merged content of Compose files.
+#[derive(Clone, Debug)]
+pub struct Project {
+    pub(crate) name: String,
+    pub(crate) document: Node,
+    pub(crate) variables: Variables,
+    /// The folder of the first file.
+    pub(crate) folder: String,
+    keeps_variables: bool,
+    /// The remarks about variables and env files.
+    pub remarks: Remarks,
+}
+
+impl Project {
+    /// Returns the project as one Compose file in the long syntax.
+    #[must_use]
+    pub fn to_yaml(&self) -> String {
+        yaml::write(&self.document, !self.keeps_variables)
+    }
+}
+
+/// Reads and merges the files of a project.
+///
+/// # Errors
+/// If a Compose file cannot be read, or if it is invalid.
+pub fn load(options: &LoadOptions, machine: &dyn Machine) -> std::result::Result<Project, ComposeError> {
+    let mut loader =
+        Loader { options, machine, remarks: Remarks::default(), budget: Budget::default(), including: Vec::new() };
+    loader.project().map_err(|error| loader.remarks.explain(error))
+}
+
+pub(super) struct Loader<'a> {
+    pub(super) options: &'a LoadOptions,
+    machine: &'a dyn Machine,
+    pub(super) remarks: Remarks,
+    pub(super) budget: Budget,
+    /// The files whose `include` is being read.
+    including: Vec<String>,
+}
+
+/// The services of a file, before their `extends` is resolved.
+struct ServiceSource {
+    path: String,
+    folder: String,
+    services: Map,
+}
+
+impl Loader<'_> {
+    fn project(&mut self) -> Result<Project> {
+        let LoadOptions { files, env_files, working_directory: here, environment, .. } = self.options;
+        let located = |path: &String| if path == STANDARD_INPUT { path.clone() } else { absolute(here, path) };
+        let paths: Vec<String> = files.iter().map(located).collect();
+        let first = paths.first().map_or(STANDARD_INPUT, String::as_str);
+        let folder = if first == STANDARD_INPUT { here.clone() } else { parent(first) };
+        let env_files: Vec<String> = env_files.iter().map(located).collect();
+        let mut variables = self.variables(&env_files, &folder, environment)?;
+        if let Some(name) = &self.options.name {
+            variables.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
+        }
+        let mut document = self.merged(&paths, &folder, &variables, None)?;
+        self.select_profiles(&mut document, &variables)?;
+        self.read_service_files(&mut document, &variables)?;
+        let name = self.options.name.clone().unwrap_or_else(|| default_name(&document, &folder));
+        self.remarks.tidy();
+        let (remarks, keeps_variables) = (self.remarks.clone(), self.options.keeps_variables);
+        Ok(Project { name, document, variables, folder, keeps_variables, remarks })
+    }
+
+    /// Returns the variables of the env files, or else of `.env` in the folder. `outer` has
+    /// priority over them.
+    fn variables(&mut self, env_files: &[String], folder: &str, outer: &Variables) -> Result<Variables> {
+        let (mut found, default) = (Variables::new(), [absolute(folder, ".env")]);
+        for path in if env_files.is_empty() { &default } else { env_files } {
+            let place = self.place(path);
+            match self.text(path)? {
+                Ok(text) => EnvFileReader { outer, is_raw: false, remarks: &mut self.remarks, budget: &mut self.budget }
+                    .read(&text, &place, &mut found)?,
+                Err(error) if !env_files.is_empty() => self.remarks.miss(&place, format!("the file cannot be read: {error}")),
+                // Python's virtual environments are often in a folder with this name.
+                Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory) => {}
+                Err(error) => return Err(place.error(error.to_string())),
+            }
+        }
+        found.extend(outer.clone());
+        Ok(found)
+    }
+
+    /// Returns the merged tree of some files. `named_at` is the line that names the files.
+    fn merged(&mut self, paths: &[String], folder: &str, variables: &Variables, named_at: Option<&Place>) -> Result<Node> {
+        let first = self.place(paths.first().map_or(STANDARD_INPUT, String::as_str));
+        let mut all = Node::new(&first, Value::Map(Map::new()));
+        for path in paths {
+            for mut document in self.documents(path, folder, variables, named_at)? {
+                self.including.push(path.clone());
+                self.include(&mut document, folder, variables)?;
+                self.including.pop();
+                self.extend_services(&mut document, (path, folder), variables)?;
+                merge(&mut all, document, "");
+            }
+        }
+        remove_resets(&mut all);
+        Ok(all)
+    }
+
+    /// Returns the interpolated and expanded documents of a file.
+    fn documents(&mut self, path: &str, folder: &str, variables: &Variables, named_at: Option<&Place>) -> Result<Vec<Node>> {
+        let file = self.place(path);
+        let text = self.text(path)?.map_err(|error| match named_at {
+            Some(place) => place.error(format!("the file {file} cannot be read: {error}")),
+            None => file.error(error.to_string()),
+        })?;
+        let mut documents = yaml::parse(&text, &file, &mut self.budget)?;
+        let keeps_variables = self.options.keeps_variables;
+        for document in &mut documents {
+            let place = document.place.clone();
+            let map = document.map_mut().ok_or_else(|| place.error("a Compose file must be a mapping with \"services\""))?;
+            // These extensions hold anchors, or data of other programs with their own use of `$`.
+            map.retain(|key, _| !key.starts_with("x-") || key == "x-skep");
+            if !keeps_variables {
+                Interpolator { variables: &[variables], remarks: &mut self.remarks, budget: &mut self.budget }
+                    .tree(document)?;
+            }
+            Expander { folder, home: variables.get("HOME").map(String::as_str), keeps_variables }.document(document)?;
+        }
+        Ok(documents)
+    }
+
+    /// Returns the text of a file without a byte order mark, and with Unix line ends. The outer
+    /// error refuses the project. The caller decides about the inner error.
+    pub(super) fn text(&mut self, path: &str) -> Result<io::Result<String>> {
+        let (place, bytes) = (self.place(path), self.machine.read(path));
+        self.budget.spend(bytes.as_ref().map_or(0, Vec::len).max(FILE_BYTES_MIN), &place)?;
+        let bytes = match bytes {
+            Ok(bytes) => bytes,
+            Err(error) => return Ok(Err(error)),
+        };
+        let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+        let text = text.ok_or_else(|| place.error("the file is not a text in UTF-8; save it with this encoding"))?;
+        Ok(Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n")))
+    }
+
+    pub(super) fn place(&self, path: &str) -> Place {
+        let file = if path == STANDARD_INPUT { "standard input" } else { shown(&self.options.working_directory, path) };
+        Place { file: file.into(), line: 0 }
+    }
+
+    /// Adds the services and objects of the included projects to a document.
+    fn include(&mut self, document: &mut Node, folder: &str, variables: &Variables) -> Result<()> {
+        let Some(include) = document.remove("include") else { return Ok(()) };
+        for item in Field::new("include", &include).items()? {
+            let mut project = self.included(item, folder, variables)?;
+            for section in ["services", "networks", "volumes", "secrets", "configs", "models"] {
+                if let Some(added) = project.remove(section) {
+                    import(document, section, added)?;
+                }
+            }
+            project.map_mut().into_iter().for_each(|rest| rest.retain(|key, _| key != "name" && key != "version"));
+            // The conversion refuses the remaining keys, with their lines.
+            merge(document, project, "");
+        }
+        Ok(())
+    }
+
+    fn included(&mut self, item: Field<'_>, folder: &str, outer: &Variables) -> Result<Node> {
+        let located = |field: Field<'_>| -> Result<Vec<String>> {
+            Ok(field.text_or_texts()?.iter().map(|path| absolute(folder, path)).collect())
+        };
+        let (paths, env_files, own_folder) = if item.is_text() {
+            (located(item)?, Vec::new(), None)
+        } else {
+            let fields = item.fields()?;
+            let [paths, env_files, folders] = ["path", "env_file", "project_directory"].map(|key| located(fields.get(key)));
+            fields.finish()?;
+            (paths?, env_files?, folders?.pop())
+        };
+        let first = paths.first().ok_or_else(|| item.error("needs \"path\""))?;
+        if self.including.len() > CHAIN_MAX || paths.iter().any(|path| self.including.contains(path)) {
+            let chain: Vec<String> = self.including.iter().chain([first]).map(|path| self.place(path).to_string()).collect();
+            return Err(item.error(format!("has a cycle or is too deep: {}; remove one of them", chain.join(" -> "))));
+        }
+        let folder = own_folder.unwrap_or_else(|| parent(first));
+        let variables = self.variables(&env_files, &folder, outer)?;
+        let mut project = self.merged(&paths, &folder, &variables, Some(item.place))?;
+        self.read_service_files(&mut project, &variables)?;
+        Ok(project)
+    }
+
+    fn extend_services(&mut self, document: &mut Node, (path, folder): (&str, &str), variables: &Variables) -> Result<()> {
+        let Some(services) = document.get_mut("services").and_then(Node::map_mut) else { return Ok(()) };
+        let own = Rc::new(ServiceSource { path: path.to_owned(), folder: folder.to_owned(), services: services.clone() });
+        for (name, service) in services {
+            let mut chain = vec![(path.to_owned(), name.clone())];
+            self.extend(service, &own, variables, &mut chain)?;
+        }
+        Ok(())
+    }
+
+    /// Merges a service into the service that it extends. `chain` contains the files and names of
+    /// the services that are being resolved.
+    fn extend(
+        &mut self,
+        service: &mut Node,
+        source: &Rc<ServiceSource>,
+        variables: &Variables,
+        chain: &mut Vec<(String, String)>,
+    ) -> Result<()> {
+        let Some(extends) = service.remove("extends") else { return Ok(()) };
+        let extends = Field::new("extends", &extends);
+        let (file, name) = extended_service(extends)?;
+        let source = if file.is_empty() {
+            Rc::clone(source)
+        } else {
+            Rc::new(self.service_source(absolute(&source.folder, &file), variables, extends.place)?)
+        };
+        let link = (source.path.clone(), name.clone());
+        if chain.len() > CHAIN_MAX || chain.contains(&link) {
+            let names: Vec<&str> = chain.iter().chain([&link]).map(|(_, name)| name.as_str()).collect();
+            return Err(extends.error(format!("has a cycle or is too deep: {}; remove one of them", names.join(" -> "))));
+        }
+        chain.push(link);
+        let base = source.services.get(&name).ok_or_else(|| {
+            extends.error(format!("names the service {name:?}, which is not in {}", self.place(&source.path)))
+        })?;
+        let mut base = self.budget.copy(base, extends.place)?;
+        self.extend(&mut base, &source, variables, chain)?;
+        let place = service.place.clone();
+        merge(&mut base, service.clone(), "");
+        *service = Node { place, ..base };
+        Ok(())
+    }
+
+    fn service_source(&mut self, path: String, variables: &Variables, named_at: &Place) -> Result<ServiceSource> {
+        let (folder, mut services) = (parent(&path), Map::new());
+        for mut document in self.documents(&path, &folder, variables, Some(named_at))? {
+            services.append(document.get_mut("services").and_then(Node::map_mut).unwrap_or(&mut Map::new()));
+        }
+        Ok(ServiceSource { path, folder, services })
+    }
+}
+
+/// Returns the file and the name of the service that `extends` names. The file can be empty.
+fn extended_service(extends: Field<'_>) -> Result<(String, String)> {
+    if extends.is_text() {
+        return Ok((String::new(), extends.text()?));
+    }
+    let fields = extends.fields()?;
+    let (file, name) = (fields.get("file").text()?, fields.get("service"));
+    fields.finish()?;
+    Ok((file, name.required_text()?))
+}
+
+/// Adds the entries of a section of an included project. A name may have only one definition.
+fn import(document: &mut Node, section: &str, added: Node) -> Result<()> {
+    for (name, field) in Field::new(section, &added).entries()? {
+        let own = document.get(section).and_then(|own| own.get(name));
+        let is_same = |own: &Node| added.get(name).is_some_and(|new| yaml::write(own, false) == yaml::write(new, false));
+        if let Some(own) = own.filter(|own| !is_same(own)) {
+            return Err(own.place.error(format!("{name:?} is also defined in {}; rename one of them", field.place)));
+        }
+    }
+    let mut wrapper = Node::from_pairs(&added.place, &[]);
+    wrapper.insert(section, added);
+    merge(document, wrapper, "");
+    Ok(())
+}
+
+/// Returns the name of a project for which the user has given none.
+fn default_name(document: &Node, folder: &str) -> String {
+    let from_folder = folder.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
+    let from_folder = from_folder.replace(|letter: char| !letter.is_ascii_alphanumeric() && !"-_".contains(letter), "");
+    let names = [document.text_of("name"), from_folder.trim_matches(['-', '_'])];
+    names.into_iter().find(|name| !name.is_empty()).unwrap_or("default").to_owned()
+}

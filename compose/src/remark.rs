@@ -1,0 +1,95 @@
+//! Errors and notices about Compose files, each with its file and line.
+
+use std::fmt;
+use std::sync::Arc;
+
+/// The result of a step that can refuse a file.
+pub(crate) type Result<T> = std::result::Result<T, ComposeError>;
+
+/// A line of a file.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Place {
+    /// The path of the file, relative to the working directory if the file is below it.
+    pub file: Arc<str>,
+    /// The number of the line, from 1. 0 means the whole file.
+    pub line: usize,
+}
+
+impl Place {
+    pub(crate) fn at_line(&self, line: usize) -> Self {
+        Self { file: Arc::clone(&self.file), line }
+    }
+
+    pub(crate) fn error(&self, message: impl Into<String>) -> ComposeError {
+        ComposeError { place: self.clone(), message: message.into() }
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.line == 0 { f.write_str(&self.file) } else { write!(f, "{}:{}", self.file, self.line) }
+    }
+}
+
+/// The reason why a Compose file is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("read {place}: {message}")]
+pub struct ComposeError {
+    /// The line that must change.
+    pub place: Place,
+    /// The problem, and how to solve it.
+    pub message: String,
+}
+
+/// A fact about a line that the user should know.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Remark {
+    /// The line.
+    pub place: Place,
+    /// The fact.
+    pub message: String,
+}
+
+impl fmt::Display for Remark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.place, self.message)
+    }
+}
+
+/// All remarks about a project.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Remarks {
+    /// Keys that have no effect in a swarm, or another effect than on a single machine.
+    pub notices: Vec<Remark>,
+    /// Files and variables that must exist before the stack can be deployed.
+    pub missing: Vec<Remark>,
+    /// Whether a variable in `missing` is one that `${NAME:?error}` requires.
+    pub lacks_variable: bool,
+}
+
+impl Remarks {
+    pub(crate) fn notice(&mut self, place: &Place, message: impl Into<String>) {
+        self.notices.push(Remark { place: place.clone(), message: message.into() });
+    }
+
+    pub(crate) fn miss(&mut self, place: &Place, message: impl Into<String>) {
+        self.missing.push(Remark { place: place.clone(), message: message.into() });
+    }
+
+    /// Sorts the remarks by line and removes repetitions, which aliases and `extends` cause.
+    pub(crate) fn tidy(&mut self) {
+        for remarks in [&mut self.notices, &mut self.missing] {
+            remarks.sort();
+            remarks.dedup();
+        }
+    }
+
+    /// Adds the remarks about the line of an error to its message. An unset variable is often the
+    /// real cause of an invalid value.
+    pub(crate) fn explain(&self, mut error: ComposeError) -> ComposeError {
+        if let Some(remark) = self.missing.iter().chain(&self.notices).find(|remark| remark.place == error.place) {
+            error.message = format!("{} ({})", error.message, remark.message);
+        }
+        error
+    }
+}

@@ -1,0 +1,98 @@
+//! Tests of the meaning of keys.
+
+use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL};
+use skep_proto::pb::object_spec::Content;
+use skep_proto::pb::service_spec::Mode;
+
+use super::*;
+
+#[test]
+fn names_and_labels_are_those_of_docker() {
+    let stack = stack(&(web("volumes: ['data:/data']\nlabels: [a=1]\ndeploy: {labels: {b: 2}}") + "volumes: {data: }"));
+    let (service, container) = (stack.service("web"), stack.container("web"));
+    assert_eq!(service.labels.keys().collect::<Vec<_>>(), ["b", IMAGE_LABEL, NAMESPACE_LABEL]);
+    assert_eq!(container.labels.keys().collect::<Vec<_>>(), ["a", NAMESPACE_LABEL]);
+    assert_eq!(container.mounts[0].source, "shop_data");
+    assert_eq!(container.mounts[0].volume.as_ref().unwrap().labels[NAMESPACE_LABEL], "shop");
+    let network = &stack.task("web").networks[0];
+    assert_eq!((network.network.as_str(), &network.aliases[..]), ("shop_default", &["web".to_owned()][..]));
+    assert_eq!([&stack.spec.objects[0].name, &stack.spec.objects[0].labels[NAMESPACE_LABEL]], ["shop_default", "shop"]);
+}
+
+#[test]
+fn keys_of_a_single_machine_are_mapped() {
+    let keys = "restart: on-failure:3\ncontainer_name: shop-web\nmem_limit: 1g\ncpu_quota: 50000\nscale: 2\ngpus: [{count: 2}]\n\
+                devices: ['/dev/a:r']\npid: host\nsecurity_opt: ['no-new-privileges:true']\nentrypoint: ''\n\
+                extra_hosts: {a: ['::1']}\ntmpfs: /run:size=1k,exec\nulimits: {nofile: 5}\npost_start: [{command: a b}]\n\
+                healthcheck: {test: 'true', interval: 1m}\nenvironment: {T: '{{.Other}}', S: '{{.Task.Slot}}'}";
+    let stack = stack(&(web(keys) + "  other: {image: o, links: ['web:www']}\n"));
+    let (task, container) = (stack.task("web"), stack.container("web"));
+    let restart = task.restart.as_ref().unwrap();
+    assert_eq!((restart.condition(), restart.max_attempts), (pb::RestartCondition::OnFailure, 3));
+    assert_eq!(task.networks[0].aliases, ["web", "shop-web", "www"]);
+    assert_eq!(task.limits, Some(pb::Resources { nano_cpus: 500_000_000, memory_bytes: 1 << 30, pids: 0 }));
+    assert_eq!(stack.service("web").mode, Some(Mode::Replicated(pb::Replicated { replicas: 2 })));
+    assert_eq!((task.generic_reservations[0].kind.as_str(), task.generic_reservations[0].count), ("gpu", 2));
+    let privileges = container.privileges.as_ref().unwrap();
+    assert!(privileges.host_pid && privileges.no_new_privileges);
+    assert_eq!([&privileges.devices[0].path, &privileges.devices[0].access], ["/dev/a", "r"]);
+    assert_eq!([&container.command, &container.hosts], [&[""], &["::1 a"]]);
+    let tmpfs = container.mounts[0].tmpfs.as_ref().unwrap();
+    assert_eq!((tmpfs.size_bytes, tmpfs.options.concat()), (1024, "exec".to_owned()));
+    assert_eq!((container.ulimits[0].soft, container.ulimits[0].hard), (5, 5));
+    assert_eq!(container.post_start[0].command, ["a", "b"]);
+    assert_eq!(container.health.as_ref().unwrap().test, ["CMD-SHELL", "true"]);
+    assert_eq!(container.env, ["S={{.Task.Slot}}", "T={{\"{{\"}}.Other}}"]);
+    assert_eq!(stack.notices(), [""; 0]);
+}
+
+#[test]
+fn ports_are_read_in_short_and_long_syntax() {
+    let stack = stack(&web("ports: [80, '22:22', '[::1]:53:53/udp', '[::]:22:22', '1-2:3-4', {target: 9, published: '10'}]"));
+    let shown = |port: &pb::PortConfig| format!("{} {} {} {}", port.bind_address, port.published, port.target, port.protocol);
+    let ports: Vec<String> = stack.service("web").ports.iter().map(shown).collect();
+    assert_eq!(ports, [" 0 80 1", " 22 22 1", "::1 53 53 2", " 1 3 1", " 2 4 1", " 10 9 1"]);
+}
+
+#[test]
+fn secrets_and_configs_come_from_files_variables_and_texts() {
+    let text = web("secrets: [a, {source: b, target: /b, mode: 0440}, {source: c, mode: '440'}]\nconfigs: [d]")
+        + "secrets:\n  a: {file: a.txt}\n  b: {environment: TAG, name: own}\n  c: {external: true}\n\
+           configs:\n  d: {content: v$TAG}\n";
+    let stack = try_stack(&[("compose.yaml", &text), ("a.txt", "x\r\n")]).unwrap();
+    let references: Vec<_> = stack.container("web").secrets.iter().map(|file| (&*file.name, &*file.target, file.mode)).collect();
+    assert_eq!(references, [("shop_a", "a", 0o444), ("own", "/b", 0o440), ("c", "c", 0o440)]);
+    let data = stack.spec.objects.iter().filter_map(|object| match &object.content {
+        Some(Content::Secret(file) | Content::Config(file)) => Some((object.name.as_str(), &file.data[..])),
+        _ => None,
+    });
+    assert_eq!(data.collect::<Vec<_>>(), [("shop_d", &b"v2"[..]), ("own", b"2"), ("shop_a", b"x\r\n")]);
+}
+
+#[test]
+fn keys_without_an_effect_cause_notices() {
+    let stack = stack(&(web("build: .\ndevelop: {}\nnetwork_mode: host\nports: [80]\nx-other: 1") + "networks: {unused: }"));
+    let keys: Vec<&str> = stack.remarks.notices.iter().filter_map(|notice| notice.message.split('"').nth(1)).collect();
+    assert_eq!(keys, ["build", "develop", "ports", "unused"]);
+    assert!(stack.service("web").ports.is_empty() && stack.spec.objects.is_empty());
+}
+
+#[test]
+fn service_whose_completion_is_awaited_is_not_restarted_after_success() {
+    let stack = stack(&(web("depends_on: {init: {condition: service_completed_successfully}}") + "  init: {image: i}\n"));
+    let condition = |key| stack.task(key).restart.as_ref().unwrap().condition();
+    assert_eq!([condition("init"), condition("web")], [pb::RestartCondition::OnFailure, pb::RestartCondition::Any]);
+    let dependency = &stack.spec.services[1].dependencies[0];
+    assert_eq!((dependency.service.as_str(), dependency.condition()), ("shop_init", pb::DependencyCondition::Completed));
+}
+
+#[test]
+fn extension_offers_schedules_and_placement_rules() {
+    let keys = "deploy: {mode: replicated-job}\nx-skep:\n  job: {schedule: '@daily', timezone: Asia/Tokyo}\n  \
+                placement: {anti_affinity: ['web:soft'], volume_move: after=1s}";
+    let stack = stack(&web(keys));
+    assert_eq!(stack.service("web").job.as_ref().unwrap().schedule.as_ref().unwrap().timezone_rule, "JST-9");
+    let placement = stack.task("web").placement.as_ref().unwrap();
+    assert_eq!(placement.affinities, [pb::Affinity { service: "shop_web".to_owned(), anti: true, soft: true }]);
+    assert_eq!(placement.volume_move_after_ms, Some(1_000));
+}

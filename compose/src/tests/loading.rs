@@ -1,0 +1,154 @@
+//! Tests of YAML, variables, merging, `extends`, `include` and profiles.
+
+use proptest::prelude::*;
+
+use super::*;
+
+#[test]
+fn variables_are_replaced_in_all_forms() {
+    let cases = [
+        ("$TAG.${TAG}", "2.2"),
+        ("$$TAG $ $1 5$", "$TAG $ $1 5$"),
+        ("${UNSET-a}${EMPTY-b}${TAG-c}", "a2"),
+        ("${UNSET:-a}${EMPTY:-b}${TAG:-c}", "ab2"),
+        ("${UNSET+a}${EMPTY+b}${TAG+c}", "bc"),
+        ("${UNSET:+a}${EMPTY:+b}${TAG:+c}", "c"),
+        ("${UNSET:-${OTHER:-x${TAG}}}y", "x2y"),
+        ("${TAG:?no}${EMPTY?no}", "2"),
+        ("${COMPOSE_PROJECT_NAME}", "shop"),
+    ];
+    for (text, wanted) in cases {
+        let stack = stack(&web(&format!("user: '{text}'")));
+        assert_eq!(stack.container("web").user, wanted, "{text}");
+        assert_eq!(stack.remarks, crate::Remarks::default(), "{text}");
+    }
+}
+
+#[test]
+fn missing_input_is_listed_and_the_rest_is_converted() {
+    let text = web("user: ${WHO:?name a user}\nenv_file: [a.env, {path: b.env, required: false}]\nsecrets: [key]\nhostname: $H");
+    let stack = stack(&format!("{text}secrets:\n  key: {{file: key.txt}}\n"));
+    let lines: Vec<usize> = stack.remarks.missing.iter().map(|remark| remark.place.line).collect();
+    assert_eq!(lines, [4, 5, 9]);
+    assert_eq!(stack.remarks.missing[0].message, "the variable WHO needs a value: name a user");
+    assert_eq!(stack.notices(), ["compose.yaml:7: the variable H is not set, so it is empty"]);
+}
+
+#[test]
+fn env_files_have_quotes_comments_and_lower_priority_than_the_service() {
+    let lines = "\u{feff}# note\r\nexport A=1 # note\r\nB='$A #'\nC=\"$A\\n\\$A\"\nD=\"two\nlines\"\nE=file\nTAG\nUNSET\n";
+    let text = web("env_file: [a.env, {path: raw.env, format: raw}]\nenvironment: [E=own, FROM_DOT, NOBODY]\nuser: $TAG");
+    let files = [("compose.yaml", &*text), ("a.env", lines), ("raw.env", "R='$A'"), (".env", "FROM_DOT=x\nTAG=1")];
+    let stack = try_stack(&files).unwrap();
+    let wanted = ["A=1", "B=$A #", "C=1\n$A", "D=two\nlines", "E=own", "FROM_DOT=x", "R='$A'", "TAG=2"];
+    assert_eq!(stack.container("web").env, wanted);
+    assert_eq!(stack.container("web").user, "2");
+}
+
+#[test]
+fn own_keys_and_earlier_anchors_win_over_merge_keys() {
+    let text = "x-a: &a {image: a, user: a}\nx-b: &b {image: b, user: b, hostname: b}\n\
+                services:\n  web:\n    user: own\n    <<: [*a, *b]\n";
+    let stack = stack(&format!("\u{feff}{}", text.replace('\n', "\r\n")));
+    let container = stack.container("web");
+    assert_eq!([&container.image, &container.user, &container.hostname], ["a", "own", "b"]);
+}
+
+#[test]
+fn later_file_is_merged_by_the_rules_of_each_key() {
+    let first = web(
+        "command: [a, b]\nenvironment: [A=1, B=1]\ndns: 1.1.1.1\nvolumes: ['/a:/data', '/b:/b']\nports: ['80:80']\n\
+         user: me\ncap_add: [CHOWN]",
+    );
+    let second = web(
+        "command: [c]\nenvironment: {B: 2, A: !reset null}\ndns: [8.8.8.8, 1.1.1.1]\nvolumes: ['/c:/data']\n\
+         ports: [{target: 80, published: 80, mode: host}, '81:81']\nuser: !reset\ncap_add: !override [KILL]",
+    );
+    let stack = try_stack(&[("compose.yaml", &first), ("compose.prod.yaml", &second)]).unwrap();
+    let container = stack.container("web");
+    assert_eq!(container.args, ["c"]);
+    assert_eq!(container.env, ["B=2"]);
+    assert_eq!(container.dns, ["1.1.1.1", "8.8.8.8"]);
+    assert_eq!(container.mounts.iter().map(|mount| &mount.source).collect::<Vec<_>>(), ["/c", "/b"]);
+    assert_eq!((container.user.as_str(), &container.cap_add[..]), ("", &["CAP_KILL".to_owned()][..]));
+    let ports: Vec<_> = stack.service("web").ports.iter().map(|port| (port.target, port.mode())).collect();
+    assert_eq!(ports, [(80, pb::PublishMode::Host), (81, pb::PublishMode::Ingress)]);
+}
+
+#[test]
+fn extended_and_included_files_use_their_own_folders() {
+    let main = "include: [db/db.yaml]\nservices:\n  web:\n    extends: {file: lib/base.yaml, service: b}\n    user: me\n";
+    let base = "services:\n  a: {image: a, user: a, volumes: ['./x:/x']}\n  b: {extends: a, hostname: b}\n";
+    let db = "services:\n  db: {image: 'db:$V', volumes: ['../y:/y', '~/z:/z']}\n";
+    let files = [("compose.yaml", main), ("lib/base.yaml", base), ("db/db.yaml", db), ("db/.env", "V=7")];
+    let stack = try_stack(&files).unwrap();
+    let (web, db) = (stack.container("web"), stack.container("db"));
+    assert_eq!([&web.image, &web.user, &web.hostname, &web.mounts[0].source], ["a", "me", "b", "/app/lib/x"]);
+    assert_eq!([&db.image, &db.mounts[0].source, &db.mounts[1].source], ["db:7", "/app/y", "/home/me/z"]);
+    assert_eq!(stack.spec.services.len(), 2);
+}
+
+#[test]
+fn service_with_a_profile_needs_that_profile() {
+    let text = web("depends_on: {tool: {required: false}}") + "  tool: {image: t, profiles: [debug]}\n";
+    let files = [("compose.yaml", &*text)];
+    let count = |profile: &str| {
+        let options = LoadOptions { profiles: vec![profile.to_owned()], ..options(&files) };
+        load(&options, &Files(&files)).unwrap().stack(&Files(&files)).unwrap().spec.services.len()
+    };
+    assert_eq!(["other", "debug", "*"].map(count), [1, 2, 2]);
+    assert_eq!(stack(&text).notices(), ["compose.yaml:5: the service tool is left out; --profile debug adds it"]);
+}
+
+#[test]
+fn printed_project_describes_the_same_stack() {
+    let text = web(
+        "command: echo $$HOME \"a b\"\nports: ['127.0.0.1:80:80/udp']\nenvironment: {A: 'no', B: 007, C: '', D: \"a\\nb\"}\n\
+         volumes: ['./x:/x:ro']\nsecrets: [{source: key, mode: 0440}]\nentrypoint: []",
+    ) + "secrets:\n  key: {environment: TAG}\n";
+    let printed = project(&[("compose.yaml", &text)]).unwrap().to_yaml();
+    assert_eq!(stack(&printed).spec, stack(&text).spec, "{printed}");
+    assert!(printed.contains("      A: \"no\"\n      B: 007\n"), "{printed}");
+}
+
+#[test]
+fn variables_can_stay_in_the_printed_project() {
+    let text = web("ports: ['${PORT:-80}:80']");
+    let files = [("compose.yaml", &*text)];
+    let options = LoadOptions { keeps_variables: true, ..options(&files) };
+    assert!(load(&options, &Files(&files)).unwrap().to_yaml().contains("- \"${PORT:-80}:80\""));
+}
+
+#[test]
+fn small_files_cannot_exhaust_the_memory_or_the_stack() {
+    let levels = (1..12).map(|level| format!("x-{level}: &a{level} [{}]\n", format!("*a{},", level - 1).repeat(9)));
+    let aliases = format!("x-0: &a0 {}\n{}", "x".repeat(10_000), levels.collect::<String>());
+    let chain = (1..100).map(|level| format!("x-{level}: &a{level} [*a{}]\n", level - 1));
+    let chain = format!("x-0: &a0 x\n{}", chain.collect::<String>());
+    let doubling = format!("A=x\n{}", "A=$A$A\n".repeat(64));
+    let nested = web(&format!("user: '{}{}'", "${A:-".repeat(1_000), "}".repeat(1_000)));
+    let cases = [
+        (&*aliases, "", "more than 64 MiB"),
+        (&*chain, "", "more than 48 levels"),
+        (&*"- ".repeat(1_000), "", "more than 48 levels"),
+        ("services: {}", &*doubling, "more than 64 MiB"),
+        (&*nested, "", "has no \"}\""),
+    ];
+    for (text, variables, wanted) in cases {
+        let error = project(&[("compose.yaml", text), (".env", variables)]).unwrap_err().to_string();
+        assert!(error.contains(wanted), "{error}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn arbitrary_values_cause_no_panic(
+        key in "(ports|volumes|devices|tmpfs|command|extra_hosts|env_file|extends|depends_on|links|mem_limit|ulimits|gpus)",
+        value in "[-a-c0-9:/.$ {}\\[\\],'\"=~&*!é\n]{0,24}",
+    ) {
+        for text in [web(&format!("{key}: {value}")), web(&format!("{key}:\n  - {value}"))] {
+            drop(try_stack(&[("compose.yaml", &text)]));
+            drop(try_stack(&[("compose.yaml", &text), (".env", &format!("a={value}"))]));
+        }
+    }
+}

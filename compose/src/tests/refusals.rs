@@ -1,0 +1,67 @@
+//! Tests that wrong files are refused with the line and a way out.
+
+use super::*;
+
+fn refusal(files: &[(&str, &str)]) -> String {
+    try_stack(files).unwrap_err().to_string()
+}
+
+#[test]
+fn wrong_key_of_a_service_is_refused_with_its_line() {
+    let cases = [
+        ("enviroment: {}", 4, "\"web\" has no key \"enviroment\"; write \"environment\""),
+        ("deploy:\n  replica: 2", 5, "\"deploy\" has no key \"replica\"; write \"replicas\""),
+        ("deploy:\n  replicas: two", 5, "\"replicas\" must be a whole number"),
+        ("deploy: {mode: global, replicas: 2}", 4, "contradicts the global mode"),
+        ("deploy:\n  placement:\n    constraints:\n      - node.role==boss", 7, "no node can satisfy"),
+        ("deploy: {x-skep: {}}", 4, "move it directly below the name of a service"),
+        ("x-skep:\n  job: {schedule: '0 0 30 2 *'}", 5, "never"),
+        ("x-skep: {min_availble: 1}", 4, "write \"min_available\""),
+        ("ports: 80", 4, "must be a list"),
+        ("ports:\n  - 80\n  - 99999:80", 6, "must be a port up to 65535"),
+        ("ports: ['1-2:1-3']", 4, "different lengths"),
+        ("ports: ['1-65535']", 4, "more than 1024 ports"),
+        ("volumes: ['data:/data']", 4, "the volume \"data\" is not declared"),
+        ("volumes: ['$DATA:/data']", 4, "(the variable DATA is not set, so it is empty)"),
+        ("networks: [back]", 4, "add it to the top-level \"networks\""),
+        ("network_mode: service:vpn", 4, "cannot name another container"),
+        ("depends_on: [wep]", 4, "the stack has no service \"wep\"; write \"web\""),
+        ("healthcheck: {interval: 30}", 4, "must be a duration"),
+        ("pre_start: [{command: x}]", 4, "replicated-job"),
+        ("provider: {type: x}", 4, "is not possible in a stack"),
+        ("image: other", 4, "the key \"image\" is already in line 3"),
+        ("user: ${A:x}", 4, "is not a variable"),
+        ("user: !secret x", 4, "the tag !secret is unknown"),
+        ("user: a: b", 4, "this is not valid YAML"),
+    ];
+    for (keys, line, wanted) in cases {
+        let error = refusal(&[("compose.yaml", &web(keys))]);
+        assert!(error.starts_with(&format!("read compose.yaml:{line}: ")) && error.contains(wanted), "{keys}: {error}");
+    }
+}
+
+#[test]
+fn cycles_are_refused_with_their_members() {
+    let waiting = "services:\n  a: {image: a, depends_on: [b]}\n  b: {image: b, links: [a]}\n";
+    assert!(refusal(&[("compose.yaml", waiting)]).contains(":2: \"depends_on\" has a cycle: a -> b -> a"));
+    let extending = "services:\n  a: {extends: b}\n  b: {extends: a}\n";
+    assert!(refusal(&[("compose.yaml", extending)]).contains(":3: \"extends\" has a cycle or is too deep: a -> b -> a"));
+    let error = refusal(&[("compose.yaml", "include: [b.yaml]"), ("b.yaml", "include: [compose.yaml]")]);
+    assert!(error.contains("b.yaml:1: \"include\" has a cycle or is too deep: compose.yaml -> b.yaml -> compose"), "{error}");
+}
+
+#[test]
+fn error_names_the_file_from_which_the_value_came() {
+    let base = "services:\n  base:\n    image: a\n    tty: maybe\n";
+    let files = [("compose.yaml", &*web("extends: {file: base.yaml, service: base}")), ("base.yaml", base)];
+    assert_eq!(refusal(&files), "read base.yaml:4: \"tty\" must be true or false, not \"maybe\"");
+    let files = [("compose.yaml", &*(web("") + "include: [b.yaml]")), ("b.yaml", &*web("user: x"))];
+    assert_eq!(refusal(&files), "read compose.yaml:2: \"web\" is also defined in b.yaml:2; rename one of them");
+}
+
+#[test]
+fn secret_that_is_too_large_is_refused() {
+    let text = web("secrets: [key]") + "secrets:\n  key:\n    file: key\n";
+    let error = refusal(&[("compose.yaml", &text), ("key", &"x".repeat(512_000))]);
+    assert!(error.starts_with("read compose.yaml:7: \"file\" has 512000 bytes"), "{error}");
+}

@@ -1,0 +1,145 @@
+//! The nodes of a YAML document, and the limit for their memory.
+
+use std::collections::BTreeMap;
+
+use crate::remark::{Place, Result};
+
+/// Maximum memory for the trees of one project in bytes. Large real files need one megabyte. Above
+/// the limit, the project is refused.
+const PROJECT_BYTES_MAX: usize = 64 << 20;
+
+/// The entries of a mapping.
+pub(crate) type Map = BTreeMap<String, Node>;
+
+/// A value with its place. The place of a mapping's value is the line of its key.
+#[derive(Clone, Debug)]
+pub(crate) struct Node {
+    pub(crate) place: Place,
+    pub(crate) value: Value,
+    pub(crate) tag: MergeTag,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Value {
+    Null,
+    /// A scalar. `is_plain`: it has no quotes, so other programs may read it as a number.
+    Text { text: String, is_plain: bool },
+    List(Vec<Node>),
+    Map(Map),
+}
+
+/// Decides how a node is merged with the node of an earlier file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MergeTag {
+    Merge,
+    /// `!reset`: the key is removed.
+    Reset,
+    /// `!override`: the earlier value is replaced.
+    Override,
+}
+
+impl Node {
+    pub(crate) fn new(place: &Place, value: Value) -> Self {
+        Self { place: place.clone(), value, tag: MergeTag::Merge }
+    }
+
+    pub(crate) fn from_text(place: &Place, text: impl Into<String>) -> Self {
+        Self::new(place, Value::Text { text: text.into(), is_plain: false })
+    }
+
+    /// Returns a mapping of texts. Empty texts are left out.
+    pub(crate) fn from_pairs(place: &Place, pairs: &[(&str, &str)]) -> Self {
+        let given = pairs.iter().filter(|(_, text)| !text.is_empty());
+        Self::new(place, Value::Map(given.map(|(key, text)| ((*key).to_owned(), Self::from_text(place, *text))).collect()))
+    }
+
+    pub(crate) fn text(&self) -> Option<&str> {
+        if let Value::Text { text, .. } = &self.value { Some(text) } else { None }
+    }
+
+    pub(crate) fn map(&self) -> Option<&Map> {
+        if let Value::Map(map) = &self.value { Some(map) } else { None }
+    }
+
+    pub(crate) fn map_mut(&mut self) -> Option<&mut Map> {
+        if let Value::Map(map) = &mut self.value { Some(map) } else { None }
+    }
+
+    pub(crate) fn get(&self, key: &str) -> Option<&Self> {
+        self.map()?.get(key)
+    }
+
+    pub(crate) fn get_mut(&mut self, key: &str) -> Option<&mut Self> {
+        self.map_mut()?.get_mut(key)
+    }
+
+    pub(crate) fn remove(&mut self, key: &str) -> Option<Self> {
+        self.map_mut()?.remove(key)
+    }
+
+    /// Returns the text of a key, or an empty text.
+    pub(crate) fn text_of(&self, key: &str) -> &str {
+        self.get(key).and_then(Self::text).unwrap_or_default()
+    }
+
+    /// Sets a key of a mapping. Does nothing if the node is not a mapping.
+    pub(crate) fn insert(&mut self, key: &str, node: Self) {
+        if let Some(map) = self.map_mut() {
+            map.insert(key.to_owned(), node);
+        }
+    }
+
+    /// Returns the items of a list, or the values of a mapping.
+    pub(crate) fn children_mut(&mut self) -> Vec<&mut Self> {
+        match &mut self.value {
+            Value::List(items) => items.iter_mut().collect(),
+            Value::Map(map) => map.values_mut().collect(),
+            Value::Null | Value::Text { .. } => Vec::new(),
+        }
+    }
+
+    /// Returns the approximate memory of the tree in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        size_of::<Self>()
+            + match &self.value {
+                Value::Null => 0,
+                Value::Text { text, .. } => text.len(),
+                Value::List(items) => items.iter().map(Self::bytes).sum(),
+                Value::Map(map) => map.iter().map(|(key, node)| key.len() + node.bytes()).sum(),
+            }
+    }
+
+    /// Returns the number of levels of the tree.
+    pub(super) fn depth(&self) -> usize {
+        let below = match &self.value {
+            Value::List(items) => items.iter().map(Self::depth).max(),
+            Value::Map(map) => map.values().map(Self::depth).max(),
+            Value::Null | Value::Text { .. } => None,
+        };
+        1 + below.unwrap_or(0)
+    }
+}
+
+/// Counts the memory that a project has used.
+#[derive(Debug, Default)]
+pub(crate) struct Budget {
+    used: usize,
+}
+
+impl Budget {
+    /// Counts more bytes. Fails if the project becomes too large.
+    pub(crate) fn spend(&mut self, bytes: usize, place: &Place) -> Result<()> {
+        self.used = self.used.saturating_add(bytes);
+        if self.used > PROJECT_BYTES_MAX {
+            let max = PROJECT_BYTES_MAX >> 20;
+            return Err(place.error(format!("the files grow to more than {max} MiB; use fewer aliases and variables")));
+        }
+        Ok(())
+    }
+
+    /// Returns a copy of a tree, and counts its memory.
+    pub(crate) fn copy(&mut self, node: &Node, place: &Place) -> Result<Node> {
+        self.spend(node.bytes(), place)?;
+        Ok(node.clone())
+    }
+}

@@ -1,0 +1,181 @@
+//! Stacks: groups of services, networks, secrets and configs that are deployed together.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+
+use super::id::ServiceId;
+use crate::pb;
+
+/// The label that contains the name of the stack to which something belongs. *Source:* Docker.
+pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
+
+/// The label of a service that contains its image as the file has named it. *Source:* Docker.
+pub const IMAGE_LABEL: &str = "com.docker.stack.image";
+
+/// Maximum number of revisions in the history of a stack. Older ones are dropped.
+pub const REVISIONS_MAX: usize = 10;
+
+/// Maximum size of the history of a stack in bytes. Older revisions are dropped, but the newest
+/// completed one stays, because a rollback needs it.
+pub const HISTORY_BYTES_MAX: usize = 2 << 20;
+
+/// Returns the name of the stack that the labels name.
+#[must_use]
+pub fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
+    labels.get(NAMESPACE_LABEL).map(String::as_str)
+}
+
+/// The history of a stack, and the state of its newest deploy. The specs in the history stay
+/// encoded, because only a rollback reads them.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct StackContent {
+    /// The revisions, oldest first.
+    pub revisions: Vec<pb::StackRevision>,
+    /// The remaining work for the newest revision.
+    pub rollout: pb::StackRollout,
+}
+
+// The messages contain no floating-point numbers.
+impl Eq for StackContent {}
+
+impl StackContent {
+    /// Returns the approximate size in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.revisions.iter().map(Message::encoded_len).sum::<usize>() + self.rollout.encoded_len()
+    }
+
+    /// Returns the state of the newest revision.
+    #[must_use]
+    pub fn state(&self) -> Option<pb::StackState> {
+        self.revisions.last().map(pb::StackRevision::state)
+    }
+
+    /// Returns the newest completed revision before the current one.
+    #[must_use]
+    pub fn rollback_target(&self) -> Option<&pb::StackRevision> {
+        self.revisions.iter().rev().skip(1).find(|revision| revision.state() == pb::StackState::Completed)
+    }
+
+    /// Returns the dependencies of a service that still waits for them.
+    #[must_use]
+    pub fn dependencies_of(&self, service: ServiceId) -> Option<&[pb::Dependency]> {
+        let id = service.to_bytes();
+        self.rollout.waiting.iter().find(|waiting| waiting.id == id).map(|waiting| &waiting.dependencies[..])
+    }
+
+    /// Drops the oldest revisions until the history is within its limits.
+    pub fn trim(&mut self) {
+        let needed = [self.revisions.last(), self.rollback_target()].map(|revision| revision.map(|kept| kept.number));
+        while self.revisions.len() > REVISIONS_MAX || self.bytes() > HISTORY_BYTES_MAX {
+            let oldest = self.revisions.iter().position(|revision| !needed.contains(&Some(revision.number)));
+            let Some(oldest) = oldest else { return };
+            self.revisions.remove(oldest);
+        }
+    }
+
+    /// Returns the content for a client: without the specs of the revisions.
+    #[must_use]
+    pub fn without_snapshots(&self) -> pb::StackContent {
+        let mut content = pb::StackContent::from(self);
+        content.revisions.iter_mut().for_each(|revision| revision.snapshot.clear());
+        content
+    }
+}
+
+impl From<pb::StackContent> for StackContent {
+    fn from(content: pb::StackContent) -> Self {
+        Self { revisions: content.revisions, rollout: content.rollout.unwrap_or_default() }
+    }
+}
+
+impl From<&StackContent> for pb::StackContent {
+    fn from(content: &StackContent) -> Self {
+        Self { revisions: content.revisions.clone(), rollout: Some(content.rollout.clone()) }
+    }
+}
+
+impl pb::StackRevision {
+    /// Returns the state of the revision.
+    #[must_use]
+    pub fn state(&self) -> pb::StackState {
+        self.outcome.as_ref().map(pb::StackOutcome::state).unwrap_or_default()
+    }
+
+    /// Returns the reason why the revision has failed, or an empty text.
+    #[must_use]
+    pub fn message(&self) -> &str {
+        self.outcome.as_ref().map_or("", |outcome| &outcome.message)
+    }
+}
+
+impl pb::StackService {
+    /// Returns the name of the service.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.spec.as_ref().map_or("", |spec| &spec.name)
+    }
+}
+
+/// Returns the positions of services that wait for each other, if there are such services. The last
+/// position repeats the first one.
+#[must_use]
+pub fn find_cycle(services: &[pb::StackService]) -> Option<Vec<usize>> {
+    let positions: BTreeMap<&str, usize> = services.iter().map(pb::StackService::name).zip(0..).collect();
+    let mut is_acyclic = vec![false; services.len()];
+    for start in 0..services.len() {
+        let mut path = vec![start];
+        while let Some(&last) = path.last() {
+            let mut next = services[last].dependencies.iter().filter_map(|other| positions.get(other.service.as_str()));
+            let Some(&next) = next.find(|next| !is_acyclic[**next]) else {
+                is_acyclic[last] = true;
+                path.pop();
+                continue;
+            };
+            let earlier = path.iter().position(|position| *position == next);
+            path.push(next);
+            if let Some(earlier) = earlier {
+                return Some(path.split_off(earlier));
+            }
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn services(dependencies: &[&[usize]]) -> Vec<pb::StackService> {
+        let dependency = |other: &usize| pb::Dependency { service: other.to_string(), ..Default::default() };
+        let service = |(own, others): (usize, &&[usize])| pb::StackService {
+            spec: Some(pb::ServiceSpec { name: own.to_string(), ..Default::default() }),
+            dependencies: others.iter().map(dependency).collect(),
+        };
+        dependencies.iter().enumerate().map(service).collect()
+    }
+
+    #[test]
+    fn only_a_real_cycle_of_dependencies_is_found() {
+        assert_eq!(find_cycle(&services(&[&[1, 2], &[3], &[3], &[]])), None);
+        assert_eq!(find_cycle(&services(&[&[0]])), Some(vec![0, 0]));
+        assert_eq!(find_cycle(&services(&[&[1], &[3, 2], &[1], &[]])), Some(vec![1, 2, 1]));
+    }
+
+    #[test]
+    fn full_history_keeps_the_revision_that_a_rollback_needs() {
+        let revision = |number| {
+            let state = if number <= 2 { pb::StackState::Completed } else { pb::StackState::Replaced };
+            let outcome = Some(pb::StackOutcome { state: state.into(), message: String::new() });
+            pb::StackRevision { number, outcome, ..Default::default() }
+        };
+        let mut stack = StackContent { revisions: (1..=14).map(revision).collect(), ..Default::default() };
+        let numbers = |stack: &StackContent| stack.revisions.iter().map(|kept| kept.number).collect::<Vec<_>>();
+        stack.trim();
+        assert_eq!(numbers(&stack), [2, 6, 7, 8, 9, 10, 11, 12, 13, 14]);
+        stack.revisions[9].snapshot = vec![0; HISTORY_BYTES_MAX].into();
+        stack.trim();
+        assert_eq!(numbers(&stack), [2, 14]);
+    }
+}
