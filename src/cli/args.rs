@@ -20,6 +20,7 @@ use super::login::{self, LoginFlags, LogoutFlags};
 use super::node::{self, NodeCommand};
 use super::object::{self, ObjectCommand};
 use super::service::{self, ServiceCommand};
+use super::stack::{self, StackCommand};
 use super::swarm::{self, SwarmCommand};
 use super::system::{self, EventFlags, SystemCommand};
 use super::version::{self, VersionFlags};
@@ -60,6 +61,9 @@ enum Command {
     Logout(LogoutFlags),
     /// Show the versions of the client and the daemon
     Version(VersionFlags),
+    /// Manage stacks: groups of services from Compose files
+    #[command(subcommand)]
+    Stack(StackCommand),
     #[command(flatten)]
     Docker(DockerCommand),
     #[command(flatten)]
@@ -153,6 +157,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Complete(flags) => block_on(completion::complete(&flags)),
         Command::Logout(flags) => login::logout(&flags),
         Command::Version(flags) => block_on(version::run(&host, &flags)),
+        Command::Stack(command) => block_on(stack::run(&host, command)),
         Command::Docker(command) => block_on(call_docker(&docker_client(&host)?, command)),
         Command::Client(command) => block_on(call(&host, command)),
     }
@@ -272,6 +277,8 @@ mod tests {
             "service create --host db:10.0.0.1 x",
             "service scale a=1 b=2",
             "service update --force web",
+            "stack up -c a.yml,b.yml -c - --prune --detach=false --with-registry-auth --resolve-image changed s",
+            "stack down a b",
             "config create -l a=b --template-driver golang site.conf -",
             "secret create db-password",
             "config list -f name=site",

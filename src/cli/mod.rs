@@ -3,7 +3,7 @@
 //!
 //! Each of these files and folders contains a group of commands: [`service`], [`node`], [`swarm`],
 //! [`object`] (for configs and secrets), [`image`], [`container`], [`volume`], [`system`],
-//! [`prune`], [`login`], [`info`], [`version`], [`inspect`], [`backup`], [`completion`]. A command
+//! [`stack`], [`prune`], [`login`], [`info`], [`version`], [`inspect`], [`backup`], [`completion`]. A command
 //! converts its flags to a request and calls the daemon: through [`connect`] for the cluster, and
 //! through [`docker`] for the containers and volumes of this machine. Then it passes plain values
 //! to [`mod@format`], which creates the output. Each command returns an [`Exit`], which becomes the
@@ -47,6 +47,7 @@ pub(crate) mod output;
 pub(crate) mod prune;
 pub(crate) mod secret;
 pub(crate) mod service;
+pub(crate) mod stack;
 pub(crate) mod swarm;
 pub(crate) mod system;
 pub(crate) mod version;

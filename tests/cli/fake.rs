@@ -224,6 +224,7 @@ impl Control for FakeService {
     type ListObjectsStream = BoxedStream<pb::ObjectReply>;
     type WatchObjectsStream = BoxedStream<pb::ObjectChange>;
     type GetBackupStream = BoxedStream<pb::BackupPart>;
+    type WatchStackStream = BoxedStream<pb::StackProgress>;
 
     async fn create_service(
         &self,
@@ -424,6 +425,26 @@ impl Control for FakeService {
         let found = self.find_object(request.get_ref())?;
         self.state().objects.retain(|object| *object != found);
         Ok(Response::new(pb::Empty {}))
+    }
+
+    async fn get_stack_plan(&self, _: Request<pb::DeployStackRequest>) -> Result<Response<pb::StackPlan>, Status> {
+        not_implemented()
+    }
+
+    async fn deploy_stack(&self, _: Request<pb::DeployStackRequest>) -> Result<Response<pb::StackPlan>, Status> {
+        not_implemented()
+    }
+
+    async fn rollback_stack(&self, _: Request<pb::RollbackStackRequest>) -> Result<Response<pb::StackPlan>, Status> {
+        not_implemented()
+    }
+
+    async fn remove_stack(&self, _: Request<pb::RefRequest>) -> Result<Response<pb::Empty>, Status> {
+        not_implemented()
+    }
+
+    async fn watch_stack(&self, _: Request<pb::RefRequest>) -> Result<Response<Self::WatchStackStream>, Status> {
+        not_implemented()
     }
 
     async fn get_backup(&self, _: Request<pb::Empty>) -> Result<Response<Self::GetBackupStream>, Status> {

@@ -22,6 +22,7 @@ mod refusals;
 mod registry;
 mod returning_managers;
 mod services;
+mod stacks;
 mod survival;
 mod tasks;
 mod tokens;

@@ -70,7 +70,8 @@ impl Converter<'_> {
         if !build.is_set() {
             // A misspelled "image" is more helpful to know than a missing one.
             let keys = service.own.entries()?;
-            let similar = keys.iter().find(|(key, _)| *key != "image" && super::text::similar(key, &["image"]).is_some());
+            let similar =
+                keys.iter().find(|(key, _)| *key != "image" && super::text::similar(key, &["image"]).is_some());
             return Err(match similar {
                 Some((_, field)) => field.error("is not a key of a service; write \"image\""),
                 None => service.own.error("has no image; add \"image: NAME\""),

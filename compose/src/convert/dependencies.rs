@@ -13,7 +13,8 @@ use crate::remark::Result;
 
 impl Converter<'_> {
     pub(super) fn dependencies(&mut self, service: &Fields<'_>) -> Result<Vec<pb::Dependency>> {
-        let conditions = [("service_started", Started), ("service_healthy", Healthy), ("service_completed_successfully", Completed)];
+        let conditions =
+            [("service_started", Started), ("service_healthy", Healthy), ("service_completed_successfully", Completed)];
         let mut all = Vec::new();
         for (key, field) in service.get("depends_on").entries()? {
             let fields = field.fields()?;
@@ -39,7 +40,11 @@ impl Converter<'_> {
 
     /// Lets each service end whose completion another service waits for. By default, a swarm would
     /// restart it forever.
-    pub(super) fn end_awaited_services(&mut self, fields: &[Fields<'_>], services: &mut [pb::StackService]) -> Result<()> {
+    pub(super) fn end_awaited_services(
+        &mut self,
+        fields: &[Fields<'_>],
+        services: &mut [pb::StackService],
+    ) -> Result<()> {
         let dependencies = services.iter().flat_map(|service| &service.dependencies);
         let awaited: BTreeSet<String> =
             dependencies.filter(|other| other.condition() == Completed).map(|other| other.service.clone()).collect();
@@ -49,7 +54,8 @@ impl Converter<'_> {
             if awaited.contains(&spec.name) && !is_job && restart.condition() == pb::RestartCondition::Any {
                 restart.set_condition(pb::RestartCondition::OnFailure);
                 let chosen = fields.get("deploy").fields()?.get("restart_policy").or(fields.get("restart"));
-                let message = "the service restarts only after a failure, because another service waits for its completion";
+                let message =
+                    "the service restarts only after a failure, because another service waits for its completion";
                 if chosen.is_set() {
                     self.remarks.notice(chosen.place, message);
                 }

@@ -113,7 +113,10 @@ fn placement(field: Field<'_>, platform: Field<'_>) -> Result<pb::Placement> {
         constraints: constraints(fields.get("constraints"))?,
         spread: fields.get("preferences").items()?.into_iter().map(spread).collect::<Result<_>>()?,
         max_replicas_per_node: fields.get("max_replicas_per_node").number()?.unwrap_or(0),
-        platforms: platform.map(|Platform { os, architecture }| pb::Platform { os, architecture }).into_iter().collect(),
+        platforms: platform
+            .map(|Platform { os, architecture }| pb::Platform { os, architecture })
+            .into_iter()
+            .collect(),
         ..Default::default()
     };
     fields.finish()?;

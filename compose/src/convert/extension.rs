@@ -1,6 +1,9 @@
 //! Converts `x-skep`, which holds the settings of a service that only Skep has. Other programs
 //! ignore this key, so the file stays valid for them.
 
+use skep_proto::model::Cron;
+use skep_proto::model::autoscale::{QUIET_DEFAULT, parse_millis};
+use skep_proto::model::moment::millis;
 use skep_proto::pb;
 
 use super::container::unless_default;
@@ -22,10 +25,40 @@ pub(super) fn apply(
             None => pb::MinAvailable { tasks: text.parse().ok()?, percent: 0 },
         })
     })?;
-    task.stop_after_ms = fields.get("stop_after_disconnect").duration_ms()?.unwrap_or(0);
+    let stop_after = fields.get("on_disconnect").parsed("keep, or a time as in stop-after=30s", |text| match text {
+        "keep" => Some(0),
+        _ => text::duration_ms(text.strip_prefix("stop-after=")?).filter(|ms| *ms > 0),
+    });
+    task.stop_after_ms = stop_after?.unwrap_or(0);
+    task.restart.get_or_insert_default().max_delay_ms = fields.get("restart_max_delay").duration_ms()?.unwrap_or(0);
+    spec.update.get_or_insert_default().deadline_ms = fields.get("update_deadline").duration_ms()?.unwrap_or(0);
+    spec.autoscale = autoscale(fields.get("autoscale"))?;
     spec.job = job(converter, fields.get("job"))?;
     placement(converter, &fields.get("placement").fields()?, task.placement.get_or_insert_default())?;
     fields.finish()
+}
+
+fn autoscale(field: Field<'_>) -> Result<Option<pb::Autoscale>> {
+    if !field.is_set() {
+        return Ok(None);
+    }
+    let fields = field.fields()?;
+    let percent = |key| fields.get(key).parsed("a percentage such as 70%", |text| text.strip_suffix('%')?.parse().ok());
+    let metric = |text: &str| {
+        let (place, target) = text.rsplit_once('=')?;
+        let (port, path) = place.split_at(place.find('/')?);
+        Some(pb::MetricTarget { port: port.parse().ok()?, path: path.to_owned(), target_millis: parse_millis(target)? })
+    };
+    let settings = pb::Autoscale {
+        min_replicas: fields.get("min").number()?.unwrap_or(1),
+        max_replicas: fields.get("max").number()?.unwrap_or(0),
+        cpu_percent: percent("cpu")?.unwrap_or(0),
+        memory_percent: percent("memory")?.unwrap_or(0),
+        metric: fields.get("metric").parsed("PORT/PATH=TARGET, as in 8080/queue=30", metric)?,
+        quiet_ms: fields.get("quiet_period").duration_ms()?.unwrap_or(millis(QUIET_DEFAULT)),
+    };
+    fields.finish()?;
+    if settings.max_replicas == 0 { Err(field.error("needs \"max\"")) } else { Ok(Some(settings)) }
 }
 
 fn job(converter: &Converter<'_>, field: Field<'_>) -> Result<Option<pb::JobSettings>> {
@@ -50,7 +83,7 @@ fn schedule(converter: &Converter<'_>, job: &Fields<'_>) -> Result<Option<pb::Sc
         let other = zone.or(missed);
         return if other.is_set() { Err(other.error("needs \"schedule\"")) } else { Ok(None) };
     }
-    cron.model::<skep_proto::model::Cron>()?;
+    cron.model::<Cron>()?;
     let timezone = zone.text()?;
     let rule = zone.is_set().then(|| converter.machine.time_zone_rule(&timezone)).transpose();
     Ok(Some(pb::Schedule {

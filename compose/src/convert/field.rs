@@ -166,8 +166,13 @@ impl<'a> Field<'a> {
 
     pub(crate) fn choice<T: Copy>(self, choices: &[(&str, T)]) -> Result<Option<T>> {
         let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
-        let find = |text: &str| choices.iter().find(|(word, _)| word.eq_ignore_ascii_case(text)).map(|(_, value)| *value);
-        self.parsed(&words.join(" or "), find)
+        let find =
+            |text: &str| choices.iter().find(|(word, _)| word.eq_ignore_ascii_case(text)).map(|(_, value)| *value);
+        let form = match words.split_last() {
+            Some((last, others)) if !others.is_empty() => format!("{} or {last}", others.join(", ")),
+            _ => words.concat(),
+        };
+        self.parsed(&form, find)
     }
 
     pub(crate) fn optional_flag(self) -> Result<Option<bool>> {

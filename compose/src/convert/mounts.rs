@@ -56,7 +56,8 @@ impl Converter<'_> {
             Bind => self.bind(&settings, item, &mut mount)?,
             Tmpfs => {
                 let (size_bytes, mode) = (settings.get("size").bytes()?.unwrap_or(0), settings.get("mode").mode()?);
-                mount.tmpfs = unless_default(pb::TmpfsOptions { size_bytes, mode: mode.unwrap_or(0), options: Vec::new() });
+                mount.tmpfs =
+                    unless_default(pb::TmpfsOptions { size_bytes, mode: mode.unwrap_or(0), options: Vec::new() });
             }
             Image => mount.subpath = settings.get("subpath").text()?,
             _ => self.volume(&settings, item, &mut mount)?,
@@ -67,8 +68,13 @@ impl Converter<'_> {
 
     fn bind(&mut self, settings: &Fields<'_>, item: Field<'_>, mount: &mut pb::Mount) -> Result<()> {
         let folder = self.project.folder.trim_end_matches('/');
-        if !folder.is_empty() && mount.source.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) {
-            let message = format!("each task mounts {} of its own node; only configs and secrets are sent to the nodes", mount.source);
+        if !folder.is_empty()
+            && mount.source.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        {
+            let message = format!(
+                "each task mounts {} of its own node; only configs and secrets are sent to the nodes",
+                mount.source
+            );
             self.remarks.notice(item.place, message);
         }
         let recursion = ["enabled", "disabled", "writable", "readonly"].map(|word| (word, word));

@@ -37,7 +37,8 @@ impl Converter<'_> {
         let mut attachments = Vec::new();
         for (key, field) in if entries.is_empty() { vec![("default", networks)] } else { entries } {
             let fields = field.fields()?;
-            let mut attachment = pb::NetworkAttachment { network: self.use_object("networks", key, field)?, ..Default::default() };
+            let mut attachment =
+                pb::NetworkAttachment { network: self.use_object("networks", key, field)?, ..Default::default() };
             for alias in names.iter().cloned().chain(fields.get("aliases").texts()?) {
                 add_alias(&mut attachment, alias);
             }
@@ -57,7 +58,8 @@ impl Converter<'_> {
             for link in service.get("links").texts()? {
                 let Some((key, alias)) = link.split_once(':') else { continue };
                 let name = self.service_name(key);
-                let linked = services.iter_mut().filter_map(|linked| linked.spec.as_mut()).filter(|spec| spec.name == name);
+                let linked =
+                    services.iter_mut().filter_map(|linked| linked.spec.as_mut()).filter(|spec| spec.name == name);
                 for attachment in linked.filter_map(|spec| spec.task.as_mut()).flat_map(|task| &mut task.networks) {
                     add_alias(attachment, alias.to_owned());
                 }

@@ -58,7 +58,8 @@ impl Converter<'_> {
         if (section, key) == ("networks", "default") && !self.declared.objects.contains_key(&index) {
             let content = Some(Content::Network(pb::NetworkContent::default()));
             let spec = pb::ObjectSpec { name: self.scoped(key), labels: self.labels(user)?, content };
-            let declaration = Declaration { spec, place: user.place.clone(), remarks: Remarks::default(), is_used: true };
+            let declaration =
+                Declaration { spec, place: user.place.clone(), remarks: Remarks::default(), is_used: true };
             self.declared.objects.insert(index.clone(), declaration);
         }
         let declaration = self.declared.objects.get_mut(&index);
@@ -71,7 +72,9 @@ impl Converter<'_> {
     /// Returns the objects that the stack must create.
     pub(super) fn used_objects(&mut self) -> Result<Vec<pb::ObjectSpec>> {
         let mut used = BTreeMap::new();
-        for ((section, key), Declaration { spec, place, remarks, is_used }) in std::mem::take(&mut self.declared.objects) {
+        for ((section, key), Declaration { spec, place, remarks, is_used }) in
+            std::mem::take(&mut self.declared.objects)
+        {
             if !is_used {
                 self.remarks.notice(&place, format!("{key:?} has no effect: no service uses it"));
                 continue;
@@ -79,8 +82,12 @@ impl Converter<'_> {
             self.remarks.notices.extend(remarks.notices);
             self.remarks.missing.extend(remarks.missing);
             self.places.entry(spec.name.clone()).or_insert_with(|| place.clone());
-            if spec.content.is_some() && *used.entry((section, spec.name.clone())).or_insert_with(|| spec.clone()) != spec {
-                return Err(place.error(format!("two different objects have the name {}; rename one of them", spec.name)));
+            if spec.content.is_some()
+                && *used.entry((section, spec.name.clone())).or_insert_with(|| spec.clone()) != spec
+            {
+                return Err(
+                    place.error(format!("two different objects have the name {}; rename one of them", spec.name))
+                );
             }
         }
         Ok(used.into_values().collect())
@@ -99,7 +106,8 @@ impl Converter<'_> {
         };
         let default = if is_external { fields.own.key.to_owned() } else { self.scoped(fields.own.key) };
         if is_external {
-            for (_, field) in fields.own.entries()?.into_iter().filter(|(key, _)| !matches!(*key, "name" | "external")) {
+            for (_, field) in fields.own.entries()?.into_iter().filter(|(key, _)| !matches!(*key, "name" | "external"))
+            {
                 self.no_effect(field, "the stack does not create an external object");
             }
         }
@@ -150,11 +158,14 @@ impl Converter<'_> {
             if NETWORK_OPTIONS.contains(&key) {
                 options.insert(key.to_owned(), option.text()?);
             } else {
-                self.remarks.notice(option.place, format!("{key:?} has no effect: overlay networks have no such option"));
+                self.remarks
+                    .notice(option.place, format!("{key:?} has no effect: overlay networks have no such option"));
             }
         }
         if fields.get("enable_ipv4").optional_flag()? == Some(false) {
-            return Err(fields.get("enable_ipv4").error("cannot be false, because each overlay network has IPv4; remove it"));
+            return Err(fields
+                .get("enable_ipv4")
+                .error("cannot be false, because each overlay network has IPv4; remove it"));
         }
         let ipam = fields.get("ipam").fields()?;
         ipam.get("driver").choice(&[("default", ())])?;
@@ -174,28 +185,36 @@ impl Converter<'_> {
     /// Returns the content of a secret or config. Its data is empty if its source is missing.
     fn file_content(&mut self, fields: &Fields<'_>, bytes_max: usize) -> Result<pb::FileContent> {
         if let Some(driver) = ["driver", "driver_opts"].map(|key| fields.get(key)).iter().find(|field| field.is_set()) {
-            return Err(driver.error("is not possible, because Skep has no plugins for secrets; use \"file\" or \"environment\""));
+            return Err(driver
+                .error("is not possible, because Skep has no plugins for secrets; use \"file\" or \"environment\""));
         }
         let template_driver = fields.get("template_driver").text()?;
         let sources = ["file", "environment", "content"].map(|key| fields.get(key));
         fields.finish()?;
         let given: Vec<Field<'_>> = sources.into_iter().filter(|source| source.is_set()).collect();
         let [source] = given[..] else {
-            return Err(fields.own.error("needs exactly one of \"file\", \"environment\", \"content\" and \"external\""));
+            return Err(fields
+                .own
+                .error("needs exactly one of \"file\", \"environment\", \"content\" and \"external\""));
         };
         let text = source.text()?;
         let data = match source.key {
             "file" => self.file(&text, source),
             "content" => Some(text.into_bytes()),
             _ => self.project.variables.get(&text).map(|value| value.clone().into_bytes()).or_else(|| {
-                self.remarks.miss(source.place, format!("the variable {text} needs a value: set it in the environment or in .env"));
+                self.remarks.miss(
+                    source.place,
+                    format!("the variable {text} needs a value: set it in the environment or in .env"),
+                );
                 None
             }),
         };
         match data.as_ref().map(Vec::len) {
             Some(0) => self.remarks.miss(source.place, format!("{:?} is empty, but it needs content", fields.own.key)),
             Some(bytes) if bytes > bytes_max => {
-                return Err(source.error(format!("has {bytes} bytes, and at most {bytes_max} are possible; use a volume")));
+                return Err(
+                    source.error(format!("has {bytes} bytes, and at most {bytes_max} are possible; use a volume"))
+                );
             }
             _ => {}
         }

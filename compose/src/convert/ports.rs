@@ -32,7 +32,8 @@ fn entry(item: Field<'_>, remarks: &mut Remarks) -> Result<Vec<pb::PortConfig>> 
     let fields = item.fields()?;
     let protocols = [("tcp", pb::Protocol::Tcp), ("udp", pb::Protocol::Udp), ("sctp", pb::Protocol::Sctp)];
     let modes = [("ingress", pb::PublishMode::Ingress), ("host", pb::PublishMode::Host)];
-    let address = fields.get("host_ip").parsed("an IP address", |text| text.trim_matches(['[', ']']).parse::<IpAddr>().ok())?;
+    let address =
+        fields.get("host_ip").parsed("an IP address", |text| text.trim_matches(['[', ']']).parse::<IpAddr>().ok())?;
     let port = pb::PortConfig {
         protocol: fields.get("protocol").choice(&protocols)?.unwrap_or(pb::Protocol::Tcp).into(),
         mode: fields.get("mode").choice(&modes)?.unwrap_or(pb::PublishMode::Ingress).into(),
@@ -44,13 +45,15 @@ fn entry(item: Field<'_>, remarks: &mut Remarks) -> Result<Vec<pb::PortConfig>> 
         remarks.notice(label.place, format!("{:?} has no effect: it only describes the port", label.key));
     }
     fields.finish()?;
-    let targets = targets.filter(|targets| *targets.start() > 0).ok_or_else(|| item.error("needs a target port from 1"))?;
+    let targets =
+        targets.filter(|targets| *targets.start() > 0).ok_or_else(|| item.error("needs a target port from 1"))?;
     let numbers: Vec<u16> = match published {
         None => vec![0; targets.len()],
         Some(published) if published.len() == targets.len() => published.collect(),
         Some(published) if targets.len() == 1 => {
             let first = *published.start();
-            remarks.notice(item.place, format!("only port {first} of the range is published, and it leads to all tasks"));
+            remarks
+                .notice(item.place, format!("only port {first} of the range is published, and it leads to all tasks"));
             vec![first]
         }
         Some(_) => return Err(item.error("has two ranges of different lengths; make them equally long")),

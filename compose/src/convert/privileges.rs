@@ -46,18 +46,23 @@ impl Converter<'_> {
 
 fn uses_host_namespace(field: Field<'_>) -> Result<bool> {
     if field.text()?.contains(':') {
-        return Err(field.error("cannot name another container, because it can be on another node; write host, or remove it"));
+        return Err(
+            field.error("cannot name another container, because it can be on another node; write host, or remove it")
+        );
     }
     Ok(field.choice(&[("host", true), ("private", false), ("shareable", false)])?.unwrap_or(false))
 }
 
 fn device(field: Field<'_>) -> Result<pb::Device> {
     let fields = field.fields()?;
-    let (source, path, access) = (fields.get("source"), fields.get("target").text()?, fields.get("permissions").text()?);
+    let (source, path, access) =
+        (fields.get("source"), fields.get("target").text()?, fields.get("permissions").text()?);
     fields.finish()?;
     let host_path = source.required_text()?;
     if !host_path.starts_with('/') {
-        return Err(field.error(format!("needs a path such as /dev/dri, not {host_path:?}; for a GPU, write \"gpus: all\"")));
+        return Err(
+            field.error(format!("needs a path such as /dev/dri, not {host_path:?}; for a GPU, write \"gpus: all\""))
+        );
     }
     Ok(pb::Device { host_path, path, access })
 }

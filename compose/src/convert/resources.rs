@@ -11,7 +11,12 @@ use crate::remark::Result;
 const CPU_PERIOD_DEFAULT: u64 = 100_000;
 
 impl Converter<'_> {
-    pub(super) fn resources(&mut self, service: &Fields<'_>, deploy: &Fields<'_>, task: &mut pb::TaskSpec) -> Result<()> {
+    pub(super) fn resources(
+        &mut self,
+        service: &Fields<'_>,
+        deploy: &Fields<'_>,
+        task: &mut pb::TaskSpec,
+    ) -> Result<()> {
         let resources = deploy.get("resources").fields()?;
         let (limits, reservations) = (resources.get("limits").fields()?, resources.get("reservations").fields()?);
         let cpus = self.prefer(limits.get("cpus"), service.get("cpus"));
@@ -35,8 +40,11 @@ impl Converter<'_> {
         task.generic_reservations = generic.into_iter().map(generic_resource).collect::<Result<_>>()?;
         let gpus = self.prefer(reservations.get("devices"), service.get("gpus"));
         let count = self.gpus(gpus)?;
-        task.generic_reservations
-            .extend((count > 0).then(|| pb::GenericResource { kind: "gpu".to_owned(), count, names: Vec::new() }));
+        task.generic_reservations.extend((count > 0).then(|| pb::GenericResource {
+            kind: "gpu".to_owned(),
+            count,
+            names: Vec::new(),
+        }));
         [resources, limits, reservations].iter().try_for_each(Fields::finish)
     }
 
@@ -66,7 +74,10 @@ impl Converter<'_> {
             total = total.saturating_add(match ids.texts()?.len() {
                 0 => self.gpu_count(count, request)?,
                 named => {
-                    self.remarks.notice(ids.place, format!("each task gets {named} of its node's GPUs, which the node chooses"));
+                    self.remarks.notice(
+                        ids.place,
+                        format!("each task gets {named} of its node's GPUs, which the node chooses"),
+                    );
                     named as u64
                 }
             });
@@ -79,7 +90,10 @@ impl Converter<'_> {
         if !matches!(count.text()?.as_str(), "" | "all" | "-1") {
             return Ok(count.number()?.unwrap_or(0));
         }
-        self.remarks.notice(request.place, "each task gets one GPU, because the scheduler needs a number; set \"count\" for more");
+        self.remarks.notice(
+            request.place,
+            "each task gets one GPU, because the scheduler needs a number; set \"count\" for more",
+        );
         Ok(1)
     }
 }
@@ -105,7 +119,9 @@ pub(super) fn cgroup(service: &Fields<'_>) -> Result<Option<pb::CgroupSettings>>
     let blkio_weight = block_io.get("weight").number()?.unwrap_or(0);
     for key in ["weight_device", "device_read_bps", "device_read_iops", "device_write_bps", "device_write_iops"] {
         if block_io.get(key).is_set() {
-            return Err(block_io.get(key).error("is not possible in a stack, because nodes have different disks; use \"weight\""));
+            return Err(block_io
+                .get(key)
+                .error("is not possible in a stack, because nodes have different disks; use \"weight\""));
         }
     }
     block_io.finish()?;

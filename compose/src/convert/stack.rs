@@ -61,16 +61,24 @@ impl<'a> Converter<'a> {
         self.service_keys = entries.iter().map(|(key, _)| *key).collect();
         self.declare(&root)?;
         self.header(&root)?;
-        let is_old_format = |(_, field): &(&str, Field<'_>)| field.fields().is_ok_and(|keys| keys.get("image").is_set());
+        let is_old_format =
+            |(_, field): &(&str, Field<'_>)| field.fields().is_ok_and(|keys| keys.get("image").is_set());
         if entries.is_empty() && root.own.entries()?.iter().any(is_old_format) {
-            return Err(root.own.place.error("the file has the format of version 1; move the services below \"services:\""));
+            return Err(root
+                .own
+                .place
+                .error("the file has the format of version 1; move the services below \"services:\""));
         }
         root.finish()?;
         if entries.is_empty() {
-            return Err(root.own.place.error("the stack has no service; add one below \"services:\", or use --profile"));
+            return Err(root
+                .own
+                .place
+                .error("the stack has no service; add one below \"services:\", or use --profile"));
         }
         let fields: Vec<Fields<'a>> = entries.iter().map(|(_, field)| field.fields()).collect::<Result<_>>()?;
-        let mut services: Vec<pb::StackService> = fields.iter().map(|service| self.service(service)).collect::<Result<_>>()?;
+        let mut services: Vec<pb::StackService> =
+            fields.iter().map(|service| self.service(service)).collect::<Result<_>>()?;
         self.add_link_aliases(&fields, &mut services)?;
         dependencies::check_cycles(&fields, &services)?;
         self.end_awaited_services(&fields, &mut services)?;

@@ -102,7 +102,10 @@ mod tests {
 
     #[test]
     fn commands_are_split_as_in_a_shell() {
-        assert_eq!(words("sh -c 'a \"b\"' \"\\\"\\d\" e\\ f \\\n ''").unwrap(), ["sh", "-c", "a \"b\"", "\"\\d", "e f", ""]);
+        assert_eq!(
+            words("sh -c 'a \"b\"' \"\\\"\\d\" e\\ f \\\n ''").unwrap(),
+            ["sh", "-c", "a \"b\"", "\"\\d", "e f", ""]
+        );
         assert_eq!(words("echo 'a"), None);
     }
 }

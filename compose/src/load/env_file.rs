@@ -36,7 +36,10 @@ impl EnvFileReader<'_> {
                     let template = template(value, &mut lines.by_ref().map(|(line, _)| line));
                     let template = template.ok_or_else(|| place.error("a quote is not closed; add the second one"))?;
                     let variables = &[self.outer, &*found];
-                    Some(Interpolator { variables, remarks: self.remarks, budget: self.budget }.text(&template, &place)?)
+                    Some(
+                        Interpolator { variables, remarks: self.remarks, budget: self.budget }
+                            .text(&template, &place)?,
+                    )
                 }
             };
             found.extend(value.map(|value| (name.to_owned(), value)));

@@ -133,7 +133,9 @@ fn port(text: &str, place: &Place) -> Result<Node> {
     let mut parts = ports.rsplitn(3, ':');
     let [target, published, address] = [(); 3].map(|()| parts.next().unwrap_or_default());
     if target.is_empty() {
-        return Err(place.error(format!("{text:?} has no port of the container; write PUBLISHED:TARGET, as in 8080:80")));
+        return Err(
+            place.error(format!("{text:?} has no port of the container; write PUBLISHED:TARGET, as in 8080:80"))
+        );
     }
     let pairs = [("target", target), ("published", published), ("host_ip", address), ("protocol", protocol)];
     Ok(Node::from_pairs(place, &pairs))
@@ -181,7 +183,9 @@ fn device(text: &str, place: &Place) -> Result<Node> {
         [source, permissions] if !permissions.starts_with('/') => (source, source, permissions),
         [source, target] => (source, target, ""),
         [source, target, permissions] => (source, target, permissions),
-        _ => return Err(place.error(format!("{text:?} is not a device; write SOURCE:TARGET, as in /dev/sda:/dev/xvda"))),
+        _ => {
+            return Err(place.error(format!("{text:?} is not a device; write SOURCE:TARGET, as in /dev/sda:/dev/xvda")));
+        }
     };
     Ok(Node::from_pairs(place, &[("source", source), ("target", target), ("permissions", permissions)]))
 }

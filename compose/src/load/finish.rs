@@ -14,7 +14,8 @@ impl Loader<'_> {
     pub(super) fn select_profiles(&mut self, document: &mut Node, variables: &Variables) -> Result<()> {
         let mut active: BTreeSet<&str> = self.options.profiles.iter().map(String::as_str).collect();
         if active.is_empty() {
-            active.extend(variables.get("COMPOSE_PROFILES").into_iter().flat_map(|list| list.split(',')).map(str::trim));
+            active
+                .extend(variables.get("COMPOSE_PROFILES").into_iter().flat_map(|list| list.split(',')).map(str::trim));
         }
         let Some(services) = document.get_mut("services").and_then(Node::map_mut) else { return Ok(()) };
         let mut inactive = Vec::new();
@@ -52,7 +53,8 @@ impl Loader<'_> {
                 for file in Field::new(files_key, &files).items()? {
                     self.read_variables(file, variables, &mut found)?;
                 }
-                let mut all: Map = found.into_iter().map(|(name, text)| (name, Node::from_text(&files.place, text))).collect();
+                let mut all: Map =
+                    found.into_iter().map(|(name, text)| (name, Node::from_text(&files.place, text))).collect();
                 if let Some(mut own) = service.remove(key) {
                     Field::new(key, &own).entries()?;
                     all.append(own.map_mut().unwrap_or(&mut Map::new()));

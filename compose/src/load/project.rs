@@ -132,9 +132,13 @@ impl Loader<'_> {
         for path in if env_files.is_empty() { &default } else { env_files } {
             let place = self.place(path);
             match self.text(path)? {
-                Ok(text) => EnvFileReader { outer, is_raw: false, remarks: &mut self.remarks, budget: &mut self.budget }
-                    .read(&text, &place, &mut found)?,
-                Err(error) if !env_files.is_empty() => self.remarks.miss(&place, format!("the file cannot be read: {error}")),
+                Ok(text) => {
+                    EnvFileReader { outer, is_raw: false, remarks: &mut self.remarks, budget: &mut self.budget }
+                        .read(&text, &place, &mut found)?
+                }
+                Err(error) if !env_files.is_empty() => {
+                    self.remarks.miss(&place, format!("the file cannot be read: {error}"))
+                }
                 // Python's virtual environments are often in a folder with this name.
                 Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory) => {}
                 Err(error) => return Err(place.error(error.to_string())),
@@ -145,7 +149,13 @@ impl Loader<'_> {
     }
 
     /// Returns the merged tree of some files. `named_at` is the line that names the files.
-    fn merged(&mut self, paths: &[String], folder: &str, variables: &Variables, named_at: Option<&Place>) -> Result<Node> {
+    fn merged(
+        &mut self,
+        paths: &[String],
+        folder: &str,
+        variables: &Variables,
+        named_at: Option<&Place>,
+    ) -> Result<Node> {
         let first = self.place(paths.first().map_or(STANDARD_INPUT, String::as_str));
         let mut all = Node::new(&first, Value::Map(Map::new()));
         for path in paths {
@@ -162,7 +172,13 @@ impl Loader<'_> {
     }
 
     /// Returns the interpolated and expanded documents of a file.
-    fn documents(&mut self, path: &str, folder: &str, variables: &Variables, named_at: Option<&Place>) -> Result<Vec<Node>> {
+    fn documents(
+        &mut self,
+        path: &str,
+        folder: &str,
+        variables: &Variables,
+        named_at: Option<&Place>,
+    ) -> Result<Vec<Node>> {
         let file = self.place(path);
         let text = self.text(path)?.map_err(|error| match named_at {
             Some(place) => place.error(format!("the file {file} cannot be read: {error}")),
@@ -172,7 +188,8 @@ impl Loader<'_> {
         let keeps_variables = self.options.keeps_variables;
         for document in &mut documents {
             let place = document.place.clone();
-            let map = document.map_mut().ok_or_else(|| place.error("a Compose file must be a mapping with \"services\""))?;
+            let map =
+                document.map_mut().ok_or_else(|| place.error("a Compose file must be a mapping with \"services\""))?;
             // These extensions hold anchors, or data of other programs with their own use of `$`.
             map.retain(|key, _| !key.starts_with("x-") || key == "x-skep");
             if !keeps_variables {
@@ -228,13 +245,15 @@ impl Loader<'_> {
             (located(item)?, Vec::new(), None)
         } else {
             let fields = item.fields()?;
-            let [paths, env_files, folders] = ["path", "env_file", "project_directory"].map(|key| located(fields.get(key)));
+            let [paths, env_files, folders] =
+                ["path", "env_file", "project_directory"].map(|key| located(fields.get(key)));
             fields.finish()?;
             (paths?, env_files?, folders?.pop())
         };
         let first = paths.first().ok_or_else(|| item.error("needs \"path\""))?;
         if self.including.len() > CHAIN_MAX || paths.iter().any(|path| self.including.contains(path)) {
-            let chain: Vec<String> = self.including.iter().chain([first]).map(|path| self.place(path).to_string()).collect();
+            let chain: Vec<String> =
+                self.including.iter().chain([first]).map(|path| self.place(path).to_string()).collect();
             return Err(item.error(format!("has a cycle or is too deep: {}; remove one of them", chain.join(" -> "))));
         }
         let folder = own_folder.unwrap_or_else(|| parent(first));
@@ -244,9 +263,15 @@ impl Loader<'_> {
         Ok(project)
     }
 
-    fn extend_services(&mut self, document: &mut Node, (path, folder): (&str, &str), variables: &Variables) -> Result<()> {
+    fn extend_services(
+        &mut self,
+        document: &mut Node,
+        (path, folder): (&str, &str),
+        variables: &Variables,
+    ) -> Result<()> {
         let Some(services) = document.get_mut("services").and_then(Node::map_mut) else { return Ok(()) };
-        let own = Rc::new(ServiceSource { path: path.to_owned(), folder: folder.to_owned(), services: services.clone() });
+        let own =
+            Rc::new(ServiceSource { path: path.to_owned(), folder: folder.to_owned(), services: services.clone() });
         for (name, service) in services {
             let mut chain = vec![(path.to_owned(), name.clone())];
             self.extend(service, &own, variables, &mut chain)?;
@@ -274,7 +299,9 @@ impl Loader<'_> {
         let link = (source.path.clone(), name.clone());
         if chain.len() > CHAIN_MAX || chain.contains(&link) {
             let names: Vec<&str> = chain.iter().chain([&link]).map(|(_, name)| name.as_str()).collect();
-            return Err(extends.error(format!("has a cycle or is too deep: {}; remove one of them", names.join(" -> "))));
+            return Err(
+                extends.error(format!("has a cycle or is too deep: {}; remove one of them", names.join(" -> ")))
+            );
         }
         chain.push(link);
         let base = source.services.get(&name).ok_or_else(|| {
@@ -312,7 +339,8 @@ fn extended_service(extends: Field<'_>) -> Result<(String, String)> {
 fn import(document: &mut Node, section: &str, added: Node) -> Result<()> {
     for (name, field) in Field::new(section, &added).entries()? {
         let own = document.get(section).and_then(|own| own.get(name));
-        let is_same = |own: &Node| added.get(name).is_some_and(|new| yaml::write(own, false) == yaml::write(new, false));
+        let is_same =
+            |own: &Node| added.get(name).is_some_and(|new| yaml::write(own, false) == yaml::write(new, false));
         if let Some(own) = own.filter(|own| !is_same(own)) {
             return Err(own.place.error(format!("{name:?} is also defined in {}; rename one of them", field.place)));
         }

@@ -48,8 +48,10 @@ fn keys_of_a_single_machine_are_mapped() {
 
 #[test]
 fn ports_are_read_in_short_and_long_syntax() {
-    let stack = stack(&web("ports: [80, '22:22', '[::1]:53:53/udp', '[::]:22:22', '1-2:3-4', {target: 9, published: '10'}]"));
-    let shown = |port: &pb::PortConfig| format!("{} {} {} {}", port.bind_address, port.published, port.target, port.protocol);
+    let stack =
+        stack(&web("ports: [80, '22:22', '[::1]:53:53/udp', '[::]:22:22', '1-2:3-4', {target: 9, published: '10'}]"));
+    let shown =
+        |port: &pb::PortConfig| format!("{} {} {} {}", port.bind_address, port.published, port.target, port.protocol);
     let ports: Vec<String> = stack.service("web").ports.iter().map(shown).collect();
     assert_eq!(ports, [" 0 80 1", " 22 22 1", "::1 53 53 2", " 1 3 1", " 2 4 1", " 10 9 1"]);
 }
@@ -60,7 +62,8 @@ fn secrets_and_configs_come_from_files_variables_and_texts() {
         + "secrets:\n  a: {file: a.txt}\n  b: {environment: TAG, name: own}\n  c: {external: true}\n\
            configs:\n  d: {content: v$TAG}\n";
     let stack = try_stack(&[("compose.yaml", &text), ("a.txt", "x\r\n")]).unwrap();
-    let references: Vec<_> = stack.container("web").secrets.iter().map(|file| (&*file.name, &*file.target, file.mode)).collect();
+    let references: Vec<_> =
+        stack.container("web").secrets.iter().map(|file| (&*file.name, &*file.target, file.mode)).collect();
     assert_eq!(references, [("shop_a", "a", 0o444), ("own", "/b", 0o440), ("c", "c", 0o440)]);
     let data = stack.spec.objects.iter().filter_map(|object| match &object.content {
         Some(Content::Secret(file) | Content::Config(file)) => Some((object.name.as_str(), &file.data[..])),
@@ -71,7 +74,8 @@ fn secrets_and_configs_come_from_files_variables_and_texts() {
 
 #[test]
 fn keys_without_an_effect_cause_notices() {
-    let stack = stack(&(web("build: .\ndevelop: {}\nnetwork_mode: host\nports: [80]\nx-other: 1") + "networks: {unused: }"));
+    let stack =
+        stack(&(web("build: .\ndevelop: {}\nnetwork_mode: host\nports: [80]\nx-other: 1") + "networks: {unused: }"));
     let keys: Vec<&str> = stack.remarks.notices.iter().filter_map(|notice| notice.message.split('"').nth(1)).collect();
     assert_eq!(keys, ["build", "develop", "ports", "unused"]);
     assert!(stack.service("web").ports.is_empty() && stack.spec.objects.is_empty());
@@ -79,11 +83,15 @@ fn keys_without_an_effect_cause_notices() {
 
 #[test]
 fn service_whose_completion_is_awaited_is_not_restarted_after_success() {
-    let stack = stack(&(web("depends_on: {init: {condition: service_completed_successfully}}") + "  init: {image: i}\n"));
+    let stack =
+        stack(&(web("depends_on: {init: {condition: service_completed_successfully}}") + "  init: {image: i}\n"));
     let condition = |key| stack.task(key).restart.as_ref().unwrap().condition();
     assert_eq!([condition("init"), condition("web")], [pb::RestartCondition::OnFailure, pb::RestartCondition::Any]);
     let dependency = &stack.spec.services[1].dependencies[0];
-    assert_eq!((dependency.service.as_str(), dependency.condition()), ("shop_init", pb::DependencyCondition::Completed));
+    assert_eq!(
+        (dependency.service.as_str(), dependency.condition()),
+        ("shop_init", pb::DependencyCondition::Completed)
+    );
 }
 
 #[test]

@@ -26,7 +26,9 @@ fn variables_are_replaced_in_all_forms() {
 
 #[test]
 fn missing_input_is_listed_and_the_rest_is_converted() {
-    let text = web("user: ${WHO:?name a user}\nenv_file: [a.env, {path: b.env, required: false}]\nsecrets: [key]\nhostname: $H");
+    let text = web(
+        "user: ${WHO:?name a user}\nenv_file: [a.env, {path: b.env, required: false}]\nsecrets: [key]\nhostname: $H",
+    );
     let stack = stack(&format!("{text}secrets:\n  key: {{file: key.txt}}\n"));
     let lines: Vec<usize> = stack.remarks.missing.iter().map(|remark| remark.place.line).collect();
     assert_eq!(lines, [4, 5, 9]);
@@ -36,8 +38,10 @@ fn missing_input_is_listed_and_the_rest_is_converted() {
 
 #[test]
 fn env_files_have_quotes_comments_and_lower_priority_than_the_service() {
-    let lines = "\u{feff}# note\r\nexport A=1 # note\r\nB='$A #'\nC=\"$A\\n\\$A\"\nD=\"two\nlines\"\nE=file\nTAG\nUNSET\n";
-    let text = web("env_file: [a.env, {path: raw.env, format: raw}]\nenvironment: [E=own, FROM_DOT, NOBODY]\nuser: $TAG");
+    let lines =
+        "\u{feff}# note\r\nexport A=1 # note\r\nB='$A #'\nC=\"$A\\n\\$A\"\nD=\"two\nlines\"\nE=file\nTAG\nUNSET\n";
+    let text =
+        web("env_file: [a.env, {path: raw.env, format: raw}]\nenvironment: [E=own, FROM_DOT, NOBODY]\nuser: $TAG");
     let files = [("compose.yaml", &*text), ("a.env", lines), ("raw.env", "R='$A'"), (".env", "FROM_DOT=x\nTAG=1")];
     let stack = try_stack(&files).unwrap();
     let wanted = ["A=1", "B=$A #", "C=1\n$A", "D=two\nlines", "E=own", "FROM_DOT=x", "R='$A'", "TAG=2"];
@@ -60,10 +64,9 @@ fn later_file_is_merged_by_the_rules_of_each_key() {
         "command: [a, b]\nenvironment: [A=1, B=1]\ndns: 1.1.1.1\nvolumes: ['/a:/data', '/b:/b']\nports: ['80:80']\n\
          user: me\ncap_add: [CHOWN]",
     );
-    let second = web(
-        "command: [c]\nenvironment: {B: 2, A: !reset null}\ndns: [8.8.8.8, 1.1.1.1]\nvolumes: ['/c:/data']\n\
-         ports: [{target: 80, published: 80, mode: host}, '81:81']\nuser: !reset\ncap_add: !override [KILL]",
-    );
+    let second =
+        web("command: [c]\nenvironment: {B: 2, A: !reset null}\ndns: [8.8.8.8, 1.1.1.1]\nvolumes: ['/c:/data']\n\
+         ports: [{target: 80, published: 80, mode: host}, '81:81']\nuser: !reset\ncap_add: !override [KILL]");
     let stack = try_stack(&[("compose.yaml", &first), ("compose.prod.yaml", &second)]).unwrap();
     let container = stack.container("web");
     assert_eq!(container.args, ["c"]);
@@ -77,7 +80,8 @@ fn later_file_is_merged_by_the_rules_of_each_key() {
 
 #[test]
 fn extended_and_included_files_use_their_own_folders() {
-    let main = "include: [db/db.yaml]\nservices:\n  web:\n    extends: {file: lib/base.yaml, service: b}\n    user: me\n";
+    let main =
+        "include: [db/db.yaml]\nservices:\n  web:\n    extends: {file: lib/base.yaml, service: b}\n    user: me\n";
     let base = "services:\n  a: {image: a, user: a, volumes: ['./x:/x']}\n  b: {extends: a, hostname: b}\n";
     let db = "services:\n  db: {image: 'db:$V', volumes: ['../y:/y', '~/z:/z']}\n";
     let files = [("compose.yaml", main), ("lib/base.yaml", base), ("db/db.yaml", db), ("db/.env", "V=7")];

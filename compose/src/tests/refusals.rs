@@ -45,9 +45,14 @@ fn cycles_are_refused_with_their_members() {
     let waiting = "services:\n  a: {image: a, depends_on: [b]}\n  b: {image: b, links: [a]}\n";
     assert!(refusal(&[("compose.yaml", waiting)]).contains(":2: \"depends_on\" has a cycle: a -> b -> a"));
     let extending = "services:\n  a: {extends: b}\n  b: {extends: a}\n";
-    assert!(refusal(&[("compose.yaml", extending)]).contains(":3: \"extends\" has a cycle or is too deep: a -> b -> a"));
+    assert!(
+        refusal(&[("compose.yaml", extending)]).contains(":3: \"extends\" has a cycle or is too deep: a -> b -> a")
+    );
     let error = refusal(&[("compose.yaml", "include: [b.yaml]"), ("b.yaml", "include: [compose.yaml]")]);
-    assert!(error.contains("b.yaml:1: \"include\" has a cycle or is too deep: compose.yaml -> b.yaml -> compose"), "{error}");
+    assert!(
+        error.contains("b.yaml:1: \"include\" has a cycle or is too deep: compose.yaml -> b.yaml -> compose"),
+        "{error}"
+    );
 }
 
 #[test]

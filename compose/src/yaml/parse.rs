@@ -66,7 +66,8 @@ impl<'a> TreeBuilder<'a> {
 
     fn alias(&mut self, anchor: usize, place: &Place, depth: usize) -> Result<Node> {
         let node = self.anchors.get(&anchor);
-        let node = node.ok_or_else(|| place.error("this alias is a part of its own anchor; move it out of the anchor"))?;
+        let node =
+            node.ok_or_else(|| place.error("this alias is a part of its own anchor; move it out of the anchor"))?;
         check_depth(depth + node.depth(), place)?;
         self.budget.copy(node, place)
     }

@@ -23,7 +23,10 @@ pub(crate) struct Node {
 pub(crate) enum Value {
     Null,
     /// A scalar. `is_plain`: it has no quotes, so other programs may read it as a number.
-    Text { text: String, is_plain: bool },
+    Text {
+        text: String,
+        is_plain: bool,
+    },
     List(Vec<Node>),
     Map(Map),
 }
@@ -50,7 +53,10 @@ impl Node {
     /// Returns a mapping of texts. Empty texts are left out.
     pub(crate) fn from_pairs(place: &Place, pairs: &[(&str, &str)]) -> Self {
         let given = pairs.iter().filter(|(_, text)| !text.is_empty());
-        Self::new(place, Value::Map(given.map(|(key, text)| ((*key).to_owned(), Self::from_text(place, *text))).collect()))
+        Self::new(
+            place,
+            Value::Map(given.map(|(key, text)| ((*key).to_owned(), Self::from_text(place, *text))).collect()),
+        )
     }
 
     pub(crate) fn text(&self) -> Option<&str> {

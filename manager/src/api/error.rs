@@ -12,6 +12,16 @@ use crate::store::ProposeError;
 /// The reason why a call to the Control service failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
+    /// A stack cannot be changed as requested.
+    #[error("{action} stack {name}: {problem}")]
+    Stack {
+        /// The requested operation.
+        action: &'static str,
+        /// Name of the stack.
+        name: String,
+        /// The reason, and the way out.
+        problem: String,
+    },
     /// The caller has no permission.
     #[error(transparent)]
     Caller(#[from] CallerError),

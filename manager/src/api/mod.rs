@@ -17,6 +17,7 @@
 //! by name. [`service_progress`] and [`node_progress`] report whether a service or a node has
 //! reached its requested state. [`single_writer`] has the rules for services that must never have
 //! two running tasks in one slot. [`service`] implements the RPCs.
+//! [`stack`] changes groups of services together.
 
 pub mod error;
 pub mod login;
@@ -27,6 +28,7 @@ pub mod rollout;
 pub mod service;
 pub mod service_progress;
 pub mod single_writer;
+pub mod stack;
 pub mod tokens;
 pub mod validate;
 pub mod version;

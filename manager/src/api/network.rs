@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use skep_proto::model::{NetworkAttachment, ObjectKind, PortConfig, Protocol, PublishMode, ServiceSpec};
+use skep_proto::model::{NetworkAttachment, ObjectId, ObjectKind, PortConfig, Protocol, PublishMode, ServiceSpec};
 
 use super::{ApiError, lookup};
 use crate::store::State;
@@ -49,6 +49,16 @@ pub enum ConnectionProblem {
 /// # Errors
 /// If a network does not exist, or if the networks and ports cannot work as requested.
 pub fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    resolve_with(state, spec, |word| Ok(lookup::object(state, ObjectKind::Network, word)?.id))
+}
+
+/// Does the same as [`resolve`], but `find` returns the id of each network. So a stack can use
+/// networks that do not exist yet.
+pub(super) fn resolve_with(
+    state: &State,
+    spec: &mut ServiceSpec,
+    mut find: impl FnMut(&str) -> Result<ObjectId, ApiError>,
+) -> Result<(), ApiError> {
     let (count, mut seen) = (spec.task.networks.len(), BTreeSet::new());
     for attachment in &mut spec.task.networks {
         let word = attachment.network.clone();
@@ -62,14 +72,14 @@ pub fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         if attachment.is_local() {
             continue;
         }
-        let object = lookup::object(state, ObjectKind::Network, &word)?;
-        if object.spec.content.network().is_some_and(|network| network.is_ingress) {
+        let id = find(&word)?;
+        if state.network(id).is_some_and(|(_, network)| network.is_ingress) {
             return refuse("it only carries the traffic of published ports; use --publish");
         }
-        if !seen.insert(object.id) {
+        if !seen.insert(id) {
             return refuse("the service names this network twice");
         }
-        attachment.network = object.id.to_string();
+        attachment.network = id.to_string();
     }
     spec.ports.iter().try_for_each(|port| match broken_port_rule(state, spec, port) {
         None => Ok(()),

@@ -1,6 +1,6 @@
 //! Starts and stops the loops that only the leader runs.
 //!
-//! - **Owns** these loops: dispatcher, membership, allocator, scheduler, orchestrator and the
+//! - **Owns** these loops: dispatcher, membership, allocator, scheduler, orchestrator, stacks and the
 //!   rotation of the root certificate. Only this module and [`crate::run`] import all components.
 //! - **Input and output.** This module watches whether this manager leads. While it leads, this
 //!   module runs the loops.

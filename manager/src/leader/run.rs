@@ -14,7 +14,7 @@ use crate::group::Leadership;
 use crate::net::Dialer;
 use crate::store::Store;
 use crate::sys::Consensus;
-use crate::{allocator, ca, membership, orchestrator, scheduler};
+use crate::{allocator, api, ca, membership, orchestrator, scheduler};
 
 /// Delay before the loops start again after they have ended. Within this time, this manager learns
 /// whether it has lost leadership.
@@ -106,6 +106,7 @@ fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken) ->
     loops.spawn(membership::run::remove_unconnected_nodes(store.clone(), token.clone()));
     loops.spawn(membership::run::feature_level::run(store.clone(), Arc::clone(&context.consensus), token.clone()));
     loops.spawn(ca::run::rotation::run(store.clone(), token.clone()));
+    loops.spawn(api::stack::run::run(store.clone(), token.clone()));
     loops.spawn(allocator::run(store.clone(), token.clone()));
     loops.spawn(scheduler::run(store.clone(), token.clone()));
     loops.spawn(orchestrator::run(store, token.clone()));

@@ -75,6 +75,24 @@ fn orchestrator_finishes_its_work_despite_any_interruption() {
         });
 }
 
+#[test]
+fn stack_loop_finishes_its_work_despite_any_interruption() {
+    Trial::new("stacks", |bed| crate::api::stack::run::run(bed.store(), bed.stop()))
+        .given(|world| {
+            world.create_cluster(5);
+            let mut spec = replicated(0);
+            spec.task.container.image = "web".to_owned();
+            let services = vec![pb::StackService { spec: Some((&spec).into()), dependencies: Vec::new() }];
+            let spec = Some(pb::StackSpec { name: "shop".to_owned(), services, objects: Vec::new() });
+            let (request, seed) = (pb::DeployStackRequest { spec, ..Default::default() }, world.seed());
+            world.apply(crate::api::stack::deploy::deploy(&world.state, &request, world.now, seed).unwrap().changes);
+            world.complete_update(world.state.service_by_name("web").unwrap().id);
+        })
+        .run(|bed| {
+            bed.store.read().stack("shop").and_then(|(_, stack)| stack.state()) == Some(pb::StackState::Completed)
+        });
+}
+
 fn make_manager(world: &mut World, number: u32, wanted: NodeRole) {
     let manager = ManagerStatus { raft_id: number.into(), address: format!("m{number}:2377") };
     world.edit_node(number, |node| {

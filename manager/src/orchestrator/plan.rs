@@ -36,10 +36,12 @@ pub struct TaskPlan {
 }
 
 /// Plans which tasks of a service to create, stop and delete. The plan is empty if the service does
-/// not exist. `led_since` is when this manager became the leader.
+/// not exist, or if it waits for other services of its stack. `led_since` is when this manager
+/// became the leader.
 #[must_use]
 pub fn plan(state: &State, service: ServiceId, (now, led_since): (Moment, Moment), seed: Seed) -> TaskPlan {
-    let Some(service) = state.service(service) else { return TaskPlan::default() };
+    let service = state.service(service).filter(|service| !state.is_held_by_stack(service));
+    let Some(service) = service else { return TaskPlan::default() };
     let view = PlannerView::new(state, service, now, led_since);
     let mut draft = PlanDraft::new(now, seed);
     if service.removing {

@@ -162,6 +162,7 @@ impl<'a> ApplyContext<'a> {
             Change::CreateObject { id, spec } => self.create_object(id, *spec),
             Change::SetObjectLabels { id, if_version, labels } => self.set_object_labels(id, if_version, labels),
             Change::RemoveObject { id, if_version } => self.remove_object(id, if_version),
+            Change::ChangeStack { id, if_version, change } => self.change_stack(id, if_version, *change),
         }
     }
 

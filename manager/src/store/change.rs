@@ -66,6 +66,7 @@ impl Change {
             | Self::RemoveTask { .. }
             | Self::RaiseFeatureLevel(_)
             | Self::RemoveObject { .. } => true,
+            Self::ChangeStack { change, .. } => change.added.is_empty(),
         }
     }
 
@@ -281,6 +282,15 @@ pub enum Change {
         /// The new labels. They replace all old ones.
         labels: BTreeMap<String, String>,
     },
+    /// Changes the object of a stack. Creates it if `if_version` is 0.
+    ChangeStack {
+        /// The object.
+        id: ObjectId,
+        /// Version of the object from which the change was computed.
+        if_version: u64,
+        /// The new revisions, and the new state.
+        change: Box<skep_proto::pb::StackChange>,
+    },
     /// Removes a named object.
     RemoveObject {
         /// The object.
@@ -297,6 +307,7 @@ impl Change {
     pub fn first_level(&self) -> FeatureLevel {
         match self {
             Self::SetAttachment(..) => feature::WORKLOADS,
+            Self::ChangeStack { .. } => feature::WORKLOADS,
             Self::CreateObject { spec, .. } if spec.content.network().is_some() => feature::WORKLOADS,
             Self::CreateObject { .. } | Self::SetObjectLabels { .. } | Self::RemoveObject { .. } => feature::OBJECTS,
             Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => feature::WORKLOADS,

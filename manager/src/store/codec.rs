@@ -142,6 +142,10 @@ impl From<&Change> for Wire {
                 r#ref: Some(new_ref(id.to_bytes(), *if_version)),
                 labels: labels.clone(),
             }),
+            Change::ChangeStack { id, if_version, change } => Self::ChangeStack(pb::StackUpdate {
+                r#ref: Some(new_ref(id.to_bytes(), *if_version)),
+                change: Some(pb::StackChange::clone(change)),
+            }),
             Change::RemoveObject { id, if_version } => Self::RemoveObject(new_ref(id.to_bytes(), *if_version)),
         }
     }
@@ -191,6 +195,7 @@ impl TryFrom<Wire> for Change {
                 spec: Box::new(required(object.spec, "object", "spec")?.try_into()?),
             },
             Wire::SetObjectLabels(change) => set_object_labels(change)?,
+            Wire::ChangeStack(update) => change_stack(update)?,
             Wire::RemoveObject(object) => {
                 Self::RemoveObject { id: ObjectId::from_bytes(&object.id)?, if_version: object.if_version }
             }
@@ -281,6 +286,12 @@ fn add_object_version(wire: pb::NewObjectVersion) -> Result<Change, ConvertError
     let (id, if_version) = read_ref(wire.r#ref)?;
     let content = skep_proto::model::FileContent { data: wire.data.into(), is_template: false };
     Ok(Change::AddObjectVersion { id: ObjectId::from_bytes(&id)?, if_version, content })
+}
+
+fn change_stack(wire: pb::StackUpdate) -> Result<Change, ConvertError> {
+    let (id, if_version) = read_ref(wire.r#ref)?;
+    let change = Box::new(required(wire.change, "update of a stack", "change")?);
+    Ok(Change::ChangeStack { id: ObjectId::from_bytes(&id)?, if_version, change })
 }
 
 fn set_object_labels(wire: pb::ObjectLabels) -> Result<Change, ConvertError> {

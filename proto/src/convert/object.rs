@@ -38,6 +38,7 @@ impl TryFrom<pb::ObjectSpec> for ObjectSpec {
             Content::Config(file) => ObjectContent::Config(file_content(file, ObjectKind::Config)?),
             Content::Secret(file) => ObjectContent::Secret(file_content(file, ObjectKind::Secret)?),
             Content::Network(network) => ObjectContent::Network(network.try_into()?),
+            Content::Stack(stack) => ObjectContent::Stack(stack.into()),
         };
         Ok(Self { name: spec.name, labels: spec.labels, content })
     }
@@ -49,6 +50,7 @@ impl From<&ObjectSpec> for pb::ObjectSpec {
             ObjectContent::Config(file) => Content::Config(file.into()),
             ObjectContent::Secret(file) => Content::Secret(file.into()),
             ObjectContent::Network(network) => Content::Network(network.into()),
+            ObjectContent::Stack(stack) => Content::Stack(stack.into()),
         };
         Self { name: spec.name.clone(), labels: spec.labels.clone(), content: Some(content) }
     }
@@ -79,6 +81,7 @@ pub fn object_kind(kind: i32) -> Result<ObjectKind, ConvertError> {
         Ok(pb::ObjectKind::Config) => Ok(ObjectKind::Config),
         Ok(pb::ObjectKind::Secret) => Ok(ObjectKind::Secret),
         Ok(pb::ObjectKind::Network) => Ok(ObjectKind::Network),
+        Ok(pb::ObjectKind::Stack) => Ok(ObjectKind::Stack),
         Ok(pb::ObjectKind::Unspecified) | Err(_) => Err(unknown("request", "kind of object", kind)),
     }
 }
@@ -89,6 +92,7 @@ impl From<ObjectKind> for pb::ObjectKind {
             ObjectKind::Config => Self::Config,
             ObjectKind::Secret => Self::Secret,
             ObjectKind::Network => Self::Network,
+            ObjectKind::Stack => Self::Stack,
         }
     }
 }

@@ -13,6 +13,7 @@ use zeroize::Zeroizing;
 use super::Meta;
 use super::id::ObjectId;
 use super::network::{NetworkContent, NetworkProblem};
+use super::stack::StackContent;
 
 /// Maximum length of a name in bytes, as in Docker.
 pub const OBJECT_NAME_LEN_MAX: usize = 64;
@@ -39,11 +40,13 @@ pub enum ObjectKind {
     Secret,
     /// An overlay network.
     Network,
+    /// The history of a stack.
+    Stack,
 }
 
 impl ObjectKind {
     /// All kinds.
-    pub const ALL: [Self; 3] = [Self::Config, Self::Secret, Self::Network];
+    pub const ALL: [Self; 4] = [Self::Config, Self::Secret, Self::Network, Self::Stack];
 
     /// Returns the word for the kind in commands and messages.
     #[must_use]
@@ -52,6 +55,7 @@ impl ObjectKind {
             Self::Config => "config",
             Self::Secret => "secret",
             Self::Network => "network",
+            Self::Stack => "stack",
         }
     }
 }
@@ -137,7 +141,11 @@ impl ObjectSpec {
     /// Returns the approximate size of the object in memory, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let content = self.content.network().map_or(self.content.data().len(), NetworkContent::bytes);
+        let content = match &self.content {
+            ObjectContent::Config(file) | ObjectContent::Secret(file) => file.data.len(),
+            ObjectContent::Network(network) => network.bytes(),
+            ObjectContent::Stack(stack) => stack.bytes(),
+        };
         self.name.len() + labels_bytes(&self.labels) + content
     }
 
@@ -189,6 +197,8 @@ pub enum ObjectContent {
     Secret(FileContent),
     /// Settings of an overlay network.
     Network(NetworkContent),
+    /// The history of a stack, and the state of its newest deploy.
+    Stack(StackContent),
 }
 
 /// A file for containers.
@@ -216,15 +226,16 @@ impl ObjectContent {
             Self::Config(_) => ObjectKind::Config,
             Self::Secret(_) => ObjectKind::Secret,
             Self::Network(_) => ObjectKind::Network,
+            Self::Stack(_) => ObjectKind::Stack,
         }
     }
 
-    /// Returns the bytes of a config or secret. A network has none.
+    /// Returns the bytes of a config or secret. Other kinds have none.
     #[must_use]
     pub fn data(&self) -> &[u8] {
         match self {
             Self::Config(file) | Self::Secret(file) => &file.data,
-            Self::Network(_) => &[],
+            Self::Network(_) | Self::Stack(_) => &[],
         }
     }
 
@@ -239,6 +250,7 @@ impl ObjectContent {
         let max = match self {
             Self::Config(_) => CONFIG_BYTES_MAX,
             Self::Secret(_) => SECRET_BYTES_MAX - 1,
+            Self::Stack(_) => return Err(ObjectError::Stack),
             Self::Network(network) => {
                 return network.check(name).map_err(|problem| ObjectError::Network { name: name.to_owned(), problem });
             }
@@ -295,6 +307,9 @@ pub enum ObjectError {
         /// Maximum size in bytes.
         max: usize,
     },
+    /// A request contains the object of a stack, which only the managers write.
+    #[error("create the object of a stack: only a deploy can create it; use `skep stack deploy`")]
+    Stack,
     /// The settings of a network are not valid.
     #[error("create network {name}: {problem}")]
     Network {

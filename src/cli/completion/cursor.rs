@@ -153,6 +153,7 @@ fn values(arg: &Arg) -> Completions {
         "VOLUME" => Some(LookupKind::Volumes),
         "CONFIG" => Some(LookupKind::Objects(ObjectKind::Config)),
         "SECRET" => Some(LookupKind::Objects(ObjectKind::Secret)),
+        "STACK" => Some(LookupKind::Objects(ObjectKind::Stack)),
         // The flag `--image` of `service update`.
         _ if arg.get_id() == "image" => Some(LookupKind::Images),
         _ => None,

@@ -62,6 +62,7 @@ fn value_name(kind: ObjectKind) -> &'static str {
         ObjectKind::Config => "CONFIG",
         ObjectKind::Secret => "SECRET",
         ObjectKind::Network => "NETWORK",
+        ObjectKind::Stack => "STACK",
     }
 }
 

@@ -90,7 +90,7 @@ pub(super) async fn read_content(kind: ObjectKind, file: Option<PathBuf>) -> any
 /// is endless, and the managers refuse the content because it is too large.
 fn read(kind: ObjectKind, from: impl Read) -> io::Result<Vec<u8>> {
     let max = match kind {
-        ObjectKind::Config | ObjectKind::Network => CONFIG_BYTES_MAX,
+        ObjectKind::Config | ObjectKind::Network | ObjectKind::Stack => CONFIG_BYTES_MAX,
         ObjectKind::Secret => SECRET_BYTES_MAX,
     };
     let mut data = Vec::new();

@@ -46,15 +46,15 @@ pub(crate) fn overwritten_field(before: &ServiceSpec, mine: &ServiceSpec, curren
 
 /// A field that differs between two specs.
 #[derive(Debug)]
-pub(super) struct FieldChange {
+pub(crate) struct FieldChange {
     path: String,
-    pub(super) old: Option<Value>,
-    pub(super) new: Option<Value>,
+    pub(crate) old: Option<Value>,
+    pub(crate) new: Option<Value>,
 }
 
 impl FieldChange {
     /// Returns the path of the field without the key of a list element, such as `Mode.Replicated.Replicas`.
-    pub(super) fn field(&self) -> String {
+    pub(crate) fn field(&self) -> String {
         self.path.split(' ').next().unwrap_or_default().trim_start_matches('/').replace('/', ".")
     }
 
@@ -68,7 +68,7 @@ impl FieldChange {
 }
 
 /// Returns the fields in which two specs differ.
-pub(super) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<FieldChange> {
+pub(crate) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<FieldChange> {
     let (old, new) = (fields(old), fields(new));
     let paths: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
     let change =

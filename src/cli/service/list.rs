@@ -40,9 +40,17 @@ const COLUMNS: [Column; 6] = [
 /// # Errors
 /// If a flag is invalid or the daemon returns an error.
 pub(super) async fn run(daemon: &Daemon, flags: &ServicesFlags) -> anyhow::Result<Exit> {
+    run_for(daemon, flags, Vec::new()).await
+}
+
+/// Lists the services with these names, or all services if there is no name.
+///
+/// # Errors
+/// Same as [`run`].
+pub(crate) async fn run_for(daemon: &Daemon, flags: &ServicesFlags, refs: Vec<String>) -> anyhow::Result<Exit> {
     let mut filters = flags.list.filters(&FILTERS)?;
     filters.expect_words("mode", &["replicated", "global", "replicated-job", "global-job"])?;
-    let stream = daemon.control().list_services(pb::ListServicesRequest { refs: Vec::new() }).await?.into_inner();
+    let stream = daemon.control().list_services(pb::ListServicesRequest { refs }).await?.into_inner();
     flags.list.show(&listing(&collect(stream).await?, &filters))?;
     Ok(Exit::Done)
 }

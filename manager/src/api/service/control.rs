@@ -151,6 +151,7 @@ impl Control for ControlService {
     type WatchNodeStream = ReplyStream<pb::NodeProgress>;
     type ListObjectsStream = ReplyStream<pb::ObjectReply>;
     type WatchObjectsStream = ReplyStream<pb::ObjectChange>;
+    type WatchStackStream = ReplyStream<pb::StackProgress>;
     type GetBackupStream = ReplyStream<pb::BackupPart>;
 
     async fn create_service(&self, request: Request<pb::CreateServiceRequest>) -> RpcResult<pb::CreateServiceReply> {
@@ -290,6 +291,27 @@ impl Control for ControlService {
     async fn remove_object(&self, request: Request<pb::ObjectRequest>) -> RpcResult<pb::Empty> {
         self.delete_object(&self.authorize(request)?).await?;
         Ok(Response::new(pb::Empty {}))
+    }
+
+    async fn get_stack_plan(&self, request: Request<pb::DeployStackRequest>) -> RpcResult<pb::StackPlan> {
+        Ok(Response::new(self.stack_plan(&self.authorize(request)?)?))
+    }
+
+    async fn deploy_stack(&self, request: Request<pb::DeployStackRequest>) -> RpcResult<pb::StackPlan> {
+        Ok(Response::new(self.apply_stack(&self.authorize(request)?).await?))
+    }
+
+    async fn rollback_stack(&self, request: Request<pb::RollbackStackRequest>) -> RpcResult<pb::StackPlan> {
+        Ok(Response::new(self.restore_stack(&self.authorize(request)?).await?))
+    }
+
+    async fn remove_stack(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::Empty> {
+        self.delete_stack(&self.authorize(request)?.r#ref).await?;
+        Ok(Response::new(pb::Empty {}))
+    }
+
+    async fn watch_stack(&self, request: Request<pb::RefRequest>) -> RpcResult<Self::WatchStackStream> {
+        Ok(Response::new(self.watch_stack_progress(self.authorize(request)?.r#ref)))
     }
 
     async fn get_backup(&self, request: Request<pb::Empty>) -> RpcResult<Self::GetBackupStream> {

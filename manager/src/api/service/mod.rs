@@ -15,6 +15,7 @@ mod placement;
 #[expect(clippy::module_inception, reason = "the folder of the RPCs and the object have the same name")]
 mod rollout;
 mod service;
+mod stack;
 mod task;
 
 pub use control::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};

@@ -9,6 +9,7 @@ mod object;
 mod placement;
 mod rollback;
 mod service;
+mod stack;
 mod task;
 
 use super::error::Refusal;

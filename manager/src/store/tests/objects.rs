@@ -15,6 +15,7 @@ pub(super) fn spec(name: &str, kind: ObjectKind) -> Box<ObjectSpec> {
         ObjectKind::Config => ObjectContent::Config(file),
         ObjectKind::Secret => ObjectContent::Secret(file),
         ObjectKind::Network => ObjectContent::Network(Default::default()),
+        ObjectKind::Stack => ObjectContent::Stack(Default::default()),
     };
     Box::new(ObjectSpec { name: name.to_owned(), labels: BTreeMap::new(), content })
 }

@@ -1,0 +1,151 @@
+//! Decides the next step of a stack after a deploy, a rollback or a removal.
+
+use std::collections::BTreeSet;
+
+use skep_proto::model::stack::{StackContent, stack_of};
+use skep_proto::model::{FailureAction, Moment, Object, ObjectKind, Seed, Service, ServiceId};
+use skep_proto::pb::{self, StackOrigin, StackState};
+
+use super::draft::{StackDraft, belongs_to, change_of, outcome, services_of};
+use super::objects::{KINDS, NAME_LABEL};
+use super::progress::{failure, is_satisfied, stored_progress};
+use super::rollback::restore;
+use crate::store::{Change, State};
+
+/// The next step of a stack.
+#[derive(Debug, Default)]
+pub struct StackAdvance {
+    /// Removals of objects, each in its own transaction. The store refuses to remove an object that
+    /// another service uses. Such an object stays.
+    pub cleanup: Vec<Change>,
+    /// One transaction, which follows the cleanup.
+    pub changes: Vec<Change>,
+    /// If the changes are a rollback: the failure that has caused it.
+    pub failure: Option<String>,
+}
+
+impl StackAdvance {
+    fn of(change: Change) -> Self {
+        Self { changes: vec![change], ..Self::default() }
+    }
+}
+
+/// Returns the next step of a stack. It is empty if nothing must be done now.
+#[must_use]
+pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvance {
+    let Some((object, stack)) = state.stack(name) else { return StackAdvance::default() };
+    if stack.rollout.removing {
+        return finish_removal(state, object);
+    }
+    let is_open = matches!(stack.state(), Some(StackState::Deploying | StackState::Failed));
+    if !is_open {
+        return StackAdvance::default();
+    }
+    let ids = stack.rollout.watched.iter().filter_map(|id| ServiceId::from_bytes(id).ok());
+    let watched = ids.filter_map(|id| state.service(id)).filter(|service| !service.removing);
+    let watched: Vec<(&Service, pb::ServiceProgress)> =
+        watched.map(|service| (&**service, stored_progress(state, service))).collect();
+    let is_rollback = stack.revisions.last().is_some_and(|newest| newest.origin() == StackOrigin::Rollback);
+    let failed = watched.iter().find_map(|(service, progress)| {
+        Some((service, format!("service {} has failed: {}", service.spec.name, failure(progress, is_rollback)?)))
+    });
+    let is_deploying = stack.state() == Some(StackState::Deploying);
+    if let Some((service, message)) = failed.clone().filter(|_| is_deploying) {
+        if service.spec.update.failure_action == FailureAction::Continue {
+            return StackAdvance::of(fail(object, stack, message));
+        }
+        return handle_failure(StackDraft::new(state, name, seed), (object, stack), message, now);
+    }
+    let mut rollout = stack.rollout.clone();
+    rollout.waiting.retain(|waiting| {
+        let exists = watched.iter().any(|(service, _)| service.id.to_bytes() == waiting.id);
+        exists && !waiting.dependencies.iter().all(|dependency| is_satisfied(state, dependency))
+    });
+    if rollout != stack.rollout {
+        return StackAdvance::of(change_of(object, pb::StackChange { rollout: Some(rollout), ..Default::default() }));
+    }
+    let has_converged =
+        failed.is_none() && rollout.waiting.is_empty() && watched.iter().all(|(_, progress)| progress.converged);
+    // A failed revision is completed only if its own specs have recovered, not those of a later
+    // `service update`.
+    let has_own_specs = || {
+        let live = StackDraft::new(state, name, seed).live_revision(now);
+        stack.revisions.last().is_some_and(|newest| newest.snapshot == live.snapshot)
+    };
+    if has_converged && (is_deploying || has_own_specs()) {
+        complete(state, object, stack)
+    } else {
+        StackAdvance::default()
+    }
+}
+
+fn handle_failure(
+    draft: StackDraft<'_>,
+    (object, stack): (&Object, &StackContent),
+    message: String,
+    now: Moment,
+) -> StackAdvance {
+    let Some(target) = stack.rollback_target().filter(|_| stack.rollout.rolls_back) else {
+        return StackAdvance::of(fail(object, stack, message));
+    };
+    let rollback = restore(draft, target, now, outcome(StackState::RolledBack, &message));
+    match rollback.plan.problems.first() {
+        Some(problem) => StackAdvance::of(fail(object, stack, without_rollback(&message, &problem.message))),
+        None => StackAdvance { cleanup: Vec::new(), changes: rollback.changes, failure: Some(message) },
+    }
+}
+
+/// Returns the change that records a failure, if the store has refused the rollback for it. `was`
+/// is the version of the stack from which the rollback was planned.
+#[must_use]
+pub fn give_up(state: &State, (name, was): (&str, u64), failure: &str, refusal: &str) -> Option<Change> {
+    let (object, stack) = state.stack(name).filter(|(object, _)| object.meta.version == was)?;
+    Some(fail(object, stack, without_rollback(failure, refusal)))
+}
+
+fn without_rollback(failure: &str, problem: &str) -> String {
+    format!("{failure}; the rollback has failed to {problem}")
+}
+
+fn fail(object: &Object, stack: &StackContent, message: String) -> Change {
+    let (outcome, rollout) = (outcome(StackState::Failed, message), Some(stack.rollout.clone()));
+    change_of(object, pb::StackChange { outcome, rollout, ..Default::default() })
+}
+
+/// Completes the newest revision, and removes the objects of deploys that no revision needs.
+fn complete(state: &State, object: &Object, stack: &StackContent) -> StackAdvance {
+    let needed: BTreeSet<&Vec<u8>> = stack.revisions.iter().flat_map(|revision| &revision.objects).collect();
+    let is_unused = |part: &Object| part.spec.labels.contains_key(NAME_LABEL) && !needed.contains(&part.id.to_bytes());
+    let change =
+        change_of(object, pb::StackChange { outcome: outcome(StackState::Completed, ""), ..Default::default() });
+    StackAdvance { cleanup: removals(state, &object.spec.name, is_unused), ..StackAdvance::of(change) }
+}
+
+fn finish_removal(state: &State, object: &Object) -> StackAdvance {
+    let name = &object.spec.name;
+    if services_of(state, name).any(|service| service.removing) {
+        return StackAdvance::default();
+    }
+    StackAdvance { cleanup: removals(state, name, |_| true), ..StackAdvance::of(object_removal(object)) }
+}
+
+/// Returns the removals of the objects of stacks that have no service. `docker stack rm` does not
+/// know these objects.
+#[must_use]
+pub fn abandoned(state: &State) -> Vec<Change> {
+    let used: BTreeSet<String> =
+        state.services().filter_map(|service| stack_of(&service.spec.labels).map(str::to_ascii_lowercase)).collect();
+    let stacks = state.objects(ObjectKind::Stack).filter_map(|object| state.stack(&object.spec.name));
+    let unused = stacks
+        .filter(|(object, stack)| !stack.rollout.removing && !used.contains(&object.spec.name.to_ascii_lowercase()));
+    unused.map(|(object, _)| object_removal(object)).collect()
+}
+
+fn removals(state: &State, name: &str, selects: impl Fn(&Object) -> bool) -> Vec<Change> {
+    let own = KINDS.into_iter().flat_map(|kind| state.objects(kind)).filter(|part| belongs_to(&part.spec.labels, name));
+    own.filter(|part| selects(part)).map(|part| object_removal(part)).collect()
+}
+
+fn object_removal(object: &Object) -> Change {
+    Change::RemoveObject { id: object.id, if_version: object.meta.version }
+}

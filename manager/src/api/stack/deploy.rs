@@ -1,0 +1,129 @@
+//! Plans a deploy and the removal of a stack.
+
+use std::collections::BTreeSet;
+
+use skep_proto::convert::required;
+use skep_proto::model::stack::{NAMESPACE_LABEL, find_cycle};
+use skep_proto::model::{Moment, Seed, ServiceId, ServiceName, ServiceSpec};
+use skep_proto::pb;
+
+use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas, removal};
+use super::objects::{KINDS, ObjectNames};
+use crate::api::login::login_change;
+use crate::api::{ApiError, validate};
+use crate::store::{Change, State};
+
+/// Maximum number of services, and of other objects, in one deploy. A deploy is planned under one
+/// lock of the state. A larger stack is refused.
+const PARTS_MAX: usize = 1_024;
+
+/// Plans the changes that give a stack the content of the request.
+///
+/// # Errors
+/// If the request as a whole is invalid. Problems of single services and objects are in the plan.
+pub fn deploy(
+    state: &State,
+    request: &pb::DeployStackRequest,
+    now: Moment,
+    seed: Seed,
+) -> Result<StackTransaction, ApiError> {
+    let spec = required(request.spec.as_ref(), "deploy request", "spec")?;
+    check(spec).map_err(|problem| ApiError::Stack { action: "deploy", name: spec.name.clone(), problem })?;
+    let mut draft = StackDraft::new(state, &spec.name, seed);
+    draft.rollout.rolls_back = !request.no_rollback;
+    let names = draft.put_objects(&spec.objects);
+    for service in &spec.services {
+        let login = request.registry_logins.get(service.name()).cloned();
+        if let Err(error) = draft.put_requested(service, &names, login) {
+            draft.refuse(service.name(), &error);
+        }
+    }
+    draft.handle_other_services(request.prune);
+    Ok(draft.finish(pb::StackRevision { created_at: now.0, ..Default::default() }, None))
+}
+
+fn check(spec: &pb::StackSpec) -> Result<(), String> {
+    if ServiceName::new(&spec.name).is_err() {
+        return Err(
+            "a name has only letters, digits, '-' and '_', and begins and ends with a letter or digit".to_owned()
+        );
+    }
+    if spec.services.is_empty() || spec.services.len().max(spec.objects.len()) > PARTS_MAX {
+        return Err(format!(
+            "a stack has 1 to {PARTS_MAX} services, and at most {PARTS_MAX} networks, secrets and configs"
+        ));
+    }
+    let names: BTreeSet<&str> = spec.services.iter().map(pb::StackService::name).collect();
+    let mut dependencies = spec.services.iter().flat_map(|service| &service.dependencies);
+    if let Some(unknown) = dependencies.find(|dependency| !names.contains(dependency.service.as_str())) {
+        return Err(format!("a service depends on {}, which is not in the stack; add it", unknown.service));
+    }
+    let Some(cycle) = find_cycle(&spec.services) else { return Ok(()) };
+    let members: Vec<&str> = cycle.into_iter().map(|position| spec.services[position].name()).collect();
+    Err(format!("its services wait for each other: {}; remove one of these dependencies", members.join(" -> ")))
+}
+
+impl StackDraft<'_> {
+    fn put_requested(
+        &mut self,
+        service: &pb::StackService,
+        names: &ObjectNames,
+        login: Option<pb::RegistryLogin>,
+    ) -> Result<(), ApiError> {
+        let mut spec = required(service.spec.clone(), "service of a stack", "spec")?;
+        spec.labels.insert(NAMESPACE_LABEL.to_owned(), self.name.to_owned());
+        let mut spec = ServiceSpec::try_from(spec)?;
+        let live = self.live.get(&spec.name.folded()).copied();
+        if let Some(live) = live {
+            keep_runtime_values(&live.spec, &mut spec);
+        }
+        keep_scaled_replicas(live, &mut spec);
+        validate::service(&spec)?;
+        self.resolve_objects(&mut spec, names)?;
+        validate::hostnames(&spec, self.state.nodes().map(AsRef::as_ref))?;
+        let id = self.put_service(spec.clone());
+        let is_new = live.is_none_or(|live| live.id != id || self.state.is_held_by_stack(live));
+        if is_new && !service.dependencies.is_empty() {
+            self.hold(id, &service.dependencies);
+        }
+        if let Some(change) = login_change(id, &spec, login)? {
+            self.add(Stage::Logins, change);
+        }
+        Ok(())
+    }
+
+    fn hold(&mut self, id: ServiceId, dependencies: &[pb::Dependency]) {
+        self.rollout.watched.push(id.to_bytes());
+        self.rollout.waiting.push(pb::WaitingService { id: id.to_bytes(), dependencies: dependencies.to_vec() });
+    }
+}
+
+/// Copies the values that a file does not contain from the current spec. Otherwise, each deploy
+/// would change them back.
+fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
+    spec.task.force_update = live.task.force_update;
+    let (before, container) = (&live.task.container, &mut spec.task.container);
+    if container.image_digest.is_empty() && container.image == before.image {
+        container.image_digest.clone_from(&before.image_digest);
+    }
+}
+
+/// Returns the changes that begin to remove a stack, or `None` if nothing belongs to it. The loop
+/// removes the networks, secrets and configs when the tasks have stopped.
+#[must_use]
+pub fn remove(state: &State, name: &str, seed: Seed) -> Option<Vec<Change>> {
+    let mut draft = StackDraft::new(state, name, seed);
+    let has_objects =
+        KINDS.into_iter().flat_map(|kind| state.objects(kind)).any(|object| belongs_to(&object.spec.labels, name));
+    if draft.live.is_empty() && !has_objects && state.stack(name).is_none() {
+        return None;
+    }
+    let rollout = Some(pb::StackRollout { removing: true, ..Default::default() });
+    let mark = draft.object_change(pb::StackChange {
+        name: name.to_owned(),
+        forgets_history: true,
+        rollout,
+        ..Default::default()
+    });
+    Some(draft.live.values().map(|service| removal(service)).chain([mark]).collect())
+}

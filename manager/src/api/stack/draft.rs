@@ -1,0 +1,318 @@
+//! Collects the changes that give the services of a stack their wanted specs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::mem::discriminant;
+
+use prost::Message;
+use skep_proto::chain::chain;
+use skep_proto::model::stack::{StackContent, stack_of};
+use skep_proto::model::{Mode, Moment, Object, ObjectId, Protocol, PublishMode, Seed, Service, ServiceId, ServiceSpec};
+use skep_proto::pb::{self, StackAction, StackOrigin, StackState};
+
+use crate::store::{Change, Refusal, State};
+
+/// Maximum number of changes that the summary of a revision names.
+const SUMMARY_STEPS_MAX: usize = 8;
+
+/// The changes of a stack, and their description.
+#[derive(Debug)]
+pub struct StackTransaction {
+    /// The changes. They must not be proposed if the plan has problems.
+    pub changes: Vec<Change>,
+    /// The description.
+    pub plan: pb::StackPlan,
+}
+
+/// The place of a change in the transaction. Each stage frees or creates something for later ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Stage {
+    /// Networks whose subnets the user has chosen. The store chooses the others afterwards.
+    FixedSubnets,
+    Objects,
+    Removals,
+    Updates,
+    /// Updates that take a port from another service of the stack.
+    PortMoves,
+    Creations,
+    Logins,
+}
+
+/// A change of a stack that is being planned.
+pub(super) struct StackDraft<'a> {
+    pub(super) state: &'a State,
+    pub(super) name: &'a str,
+    pub(super) seed: Seed,
+    /// The services that the stack has now, by their lower-case names.
+    pub(super) live: BTreeMap<String, &'a Service>,
+    /// The services that the stack has after the change, by their lower-case names.
+    pub(super) wanted: BTreeMap<String, (ServiceId, ServiceSpec)>,
+    pub(super) rollout: pb::StackRollout,
+    changes: Vec<(Stage, Change)>,
+    plan: pb::StackPlan,
+}
+
+/// Returns the services of a stack, including those that are being removed.
+pub(super) fn services_of<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = &'a Service> {
+    state.services().map(|service| &**service).filter(move |service| belongs_to(&service.spec.labels, name))
+}
+
+pub(super) fn belongs_to(labels: &BTreeMap<String, String>, name: &str) -> bool {
+    stack_of(labels).is_some_and(|stack| stack.eq_ignore_ascii_case(name))
+}
+
+/// Returns a change of a stack's object. It is refused if the object has changed in the meantime.
+pub(super) fn change_of(object: &Object, change: pb::StackChange) -> Change {
+    let change = Box::new(pb::StackChange { name: object.spec.name.clone(), ..change });
+    Change::ChangeStack { id: object.id, if_version: object.meta.version, change }
+}
+
+pub(super) fn outcome(state: StackState, message: impl Into<String>) -> Option<pb::StackOutcome> {
+    Some(pb::StackOutcome { state: state.into(), message: message.into() })
+}
+
+impl<'a> StackDraft<'a> {
+    pub(super) fn new(state: &'a State, name: &'a str, seed: Seed) -> Self {
+        let live = services_of(state, name).filter(|service| !service.removing);
+        let live = live.map(|service| (service.spec.name.folded(), service)).collect();
+        let (wanted, rollout, changes, plan) = Default::default();
+        Self { state, name, seed, live, wanted, rollout, changes, plan }
+    }
+
+    /// Returns the stack's history. A stack without services has none, because `docker stack rm`
+    /// leaves the object behind.
+    pub(super) fn history(&self) -> Option<&'a StackContent> {
+        self.state.stack(self.name).map(|(_, stack)| stack).filter(|_| !self.live.is_empty())
+    }
+
+    pub(super) fn add(&mut self, stage: Stage, change: Change) {
+        self.changes.push((stage, change));
+    }
+
+    pub(super) fn step(&mut self, kind: &str, name: &str, action: StackAction) {
+        let (kind, name) = (kind.to_owned(), name.to_owned());
+        self.plan.steps.push(pb::StackStep { kind, name, action: action.into(), before: None, after: None });
+    }
+
+    /// Records a problem. The message completes "failed to".
+    pub(super) fn problem(&mut self, subject: &str, message: String, missing: bool) {
+        self.plan.problems.push(pb::StackProblem { subject: subject.to_owned(), message, missing });
+    }
+
+    pub(super) fn refuse(&mut self, subject: &str, error: &(dyn Error + 'static)) {
+        self.problem(subject, chain(error).to_string(), false);
+    }
+
+    /// Plans to give a service this spec. Returns the id that the service has afterwards.
+    pub(super) fn put_service(&mut self, spec: ServiceSpec) -> ServiceId {
+        let (key, name) = (spec.name.folded(), spec.name.to_string());
+        let before = self.live.get(&key).copied();
+        let is_same_kind =
+            |live: &&Service| discriminant(&live.spec.mode) == discriminant(&spec.mode) && live.spec.name == spec.name;
+        let (id, action) = match before.filter(is_same_kind) {
+            Some(live) if live.spec == spec => (live.id, StackAction::Keep),
+            Some(live) => {
+                self.update_service(live, &spec);
+                (live.id, StackAction::Update)
+            }
+            None => (self.create_service(before, &spec), before.map_or(StackAction::Create, |_| StackAction::Replace)),
+        };
+        self.step("service", &name, action);
+        if let Some(step) = self.plan.steps.last_mut().filter(|_| action != StackAction::Keep) {
+            (step.before, step.after) = (before.map(|live| (&live.spec).into()), Some((&spec).into()));
+            self.rollout.watched.push(id.to_bytes());
+        }
+        if self.wanted.insert(key, (id, spec)).is_some() {
+            self.problem(
+                &name,
+                format!("create service {name}: the stack has two services with this name; rename one"),
+                false,
+            );
+        }
+        id
+    }
+
+    fn update_service(&mut self, live: &Service, spec: &ServiceSpec) {
+        let takes_port = port_owners(self.state, spec, live.id).next().is_some();
+        let change =
+            Change::UpdateService { service: live.id, if_version: live.meta.version, spec: Box::new(spec.clone()) };
+        self.add(if takes_port { Stage::PortMoves } else { Stage::Updates }, change);
+    }
+
+    fn create_service(&mut self, replaced: Option<&Service>, spec: &ServiceSpec) -> ServiceId {
+        let name = spec.name.as_str();
+        match (replaced, self.state.service_by_name(name)) {
+            (Some(old), _) => self.add(Stage::Removals, removal(old)),
+            (None, Some(other)) => self.refuse(name, &Refusal::NameTaken { name: name.to_owned(), by: other.id }),
+            (None, None) => {}
+        }
+        let service = ServiceId::new(self.seed.draw());
+        self.add(Stage::Creations, Change::CreateService { service, spec: Box::new(spec.clone()) });
+        service
+    }
+
+    /// Removes or keeps the services that got no spec.
+    pub(super) fn handle_other_services(&mut self, removes: bool) {
+        for (key, service) in self.live.clone() {
+            let name = service.spec.name.as_str();
+            if self.wanted.contains_key(&key) || self.plan.problems.iter().any(|problem| problem.subject == name) {
+                continue;
+            }
+            self.step("service", name, if removes { StackAction::Remove } else { StackAction::Orphan });
+            if removes {
+                self.add(Stage::Removals, removal(service));
+            } else {
+                self.wanted.insert(key, (service.id, service.spec.clone()));
+            }
+        }
+    }
+
+    /// Reports the ports that the store would refuse, so that a plan shows them too.
+    fn check_ports(&mut self) {
+        let (mut refusals, mut published) = (Vec::<(String, Refusal)>::new(), BTreeMap::new());
+        for (id, spec) in self.wanted.values() {
+            let others = port_owners(self.state, spec, *id).filter(|(.., by)| !belongs_to(&by.spec.labels, self.name));
+            let mut taken: Vec<_> =
+                others.map(|(protocol, port, by)| (protocol, port, by.spec.name.to_string())).collect();
+            for port in spec.ports.iter().filter(|port| port.published != 0 && port.mode == PublishMode::Ingress) {
+                let by = published.insert((port.protocol, port.published), &spec.name).filter(|by| **by != spec.name);
+                taken.extend(by.map(|by| (port.protocol, port.published, by.to_string())));
+            }
+            let refusal = |(protocol, port, by)| (spec.name.to_string(), Refusal::PortTaken { port, protocol, by });
+            refusals.extend(taken.into_iter().map(refusal));
+        }
+        refusals.iter().for_each(|(name, refusal)| self.refuse(name, refusal));
+    }
+
+    /// Returns the transaction. It records `revision` as the newest revision of the stack. `ended`
+    /// is the outcome of the current revision, if the caller knows one.
+    pub(super) fn finish(mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> StackTransaction {
+        self.check_ports();
+        let history = self.history();
+        self.plan.revision = history.and_then(|stack| stack.revisions.last()).map_or(0, |newest| newest.number);
+        let is_noted = |(stage, _): &(Stage, Change)| *stage != Stage::Logins;
+        let waiting = history.map_or(&[][..], |stack| &stack.rollout.waiting);
+        self.plan.changes = self.changes.iter().any(is_noted) || waiting != self.rollout.waiting || ended.is_some();
+        let record = self.plan.changes.then(|| self.record(revision, ended));
+        self.changes.sort_by_key(|(stage, _)| *stage);
+        StackTransaction {
+            changes: self.changes.into_iter().map(|(_, change)| change).chain(record).collect(),
+            plan: self.plan,
+        }
+    }
+
+    fn record(&mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> Change {
+        let history = self.history();
+        let is_unfinished = history.and_then(StackContent::state) == Some(StackState::Deploying);
+        if let Some(stack) = history.filter(|_| is_unfinished && ended.is_none()) {
+            self.rollout.watched.extend(stack.rollout.watched.iter().cloned());
+        }
+        let kept: BTreeSet<Vec<u8>> = self.wanted.values().map(|(id, _)| id.to_bytes()).collect();
+        self.rollout.watched = kept.into_iter().filter(|id| self.rollout.watched.contains(id)).collect();
+        let own = pb::StackRevision {
+            summary: self.summary(),
+            ..with_specs(revision, self.wanted.values().map(|(_, spec)| spec))
+        };
+        let mut added: Vec<pb::StackRevision> = self.found(Moment(own.created_at)).into_iter().chain([own]).collect();
+        for revision in &mut added {
+            self.plan.revision += 1;
+            revision.number = self.plan.revision;
+        }
+        let change = pb::StackChange {
+            name: self.name.to_owned(),
+            forgets_history: history.is_none(),
+            outcome: ended.or_else(|| outcome(StackState::Replaced, "").filter(|_| is_unfinished)),
+            added,
+            rollout: Some(self.rollout.clone()),
+        };
+        self.object_change(change)
+    }
+
+    /// Returns a change of the stack's object, which creates the object if necessary.
+    pub(super) fn object_change(&mut self, change: pb::StackChange) -> Change {
+        match self.state.stack(self.name) {
+            Some((object, _)) => change_of(object, change),
+            None => {
+                Change::ChangeStack { id: ObjectId::new(self.seed.draw()), if_version: 0, change: Box::new(change) }
+            }
+        }
+    }
+
+    /// Returns the current services as a revision, if the history does not contain them. A rollback
+    /// then returns to the services that really ran before.
+    pub(super) fn found(&self, now: Moment) -> Option<pb::StackRevision> {
+        let newest = self.history().and_then(|stack| stack.revisions.last());
+        let found = self.live_revision(now);
+        let is_news =
+            newest.is_none_or(|newest| newest.state() == StackState::Completed && newest.snapshot != found.snapshot);
+        (is_news && !self.live.is_empty()).then_some(found)
+    }
+
+    pub(super) fn live_revision(&self, now: Moment) -> pb::StackRevision {
+        let (origin, outcome) = (StackOrigin::Found.into(), outcome(StackState::Completed, ""));
+        let revision = pb::StackRevision { created_at: now.0, origin, outcome, ..Default::default() };
+        with_specs(revision, self.live.values().map(|service| &service.spec))
+    }
+
+    fn summary(&self) -> String {
+        let verb = |step: &pb::StackStep| match step.action() {
+            StackAction::Create => Some("created"),
+            StackAction::Update | StackAction::Replace => Some("updated"),
+            StackAction::Remove => Some("removed"),
+            StackAction::Keep | StackAction::Orphan => None,
+        };
+        let services = self.plan.steps.iter().filter(|step| step.kind == "service");
+        let mut parts: Vec<String> =
+            services.filter_map(|step| Some(format!("{} {}", verb(step)?, step.name))).collect();
+        if parts.len() > SUMMARY_STEPS_MAX {
+            let more = parts.split_off(SUMMARY_STEPS_MAX).len();
+            parts.push(format!("and {more} more"));
+        }
+        parts.join(", ")
+    }
+}
+
+/// Keeps the number of replicas that the autoscaler has chosen, within the bounds of the new spec.
+pub(super) fn keep_scaled_replicas(live: Option<&Service>, spec: &mut ServiceSpec) {
+    let mode = live.map_or(spec.mode, |live| live.spec.mode);
+    if let (Some(autoscale), Mode::Replicated { replicas }, Mode::Replicated { .. }) =
+        (&spec.autoscale, mode, spec.mode)
+    {
+        spec.mode = Mode::Replicated { replicas: autoscale.bounded(replicas) };
+    }
+}
+
+pub(super) fn removal(service: &Service) -> Change {
+    Change::RemoveService { service: service.id, if_version: service.meta.version }
+}
+
+/// Returns the revision with these specs, and with the ids of the objects that they use.
+fn with_specs<'s>(revision: pb::StackRevision, specs: impl Iterator<Item = &'s ServiceSpec>) -> pb::StackRevision {
+    let (mut services, mut objects) = (Vec::new(), BTreeSet::new());
+    for spec in specs {
+        objects.extend(super::objects::used_by(spec).map(|(_, id)| id.to_bytes()));
+        let mut recorded = pb::ServiceSpec::from(spec);
+        // The work of the autoscaler is not a change of the stack.
+        if let Some(autoscale) = &spec.autoscale {
+            recorded.mode = Some(Mode::Replicated { replicas: autoscale.min_replicas }.into());
+        }
+        services.push(recorded);
+    }
+    let snapshot = pb::StackSnapshot { services }.encode_to_vec().into();
+    pb::StackRevision { snapshot, objects: objects.into_iter().collect(), ..revision }
+}
+
+/// Returns the published ports of a spec that other services have now.
+fn port_owners<'s>(
+    state: &'s State,
+    spec: &'s ServiceSpec,
+    own: ServiceId,
+) -> impl Iterator<Item = (Protocol, u16, &'s Service)> {
+    spec.ports.iter().filter(|port| port.published != 0).filter_map(move |port| {
+        let by = match port.mode {
+            PublishMode::Ingress => state.port_taken_by(port.protocol, port.published, own),
+            PublishMode::Host => state.published_by(port.protocol, port.published).filter(|by| *by != own),
+        };
+        Some((port.protocol, port.published, &**state.service(by?)?))
+    })
+}

@@ -1,0 +1,165 @@
+//! Finds or creates the networks, secrets and configs of a stack.
+
+use std::collections::BTreeMap;
+
+use skep_proto::model::stack::NAMESPACE_LABEL;
+use skep_proto::model::{Object, ObjectError, ObjectId, ObjectKind, ObjectSpec, ServiceSpec};
+use skep_proto::pb::object_spec::Content;
+use skep_proto::pb::{self, StackAction};
+
+use super::draft::{StackDraft, Stage, belongs_to};
+use crate::api::{ApiError, network};
+use crate::store::Change;
+
+/// The label that contains the name under which the stack's file knows an object. A secret with
+/// new content gets another name, but the same label.
+pub(super) const NAME_LABEL: &str = "skep.stack.name";
+
+/// The kinds of objects that a stack can have.
+pub(super) const KINDS: [ObjectKind; 3] = [ObjectKind::Network, ObjectKind::Secret, ObjectKind::Config];
+
+/// The id and the real name of each object of a stack, by its kind and its name in the request.
+pub(super) type ObjectNames = BTreeMap<(ObjectKind, String), (ObjectId, String)>;
+
+/// Returns the objects that a stored spec refers to.
+pub(super) fn used_by(spec: &ServiceSpec) -> impl Iterator<Item = (ObjectKind, ObjectId)> {
+    let networks = spec.task.networks.iter().filter_map(|attachment| attachment.network.parse::<ObjectId>().ok());
+    let files = spec.task.container.files().filter_map(|(kind, file)| Some((kind, file.id?)));
+    networks.map(|id| (ObjectKind::Network, id)).chain(files)
+}
+
+impl StackDraft<'_> {
+    pub(super) fn put_objects(&mut self, objects: &[pb::ObjectSpec]) -> ObjectNames {
+        let mut names = ObjectNames::new();
+        for object in objects {
+            let mut spec = match ObjectSpec::try_from(object.clone()) {
+                Ok(spec) => spec,
+                Err(error) => {
+                    self.refuse(&object.name, &error);
+                    continue;
+                }
+            };
+            spec.labels.insert(NAMESPACE_LABEL.to_owned(), self.name.to_owned());
+            let key = (spec.content.kind(), spec.name.clone());
+            let found = match spec.check() {
+                Ok(()) if key.0 == ObjectKind::Network => self.put_network(spec),
+                Ok(()) => self.put_file(spec),
+                Err(error) => {
+                    self.problem(&spec.name, error.to_string(), matches!(error, ObjectError::Empty { .. }));
+                    (ObjectId::new(self.seed.draw()), spec.name)
+                }
+            };
+            names.insert(key, found);
+        }
+        names
+    }
+
+    fn put_network(&mut self, spec: ObjectSpec) -> (ObjectId, String) {
+        let Some(existing) = self.state.object_by_name(ObjectKind::Network, &spec.name) else {
+            return self.create(spec);
+        };
+        let name = &spec.name;
+        if !belongs_to(&existing.spec.labels, self.name) {
+            let advice = "it exists and does not belong to this stack; declare it with \"external: true\"";
+            self.problem(name, format!("create network {name}: {advice}"), false);
+        } else if !is_same_network(&existing.spec, &spec) {
+            let advice = "the settings of a network cannot change; give it a new name, or remove the stack first";
+            self.problem(name, format!("update network {name}: {advice}"), false);
+        }
+        self.keep(existing, spec.labels)
+    }
+
+    /// Finds an object of the stack with this content, or creates one with a free name.
+    fn put_file(&mut self, mut spec: ObjectSpec) -> (ObjectId, String) {
+        let (state, stack, kind, wanted) = (self.state, self.name, spec.content.kind(), spec.name.clone());
+        let is_own = |object: &Object| belongs_to(&object.spec.labels, stack);
+        let has_name = |object: &Object| *object.spec.labels.get(NAME_LABEL).unwrap_or(&object.spec.name) == wanted;
+        let same = state
+            .objects(kind)
+            .find(|object| is_own(object) && has_name(object) && object.spec.content == spec.content);
+        if let Some(existing) = same {
+            return self.keep(existing, spec.labels);
+        }
+        if state.object_by_name(kind, &wanted).is_some_and(|existing| !is_own(existing)) {
+            let advice = "it exists and does not belong to this stack; declare it with \"external: true\"";
+            self.problem(&wanted, format!("create {kind} {wanted}: {advice}"), false);
+        }
+        // The number only grows, so a new name never suggests older content.
+        let own = state.objects(kind).filter(|object| is_own(object) && has_name(object));
+        let number = |object: &Object| object.spec.name.strip_prefix(&wanted)?.strip_prefix(".v")?.parse::<u32>().ok();
+        if let Some(newest) = own.map(|object| number(object).unwrap_or(1)).max() {
+            let mut names = (u64::from(newest) + 1..).map(|number| format!("{wanted}.v{number}"));
+            spec.name = names.find(|name| state.object_by_name(kind, name).is_none()).unwrap_or_default();
+        }
+        if let Err(error) = spec.check() {
+            self.refuse(&wanted, &error);
+        }
+        spec.labels.insert(NAME_LABEL.to_owned(), wanted);
+        self.create(spec)
+    }
+
+    fn create(&mut self, mut spec: ObjectSpec) -> (ObjectId, String) {
+        let (id, name) = (ObjectId::new(self.seed.draw()), spec.name.clone());
+        spec.labels.entry(NAME_LABEL.to_owned()).or_insert_with(|| name.clone());
+        self.step(spec.content.kind().word(), &name, StackAction::Create);
+        let has_subnets = spec.content.network().is_some_and(|network| !network.subnets.is_empty());
+        self.add(
+            if has_subnets { Stage::FixedSubnets } else { Stage::Objects },
+            Change::CreateObject { id, spec: Box::new(spec) },
+        );
+        (id, name)
+    }
+
+    fn keep(&mut self, existing: &Object, mut labels: BTreeMap<String, String>) -> (ObjectId, String) {
+        labels.extend(existing.spec.labels.get(NAME_LABEL).map(|name| (NAME_LABEL.to_owned(), name.clone())));
+        let is_same = labels == existing.spec.labels;
+        self.step(
+            existing.kind().word(),
+            &existing.spec.name,
+            if is_same { StackAction::Keep } else { StackAction::Update },
+        );
+        if !is_same {
+            self.add(
+                Stage::Objects,
+                Change::SetObjectLabels { id: existing.id, if_version: existing.meta.version, labels },
+            );
+        }
+        (existing.id, existing.spec.name.clone())
+    }
+
+    /// Replaces the names of objects in a spec by their ids, and checks the networks and ports.
+    pub(super) fn resolve_objects(&mut self, spec: &mut ServiceSpec, names: &ObjectNames) -> Result<(), ApiError> {
+        let service = spec.name.to_string();
+        for (kind, file) in spec.task.container.files_mut() {
+            let (id, name) = self.resolve(kind, &file.name, (&service, names));
+            (file.id, file.name) = (Some(id), name);
+        }
+        network::resolve_with(self.state, spec, |name| Ok(self.resolve(ObjectKind::Network, name, (&service, names)).0))
+    }
+
+    fn resolve(&mut self, kind: ObjectKind, name: &str, (service, names): (&str, &ObjectNames)) -> (ObjectId, String) {
+        let external = || self.state.object_by_name(kind, name).map(|object| (object.id, object.spec.name.clone()));
+        names.get(&(kind, name.to_owned())).cloned().or_else(external).unwrap_or_else(|| {
+            self.problem(
+                service,
+                format!("find the external {kind} {name}; create it with `skep {kind} create`"),
+                true,
+            );
+            (ObjectId::new(self.seed.draw()), name.to_owned())
+        })
+    }
+}
+
+/// Compares two networks. The managers have filled in the parts that the user has left open.
+fn is_same_network(existing: &ObjectSpec, wanted: &ObjectSpec) -> bool {
+    let [existing, wanted] = [existing, wanted].map(|spec| pb::ObjectSpec::from(spec).content);
+    let (Some(Content::Network(existing)), Some(Content::Network(wanted))) = (existing, wanted) else { return false };
+    let has_subnet = |subnet: &pb::Subnet| {
+        existing
+            .subnets
+            .iter()
+            .any(|other| *other == pb::Subnet { last_given: other.last_given.clone(), ..subnet.clone() })
+    };
+    wanted.subnets.iter().all(has_subnet)
+        && existing == pb::NetworkContent { subnets: existing.subnets.clone(), vni: existing.vni, ..wanted }
+}

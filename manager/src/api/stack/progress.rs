@@ -1,0 +1,72 @@
+//! Judges the services of a stack: which ones have failed, and which ones still wait.
+
+use skep_proto::model::Service;
+use skep_proto::pb::{self, DependencyCondition, UpdateState};
+
+use super::draft::services_of;
+use crate::api::service_progress::service_progress;
+use crate::store::{LeaderState, State};
+
+/// Returns the progress of a stack for a client.
+#[must_use]
+pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> pb::StackProgress {
+    let stack = state.stack(name).map(|(_, stack)| stack);
+    let entry = |service: &Service| {
+        let mut progress = service_progress(state, leader_state, service.id);
+        progress.slots.retain(|slot| !slot.error.is_empty());
+        progress.slots.truncate(1);
+        let dependencies = stack.and_then(|stack| stack.dependencies_of(service.id)).unwrap_or_default();
+        let unmet = dependencies.iter().filter(|dependency| !is_satisfied(state, dependency));
+        pb::StackServiceProgress {
+            name: service.spec.name.to_string(),
+            waits_for: unmet.map(|dependency| dependency.service.clone()).collect(),
+            failure: failure(&progress, true).unwrap_or_default(),
+            progress: Some(progress),
+        }
+    };
+    let mut services: Vec<pb::StackServiceProgress> = services_of(state, name).map(entry).collect();
+    services.sort_by(|a, b| a.name.cmp(&b.name));
+    pb::StackProgress { stack: stack.map(|stack| stack.without_snapshots()), services }
+}
+
+/// Returns the progress of a service from the replicated state only.
+pub(super) fn stored_progress(state: &State, service: &Service) -> pb::ServiceProgress {
+    service_progress(state, &LeaderState::default(), service.id)
+}
+
+/// Returns why a service does not reach its spec. A rollback of the service counts as a failure,
+/// unless the caller expects one.
+pub(super) fn failure(progress: &pb::ServiceProgress, expects_rollback: bool) -> Option<String> {
+    let reason =
+        progress.failure.as_ref().or(progress.rollback_cause.as_ref()).map(|task| match task.node_name.as_str() {
+            "" => task.error.clone(),
+            node => format!("a task failed on {node}: {}", task.error),
+        });
+    match progress.update() {
+        UpdateState::RollbackStarted | UpdateState::RollbackCompleted if expects_rollback => None,
+        UpdateState::RollbackStarted | UpdateState::RollbackCompleted => {
+            reason.or_else(|| Some("it was rolled back".to_owned()))
+        }
+        // A pause without a failure is a decision of a user, who can resume the update.
+        UpdateState::Paused | UpdateState::RollbackPaused => reason.filter(|_| progress.failure.is_some()),
+        UpdateState::Unspecified | UpdateState::Updating | UpdateState::Completed => {
+            reason.filter(|_| !progress.converged)
+        }
+    }
+}
+
+/// Returns whether a service that has this dependency may start.
+pub(super) fn is_satisfied(state: &State, dependency: &pb::Dependency) -> bool {
+    let Some(service) = state.service_by_name(&dependency.service) else { return true };
+    if state.is_held_by_stack(service) {
+        return false;
+    }
+    let progress = stored_progress(state, service);
+    let served = progress.running + progress.done;
+    let is_met = match dependency.condition() {
+        DependencyCondition::Started => progress.converged || served > 0,
+        DependencyCondition::Healthy => progress.converged || (served > 0 && served >= progress.desired),
+        DependencyCondition::Completed => progress.converged && progress.running == 0,
+    };
+    is_met || (dependency.optional && failure(&progress, false).is_some())
+}

@@ -1,0 +1,94 @@
+//! Plans the return of a stack to an earlier revision.
+
+use prost::Message;
+use skep_proto::model::{Moment, Seed, ServiceSpec};
+use skep_proto::pb;
+
+use super::draft::{StackDraft, StackTransaction, keep_scaled_replicas};
+use super::objects::used_by;
+use crate::api::ApiError;
+use crate::store::{Change, State};
+
+/// Plans a rollback that a user has requested.
+///
+/// # Errors
+/// If the history does not have the revision.
+pub fn rollback(
+    state: &State,
+    request: &pb::RollbackStackRequest,
+    now: Moment,
+    seed: Seed,
+) -> Result<StackTransaction, ApiError> {
+    let refuse = |problem: String| ApiError::Stack { action: "roll back", name: request.name.clone(), problem };
+    let draft = StackDraft::new(state, &request.name, seed);
+    let stack =
+        draft.history().ok_or_else(|| refuse("it has no history; only `skep stack deploy` records one".to_owned()))?;
+    let target = match request.revision {
+        // If other commands have changed the services, the newest revision is the previous state.
+        0 if draft.found(now).is_some() => stack.revisions.last(),
+        0 => stack.rollback_target(),
+        number => stack.revisions.iter().find(|revision| revision.number == number),
+    };
+    let missing = match request.revision {
+        0 => "no earlier revision was completed".to_owned(),
+        number => format!("its history has no revision {number}"),
+    };
+    let target = target.ok_or_else(|| refuse(format!("{missing}; see `skep stack history {}`", request.name)))?;
+    Ok(restore(draft, target, now, None))
+}
+
+/// Plans to give the stack the services of a revision. `ended` is the outcome of the current one.
+pub(super) fn restore(
+    mut draft: StackDraft<'_>,
+    target: &pb::StackRevision,
+    now: Moment,
+    ended: Option<pb::StackOutcome>,
+) -> StackTransaction {
+    let state = draft.state;
+    let specs = pb::StackSnapshot::decode(target.snapshot.clone()).map(|snapshot| snapshot.services);
+    for spec in specs.inspect_err(|error| draft.refuse("", error)).unwrap_or_default() {
+        let name = spec.name.clone();
+        let Ok(mut spec) = ServiceSpec::try_from(spec).inspect_err(|error| draft.refuse(&name, error)) else {
+            continue;
+        };
+        for (kind, id) in used_by(&spec).filter(|(kind, id)| state.object(*kind, *id).is_none()) {
+            draft.problem(
+                &name,
+                format!("find the {kind} {id}, which was removed; deploy the earlier file instead"),
+                true,
+            );
+        }
+        let live = draft.live.get(&spec.name.folded()).copied();
+        keep_scaled_replicas(live, &mut spec);
+        if let Some(live) = live.filter(|live| differs_only_by_force(&live.spec, &spec)) {
+            spec = live.spec.clone();
+        }
+        draft.put_service(spec);
+    }
+    draft.handle_other_services(true);
+    let origin = pb::StackOrigin::Rollback.into();
+    let revision = pb::StackRevision { created_at: now.0, origin, restores: target.number, ..Default::default() };
+    let mut transaction = draft.finish(revision, ended);
+    transaction.changes.iter_mut().for_each(|change| use_rollback_settings(state, change));
+    transaction
+}
+
+fn differs_only_by_force(live: &ServiceSpec, wanted: &ServiceSpec) -> bool {
+    let mut wanted = wanted.clone();
+    wanted.task.force_update = live.task.force_update;
+    *live == wanted
+}
+
+/// Turns an update to the previous spec of a service into its rollback. The service then uses its
+/// `rollback_config`.
+fn use_rollback_settings(state: &State, change: &mut Change) {
+    let Change::UpdateService { service, if_version, spec } = change else { return };
+    if let Some(live) = state.service(*service).filter(|live| live.previous_spec.as_deref() == Some(&**spec)) {
+        *change = Change::RollbackService {
+            service: *service,
+            if_version: *if_version,
+            to: live.spec_version - 1,
+            cause: None,
+        };
+    }
+}

@@ -1,0 +1,128 @@
+//! Runs the leader's loop for stacks: it waits for changes, plans the next steps, and proposes them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use skep_proto::chain::chain;
+use skep_proto::model::ObjectKind;
+use skep_proto::model::stack::stack_of;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::advance::{StackAdvance, abandoned, advance, give_up};
+use crate::store::{Change, ChangedObjects, ProposeError, Refusal, State, Store, Topics, Transaction};
+use crate::sys;
+
+/// Time between two checks of all stacks.
+const CHECK_PERIOD: Duration = Duration::from_secs(30);
+
+/// Delay after a proposal that has failed.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The pause after a round is this factor times the time of its plans. A plan reads all tasks of the
+/// changing services, so the pause limits the load during a very large deploy.
+const PAUSE_FACTOR: u32 = 10;
+
+/// Runs the loop until this manager loses leadership or `stop` is cancelled.
+pub async fn run(store: Store, stop: CancellationToken) {
+    stop.run_until_cancelled(advance_stacks(&store)).await;
+}
+
+async fn advance_stacks(store: &Store) {
+    let mut subscription = store.subscribe_to(Topics { services: true, objects: true, ..Topics::NONE });
+    let mut next_check = Instant::now();
+    loop {
+        let changed = tokio::select! {
+            biased;
+            () = sleep_until(next_check) => ChangedObjects { all: true, ..ChangedObjects::default() },
+            changed = subscription.changed() => changed,
+        };
+        if changed.all {
+            next_check = Instant::now() + CHECK_PERIOD;
+        }
+        match run_round(store, &changed).await {
+            Ok(()) => {}
+            Err(ProposeError::NotLeader) => return,
+            Err(error) => {
+                tracing::debug!(error = %chain(&error), "a step of a stack was not accepted");
+                sleep(RETRY_DELAY).await;
+                next_check = Instant::now();
+            }
+        }
+    }
+}
+
+/// Advances the stacks that a change concerns. A stack whose step fails does not stop the others.
+async fn run_round(store: &Store, changed: &ChangedObjects) -> Result<(), ProposeError> {
+    let (mut result, mut cost) = (Ok(()), Duration::ZERO);
+    let names = concerned(&store.read(), changed);
+    for name in names {
+        let began = Instant::now();
+        let (step, version) = {
+            let state = store.read();
+            (
+                advance(&state, &name, sys::now(), sys::seed()),
+                state.stack(&name).map_or(0, |(object, _)| object.meta.version),
+            )
+        };
+        cost += began.elapsed();
+        match propose(store, (&name, version), step).await {
+            Err(ProposeError::NotLeader) => return Err(ProposeError::NotLeader),
+            proposed => result = result.and(proposed),
+        }
+    }
+    if changed.all {
+        let removals = abandoned(&store.read());
+        propose_each(store, removals).await?;
+    }
+    if cost >= Duration::from_millis(1) {
+        sleep(cost * PAUSE_FACTOR).await;
+    }
+    result
+}
+
+/// Returns the names of the stacks that must be checked. A service that is gone has no label any
+/// more, so it concerns all stacks.
+fn concerned(state: &State, changed: &ChangedObjects) -> BTreeSet<String> {
+    if changed.all || changed.services.iter().any(|id| state.service(*id).is_none()) {
+        return state.objects(ObjectKind::Stack).map(|object| object.spec.name.clone()).collect();
+    }
+    let by_service = changed.services.iter().filter_map(|id| stack_of(&state.service(*id)?.spec.labels));
+    let by_object =
+        changed.objects.iter().filter_map(|(_, id)| Some(&*state.object(ObjectKind::Stack, *id)?.spec.name));
+    by_service.chain(by_object).map(str::to_owned).collect()
+}
+
+async fn propose(store: &Store, stack: (&str, u64), step: StackAdvance) -> Result<(), ProposeError> {
+    propose_each(store, step.cleanup).await?;
+    if step.changes.is_empty() {
+        return Ok(());
+    }
+    match (store.propose(Transaction { changes: step.changes, at: sys::now() }).await, step.failure) {
+        (Ok(_), failure) => {
+            if let Some(failure) = failure {
+                tracing::info!(stack.name = stack.0, %failure, "stack is rolled back");
+            }
+            Ok(())
+        }
+        // A newer version causes another round.
+        (Err(ProposeError::Refused(Refusal::Stale { .. })), _) => Ok(()),
+        (Err(error @ (ProposeError::Refused(_) | ProposeError::TooLarge { .. })), Some(failure)) => {
+            let change = give_up(&store.read(), stack, &failure, &error.to_string());
+            propose_each(store, change.into_iter().collect()).await
+        }
+        (Err(error), _) => Err(error),
+    }
+}
+
+/// Proposes each change in its own transaction. The store may refuse any of them.
+async fn propose_each(store: &Store, changes: Vec<Change>) -> Result<(), ProposeError> {
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let at = sys::now();
+    store
+        .propose_all(changes.into_iter().map(|change| Transaction { changes: vec![change], at }).collect())
+        .await
+        .map(drop)
+}

@@ -1,0 +1,308 @@
+//! Tests of stacks in a small cluster, with the real orchestrator. A task with the image `bad`
+//! fails, and a task with the image `slow` does not start.
+
+use std::time::Duration;
+
+use proptest::prelude::*;
+use prost::Message;
+use skep_proto::model::stack::{NAMESPACE_LABEL, REVISIONS_MAX};
+use skep_proto::model::{DesiredState, ObjectKind, PublishMode, Service, ServiceName, TaskState};
+use skep_proto::pb::object_spec::Content;
+use skep_proto::pb::{self, StackState};
+
+use super::advance::{abandoned, advance};
+use super::deploy::{deploy, remove};
+use super::rollback::rollback;
+use crate::fixture::{World, port, replicated};
+use crate::orchestrator;
+use crate::store::{Change, Transaction};
+
+fn world() -> World {
+    let mut world = World::new(2);
+    world.create_cluster(5);
+    world
+}
+
+fn service(name: &str, image: &str) -> pb::StackService {
+    let mut spec = replicated(1);
+    (spec.name, spec.task.container.image) = (ServiceName::new(name).unwrap(), image.to_owned());
+    pb::StackService { spec: Some((&spec).into()), dependencies: Vec::new() }
+}
+
+fn edited(mut service: pb::StackService, edit: impl FnOnce(&mut pb::ServiceSpec)) -> pb::StackService {
+    edit(service.spec.as_mut().unwrap());
+    service
+}
+
+fn with_port(service: pb::StackService, published: u16) -> pb::StackService {
+    edited(service, |spec| spec.ports = vec![(&port(80, published, PublishMode::Ingress)).into()])
+}
+
+fn request(services: Vec<pb::StackService>) -> pb::DeployStackRequest {
+    let spec = Some(pb::StackSpec { name: "shop".to_owned(), services, objects: Vec::new() });
+    pb::DeployStackRequest { spec, prune: true, ..Default::default() }
+}
+
+/// Returns a request in which the service `web` uses a network and a secret with this data.
+fn with_secret(data: &str, image: &str) -> pb::DeployStackRequest {
+    let mut request = request(vec![edited(service("web", image), |spec| {
+        let task = spec.task.as_mut().unwrap();
+        task.networks = vec![pb::NetworkAttachment { network: "net".to_owned(), ..Default::default() }];
+        task.container.as_mut().unwrap().secrets =
+            vec![pb::FileReference { name: "key".to_owned(), ..Default::default() }];
+    })]);
+    let object =
+        |name: &str, content| pb::ObjectSpec { name: name.to_owned(), content: Some(content), ..Default::default() };
+    let secret = Content::Secret(pb::FileContent { data: data.into(), ..Default::default() });
+    request.spec.as_mut().unwrap().objects =
+        vec![object("key", secret), object("net", Content::Network(Default::default()))];
+    request
+}
+
+impl World {
+    fn stack_plan(&mut self, request: &pb::DeployStackRequest) -> super::StackTransaction {
+        let seed = self.seed();
+        deploy(&self.state, request, self.now, seed).unwrap()
+    }
+
+    fn begin_deploy(&mut self, request: &pb::DeployStackRequest) -> pb::StackPlan {
+        let transaction = self.stack_plan(request);
+        assert_eq!(transaction.plan.problems, []);
+        self.apply(transaction.changes);
+        transaction.plan
+    }
+
+    fn deploy(&mut self, request: &pb::DeployStackRequest) -> pb::StackPlan {
+        let plan = self.begin_deploy(request);
+        self.run_stack(40);
+        plan
+    }
+
+    fn roll_stack_back(&mut self, revision: u64) {
+        let (request, seed) = (pb::RollbackStackRequest { name: "shop".to_owned(), revision }, self.seed());
+        self.apply(rollback(&self.state, &request, self.now, seed).unwrap().changes);
+        self.run_stack(40);
+    }
+
+    /// Runs all loops and agents for some rounds of one second.
+    fn run_stack(&mut self, rounds: usize) {
+        for _ in 0..rounds {
+            for id in self.state.services().map(|service| service.id).collect::<Vec<_>>() {
+                let seed = self.seed();
+                self.commit(&orchestrator::plan(&self.state, id, (self.now, self.led_since), seed).transactions);
+            }
+            self.place();
+            self.run_tasks();
+            let seed = self.seed();
+            let step = advance(&self.state, "shop", self.now, seed);
+            let cleanup = step.cleanup.into_iter().map(|change| Transaction { changes: vec![change], at: self.now });
+            self.state.apply(self.state.index() + 1, cleanup.collect(), &mut self.changed);
+            self.apply(step.changes);
+            self.wait(Duration::from_secs(1));
+        }
+    }
+
+    fn run_tasks(&mut self) {
+        let placed = self.state.tasks().filter(|task| task.node.is_some() && task.holds_resources());
+        let reports = placed.filter_map(|task| {
+            let image = &self.service(task.service).revisions[&task.spec_version].task.container.image;
+            match (task.desired, image.as_str()) {
+                (DesiredState::Shutdown | DesiredState::Remove, _) => Some((task.id, TaskState::Shutdown)),
+                (DesiredState::Ready, _) | (_, "slow") => None,
+                (_, "bad") => Some((task.id, TaskState::Failed)),
+                _ => (task.status.state < TaskState::Running).then_some((task.id, TaskState::Running)),
+            }
+        });
+        reports.collect::<Vec<_>>().into_iter().for_each(|(task, state)| self.report(task, state));
+    }
+
+    fn named(&self, name: &str) -> &Service {
+        self.state.service_by_name(name).unwrap()
+    }
+
+    /// Returns `NAME=IMAGE` for each running task.
+    fn running_images(&self) -> Vec<String> {
+        let running = self.state.tasks().filter(|task| task.status.state == TaskState::Running).map(|task| {
+            let service = self.service(task.service);
+            format!("{}={}", service.spec.name, service.revisions[&task.spec_version].task.container.image)
+        });
+        let mut images: Vec<String> = running.collect();
+        images.sort();
+        images
+    }
+
+    fn stack_states(&self) -> Vec<StackState> {
+        self.state.stack("shop").unwrap().1.revisions.iter().map(pb::StackRevision::state).collect()
+    }
+
+    fn secret_of_web(&self) -> (&str, &[u8]) {
+        let reference = &self.named("web").spec.task.container.secrets[0];
+        (&reference.name, self.state.object(ObjectKind::Secret, reference.id.unwrap()).unwrap().spec.content.data())
+    }
+}
+
+#[test]
+fn unchanged_stack_causes_no_write() {
+    let mut world = world();
+    assert!(world.deploy(&with_secret("one", "v1")).changes);
+    let again = world.stack_plan(&with_secret("one", "v1"));
+    assert_eq!((again.changes, again.plan.changes, again.plan.revision), (Vec::new(), false, 1));
+    assert_eq!(world.stack_states(), [StackState::Completed]);
+}
+
+#[test]
+fn plan_reports_every_problem_with_its_service() {
+    let mut world = world();
+    let mut other = replicated(1);
+    (other.name, other.ports) = (ServiceName::new("other").unwrap(), vec![port(80, 8080, PublishMode::Ingress)]);
+    world.create(other);
+    let mut request = with_secret("one", "v1");
+    let spec = request.spec.as_mut().unwrap();
+    spec.objects.remove(0);
+    spec.services.extend([service("a", "NOT AN IMAGE"), service("other", "v1"), with_port(service("c", "v1"), 8080)]);
+    let problems = world.stack_plan(&request).plan.problems;
+    let subjects: Vec<_> = problems.iter().map(|problem| (problem.subject.as_str(), problem.missing)).collect();
+    assert_eq!(subjects, [("web", true), ("a", false), ("other", false), ("c", false)], "{problems:?}");
+}
+
+#[test]
+fn port_moves_from_one_service_to_another_in_one_deploy() {
+    let mut world = world();
+    world.deploy(&request(vec![service("a", "v1"), with_port(service("b", "v1"), 8080)]));
+    world.deploy(&request(vec![with_port(service("a", "v1"), 8080), service("b", "v1")]));
+    assert_eq!([world.named("a").ports.len(), world.named("b").ports.len()], [1, 0]);
+}
+
+#[test]
+fn changed_mode_replaces_the_service() {
+    let mut world = world();
+    world.deploy(&request(vec![service("a", "v1")]));
+    let global = edited(service("a", "v1"), |spec| spec.mode = Some(pb::service_spec::Mode::Global(pb::Global {})));
+    assert_eq!(world.deploy(&request(vec![global])).steps[0].action(), pb::StackAction::Replace);
+    assert_eq!(world.running_images(), ["a=v1", "a=v1"]);
+}
+
+#[test]
+fn new_service_gets_no_task_until_its_dependency_runs() {
+    let mut world = world();
+    let dependency = pb::Dependency { service: "db".to_owned(), ..Default::default() };
+    let web = |image| pb::StackService { dependencies: vec![dependency.clone()], ..service("web", image) };
+    world.deploy(&request(vec![service("db", "slow"), web("v1")]));
+    assert_eq!(world.state.tasks_of(world.named("web").id).count(), 0);
+    world.deploy(&request(vec![service("db", "v1"), web("v1")]));
+    assert_eq!(world.running_images(), ["db=v1", "web=v1"]);
+    assert_eq!(world.stack_states(), [StackState::Replaced, StackState::Completed]);
+    world.deploy(&request(vec![service("db", "slow"), web("v2")]));
+    assert_eq!(world.running_images(), ["web=v2"], "an update does not wait");
+}
+
+#[test]
+fn failure_of_one_service_rolls_all_services_back() {
+    let mut world = world();
+    world.deploy(&request(vec![service("a", "v1"), service("b", "v1"), service("old", "v1")]));
+    world.deploy(&request(vec![service("a", "v2"), service("b", "bad"), service("new", "v2")]));
+    assert_eq!(world.running_images(), ["a=v1", "b=v1", "old=v1"]);
+    assert_eq!(world.stack_states(), [StackState::Completed, StackState::RolledBack, StackState::Completed]);
+}
+
+#[test]
+fn failure_stays_if_there_is_no_earlier_revision_or_the_user_wants_no_rollback() {
+    let mut world = world();
+    world.deploy(&request(vec![service("a", "v1"), service("b", "bad")]));
+    assert_eq!((world.stack_states(), world.running_images()), (vec![StackState::Failed], vec!["a=v1".to_owned()]));
+    world.deploy(&request(vec![service("a", "v1"), service("b", "v1")]));
+    world.deploy(&pb::DeployStackRequest {
+        no_rollback: true,
+        ..request(vec![service("a", "v2"), service("b", "bad")])
+    });
+    assert_eq!(world.stack_states(), [StackState::Failed, StackState::Completed, StackState::Failed]);
+    assert_eq!(world.running_images()[0], "a=v2");
+}
+
+#[test]
+fn rollback_returns_to_services_that_other_commands_have_made() {
+    let mut world = world();
+    let mut spec = replicated(1);
+    spec.labels.insert(NAMESPACE_LABEL.to_owned(), "shop".to_owned());
+    spec.task.container.image = "docker".to_owned();
+    let id = world.create(spec);
+    world.run_stack(10);
+    world.deploy(&request(vec![service("web", "bad")]));
+    assert_eq!(world.running_images(), ["web=docker"]);
+    world.update(id, |spec| spec.task.container.image = "by-hand".to_owned());
+    world.run_stack(20);
+    world.deploy(&request(vec![service("web", "v2")]));
+    world.roll_stack_back(0);
+    assert_eq!(world.running_images(), ["web=by-hand"]);
+}
+
+#[test]
+fn changed_secret_gets_a_new_object_and_a_rollback_returns_to_the_old_one() {
+    let mut world = world();
+    world.deploy(&with_secret("first password", "v1"));
+    world.deploy(&with_secret("second password", "v1"));
+    assert_eq!(world.secret_of_web(), ("key.v2", &b"second password"[..]));
+    assert_eq!(world.named("web").spec.task.container.secrets[0].target, "key");
+    world.roll_stack_back(1);
+    assert_eq!(world.secret_of_web(), ("key", &b"first password"[..]));
+    let stored = pb::Object::from(world.state.stack("shop").unwrap().0).encode_to_vec();
+    assert!(!String::from_utf8_lossy(&stored).contains("password"));
+}
+
+#[test]
+fn secrets_are_removed_when_their_revisions_leave_the_history() {
+    let mut world = world();
+    for number in 0..REVISIONS_MAX + 3 {
+        world.deploy(&with_secret(&number.to_string(), "v1"));
+    }
+    assert_eq!([world.stack_states().len(), world.state.objects(ObjectKind::Secret).count()], [REVISIONS_MAX; 2]);
+    assert_eq!(world.secret_of_web().0, "key.v13");
+}
+
+#[test]
+fn removal_leaves_nothing_behind() {
+    let mut world = world();
+    let count = |world: &World| ObjectKind::ALL.into_iter().flat_map(|kind| world.state.objects(kind)).count();
+    let before = count(&world);
+    world.deploy(&with_secret("one", "v1"));
+    let seed = world.seed();
+    world.apply(remove(&world.state, "shop", seed).unwrap());
+    assert_eq!(advance(&world.state, "shop", world.now, seed).changes, [], "the task still runs");
+    world.run_stack(10);
+    assert_eq!((count(&world), world.state.services().count()), (before, 0));
+    assert!(remove(&world.state, "shop", seed).is_none());
+}
+
+#[test]
+fn object_of_a_stack_is_removed_after_docker_has_removed_the_services() {
+    let mut world = world();
+    world.deploy(&request(vec![service("web", "v1")]));
+    assert_eq!(abandoned(&world.state), []);
+    world.remove(world.named("web").id);
+    world.run_stack(10);
+    assert!(matches!(abandoned(&world.state)[..], [Change::RemoveObject { .. }]));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
+
+    /// Deploys interrupt each other at any step. In the end, the stack runs one of the files whose
+    /// services all work, and never a mixture of two files.
+    #[test]
+    fn stack_ends_with_the_services_of_one_working_deploy(
+        deploys in prop::collection::vec((1..4_usize, any::<bool>(), 0..20_usize), 1..5),
+    ) {
+        let (mut world, mut working) = (world(), vec![vec!["s0=v".to_owned()]]);
+        world.deploy(&request(vec![service("s0", "v")]));
+        for (number, &(count, fails, rounds)) in deploys.iter().enumerate() {
+            let image = |position| if fails && position == count - 1 { "bad".to_owned() } else { format!("v{number}") };
+            world.begin_deploy(&request((0..count).map(|position| service(&format!("s{position}"), &image(position))).collect()));
+            working.extend((!fails).then(|| (0..count).map(|position| format!("s{position}=v{number}")).collect::<Vec<_>>()));
+            world.run_stack(rounds);
+        }
+        world.run_stack(60);
+        prop_assert_eq!(world.stack_states().pop(), Some(StackState::Completed));
+        let candidates = if deploys.last().is_some_and(|last| last.1) { &working[..] } else { &working[working.len() - 1..] };
+        prop_assert!(candidates.contains(&world.running_images()), "{:?}", world.running_images());
+    }
+}

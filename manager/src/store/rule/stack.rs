@@ -1,0 +1,62 @@
+//! The conditions and effects of changes to the object of a stack.
+
+use std::collections::BTreeMap;
+
+use skep_proto::model::stack::{StackContent, stack_of};
+use skep_proto::model::{Object, ObjectContent, ObjectId, ObjectKind, ObjectSpec, Service, ServiceId};
+use skep_proto::pb;
+
+use super::super::State;
+use super::super::apply::ApplyContext;
+use super::super::error::Refusal;
+use super::check_version;
+
+impl State {
+    /// Returns the object of a stack and its content.
+    #[must_use]
+    pub fn stack(&self, name: &str) -> Option<(&Object, &StackContent)> {
+        let object = self.object_by_name(ObjectKind::Stack, name)?;
+        if let ObjectContent::Stack(content) = &object.spec.content { Some((&**object, content)) } else { None }
+    }
+
+    /// Returns whether a new service must get no tasks yet, because it waits for other services of
+    /// its stack.
+    #[must_use]
+    pub fn is_held_by_stack(&self, service: &Service) -> bool {
+        let stack = stack_of(&service.spec.labels).and_then(|name| self.stack(name));
+        !service.removing && stack.is_some_and(|(_, stack)| stack.dependencies_of(service.id).is_some())
+    }
+}
+
+impl ApplyContext<'_> {
+    pub(in super::super) fn change_stack(
+        &mut self,
+        id: ObjectId,
+        was: u64,
+        change: pb::StackChange,
+    ) -> Result<(), Refusal> {
+        let before = self.state.stack(&change.name);
+        check_version("stack", &change.name, before.map_or(0, |(object, _)| object.meta.version), was)?;
+        if before.is_some_and(|(object, _)| object.id != id) {
+            return Err(Refusal::NoObject(id));
+        }
+        let meta = self.new_meta(before.map(|(object, _)| &object.meta));
+        let labels = before.map_or_else(BTreeMap::new, |(object, _)| object.spec.labels.clone());
+        let mut stack = before.map(|(_, stack)| stack.clone()).unwrap_or_default();
+        // The orchestrator must look at the services that no longer wait.
+        let waited = stack.rollout.waiting.iter().filter_map(|waiting| ServiceId::from_bytes(&waiting.id).ok());
+        self.effects.changed.services.extend(waited);
+        if change.forgets_history {
+            stack.revisions.clear();
+        }
+        if let (Some(newest), Some(outcome)) = (stack.revisions.last_mut(), change.outcome) {
+            newest.outcome = Some(outcome);
+        }
+        stack.revisions.extend(change.added);
+        stack.rollout = change.rollout.unwrap_or_default();
+        stack.trim();
+        let spec = ObjectSpec { name: change.name, labels, content: ObjectContent::Stack(stack) };
+        self.write_object((ObjectKind::Stack, id), Some(Object { id, meta, spec, versions: Default::default() }));
+        Ok(())
+    }
+}

@@ -1,0 +1,166 @@
+//! The `stack deploy`, `stack plan` and `stack rollback` commands.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::anyhow;
+use clap::{Args, ValueEnum};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use skep_compose::Stack;
+use skep_proto::pb;
+
+use super::files::{FileFlags, refuse_missing};
+use super::{list, plan, wait};
+use crate::cli::connect::Daemon;
+use crate::cli::error;
+use crate::cli::output::{print, print_to_stderr};
+use crate::cli::service::registry::{RegistryFlags, image_content};
+use crate::cli::wait::WaitFlags;
+use crate::exit::Exit;
+
+/// Maximum number of images that are looked up at the same time.
+const LOOKUPS_MAX: usize = 16;
+
+/// Flags that `deploy` and `plan` share.
+#[derive(Args, Clone, Debug)]
+struct RequestFlags {
+    #[command(flatten)]
+    files: FileFlags,
+    /// Remove the services that are no longer in the files
+    #[arg(long)]
+    prune: bool,
+    /// Ask the registry which content the name of an image has now
+    #[arg(long, value_enum, default_value = "always")]
+    resolve_image: ResolveImage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+enum ResolveImage {
+    Always,
+    Changed,
+    Never,
+}
+
+/// Flags of `stack deploy`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct DeployFlags {
+    #[command(flatten)]
+    request: RequestFlags,
+    /// Send your registry logins to the nodes that run the services
+    #[arg(long)]
+    with_registry_auth: bool,
+    /// Do not roll the stack back if a service fails
+    #[arg(long)]
+    no_rollback: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Name of the stack
+    #[arg(value_name = "STACK")]
+    stack: String,
+}
+
+/// Flags of `stack plan`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct PlanFlags {
+    #[command(flatten)]
+    request: RequestFlags,
+    /// Name of the stack (default: the key "name", or the folder of the first file)
+    #[arg(value_name = "STACK")]
+    stack: Option<String>,
+}
+
+/// Flags of `stack rollback`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct StackRollbackFlags {
+    /// Revision from `skep stack history` (default: the last completed one before the current state)
+    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
+    to: Option<u64>,
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Name of the stack
+    #[arg(value_name = "STACK")]
+    stack: String,
+}
+
+pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Result<Exit> {
+    let stack = flags.request.files.stack(Some(&flags.stack))?;
+    refuse_missing(&stack.remarks.missing)?;
+    let mut request = pb::DeployStackRequest { no_rollback: flags.no_rollback, ..flags.request.of(&stack) };
+    // The plan lists all problems with their lines, before any registry is asked.
+    let problems = daemon.control().get_stack_plan(request.clone()).await?.into_inner().problems;
+    refuse_problems(&stack, problems.iter())?;
+    resolve_images(daemon, &mut request, flags.request.resolve_image).await?;
+    let registry = RegistryFlags { with_registry_auth: flags.with_registry_auth, no_resolve_image: false };
+    for service in &stack.spec.services {
+        let login = registry.login(image(service.spec.as_ref()))?;
+        request.registry_logins.extend(login.map(|login| (service.name().to_owned(), login)));
+    }
+    let applied = daemon.control().deploy_stack(request).await?.into_inner();
+    follow(daemon, &flags.stack, &applied, &flags.wait).await
+}
+
+pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<Exit> {
+    let stack = flags.request.files.stack(flags.stack.as_deref())?;
+    let mut request = flags.request.of(&stack);
+    resolve_images(daemon, &mut request, flags.request.resolve_image).await?;
+    let planned = daemon.control().get_stack_plan(request).await?.into_inner();
+    refuse_problems(&stack, planned.problems.iter().filter(|problem| !problem.missing))?;
+    print(&plan::describe(&stack, &planned))?;
+    Ok(Exit::Done)
+}
+
+pub(super) async fn rollback(daemon: &Daemon, flags: &StackRollbackFlags) -> anyhow::Result<Exit> {
+    let request = pb::RollbackStackRequest { name: flags.stack.clone(), revision: flags.to.unwrap_or(0) };
+    let applied = daemon.control().rollback_stack(request).await?.into_inner();
+    follow(daemon, &flags.stack, &applied, &flags.wait).await
+}
+
+impl RequestFlags {
+    fn of(&self, stack: &Stack) -> pb::DeployStackRequest {
+        pb::DeployStackRequest { spec: Some(stack.spec.clone()), prune: self.prune, ..Default::default() }
+    }
+}
+
+fn refuse_problems<'a>(stack: &Stack, problems: impl Iterator<Item = &'a pb::StackProblem>) -> anyhow::Result<()> {
+    error::all(problems.map(|problem| anyhow!(plan::problem_text(stack, problem))).collect())
+}
+
+/// Prints the changes that the managers have made, and waits for their result.
+async fn follow(daemon: &Daemon, name: &str, applied: &pb::StackPlan, flags: &WaitFlags) -> anyhow::Result<Exit> {
+    if !flags.quiet {
+        print(&plan::applied(name, applied))?;
+    }
+    for orphan in applied.steps.iter().filter(|step| step.action() == pb::StackAction::Orphan) {
+        print_to_stderr(&format!("NOTICE: the service {} is not in the files; --prune removes it", orphan.name))?;
+    }
+    if flags.detach { Ok(Exit::Done) } else { wait::converge(daemon, name, applied, flags).await }
+}
+
+fn image(spec: Option<&pb::ServiceSpec>) -> &str {
+    spec.and_then(|spec| spec.task.as_ref()?.container.as_ref()).map_or("", |container| &container.image)
+}
+
+/// Stores the current content of each image in the specs. A service without such a content keeps
+/// the one that it has, as long as the name of its image stays the same.
+async fn resolve_images(
+    daemon: &Daemon,
+    request: &mut pb::DeployStackRequest,
+    when: ResolveImage,
+) -> anyhow::Result<()> {
+    let Some(stack) = &mut request.spec else { return Ok(()) };
+    let live = if when == ResolveImage::Always { Vec::new() } else { list::specs_of(daemon, &stack.name).await? };
+    let is_unchanged =
+        |spec: &pb::ServiceSpec| live.iter().any(|old| old.name == spec.name && image(Some(old)) == image(Some(spec)));
+    let specs =
+        stack.services.iter_mut().filter_map(|service| service.spec.as_mut()).filter(|spec| !is_unchanged(spec));
+    let containers: Vec<&mut pb::ContainerSpec> =
+        specs.filter_map(|spec| spec.task.as_mut()?.container.as_mut()).collect();
+    let images: BTreeSet<String> = containers.iter().map(|container| container.image.clone()).collect();
+    let flags = &RegistryFlags { with_registry_auth: false, no_resolve_image: when == ResolveImage::Never };
+    let lookups = stream::iter(images)
+        .map(|image| async move { image_content(daemon, &image, flags).await.map(|content| (image.clone(), content)) });
+    let contents: BTreeMap<String, String> = lookups.buffer_unordered(LOOKUPS_MAX).try_collect().await?;
+    for container in containers {
+        container.image_digest = contents.get(&container.image).cloned().unwrap_or_default();
+    }
+    Ok(())
+}

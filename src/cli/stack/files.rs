@@ -1,0 +1,117 @@
+//! Reads the Compose files of this machine, and implements `stack config`.
+
+use std::env;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use anyhow::Context;
+use clap::Args;
+use skep_compose::{LoadOptions, Machine, Project, Remark, STANDARD_INPUT, Stack};
+
+use crate::cli::error::{self, usage};
+use crate::cli::output::{print, print_to_stderr};
+use crate::exit::Exit;
+
+/// The files that are tried if the user has named none. *Source:* the Compose Specification.
+const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
+
+/// Maximum size of a file in bytes. A larger file is refused, because it may be endless.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// Flags that choose the files of a stack.
+#[derive(Args, Clone, Debug)]
+pub(super) struct FileFlags {
+    /// Compose file, or - for standard input; later files override earlier ones (default: compose.yaml)
+    #[arg(short = 'c', long = "compose-file", value_name = "FILE|-", value_delimiter = ',')]
+    files: Vec<String>,
+    /// File with the values of variables (default: .env beside the first Compose file)
+    #[arg(long = "env-file", value_name = "FILE")]
+    env_files: Vec<String>,
+    /// Add the services of this profile
+    #[arg(long = "profile", value_name = "PROFILE")]
+    profiles: Vec<String>,
+}
+
+/// Flags of `stack config`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ConfigFlags {
+    #[command(flatten)]
+    files: FileFlags,
+    /// Only merge the files, and keep the variables
+    #[arg(long)]
+    skip_interpolation: bool,
+    /// Name of the stack (default: the key "name", or the folder of the first file)
+    #[arg(value_name = "STACK")]
+    stack: Option<String>,
+}
+
+struct ThisMachine;
+
+impl Machine for ThisMachine {
+    fn read(&self, path: &str) -> io::Result<Vec<u8>> {
+        let source: Box<dyn Read> =
+            if path == STANDARD_INPUT { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
+        let mut bytes = Vec::new();
+        if source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+            return Err(io::Error::other(format!("it has more than {} MiB", FILE_BYTES_MAX >> 20)));
+        }
+        Ok(bytes)
+    }
+
+    fn time_zone_rule(&self, name: &str) -> Result<String, String> {
+        skep_proto::sys::time_zone(name).map(|zone| zone.rule().to_owned()).map_err(|error| error.to_string())
+    }
+}
+
+impl FileFlags {
+    fn project(&self, name: Option<&str>, keeps_variables: bool) -> anyhow::Result<Project> {
+        let default =
+            || DEFAULT_FILES.into_iter().find(|file| Path::new(file).exists()).map(|file| vec![file.to_owned()]);
+        let files = Some(self.files.clone()).filter(|files| !files.is_empty()).or_else(default);
+        let variables =
+            env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        let options = LoadOptions {
+            name: name.map(str::to_owned),
+            files: files
+                .ok_or_else(|| usage("failed to find compose.yaml in this folder; name a file with -c FILE"))?,
+            env_files: self.env_files.clone(),
+            profiles: self.profiles.clone(),
+            working_directory: env::current_dir().context("find the working directory")?.to_string_lossy().into_owned(),
+            environment: variables.collect(),
+            keeps_variables,
+        };
+        Ok(skep_compose::load(&options, &ThisMachine)?)
+    }
+
+    /// Reads the stack, and prints its notices.
+    pub(super) fn stack(&self, name: Option<&str>) -> anyhow::Result<Stack> {
+        convert(&self.project(name, false)?)
+    }
+}
+
+fn convert(project: &Project) -> anyhow::Result<Stack> {
+    let stack = project.stack(&ThisMachine)?;
+    stack.remarks.notices.iter().try_for_each(|notice| print_to_stderr(&format!("NOTICE: {notice}")))?;
+    Ok(stack)
+}
+
+/// Fails with one line for each missing file or variable.
+pub(super) fn refuse_missing(missing: &[Remark]) -> anyhow::Result<()> {
+    error::all(missing.iter().map(|remark| anyhow::anyhow!("read {remark}")).collect())
+}
+
+/// Checks the files and prints them as one file. A missing env file or secret causes only a
+/// warning, because the printed file still names it.
+pub(super) fn config(flags: &ConfigFlags) -> anyhow::Result<Exit> {
+    let project = flags.files.project(flags.stack.as_deref(), flags.skip_interpolation)?;
+    if !flags.skip_interpolation {
+        let remarks = convert(&project)?.remarks;
+        if remarks.lacks_variable {
+            refuse_missing(&remarks.missing)?;
+        }
+        remarks.missing.iter().try_for_each(|remark| print_to_stderr(&format!("WARNING: {remark}")))?;
+    }
+    print(&project.to_yaml())?;
+    Ok(Exit::Done)
+}

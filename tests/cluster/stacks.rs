@@ -1,0 +1,84 @@
+//! Runs the examples of `docs/stacks.md`.
+
+use std::fs;
+
+use crate::support::{CommandResult, Machine, SOON, TestNetwork, can_run, wait_for};
+
+fn machine(network: &TestNetwork) -> Machine {
+    let machine = network.machine();
+    machine.init();
+    machine.import_busybox("busybox");
+    machine
+}
+
+/// Runs `stack deploy` or `stack plan` for an example. A second file shortens the monitor time. The
+/// health checks of the examples find a failure without it.
+fn stack(machine: &Machine, (verb, example): (&str, &str), services: [&str; 2], variables: &str) -> CommandResult {
+    let file = format!("{}/deploy/examples/{example}/compose.yaml", env!("CARGO_MANIFEST_DIR"));
+    let env_file = machine.scratch("variables.env");
+    fs::write(&env_file, variables).unwrap();
+    let quick = "{deploy: {update_config: {monitor: 1ms}, rollback_config: {monitor: 1ms}}}";
+    let second = format!("services:\n{}", services.map(|name| format!("  {name}: {quick}\n")).concat());
+    let mut arguments = vec!["stack", verb, "-c", &file, "-c", "-", "--env-file", env_file.to_str().unwrap(), example];
+    if verb == "deploy" {
+        arguments.extend(["--timeout", "2m"]);
+    }
+    machine.skep_with(&arguments, second.as_bytes())
+}
+
+#[test]
+fn shop_starts_after_its_database_and_is_removed_completely() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = machine(&network);
+    let shop = |verb| stack(&machine, (verb, "shop"), ["db", "web"], "").ok();
+    assert!(shop("plan").contains("Stack shop: 3 to create, 0 to update, 0 to remove, 0 unchanged"));
+    shop("deploy");
+    assert_eq!(machine.column(&["stack", "ls"], "{{.Name}} {{.Services}}"), ["shop 2"]);
+    assert_eq!(
+        machine.column(&["stack", "services", "shop"], "{{.Name}} {{.Replicas}}"),
+        ["shop_db 1/1", "shop_web 2/2"]
+    );
+    assert_eq!(machine.column(&["volume", "ls"], "{{.Name}}"), ["shop_cache-1", "shop_cache-2", "shop_data-1"]);
+    let url = format!("http://{}:8080/products", machine.address);
+    let fetch = ["busybox", "timeout", "2", "busybox", "wget", "-q", "-Y", "off", "-O", "-", &url];
+    wait_for("the shop to answer", SOON, || (machine.run(&fetch).stdout == b"honey\n").then_some(()));
+
+    assert!(shop("deploy").starts_with("Stack shop is unchanged\n"));
+    machine.skep(&["stack", "rm", "--timeout", "2m", "shop"]).ok();
+    assert_eq!(machine.skep(&["service", "ls", "-q"]).ok(), "");
+    assert_eq!(machine.skep(&["stack", "rm", "shop"]).err, "Nothing found in stack: shop\n");
+}
+
+#[test]
+fn stack_with_a_secret_is_updated_and_rolled_back_together() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = machine(&network);
+    let deploy = |variables| stack(&machine, ("deploy", "accounts"), ["api", "mailer"], variables);
+    let passwords = || {
+        let read = |(name, _): &(String, String)| {
+            machine.skep(&["exec", name.trim_start_matches('/'), "cat", "/run/secrets/password"]).ok()
+        };
+        machine.container_pids().iter().map(read).collect::<Vec<_>>()
+    };
+    assert!(deploy("").refused(1).contains("the variable PASSWORD needs a value"));
+    assert_eq!(machine.skep(&["stack", "ls", "-q"]).ok(), "");
+
+    deploy("PASSWORD=first-password").ok();
+    assert!(deploy("PASSWORD=second-password").ok().contains("Creating secret accounts_password.v2\n"));
+    let sentence = deploy("PASSWORD=short").refused(3);
+    assert!(sentence.contains("service accounts_api has failed") && sentence.contains("to revision 2"), "{sentence}");
+    assert_eq!(passwords(), ["second-password"; 2]);
+
+    machine.skep(&["stack", "rollback", "--to", "1", "--timeout", "2m", "accounts"]).ok();
+    assert_eq!(passwords(), ["first-password"; 2]);
+    let states = machine.column(&["stack", "history", "accounts"], "{{.State}}");
+    assert_eq!(states, ["completed", "completed", "rolled back", "completed", "completed"]);
+    machine.skep(&["stack", "rm", "--timeout", "2m", "accounts"]).ok();
+    assert_eq!(machine.skep(&["secret", "ls", "-q"]).ok(), "");
+}
