@@ -29,6 +29,13 @@ pub(crate) struct DaemonOptions {
     /// Label of this engine, for constraints on engine.labels
     #[arg(long, value_name = "KEY=VALUE")]
     pub label: Vec<String>,
+    /// Generic resource of this node, such as gpu=2, or gpu=NAME for each unit; may be given several
+    /// times
+    #[arg(long, value_name = "KIND=VALUE")]
+    pub node_generic_resource: Vec<String>,
+    /// Directory with CDI files that describe GPUs and other devices; may be given several times
+    #[arg(long, default_values = ["/etc/cdi", "/var/run/cdi"], value_name = "DIR")]
+    pub cdi_spec_dir: Vec<PathBuf>,
     /// New address of this node, if it has moved: IP or INTERFACE, with or without :PORT
     #[arg(long, value_name = "ADDR")]
     pub advertise_addr: Option<String>,

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use ipnet::Ipv4Net;
+use skep_agent::executor::units::NodeUnits;
 use skep_agent::executor::{TaskSettings, remove_task_files};
 use skep_agent::network::NodeNetworks;
 use skep_docker::{ApiConfig, DaemonSettings, DockerApi};
@@ -119,6 +120,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
     let mut terminate = signal(SignalKind::terminate()).context("listen for signals")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("listen for signals")?;
     let registry_settings = options.registry_settings()?;
+    let units = NodeUnits::discover(&options.node_generic_resource, &options.cdi_spec_dir)?.into();
     let _lock = disk::lock(&options.data_dir)?;
     let _run_lock = disk::lock_run_dir(&options.run_dir)?;
     let runtime =
@@ -130,7 +132,13 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
     let (publish_api, api) = guest_api();
     let networks = NodeNetworks::new(Arc::clone(&runtime), options.run_dir.join("swarm-networks"));
     let config = MembershipConfig {
-        tasks: TaskSettings { dir: options.run_dir.join(TASKS_DIR), gateway: BRIDGE_ADDRESS.addr(), api, networks },
+        tasks: TaskSettings {
+            dir: options.run_dir.join(TASKS_DIR),
+            gateway: BRIDGE_ADDRESS.addr(),
+            api,
+            networks,
+            units,
+        },
         data_dir: options.data_dir.clone(),
         run_dir: options.run_dir.clone(),
         hostname: options.node_name()?,

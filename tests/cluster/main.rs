@@ -10,6 +10,7 @@ mod docker_swarm;
 mod environment;
 mod followers;
 mod interrupted_joins;
+mod jobs;
 mod joining;
 mod leaving;
 mod locking;

@@ -21,6 +21,7 @@ mod context;
 mod events;
 mod executor;
 mod fault;
+mod jobs;
 mod manager;
 mod membership;
 mod net;

@@ -103,7 +103,7 @@ impl Simulation {
             ctx,
             managers: Vec::new(),
             agents: Vec::new(),
-            user: User::default(),
+            user: User::new(seed),
             checker: InvariantChecker::default(),
             events: 0,
             newest_applied: 0,
@@ -395,6 +395,8 @@ impl Simulation {
             ("terms", terms),
             ("calls answered", answered),
             ("tasks started", starts),
+            ("complete runs", self.checker.jobs.complete_runs),
+            ("scheduled runs", self.checker.jobs.scheduled_runs),
             ("levels raised", u64::from(self.first_raise_at.is_some())),
             ("managers too old", self.too_old_managers),
         ])

@@ -49,6 +49,8 @@ impl WriteHistory {
 #[derive(Debug, Default)]
 pub(crate) struct User {
     count: u64,
+    /// Whether half of the new services are jobs.
+    has_jobs: bool,
     /// All API calls, by their number.
     pub(crate) calls: BTreeMap<u64, ApiCall>,
     /// The specs at the start of the simulation.
@@ -59,10 +61,22 @@ pub(crate) struct User {
 }
 
 impl User {
+    /// Creates the user of a run. In a quarter of the runs, the user also creates jobs.
+    pub(crate) fn new(seed: u64) -> Self {
+        Self { has_jobs: seed.is_multiple_of(4), ..Self::default() }
+    }
+
     /// Creates a random request that fits the current state.
     pub(crate) fn next_request(&mut self, rng: &mut SimRng, state: &State, now: Micros) -> (u64, ApiRequest) {
         self.count += 1;
-        let request = random_request(rng, state, self.count);
+        let mut request = random_request(rng, state, self.count);
+        let may_be_job = self.has_jobs && state.feature_level() >= skep_manager::feature::WORKLOADS;
+        if let ApiRequest::Create(_, spec) = &mut request
+            && may_be_job
+            && rng.chance(500)
+        {
+            super::jobs::make_job(rng, spec);
+        }
         self.calls.insert(self.count, ApiCall { request: request.clone(), started_at: now, ended: None });
         match request.target() {
             Some(id) => self.history.removed.extend(request.is_removal().then_some(id)),

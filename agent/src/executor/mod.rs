@@ -20,8 +20,10 @@
 //!
 //! [`options`] converts mounts and other options, and [`tunnel`] serves users of the managers.
 //! [`template`] expands templates, [`container`] converts a task into a container, [`describe`]
-//! describes the machine, and [`run`] calls the runtime.
+//! describes the machine, [`units`] chooses GPUs and other generic resources, and [`run`] calls
+//! the runtime.
 
+pub mod cdi;
 pub mod container;
 pub mod describe;
 mod manager;
@@ -31,6 +33,7 @@ mod supervisor;
 mod task_dir;
 pub mod template;
 pub mod tunnel;
+pub mod units;
 
 pub use run::RuntimeExecutor;
 pub use supervisor::{TaskSettings, remove_task_files};

@@ -17,12 +17,14 @@ use skep_runtime::container::LogTarget;
 use skep_runtime::image::{ImageError, parse_reference};
 use skep_runtime::logs::{self, LogQuery, Stream};
 use skep_runtime::{ContainerStatus, Runtime, RuntimeError};
+use tokio::sync::MutexGuard;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
 use super::container::{container_id, exited, recovered, spec, started, task_id};
 use super::describe::{describe, read_machine_facts};
 use super::supervisor::{Supervisor, TaskSettings};
+use super::units::{UNITS_LABEL, used_units};
 use crate::order::{Exited, FaultKind, Recovered, Started, TaskOrder};
 use crate::sys::{ExecError, Executor, LogItem, LogLine, LogOptions, LogStream};
 use crate::task::RETRY_DELAY;
@@ -41,6 +43,8 @@ pub struct RuntimeExecutor {
     hostname: Option<String>,
     supervisor: Supervisor,
     networks: NodeNetworks,
+    /// Held from the choice of a task's units until its container exists.
+    choosing_units: tokio::sync::Mutex<()>,
 }
 
 impl RuntimeExecutor {
@@ -55,7 +59,15 @@ impl RuntimeExecutor {
         let runtime = Arc::clone(containers.runtime());
         let networks = settings.networks.clone();
         let supervisor = Supervisor::new(containers.clone(), settings);
-        Self { containers, runtime, registries, hostname, supervisor, networks }
+        Self {
+            containers,
+            runtime,
+            registries,
+            hostname,
+            supervisor,
+            networks,
+            choosing_units: tokio::sync::Mutex::default(),
+        }
     }
 
     fn hostname(&self) -> Result<String, ExecError> {
@@ -80,9 +92,43 @@ impl RuntimeExecutor {
         let name = spec.name.clone();
         let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
         self.supervisor.configure(&mut config, order, &self.hostname()?)?;
+        let _choice = self.give_units(order, &mut config).await?;
         let request = NewContainer { name, id: Some(container_id(order.task).to_string()), config, is_transient: true };
         let created = self.containers.create(request).await;
         created.map(drop).map_err(|error| container_failed("create the container", error))
+    }
+
+    /// Adds the generic resources of a task to its container. The caller must keep the result until
+    /// the container exists.
+    async fn give_units(
+        &self,
+        order: &TaskOrder,
+        config: &mut ContainerConfig,
+    ) -> Result<Option<MutexGuard<'_, ()>>, ExecError> {
+        let wanted = &order.template.spec.generic_reservations;
+        if wanted.is_empty() {
+            return Ok(None);
+        }
+        let choice = self.choosing_units.lock().await;
+        let given =
+            self.supervisor.settings.units.give(wanted, &used_units(self.runtime.list().into_iter()), &mut config.spec);
+        given.map_err(|error| ExecError {
+            action: "choose the generic resources",
+            kind: FaultKind::Node,
+            source: Box::new(error),
+        })?;
+        Ok(Some(choice))
+    }
+
+    /// Removes a container that has units and will never start, so that its units become free. Such
+    /// a container has no logs.
+    async fn release_units(&self, task: TaskId) -> Result<(), ExecError> {
+        let info = self.runtime.inspect(&container_id(task));
+        if info.is_ok_and(|info| info.status == ContainerStatus::Created && info.spec.labels.contains_key(UNITS_LABEL))
+        {
+            self.remove_container(task).await?;
+        }
+        Ok(())
     }
 
     async fn remove_container(&self, task: TaskId) -> Result<(), ExecError> {
@@ -206,7 +252,8 @@ fn machine() -> Result<NodeDescription, ExecError> {
 #[async_trait]
 impl Executor for RuntimeExecutor {
     async fn describe(&self) -> Result<NodeDescription, ExecError> {
-        Ok(NodeDescription { data_path_key: self.networks.public_key().await, ..machine()? })
+        let generic_resources = self.supervisor.settings.units.resources().to_vec();
+        Ok(NodeDescription { data_path_key: self.networks.public_key().await, generic_resources, ..machine()? })
     }
 
     async fn fetch_image(&self, order: &TaskOrder) -> Result<(), ExecError> {
@@ -269,7 +316,8 @@ impl Executor for RuntimeExecutor {
     /// already has a waiting process, which ends when the container is removed.
     async fn stop(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
         self.networks.drain(task, grace).await;
-        self.stop_program(task, grace).await
+        let exit = self.stop_program(task, grace).await?;
+        self.release_units(task).await.map(|()| exit)
     }
 
     async fn remove(&self, task: TaskId) -> Result<(), ExecError> {

@@ -42,6 +42,8 @@ pub struct TaskSettings {
     pub api: GuestApi,
     /// The overlay networks and ingress ports of this node.
     pub networks: NodeNetworks,
+    /// The generic resources of this node.
+    pub units: std::sync::Arc<super::units::NodeUnits>,
 }
 
 /// Removes the files of all tasks from [`TaskSettings::dir`], and unmounts their secrets. No agent

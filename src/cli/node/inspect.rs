@@ -75,6 +75,7 @@ fn pretty(node: &Value) -> String {
     lines.push("Resources:".to_owned());
     lines.push(format!(" CPUs:\t\t\t{}", cpus(description["Resources"]["NanoCPUs"].as_u64().unwrap_or(0))));
     lines.push(format!(" Memory:\t\t{}", binary_size(description["Resources"]["MemoryBytes"].as_u64().unwrap_or(0))));
+    lines.extend(crate::cli::service::pretty_placement::generic_resources(&description["Resources"]));
     lines.push(format!("Engine Version:\t\t{}", word(&description["Engine"]["EngineVersion"])));
     lines.join("\n") + "\n"
 }

@@ -26,6 +26,7 @@ mod placement;
 pub(crate) mod prefix;
 pub(crate) mod pretty;
 mod pretty_container;
+pub(crate) mod pretty_placement;
 mod rebalance;
 pub(crate) mod registry;
 mod resume;

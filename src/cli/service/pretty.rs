@@ -12,9 +12,10 @@ pub(super) fn pretty(service: &Value) -> String {
     let task = &spec["TaskTemplate"];
     let mut lines = vec![format!("\nID:\t\t{}", word(&service["ID"])), format!("Name:\t\t{}", word(&spec["Name"]))];
     labels(&mut lines, &spec["Labels"]);
-    mode(&mut lines, &spec["Mode"]);
+    super::pretty_placement::mode(&mut lines, spec);
     update_status(&mut lines, &service["UpdateStatus"]);
     placement(&mut lines, &task["Placement"]);
+    super::pretty_placement::rules(&mut lines, task);
     update(&mut lines, "Update", &spec["UpdateConfig"]);
     update(&mut lines, "Rollback", &spec["RollbackConfig"]);
     if !spec["MinAvailable"].is_null() {
@@ -41,15 +42,6 @@ pub(crate) fn labels(lines: &mut Vec<String>, labels: &Value) {
     if let Some(labels) = labels.as_object().filter(|labels| !labels.is_empty()) {
         lines.push("Labels:".to_owned());
         lines.extend(labels.iter().map(|(key, value)| format!(" {key}={}", word(value))));
-    }
-}
-
-fn mode(lines: &mut Vec<String>, mode: &Value) {
-    if mode["Global"].is_null() {
-        lines.push("Service Mode:\tReplicated".to_owned());
-        lines.push(format!(" Replicas:\t{}", word(&mode["Replicated"]["Replicas"])));
-    } else {
-        lines.push("Service Mode:\tGlobal".to_owned());
     }
 }
 

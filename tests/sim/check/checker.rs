@@ -39,6 +39,7 @@ pub(crate) struct InvariantChecker {
     pub(super) start_first_at: BTreeMap<ServiceId, Micros>,
     /// The slots of each service that an update has stopped.
     pub(super) updates: BTreeMap<ServiceId, updates::StoppedSlots>,
+    pub(crate) jobs: super::jobs::JobChecker,
     /// The highest feature level that was seen.
     pub(super) feature_level: FeatureLevel,
     /// Index of the log entry that has raised the feature level to the newest one.

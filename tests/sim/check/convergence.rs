@@ -56,6 +56,10 @@ fn invariant_services_match_their_specs(state: &State) -> Verdict {
         if service.removing {
             return violated(NAME, format!("service {} was removed but still exists", service.id));
         }
+        if let Some(status) = &service.job_status {
+            super::jobs::invariant_jobs_make_progress(state, service, status)?;
+            continue;
+        }
         let slots: Vec<(Slot, Vec<&Task>)> = state.slots(service.id).collect();
         let statuses: Vec<(Slot, SlotStatus)> =
             slots.iter().map(|(slot, tasks)| (*slot, slot_status(state, service, tasks))).collect();
@@ -310,6 +314,9 @@ fn invariant_history_is_limited(state: &State) -> Verdict {
     let limit = state.cluster().map_or(5, |cluster| cluster.spec.task_history_limit);
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     for service in state.services() {
+        // A job has this limit for each run. It also keeps the successful task of the run.
+        let runs = service.job_status.as_ref().map(|status| status.runs.len());
+        let limit = runs.map_or(limit, |runs| limit.saturating_add(2).saturating_mul(runs));
         for (slot, tasks) in state.slots(service.id) {
             let over = |task: &&Task| !task.desired.is_live() && task.status.state.is_terminal();
             let live = tasks.len() - tasks.iter().copied().filter(|task| over(task)).count();

@@ -4,12 +4,14 @@
 //! [`tasks`], [`updates`], [`nodes`], [`networks`] and [`levels`]. It also remembers earlier states, because some
 //! invariants compare the old and the new state. [`containers`] compares the stored state with the
 //! running programs. [`consistency`] checks what the API has answered. [`convergence`] checks the
-//! final state, after all faults have ended and the cluster has had time to recover.
+//! final state, after all faults have ended and the cluster has had time to recover. [`jobs`] has the
+//! invariants of jobs and schedules.
 
 mod checker;
 mod consistency;
 mod containers;
 mod convergence;
+mod jobs;
 mod levels;
 mod networks;
 mod nodes;

@@ -71,8 +71,17 @@ impl InvariantChecker {
                 self.record_run(state, task, seen.map(|seen| seen.state));
                 stopped.extend(seen.filter(|seen| seen.was_stopped(task)).map(|_| task));
             }
-            self.invariant_slot_has_one_task_desired_running(&tasks)?;
-            invariant_slot_has_one_task_being_prepared(&tasks)?;
+            // Each run of a job has its own task in a slot.
+            let mut tasks = tasks;
+            tasks.sort_by_key(|task| task.job_iteration);
+            for tasks in tasks.chunk_by(|a, b| a.job_iteration == b.job_iteration) {
+                self.invariant_slot_has_one_task_desired_running(tasks)?;
+                invariant_slot_has_one_task_being_prepared(tasks)?;
+            }
+        }
+        if let Some((job, status)) = state.service(service).and_then(|job| Some((job, job.job_status.as_ref()?))) {
+            self.jobs.check(state, job, status)?;
+            stopped.clear();
         }
         if let Some(service) = state.service(service) {
             self.invariant_update_respects_its_parallelism(state, service, &stopped)?;

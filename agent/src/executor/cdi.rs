@@ -1,0 +1,183 @@
+//! Reads the files of the Container Device Interface (CDI). Vendors use them to describe what a
+//! container needs for one of their devices.
+//!
+//! *Source*: the CDI specification, version 1.0.0, of the CNCF.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use saphyr_parser::{Event, Parser};
+use serde_json::Value;
+use skep_runtime::ContainerSpec;
+use skep_runtime::container::{Device, Mount, MountAccess, MountSource, Propagation};
+
+/// Maximum nesting of lists and maps in a file. The specification uses seven levels.
+const DEPTH_MAX: usize = 16;
+
+/// One device of a file.
+#[derive(Clone, Debug, PartialEq)]
+pub struct CdiDevice {
+    /// The class of the device, such as `gpu`.
+    pub class: String,
+    /// The full name, such as `nvidia.com/gpu=0`.
+    pub name: String,
+    /// Whether the device is only another name for one or several other devices of the file.
+    pub is_alias: bool,
+    /// Whether the file asks for hooks, which Skep does not run.
+    pub has_hooks: bool,
+    env: Vec<String>,
+    groups: Vec<String>,
+    nodes: Vec<Device>,
+    mounts: Vec<Mount>,
+}
+
+/// Reads the devices of a file in JSON or YAML.
+///
+/// # Errors
+/// A sentence about the first problem of the file.
+pub fn read_devices(text: &str) -> Result<Vec<CdiDevice>, String> {
+    let file: Value = serde_json::from_str(text).or_else(|_| read_yaml(text))?;
+    let kind = word(&file["kind"]);
+    let (_, class) = kind.split_once('/').ok_or("its kind must be VENDOR/CLASS")?;
+    let mut seen = BTreeSet::new();
+    let mut read = |device: &Value| {
+        let (name, own) = (word(&device["name"]), &device["containerEdits"]);
+        if name.is_empty() || name.contains(',') {
+            return Err("each device needs a name without a comma".to_owned());
+        }
+        let both =
+            |field: &'static str| [&file["containerEdits"], own].into_iter().flat_map(move |it| items(&it[field]));
+        let paths: Vec<PathBuf> = items(&own["deviceNodes"]).iter().map(|node| device_node(node).host_path).collect();
+        let is_alias = name == "all" || (!paths.is_empty() && paths.iter().all(|path| seen.contains(path)));
+        seen.extend(paths.into_iter().filter(|_| !is_alias));
+        Ok(CdiDevice {
+            class: class.to_owned(),
+            name: format!("{kind}={name}"),
+            is_alias,
+            has_hooks: both("hooks").next().is_some(),
+            env: both("env").map(word).collect(),
+            groups: both("additionalGids").map(word).collect(),
+            nodes: both("deviceNodes").map(device_node).collect(),
+            mounts: both("mounts").map(mount).collect::<Result<_, _>>()?,
+        })
+    };
+    items(&file["devices"]).iter().map(&mut read).collect()
+}
+
+impl CdiDevice {
+    /// Gives the device to a container. Devices of one vendor share many parts, which are added
+    /// only once. A mount of the user replaces a mount of the device.
+    pub fn add_to(&self, spec: &mut ContainerSpec) {
+        add_missing(&mut spec.env, &self.env, |a, b| a == b);
+        add_missing(&mut spec.groups, &self.groups, |a, b| a == b);
+        add_missing(&mut spec.devices, &self.nodes, |a, b| a.path == b.path);
+        add_missing(&mut spec.mounts, &self.mounts, |a, b| a.target == b.target);
+    }
+}
+
+fn add_missing<T: Clone>(list: &mut Vec<T>, more: &[T], is_same: fn(&T, &T) -> bool) {
+    for item in more {
+        if !list.iter().any(|other| is_same(other, item)) {
+            list.push(item.clone());
+        }
+    }
+}
+
+fn device_node(node: &Value) -> Device {
+    let or = |text: String, default: &str| if text.is_empty() { default.to_owned() } else { text };
+    let path = word(&node["path"]);
+    Device { host_path: or(word(&node["hostPath"]), &path).into(), path, access: or(word(&node["permissions"]), "rwm") }
+}
+
+fn mount(part: &Value) -> Result<Mount, String> {
+    let has = |option: &str| items(&part["options"]).iter().any(|given| given == option);
+    let (path, target) = (word(&part["hostPath"]), word(&part["containerPath"]));
+    if !["", "bind"].contains(&word(&part["type"]).as_str()) || !path.starts_with('/') || !target.starts_with('/') {
+        return Err(format!("the mount at {target:?} must be a bind mount with absolute paths"));
+    }
+    Ok(Mount {
+        target,
+        source: MountSource::Path { path: path.into(), subpath: String::new(), recursive: has("rbind") },
+        access: if has("ro") { MountAccess::ReadOnly } else { MountAccess::Writable },
+        propagation: Propagation::default(),
+    })
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[][..], Vec::as_slice)
+}
+
+/// Returns a text or a number as text. Everything else is empty.
+fn word(value: &Value) -> String {
+    value.as_str().map(str::to_owned).or_else(|| value.as_u64().map(|number| number.to_string())).unwrap_or_default()
+}
+
+/// Reads the first document of a YAML text. Every scalar becomes a text.
+fn read_yaml(text: &str) -> Result<Value, String> {
+    // The values of each list or map that has not ended. A map has keys and values in turn.
+    let mut open: Vec<Vec<Value>> = Vec::new();
+    for event in Parser::new_from_str(text) {
+        let value = match event.map_err(|error| format!("it is neither JSON nor YAML: {error}"))?.0 {
+            Event::SequenceStart(..) | Event::MappingStart(..) if open.len() < DEPTH_MAX => {
+                open.push(Vec::new());
+                continue;
+            }
+            Event::SequenceStart(..) | Event::MappingStart(..) | Event::Alias(_) => {
+                return Err("it has an alias or too many levels".to_owned());
+            }
+            Event::Scalar(text, ..) => Value::String(text.to_string()),
+            Event::SequenceEnd => Value::Array(open.pop().unwrap_or_default()),
+            Event::MappingEnd => {
+                open.pop().unwrap_or_default().chunks_exact(2).map(|pair| (word(&pair[0]), pair[1].clone())).collect()
+            }
+            _ => continue,
+        };
+        match open.last_mut() {
+            Some(values) => values.push(value),
+            None => return Ok(value),
+        }
+    }
+    Err("it is empty".to_owned())
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub(in super::super) const TWO_CARDS: &str = "\
+kind: example.com/gpu
+devices:
+- {name: all, containerEdits: {deviceNodes: [{path: /dev/card0}, {path: /dev/card1}]}}
+- {name: 0, containerEdits: {deviceNodes: [{path: /dev/card0}]}}
+- {name: '1', containerEdits: {deviceNodes: [{path: /dev/card1, permissions: rw}], env: [SECOND=1]}}
+- {name: serial-of-0, containerEdits: {deviceNodes: [{path: /dev/card0}]}}
+containerEdits:
+  deviceNodes:
+  - path: /dev/control
+  mounts:
+  - {hostPath: /lib/driver.so, containerPath: /lib/driver.so, options: [ro, bind]}
+";
+
+    #[test]
+    fn two_devices_of_one_file_add_their_common_parts_once() {
+        let (devices, mut spec) = (read_devices(TWO_CARDS).unwrap(), ContainerSpec::default());
+        assert_eq!(devices.iter().map(|device| device.is_alias).collect::<Vec<_>>(), [true, false, false, true]);
+        devices[1..3].iter().for_each(|device| device.add_to(&mut spec));
+        let nodes: Vec<String> = spec.devices.iter().map(|node| format!("{} {}", node.path, node.access)).collect();
+        assert_eq!(nodes, ["/dev/control rwm", "/dev/card0 rwm", "/dev/card1 rw"]);
+        assert_eq!(
+            (spec.env, spec.mounts.len(), spec.mounts[0].access),
+            (vec!["SECOND=1".to_owned()], 1, MountAccess::ReadOnly)
+        );
+    }
+
+    #[test]
+    fn file_in_json_is_read_and_a_malformed_file_is_refused() {
+        let json = r#"{"kind": "a.b/c", "devices": [{"name": "x", "containerEdits": {"hooks": [{}], "additionalGids": [44]}}]}"#;
+        let device = read_devices(json).unwrap().remove(0);
+        assert_eq!((device.name.as_str(), device.has_hooks, device.groups), ("a.b/c=x", true, vec!["44".to_owned()]));
+        for bad in ["", "[", "text", "kind: gpu", "{kind: a/b, devices: [{}]}", &"[".repeat(99)] {
+            assert!(read_devices(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Gives the units of generic resources, such as GPUs, to tasks.
+//!
+//! The scheduler only counts the units. The node chooses them, because only the node knows whether
+//! a container still uses one. A label of each container lists its units, so a restarted daemon
+//! needs no other record.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use skep_proto::model::GenericResource;
+use skep_runtime::{ContainerInfo, ContainerSpec, ContainerStatus};
+
+use super::cdi::{CdiDevice, read_devices};
+
+/// The label that lists the named units of a container as `KIND=NAME`, separated by commas.
+pub const UNITS_LABEL: &str = "skep.units";
+
+/// The generic resources of this node.
+#[derive(Clone, Debug, Default)]
+pub struct NodeUnits {
+    resources: Vec<GenericResource>,
+    devices: Vec<CdiDevice>,
+}
+
+/// The reason why a resource cannot be offered or used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnitError {
+    /// An option of the daemon is malformed.
+    #[error(
+        "use {0:?} as a generic resource: write KIND=NUMBER once, or KIND=NAME for each unit, as in gpu=2; a name \
+         contains no comma"
+    )]
+    Option(String),
+    /// An option of the daemon names an unknown CDI device.
+    #[error("offer the device {0}: no CDI file describes it; check --cdi-spec-dir")]
+    NoDevice(String),
+    /// Other containers use the units.
+    #[error("this node has {free} free units of {kind}, and the task needs {wanted}")]
+    Taken {
+        /// Kind of the resource.
+        kind: String,
+        /// Number of free units.
+        free: usize,
+        /// Number of units that the task has reserved.
+        wanted: u64,
+    },
+}
+
+impl NodeUnits {
+    /// Reads the CDI files in these directories, and adds the resources in the options of the
+    /// daemon. A malformed file is logged and skipped, because another program has written it.
+    ///
+    /// # Errors
+    /// If an option is malformed or names an unknown device.
+    pub fn discover(options: &[String], directories: &[PathBuf]) -> Result<Self, UnitError> {
+        let mut devices: Vec<CdiDevice> = Vec::new();
+        for found in directories.iter().flat_map(|directory| cdi_files(directory)).map(|path| read_file(&path)) {
+            // A later directory overrides an earlier one.
+            devices.retain(|old| !found.iter().any(|new| new.name == old.name));
+            devices.extend(found);
+        }
+        Self::new(options, devices)
+    }
+
+    /// Combines options and devices. An option replaces the discovered devices of its kind.
+    fn new(options: &[String], devices: Vec<CdiDevice>) -> Result<Self, UnitError> {
+        let mut resources: Vec<GenericResource> = Vec::new();
+        for text in options {
+            let added = text.split_once('=').is_some_and(|(kind, value)| add_units(&mut resources, kind, value));
+            if !added {
+                return Err(UnitError::Option(text.clone()));
+            }
+        }
+        let mut names = resources.iter().flat_map(|resource| &resource.names);
+        if let Some(name) = names.find(|name| name.contains('=') && !devices.iter().any(|it| it.name == **name)) {
+            return Err(UnitError::NoDevice(name.clone()));
+        }
+        let configured = resources.len();
+        for device in devices.iter().filter(|device| !device.is_alias) {
+            if !resources[..configured].iter().any(|resource| resource.is_kind(&device.class)) {
+                add_units(&mut resources, &device.class, &device.name);
+            }
+        }
+        Ok(Self { resources, devices })
+    }
+
+    /// Returns the resources for the description of the node.
+    #[must_use]
+    pub fn resources(&self) -> &[GenericResource] {
+        &self.resources
+    }
+
+    /// Chooses units that are not in `used`, and adds them to the container. The caller must create
+    /// the container before it chooses the units of another one.
+    ///
+    /// # Errors
+    /// If the node has too few free units.
+    pub fn give(
+        &self,
+        wanted: &[GenericResource],
+        used: &BTreeSet<String>,
+        spec: &mut ContainerSpec,
+    ) -> Result<(), UnitError> {
+        let mut given = Vec::new();
+        for need in wanted {
+            let resource = self.resources.iter().find(|resource| resource.is_kind(&need.kind));
+            let key = |name: &str| format!("{}={name}", need.kind.to_ascii_lowercase());
+            let mut value = need.count.to_string();
+            if resource.is_none_or(|resource| !resource.names.is_empty()) {
+                let count = usize::try_from(need.count).unwrap_or(usize::MAX);
+                let names = resource.into_iter().flat_map(|resource| &resource.names).map(String::as_str);
+                let chosen: Vec<&str> = names.filter(|name| !used.contains(&key(name))).take(count).collect();
+                if chosen.len() < count {
+                    return Err(UnitError::Taken { kind: need.kind.clone(), free: chosen.len(), wanted: need.count });
+                }
+                self.devices.iter().filter(|it| chosen.contains(&it.name.as_str())).for_each(|it| it.add_to(spec));
+                given.extend(chosen.iter().map(|name| key(name)));
+                value = chosen.join(",");
+            }
+            spec.env.push(format!("DOCKER_RESOURCE_{}={value}", need.kind.to_ascii_uppercase()));
+        }
+        spec.labels.extend((!given.is_empty()).then(|| (UNITS_LABEL.to_owned(), given.join(","))));
+        Ok(())
+    }
+}
+
+/// Returns the units of the containers that run or can still start.
+pub fn used_units(containers: impl Iterator<Item = ContainerInfo>) -> BTreeSet<String> {
+    let living = containers.filter(|info| info.status != ContainerStatus::Exited);
+    let labels: Vec<String> = living.filter_map(|info| info.spec.labels.get(UNITS_LABEL).cloned()).collect();
+    labels.iter().flat_map(|label| label.split(',')).map(str::to_owned).collect()
+}
+
+/// Adds a number of units, or one unit with a name. Returns `false` if the value is malformed or
+/// does not fit the earlier values of its kind.
+fn add_units(resources: &mut Vec<GenericResource>, kind: &str, value: &str) -> bool {
+    let (count, known) = (value.parse::<u64>().ok(), resources.iter().position(|resource| resource.is_kind(kind)));
+    let is_new_name = |names: &[String]| !names.is_empty() && !names.iter().any(|name| name == value);
+    match (count, known) {
+        _ if kind.is_empty() || value.is_empty() || kind.contains(',') || value.contains(',') => return false,
+        (Some(count), None) => resources.push(GenericResource::counted(kind, count)),
+        (None, None) => {
+            resources.push(GenericResource { names: vec![value.to_owned()], ..GenericResource::counted(kind, 1) })
+        }
+        (None, Some(index)) if is_new_name(&resources[index].names) => {
+            resources[index].names.push(value.to_owned());
+            resources[index].count += 1;
+        }
+        (_, Some(_)) => return false,
+    }
+    true
+}
+
+/// Returns the CDI files of a directory in the order of their names. Most machines have no such
+/// directory.
+#[expect(clippy::disallowed_methods, reason = "driver: lists the CDI files")]
+fn cdi_files(directory: &Path) -> BTreeSet<PathBuf> {
+    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.filter(|path| path.extension().is_some_and(|end| end == "json" || end == "yaml")).collect()
+}
+
+#[expect(clippy::disallowed_methods, reason = "driver: reads a CDI file")]
+fn read_file(path: &Path) -> Vec<CdiDevice> {
+    let read = fs::read_to_string(path).map_err(|error| error.to_string()).and_then(|text| read_devices(&text));
+    let file = path.display();
+    match &read {
+        Err(error) => tracing::warn!(%file, error, "a CDI file cannot be read; its devices are not offered"),
+        Ok(devices) if devices.iter().any(|device| device.has_hooks) => {
+            tracing::warn!(%file, "a CDI file has hooks; tasks get its devices, but the hooks are not run");
+        }
+        Ok(_) => {}
+    }
+    read.unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::cdi::tests::TWO_CARDS;
+    use super::*;
+
+    fn units(options: &[&str]) -> Result<NodeUnits, UnitError> {
+        let options: Vec<String> = options.iter().map(|text| (*text).to_owned()).collect();
+        NodeUnits::new(&options, read_devices(TWO_CARDS).unwrap())
+    }
+
+    #[test]
+    fn option_replaces_the_discovered_devices_of_its_kind() {
+        let counts = |options: &[&str]| {
+            units(options).unwrap().resources.iter().map(|it| format!("{}={}", it.kind, it.count)).collect::<Vec<_>>()
+        };
+        assert_eq!(counts(&["licence=4", "fpga=a", "FPGA=b"]), ["licence=4", "fpga=2", "gpu=2"]);
+        assert_eq!(counts(&["GPU=example.com/gpu=1"]), ["GPU=1"]);
+        for bad in
+            [&["gpu"][..], &["=1"], &["a=1", "a=2"], &["a=1", "a=x"], &["a=x", "a=x"], &["a=x,y"], &["gpu=a/b=c"]]
+        {
+            assert!(units(bad).is_err(), "{bad:?}");
+        }
+    }
+
+    /// Swarm weakness S10.
+    #[test]
+    fn task_gets_only_units_that_no_other_container_uses() {
+        let (units, mut spec) = (units(&["licence=4"]).unwrap(), ContainerSpec::default());
+        let used = BTreeSet::from(["gpu=example.com/gpu=0".to_owned()]);
+        let wanted = |gpus| [GenericResource::counted("GPU", gpus), GenericResource::counted("licence", 2)];
+        units.give(&wanted(1), &used, &mut spec).unwrap();
+        assert_eq!(spec.env, ["SECOND=1", "DOCKER_RESOURCE_GPU=example.com/gpu=1", "DOCKER_RESOURCE_LICENCE=2"]);
+        assert_eq!(spec.labels[UNITS_LABEL], "gpu=example.com/gpu=1");
+        let refusal = units.give(&wanted(2), &used, &mut spec).unwrap_err();
+        assert_eq!(refusal.to_string(), "this node has 1 free units of GPU, and the task needs 2");
+    }
+}

@@ -1,0 +1,154 @@
+//! Checks the runs of jobs and their tasks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_manager::store::State;
+use skep_proto::model::{
+    ConcurrencyPolicy, DesiredState, JobRun, JobStatus, Mode, RunCause, RunState, Service, ServiceId, Slot, Task,
+    TaskId, TaskState,
+};
+
+use super::convergence::has_room;
+use super::{Verdict, violated};
+
+/// The earlier states of all jobs.
+#[derive(Debug, Default)]
+pub(crate) struct JobChecker {
+    statuses: BTreeMap<ServiceId, JobStatus>,
+    runs: BTreeMap<(ServiceId, u64), SeenRun>,
+    pub(crate) complete_runs: u64,
+    pub(crate) scheduled_runs: u64,
+}
+
+/// All tasks that were seen in one run, including deleted ones.
+#[derive(Debug, Default)]
+struct SeenRun {
+    tasks: BTreeSet<TaskId>,
+    failed: BTreeSet<TaskId>,
+    succeeded: BTreeSet<Slot>,
+    /// The slots whose task has succeeded before the managers asked it to stop.
+    settled: BTreeSet<Slot>,
+}
+
+impl JobChecker {
+    /// Checks a job that has changed.
+    pub(super) fn check(&mut self, state: &State, service: &Service, status: &JobStatus) -> Verdict {
+        for task in state.tasks_of(service.id) {
+            let seen = self.runs.entry((service.id, task.job_iteration)).or_default();
+            invariant_successful_slot_gets_no_further_task(seen, task)?;
+            seen.add(task);
+        }
+        let before = self.statuses.insert(service.id, status.clone()).unwrap_or_default();
+        for run in &status.runs {
+            let seen = self.runs.entry((service.id, run.iteration)).or_default();
+            invariant_run_respects_its_limits(state, service, run)?;
+            invariant_run_reports_only_what_its_tasks_did(service, run, seen)?;
+            let earlier = before.run(run.iteration).map(|run| run.state);
+            self.complete_runs += u64::from(run.state == RunState::Complete && earlier != Some(run.state));
+            if earlier.is_none() && run.cause == RunCause::Schedule {
+                self.scheduled_runs += 1;
+                invariant_scheduled_time_starts_one_run(&before, status, run)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl SeenRun {
+    fn add(&mut self, task: &Task) {
+        self.tasks.insert(task.id);
+        self.failed.extend(matches!(task.status.state, TaskState::Failed | TaskState::Rejected).then_some(task.id));
+        if task.status.state == TaskState::Complete {
+            self.succeeded.insert(task.slot);
+            self.settled.extend(task.desired.is_live().then_some(task.slot));
+        }
+    }
+}
+
+/// Work must not be repeated without need. Only a task that the managers have already given up may
+/// succeed while its replacement is being created.
+fn invariant_successful_slot_gets_no_further_task(seen: &SeenRun, task: &Task) -> Verdict {
+    if !seen.tasks.contains(&task.id) && seen.settled.contains(&task.slot) {
+        return violated("successful_slot_gets_no_further_task", format!("task {} in {:?}", task.id, task.slot));
+    }
+    Ok(())
+}
+
+/// The limits protect the systems that a job uses, and end a job that cannot succeed.
+fn invariant_run_respects_its_limits(state: &State, service: &Service, run: &JobRun) -> Verdict {
+    let live = live_tasks(state, service, run).count();
+    let (job, runs) = (&service.spec.job, service.job_status.iter().flat_map(|status| &status.runs));
+    let is_wide =
+        matches!(service.spec.mode, Mode::ReplicatedJob { max_concurrent, .. } if to_u32(live) > max_concurrent);
+    let has_failed = run.is_active() && job.backoff_limit.is_some_and(|limit| run.failures > limit);
+    let overlaps = job.concurrency != ConcurrencyPolicy::Allow && runs.filter(|run| run.is_active()).count() > 1;
+    if is_wide || has_failed || overlaps {
+        return violated("run_respects_its_limits", format!("{}: {live} tasks in {run:?}", service.id));
+    }
+    Ok(())
+}
+
+/// Users rely on the result of a run. A complete run has a success in every slot, and no failure is
+/// counted twice.
+fn invariant_run_reports_only_what_its_tasks_did(service: &Service, run: &JobRun, seen: &SeenRun) -> Verdict {
+    let is_short = run.state == RunState::Complete && (run.completed != run.total || run.total == 0);
+    if is_short || run.completed > to_u32(seen.succeeded.len()) || run.failures > to_u32(seen.failed.len()) {
+        return violated("run_reports_only_what_its_tasks_did", format!("{}: {run:?} after {seen:?}", service.id));
+    }
+    Ok(())
+}
+
+/// A run must not start early, and a new leader must not start it again.
+fn invariant_scheduled_time_starts_one_run(before: &JobStatus, after: &JobStatus, run: &JobRun) -> Verdict {
+    let was_due = before.next_run_at.is_some_and(|due| due <= run.started_at);
+    if !was_due || after.next_run_at <= Some(run.started_at) {
+        return violated("scheduled_time_starts_one_run", format!("{before:?} became {after:?}"));
+    }
+    Ok(())
+}
+
+/// In a calm cluster, each run that has not ended uses all the tasks that it may have, and other
+/// runs have none. Otherwise a job would hang, or run without being counted.
+pub(super) fn invariant_jobs_make_progress(state: &State, service: &Service, status: &JobStatus) -> Verdict {
+    let fail = |why: String| violated("jobs_make_progress", format!("{}: {why}; {status:?}", service.id));
+    for task in state.tasks_of(service.id).filter(|task| task.desired.is_live()) {
+        let runs = task.desired == DesiredState::Running && task.status.state == TaskState::Running;
+        let waits = task.status.state == TaskState::Pending && !has_room(state, service, task);
+        let must_leave = task.node.and_then(|node| state.node(node)).is_some_and(|node| node.must_evict_tasks());
+        let is_needed = status.run(task.job_iteration).is_some_and(JobRun::is_active);
+        if !is_needed || !(runs || waits) || (must_leave && !service.spec.mode.is_global()) {
+            return fail(format!("{task:?}"));
+        }
+    }
+    for run in status.runs.iter().filter(|run| run.is_active()) {
+        let own = |slot| state.slot(service.id, slot).filter(|task| task.job_iteration == run.iteration);
+        // A failed task without a successor has used up the attempts of its slot.
+        let is_empty = |slot: &Slot| !own(*slot).any(|task| task.is_live() || task.status.state.has_ended_by_itself());
+        let live = to_u32(live_tasks(state, service, run).count());
+        let is_idle = match service.spec.mode {
+            Mode::ReplicatedJob { max_concurrent, .. } => {
+                live == 0 || (live < max_concurrent && (1..=run.total).map(Slot::Replica).any(|slot| is_empty(&slot)))
+            }
+            _ => {
+                let nodes =
+                    state.nodes().filter(|node| node.accepts_tasks() && service.spec.task.placement.allows(node));
+                nodes.map(|node| Slot::Node(node.id)).any(|slot| is_empty(&slot))
+            }
+        };
+        if is_idle {
+            return fail(format!("run {} has only {live} tasks", run.iteration));
+        }
+    }
+    if service.spec.job.schedule.is_some() && status.next_run_at.is_none() {
+        return fail("it has no next run".to_owned());
+    }
+    Ok(())
+}
+
+fn live_tasks<'a>(state: &'a State, service: &Service, run: &'a JobRun) -> impl Iterator<Item = &'a Task> + use<'a> {
+    state.tasks_of(service.id).filter(|task| task.job_iteration == run.iteration && task.is_live())
+}
+
+fn to_u32(count: usize) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
