@@ -9,6 +9,7 @@ use std::error::Error;
 use http::StatusCode;
 use skep_engine::container::ContainerError;
 use skep_engine::image::conflict_text;
+use skep_engine::network::NetworksError;
 use skep_engine::registry::{RegistryError, SearchError};
 use skep_engine::volume::VolumeError;
 use skep_image_reference::{ImageReference, is_hex};
@@ -70,6 +71,10 @@ impl From<ContainerError> for ApiError {
             ContainerError::Runtime(source) => runtime_error(source),
             ContainerError::Image(source) => image_error(source),
             ContainerError::Volume(source) => volume_error(source),
+            ContainerError::Network(source @ NetworksError::NotFound { .. }) => {
+                network_error(source).within("failed to set up container networking")
+            }
+            ContainerError::Network(source) => network_error(source),
             ContainerError::Files(source) => files_error(source),
             _ => other(StatusCode::INTERNAL_SERVER_ERROR, &error),
         }
@@ -105,6 +110,7 @@ fn runtime_error(error: &RuntimeError) -> ApiError {
         RuntimeError::Execute { reason, .. } => ApiError::invalid(format!("{CANNOT_EXECUTE}: {reason}")),
         RuntimeError::UnknownSignal { name } => ApiError::invalid(format!("invalid signal: {name}")),
         RuntimeError::Exists { .. } => other(StatusCode::CONFLICT, error),
+        RuntimeError::Network(NetworkError::Conflict { .. }) => other(StatusCode::FORBIDDEN, error),
         RuntimeError::Capability { .. }
         | RuntimeError::NoController { .. }
         | RuntimeError::InvalidLimit { .. }
@@ -158,6 +164,39 @@ pub(crate) fn bad_reference(text: &str) -> ApiError {
     let name = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name);
     let library = if name.contains('/') { "" } else { "library/" };
     ApiError::invalid(format!("invalid reference format: repository name ({library}{name}) must be lowercase"))
+}
+
+impl From<NetworksError> for ApiError {
+    fn from(error: NetworksError) -> Self {
+        network_error(&error)
+    }
+}
+
+fn network_error(error: &NetworksError) -> ApiError {
+    match error {
+        NetworksError::NotFound { reference } => ApiError::not_found(format!("network {reference} not found")),
+        NetworksError::NameInUse { name } => ApiError::conflict(format!("network with name {name} already exists")),
+        NetworksError::NoDriver { driver } => ApiError::not_found(format!("plugin {driver:?} not found")),
+        NetworksError::Overlap { subnet, other } => ApiError::forbidden(format!(
+            "invalid pool request: Pool overlaps with other one on this address space: {subnet} overlaps with {other}"
+        )),
+        NetworksError::InUse { name, users } => ApiError::forbidden(format!(
+            "error while removing network: network {name} has active endpoints ({})",
+            users.join(", ")
+        )),
+        NetworksError::Connected { container, name } => {
+            ApiError::forbidden(format!("endpoint with name {container} already exists in network {name}"))
+        }
+        NetworksError::NotConnected { container, name } => {
+            ApiError::internal(format!("container {container} is not connected to network {name}"))
+        }
+        NetworksError::Cluster { .. } => other(StatusCode::FORBIDDEN, error),
+        NetworksError::Ambiguous { .. }
+        | NetworksError::Invalid { .. }
+        | NetworksError::PoolExhausted
+        | NetworksError::Runtime(NetworkError::Invalid { .. }) => other(StatusCode::BAD_REQUEST, error),
+        _ => other(StatusCode::INTERNAL_SERVER_ERROR, error),
+    }
 }
 
 impl From<VolumeError> for ApiError {

@@ -6,11 +6,12 @@
 //! agent runs tasks with it, and the daemon serves the commands of users with it, so the same rules
 //! apply to tasks and to the containers of users.
 //!
-//! Read next: [`container`] for the life of a container, [`volume`], [`image`], [`registry`], and
-//! [`event`].
+//! Read next: [`container`] for the life of a container, [`volume`], [`network`], [`image`],
+//! [`registry`], and [`event`].
 
 pub mod container;
 pub mod event;
 pub mod image;
+pub mod network;
 pub mod registry;
 pub mod volume;

@@ -17,6 +17,7 @@ use super::image::{
 use super::info::{self, InfoFlags};
 use super::inspect::{self, InspectArguments};
 use super::login::{self, LoginFlags, LogoutFlags};
+use super::network::{self, NetworkCommand};
 use super::node::{self, NodeCommand};
 use super::object::{self, ObjectCommand};
 use super::service::{self, ServiceCommand};
@@ -80,6 +81,9 @@ enum DockerCommand {
     /// Manage containers
     #[command(subcommand)]
     Container(ContainerCommand),
+    /// Manage networks
+    #[command(subcommand)]
+    Network(NetworkCommand),
     /// Manage volumes
     #[command(subcommand)]
     Volume(VolumeCommand),
@@ -179,6 +183,7 @@ async fn call_docker(client: &DockerClient, command: DockerCommand) -> anyhow::R
         DockerCommand::Action(action) => container::act(client, action).await,
         DockerCommand::Ps(flags) => container::list(client, &flags).await,
         DockerCommand::Container(command) => container::run(client, command).await,
+        DockerCommand::Network(command) => network::run(client, command).await,
         DockerCommand::Volume(command) => volume::run(client, command).await,
         DockerCommand::Events(flags) => system::events(client, &flags).await,
         DockerCommand::History(flags) => image::history(client, &flags).await,
@@ -258,6 +263,8 @@ mod tests {
             "top c1 -ef",
             "cp -a c1:/x -",
             "container prune -f --filter until=24h",
+            "network connect --alias a,b --gw-priority -1 n1 c1",
+            "network ls -q --no-trunc -f driver=bridge",
             "volume create v1",
             "volume ls -q -f label=a",
             "volume prune -af",

@@ -23,7 +23,7 @@ use super::container::ContainerSummary;
 use super::docker::ApiRequest;
 use super::list::collect;
 use super::output::print;
-use super::{object, service, volume};
+use super::{network, object, service, volume};
 use crate::exit::Exit;
 
 /// Time limit for the daemon to return the names of objects. It is short, because the shell shows
@@ -145,6 +145,7 @@ async fn names(host: &str, kind: LookupKind) -> anyhow::Result<Vec<String>> {
             let containers: Vec<ContainerSummary> = daemon.docker().json(request).await?;
             containers.iter().map(ContainerSummary::name).collect()
         }
+        LookupKind::Networks => network::names(daemon.docker()).await?,
         LookupKind::Volumes => volume::list(daemon.docker(), "").await?.into_iter().map(|volume| volume.name).collect(),
         LookupKind::Objects(kind) => {
             object::get_all(&daemon, kind).await?.into_iter().filter_map(|object| Some(object.spec?.name)).collect()

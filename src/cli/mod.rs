@@ -40,6 +40,7 @@ pub(crate) mod log;
 pub(crate) mod login;
 pub(crate) mod misuse;
 pub(crate) mod names;
+pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod object;
 mod outcome;

@@ -1,5 +1,5 @@
-//! The commands that remove unused objects: `container prune`, `image prune`, `volume prune` and
-//! `system prune`.
+//! The commands that remove unused objects: `container prune`, `image prune`, `network prune`,
+//! `volume prune` and `system prune`.
 
 use std::io;
 
@@ -133,6 +133,14 @@ pub(crate) async fn prune_images(client: &DockerClient, flags: &PruneAllFlags) -
     prune(client, &flags.flags, &[what], &[images(flags.all)]).await
 }
 
+/// Removes the networks on which no container runs.
+///
+/// # Errors
+/// Same as [`prune_containers`].
+pub(crate) async fn prune_networks(client: &DockerClient, flags: &PruneFlags) -> anyhow::Result<Exit> {
+    prune(client, flags, &["all custom networks not used by at least one container"], &[NETWORKS]).await
+}
+
 /// Removes unused volumes. Without `--all`, removes only volumes without a name.
 ///
 /// # Errors
@@ -180,7 +188,9 @@ async fn prune(client: &DockerClient, flags: &PruneFlags, what: &[&str], calls: 
         print(&pruned.lists())?;
         reclaimed += pruned.space_reclaimed;
     }
-    print(&format!("Total reclaimed space: {}\n", decimal_size(reclaimed)))?;
+    if calls.iter().any(|call| call.path != NETWORKS.path) {
+        print(&format!("Total reclaimed space: {}\n", decimal_size(reclaimed)))?;
+    }
     Ok(Exit::Done)
 }
 

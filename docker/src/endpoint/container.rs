@@ -13,7 +13,7 @@ use skep_runtime::container::TerminalSize;
 use super::{Answer, blocking};
 use crate::error::ApiError;
 use crate::model::{
-    HostConfig, Predefined, ProcessTable, StoredRequest, TopContext, Updated, check_name, created_sources, resources,
+    HostConfig, ProcessTable, StoredRequest, TopContext, Updated, check_name, created_sources, resources,
     restart_policy, stop_timeout,
 };
 use crate::request::{ApiVersion, Query};
@@ -43,16 +43,10 @@ async fn start(call: Call) -> Answer {
     changed(call.api.config.containers.start(&call.name).await?)
 }
 
-/// Checks that the network of a container exists. Also creates the missing source directories of
-/// its mounts, as Docker does before a start.
+/// Creates the missing source directories of a container's mounts, as Docker does before a start.
 async fn prepare(call: &Call) -> Result<(), ApiError> {
     let config = &call.api.config;
     let host = StoredRequest::of(&config.containers.get(&call.name)?).host_config;
-    let network = host.network_mode.as_str();
-    if !network.starts_with("container:") && Predefined::find(network, &config.settings).is_none() {
-        let message = format!("failed to set up container networking: network {network} not found");
-        return Err(ApiError::not_found(message));
-    }
     let create = move || {
         created_sources(&host).into_iter().filter(|path| !path.exists()).try_for_each(|path| {
             let failed = |error| {
@@ -140,7 +134,9 @@ async fn update(mut call: Call) -> Answer {
 
 async fn remove(call: Call) -> Answer {
     if call.query.flag("link") {
-        return Err(ApiError::invalid("links between containers are not supported, so there is none to remove"));
+        return Err(ApiError::invalid(
+            "a link cannot be removed from a container; create the container again without it",
+        ));
     }
     let request = RemoveRequest { force: call.query.flag("force"), volumes: call.query.flag("v") };
     let removed = call.api.config.containers.remove(&call.name, request).await;

@@ -8,12 +8,12 @@ use skep_engine::container::{ContainerConfig, NewContainer};
 use skep_runtime::ContainerId;
 use skep_runtime::image::Image;
 
+use super::network::FoundNetwork;
 use super::{Answer, blocking};
 use crate::error::ApiError;
 use crate::model::{
     ContainerBody, ContainerCreated, CreateContext, Predefined, StoredRequest, check_name, container_config,
 };
-use crate::node::DaemonSettings;
 use crate::server::{ApiConfig, Call, Reply};
 
 routes! {
@@ -36,7 +36,7 @@ async fn create(mut call: Call) -> Answer {
 
 /// Translates a request to create a container into the engine's configuration.
 fn translate(api: &ApiConfig, mut body: ContainerBody, platform: &str) -> Result<ContainerConfig, ApiError> {
-    name_network(&mut body, &api.settings)?;
+    name_networks(&mut body, api);
     let image = api.images.get(&body.image)?.image;
     check_platform(&body.image, &image, platform)?;
     if body.host_config.network_mode == "host" && body.hostname.is_empty() && body.host_config.uts_mode != "host" {
@@ -62,23 +62,16 @@ fn translate(api: &ApiConfig, mut body: ContainerBody, platform: &str) -> Result
     Ok(config)
 }
 
-/// Replaces the network id in a request by the name of the network. An unknown name stays as it is.
-/// The start of the container then fails.
-fn name_network(body: &mut ContainerBody, settings: &DaemonSettings) -> Result<(), ApiError> {
-    let name = |text: &str| match text {
+/// Replaces the network ids in a request by the names of the networks. An unknown name stays as it
+/// is. The start of the container then fails.
+fn name_networks(body: &mut ContainerBody, api: &ApiConfig) {
+    let name = |text: String| match text.as_str() {
         "" | "default" => Predefined::Bridge.name().to_owned(),
-        text => Predefined::find(text, settings).map_or_else(|| text.to_owned(), |found| found.name().to_owned()),
+        _ => FoundNetwork::find(api, &text).map_or(text, |found| found.name().to_owned()),
     };
-    let network = name(&body.host_config.network_mode);
-    match body.networking_config.endpoints_config.keys().find(|other| name(other) != network) {
-        None => body.host_config.network_mode = network,
-        Some(other) => {
-            return Err(ApiError::invalid(format!(
-                "a container can have only one network in this version of Skep; choose {network} or {other}"
-            )));
-        }
-    }
-    Ok(())
+    let endpoints = &mut body.networking_config.endpoints_config;
+    *endpoints = std::mem::take(endpoints).into_iter().map(|(network, config)| (name(network), config)).collect();
+    body.host_config.network_mode = name(std::mem::take(&mut body.host_config.network_mode));
 }
 
 /// Checks whether an image has the platform that the client wants, for example `linux/arm64`. After

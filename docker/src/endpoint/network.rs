@@ -1,19 +1,19 @@
-//! The calls for networks. Skep has only the networks `bridge`, `host` and `none`.
+//! The calls for networks. `swarm/network.rs` adds the networks of the swarm to those of this machine.
 
 use std::collections::BTreeMap;
 
+use http::StatusCode;
 use skep_engine::event::EventKind;
+use skep_engine::network::{LocalNetwork, NetworksError};
 
-use super::{Answer, swarm};
+use super::{Answer, blocking, swarm};
 use crate::error::ApiError;
 use crate::model::swarm::body::OverlayBody;
-use crate::model::{NETWORK_FILTERS, Network, NetworkCreate, NetworkMember, NetworksPruned, Predefined};
-use crate::server::{Call, Reply};
-
-/// The error message if a client wants to connect a container to a second network, and one of the
-/// two networks is `none`.
-const PRIVATE: &str =
-    "container cannot be connected to multiple networks with one of the networks in private (none) mode";
+use crate::model::{
+    NETWORK_FILTERS, Network, NetworkCreate, NetworkCreated, NetworkMember, NetworksPruned, PRIVATE_NETWORK, Predefined,
+};
+use crate::request::{Filters, parse_moment};
+use crate::server::{ApiConfig, Call, Reply, now_ns};
 
 routes! {
     GET "/networks" => list,
@@ -25,35 +25,61 @@ routes! {
     POST "/networks/{}/disconnect" => disconnect,
 }
 
+/// A network of this machine.
+pub(super) enum FoundNetwork {
+    Predefined(Predefined),
+    Created(Box<LocalNetwork>),
+}
+
+impl FoundNetwork {
+    /// Finds a network by its name, its id, or the beginning of its id. Names come first.
+    pub(super) fn find(api: &ApiConfig, text: &str) -> Result<Self, ApiError> {
+        let predefined = Predefined::find(text, &api.settings);
+        match (predefined, api.containers.networks().get(text)) {
+            (Some(network), Err(_)) => Ok(Self::Predefined(network)),
+            (Some(network), _) if network.name() == text => Ok(Self::Predefined(network)),
+            (_, created) => Ok(Self::Created(Box::new(created?))),
+        }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        match self {
+            Self::Predefined(network) => network.name(),
+            Self::Created(network) => &network.spec.name,
+        }
+    }
+
+    fn body(&self, call: &Call) -> Network {
+        match self {
+            Self::Predefined(network) => Network::new(*network, &call.api.config.settings, call.api.started_ns),
+            Self::Created(network) => Network::created(network),
+        }
+    }
+}
+
 async fn list(call: Call) -> Answer {
     let filters = call.query.filters(&NETWORK_FILTERS)?;
     if let Some(unknown) = filters.values("type").find(|kind| !["builtin", "custom"].contains(kind)) {
         return Err(ApiError::internal(format!("invalid filter: 'type'='{unknown}'")));
     }
     let dangling = filters.flag("dangling")?;
-    let network = |network| Network::new(network, &call.api.config.settings, call.api.started_ns);
-    let all = Predefined::ALL.map(network).into_iter();
+    let predefined = Predefined::ALL.map(|network| FoundNetwork::Predefined(network).body(&call));
+    let created = call.api.config.containers.networks().list();
+    let all = predefined.into_iter().chain(created.iter().map(Network::created));
     let local = all.filter(|network| network.is_wanted(&filters, dangling)).map(|network| serde_json::json!(network));
     let local: Vec<_> = local.collect();
     Ok(Reply::json(&[local, swarm::network::list(&call, &filters).await?].concat()))
 }
 
-fn find(call: &Call) -> Result<Predefined, ApiError> {
-    let found = Predefined::find(&call.name, &call.api.config.settings);
-    found.ok_or_else(|| ApiError::not_found(format!("network {} not found", call.name)))
-}
-
 async fn inspect(call: Call) -> Answer {
-    if call.query.text("scope") == "swarm" || find(&call).is_err() {
-        return swarm::network::inspect(&call).await;
-    }
-    let (found, settings) = (find(&call)?, &call.api.config.settings);
-    let network = Network::new(found, settings, call.api.started_ns);
-    Ok(Reply::json(&network.with_containers(found, settings.bridge_address, &call.api.config.containers.list())))
+    let network = match FoundNetwork::find(&call.api.config, &call.name) {
+        Ok(network) if call.query.text("scope") != "swarm" => network.body(&call),
+        Err(error) if error.status != StatusCode::NOT_FOUND => return Err(error),
+        _ => return swarm::network::inspect(&call).await,
+    };
+    Ok(Reply::json(&network.with_containers(&call.api.config.containers.list())))
 }
 
-/// Always returns an error, because Skep cannot create networks. For most drivers, it is Docker's
-/// error for a missing driver.
 async fn create(mut call: Call) -> Answer {
     let (body, overlay): (NetworkCreate, OverlayBody) = call.json_twice().await?;
     if body.name.trim().is_empty() {
@@ -63,6 +89,14 @@ async fn create(mut call: Call) -> Answer {
         let message = format!("operation is not permitted on predefined {} network ", body.name);
         return Err(ApiError::forbidden(message));
     }
+    // Containers name their networks, so a name must not mean one network here and one in the swarm.
+    let is_taken = match overlay.is_for_swarm() {
+        true => call.api.config.containers.networks().list().iter().any(|other| other.spec.name == body.name),
+        false => swarm::network::list(&call, &Filters::default()).await?.iter().any(|other| other["Name"] == body.name),
+    };
+    if is_taken {
+        return Err(NetworksError::NameInUse { name: body.name }.into());
+    }
     if overlay.is_for_swarm() {
         return swarm::network::create(&call, overlay).await;
     }
@@ -70,53 +104,89 @@ async fn create(mut call: Call) -> Answer {
         "host" | "null" => {
             Err(ApiError::forbidden(format!("only one instance of {:?} network is allowed", body.driver)))
         }
-        driver => {
-            let driver = if driver.is_empty() { "bridge" } else { driver };
-            Err(ApiError::not_found(format!("plugin {driver:?} not found")))
+        _ => {
+            let (networks, request) = (call.api.config.containers.networks().clone(), body.local()?);
+            let id = blocking(move || networks.create(request)).await?.spec.id;
+            Ok(Reply::json_with(StatusCode::CREATED, &NetworkCreated { id, warning: String::new() }))
         }
     }
 }
 
 async fn remove(call: Call) -> Answer {
-    let Ok(name) = find(&call).map(Predefined::name) else { return swarm::network::remove(&call).await };
-    Err(ApiError::forbidden(format!("{name} is a pre-defined network and cannot be removed")))
+    let containers = call.api.config.containers.clone();
+    let id = match FoundNetwork::find(&call.api.config, &call.name) {
+        Err(error) if error.status == StatusCode::NOT_FOUND => return swarm::network::remove(&call).await,
+        Err(error) => return Err(error),
+        Ok(FoundNetwork::Created(network)) => network.spec.id,
+        Ok(FoundNetwork::Predefined(network)) => {
+            let name = network.name();
+            return Err(ApiError::forbidden(format!("{name} is a pre-defined network and cannot be removed")));
+        }
+    };
+    let networks = containers.networks().clone();
+    blocking(move || networks.remove(&id)).await.map_err(|mut error| {
+        // Users know their containers by name.
+        if let NetworksError::InUse { users, .. } = &mut error {
+            users.iter_mut().for_each(|user| *user = containers.get(user).map_or_else(|_| user.clone(), |it| it.name));
+        }
+        error
+    })?;
+    Ok(Reply::status(StatusCode::NO_CONTENT))
 }
 
 async fn connect(mut call: Call) -> Answer {
     let member: NetworkMember = call.json().await?;
-    let container = call.api.config.containers.get(&member.container)?;
-    Err(match (find(&call)?, Predefined::of(&container)) {
-        (Predefined::Host, _) => ApiError::invalid(
-            "cannot connect container to host network - container must be created in host network mode",
-        ),
-        (Predefined::None, _) | (_, Some(Predefined::None)) => ApiError::invalid(PRIVATE),
-        (Predefined::Bridge, Some(Predefined::Bridge)) => {
-            let name = &container.name;
-            ApiError::forbidden(format!("endpoint with name {name} already exists in network bridge"))
+    let containers = &call.api.config.containers;
+    let container = containers.get(&member.container)?;
+    let name = match FoundNetwork::find(&call.api.config, &call.name) {
+        Ok(FoundNetwork::Predefined(Predefined::Host)) => {
+            let message = "cannot connect container to host network - container must be created in host network mode";
+            return Err(ApiError::invalid(message));
         }
-        (Predefined::Bridge, _) => ApiError::invalid(
-            "container sharing network namespace with another container or host cannot be connected to any other network",
-        ),
-    })
+        Ok(FoundNetwork::Predefined(Predefined::None)) => return Err(ApiError::invalid(PRIVATE_NETWORK)),
+        Ok(network) => network.name().to_owned(),
+        // The engine asks the swarm for this network.
+        Err(_) => call.name.clone(),
+    };
+    containers.connect(&container.id, member.endpoint_config.request(&name)?).await?;
+    Ok(Reply::status(StatusCode::OK))
 }
 
+/// Disconnects a container. A stopped container can also leave a network that no longer exists.
 async fn disconnect(mut call: Call) -> Answer {
     let member: NetworkMember = call.json().await?;
-    let container = call.api.config.containers.get(&member.container)?;
-    let network = find(&call)?;
-    if Predefined::of(&container) != Some(network) {
-        let message = format!("container {} is not connected to network {}", container.id, network.name());
-        return Err(ApiError::internal(message));
-    }
-    Err(ApiError::unsupported(
-        "this version of Skep cannot disconnect a container from its network; create the container with --network none",
-    ))
+    let containers = &call.api.config.containers;
+    let container = containers.get(&member.container)?;
+    let requests = container.config.network_requests();
+    let own = requests.into_iter().find(|request| request.network == call.name || request.network_id == call.name);
+    let name = match own {
+        Some(request) => request.network,
+        None => FoundNetwork::find(&call.api.config, &call.name)?.name().to_owned(),
+    };
+    containers.disconnect(&container.id, &name).await?;
+    Ok(Reply::status(StatusCode::OK))
 }
 
-/// Removes nothing, because the predefined networks cannot be removed.
+/// Removes the networks on which no container runs.
 async fn prune(call: Call) -> Answer {
-    let filters = call.query.filters(&["label", "label!", "until"])?;
-    let removed = swarm::network::prune(&call, &filters).await?;
+    let (filters, now_ns) = (call.query.filters(&["label", "label!", "until"])?, now_ns());
+    let until = filters.values("until").map(|text| parse_moment(text, now_ns)).collect::<Result<Vec<u64>, _>>()?;
+    let networks = call.api.config.containers.networks().clone();
+    let mut removed = swarm::network::prune(&call, &filters).await?;
+    let removed = blocking(move || {
+        let is_wanted = |network: &LocalNetwork| {
+            filters.allows_labels(&network.labels) && until.iter().all(|until| network.created_ns < *until)
+        };
+        for network in networks.list().into_iter().filter(is_wanted) {
+            match networks.remove(&network.spec.id) {
+                Ok(()) => removed.push(network.spec.name),
+                Err(NetworksError::InUse { .. } | NetworksError::NotFound { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(removed)
+    });
+    let removed = removed.await?;
     let attributes = BTreeMap::from([("reclaimed".to_owned(), "0".to_owned())]);
     call.api.config.events.publish(EventKind::Network, "prune", "", attributes);
     Ok(Reply::json(&NetworksPruned { networks_deleted: Some(removed).filter(|names| !names.is_empty()) }))

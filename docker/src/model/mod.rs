@@ -15,6 +15,7 @@ mod frame;
 mod image;
 mod image_filter;
 mod network;
+mod network_create;
 mod progress;
 pub mod swarm;
 mod system;
@@ -23,9 +24,9 @@ mod volume;
 pub(crate) use archive::{ContainerCommitted, FileChange, path_header};
 pub(crate) use container::{
     CONTAINER_FILTERS, ContainerBody, ContainerCreated, ContainerFilter, ContainerInspect, ContainerSummary,
-    ContainersPruned, CreateContext, FilterContext, HostConfig, ProcessTable, Sample, Stats, StoredRequest, TopContext,
-    Updated, Waited, check_name, container_config, created_sources, log_details, log_text, resources, restart_policy,
-    stop_timeout,
+    ContainersPruned, CreateContext, FilterContext, HostConfig, PRIVATE_NETWORK, ProcessTable, Sample, Stats,
+    StoredRequest, TopContext, Updated, Waited, check_name, container_config, created_sources, log_details, log_text,
+    resources, restart_policy, stop_timeout,
 };
 pub(crate) use event::{EventMessage, wants_event};
 pub(crate) use exec::{ExecCreate, ExecCreated, ExecInspect, ExecStart};
@@ -35,9 +36,8 @@ pub(crate) use image::{
     ImagesPruned, unix_seconds,
 };
 pub(crate) use image_filter::{ImageFilter, LIST_FILTERS, PRUNE_FILTERS};
-pub(crate) use network::{
-    NETWORK_FILTERS, Network, NetworkCreate, NetworkMember, NetworksPruned, Predefined, endpoint_id,
-};
+pub(crate) use network::{NETWORK_FILTERS, Network, NetworkMember, NetworksPruned, Predefined, endpoint_id};
+pub(crate) use network_create::{NetworkCreate, NetworkCreated};
 pub(crate) use progress::{Direction, ErrorLine, LayerLines, ProgressLine, PushedLine, StreamLine};
 pub(crate) use system::{AuthReply, DiskUsage, Info, MachineFacts, ObjectCounts, Version};
 pub(crate) use volume::{VOLUME_FILTERS, Volume, VolumeCreate, VolumeList, VolumesPruned, is_prunable, wants_volume};

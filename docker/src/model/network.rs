@@ -1,13 +1,16 @@
-//! The three networks that every machine has: `bridge`, `host` and `none`.
+//! The JSON format of networks, and the three networks that every machine has: `bridge`, `host` and
+//! `none`.
 
 use std::collections::BTreeMap;
 
-use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use skep_engine::container::{ContainerDetails, ContainerState};
-use skep_runtime::container::NetworkMode;
+use skep_engine::network::{LocalNetwork, driver_name};
 use skep_runtime::image::Digest;
+use skep_runtime::network::Subnet;
 
+use super::container::{EndpointConfig, mac_text};
+use super::network_create::{ConfigFrom, Ipam, IpamConfig};
 use crate::node::DaemonSettings;
 use crate::request::{Filters, rfc3339_ns};
 
@@ -51,32 +54,27 @@ impl Predefined {
 
     /// Finds a network by its name, its id, or the beginning of its id.
     pub(crate) fn find(text: &str, settings: &DaemonSettings) -> Option<Self> {
-        let named = Self::ALL.into_iter().find(|network| network.name() == text);
+        let named = Self::named(text);
         let has_id = |network: &Self| !text.is_empty() && network.id(settings).starts_with(text);
         named.or_else(|| Some(Self::ALL.into_iter().filter(has_id)).and_then(|mut found| found.next()))
     }
 
-    /// Returns the network of a container, or `None` if it uses the network of another container.
-    pub(crate) fn of(container: &ContainerDetails) -> Option<Self> {
-        match container.config.spec.namespaces.network {
-            NetworkMode::Bridge => Some(Self::Bridge),
-            NetworkMode::Host => Some(Self::Host),
-            NetworkMode::None => Some(Self::None),
-            NetworkMode::Container(_) => None,
-        }
+    /// Returns the network with this name.
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|network| network.name() == name)
     }
 }
 
-/// Returns the id of the connection between a container and its network.
-pub(crate) fn endpoint_id(container: &str, network: Predefined) -> String {
-    Digest::of(format!("endpoint {container} {}", network.name()).as_bytes()).hex().to_owned()
+/// Returns the id of the connection between a container and the network with this name.
+pub(crate) fn endpoint_id(container: &str, network: &str) -> String {
+    Digest::of(format!("endpoint {container} {network}").as_bytes()).hex().to_owned()
 }
 
 /// A network in the answers of `GET /networks`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Network {
-    name: &'static str,
+    name: String,
     id: String,
     created: String,
     scope: &'static str,
@@ -93,50 +91,33 @@ pub(crate) struct Network {
     config_from: ConfigFrom,
     config_only: bool,
     containers: BTreeMap<String, NetworkContainer>,
-    options: BTreeMap<&'static str, String>,
+    options: BTreeMap<String, String>,
     labels: BTreeMap<String, String>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Ipam {
-    driver: &'static str,
-    options: Option<()>,
-    config: Option<[IpamConfig; 1]>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct IpamConfig {
-    subnet: String,
-    gateway: String,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ConfigFrom {
-    network: &'static str,
+    /// Whether `docker network prune` would remove the network.
+    #[serde(skip)]
+    is_dangling: bool,
 }
 
 /// A running container in a network.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct NetworkContainer {
     name: String,
     #[serde(rename = "EndpointID")]
     endpoint_id: String,
-    mac_address: &'static str,
+    mac_address: String,
     #[serde(rename = "IPv4Address")]
     ipv4_address: String,
     #[serde(rename = "IPv6Address")]
-    ipv6_address: &'static str,
+    ipv6_address: String,
 }
 
 impl Network {
     /// `created_ns` is the start time of the daemon, which creates these networks.
     pub(crate) fn new(network: Predefined, settings: &DaemonSettings, created_ns: u64) -> Self {
         let address = settings.bridge_address;
-        let config = [IpamConfig { subnet: address.trunc().to_string(), gateway: address.addr().to_string() }];
+        let (subnet, gateway) = (address.trunc().to_string(), address.addr().to_string());
+        let config = vec![IpamConfig { subnet, gateway, ..IpamConfig::default() }];
         let options = [
             ("com.docker.network.bridge.default_bridge", "true"),
             ("com.docker.network.bridge.enable_icc", "true"),
@@ -146,43 +127,58 @@ impl Network {
             ("com.docker.network.driver.mtu", MTU),
         ];
         let is_bridge = network == Predefined::Bridge;
-        let options = options.into_iter().filter(|_| is_bridge).map(|(key, value)| (key, value.to_owned()));
+        let options = options.into_iter().filter(|_| is_bridge).map(|(key, value)| (key.to_owned(), value.to_owned()));
         Self {
-            name: network.name(),
+            name: network.name().to_owned(),
             id: network.id(settings),
             created: rfc3339_ns(created_ns),
             scope: "local",
             driver: network.driver(),
             enable_ipv4: true,
-            enable_ipv6: false,
-            ipam: Ipam { driver: "default", options: None, config: is_bridge.then_some(config) },
-            internal: false,
-            attachable: false,
-            ingress: false,
-            config_from: ConfigFrom { network: "" },
-            config_only: false,
-            containers: BTreeMap::new(),
+            ipam: Ipam { driver: "default".to_owned(), options: None, config: is_bridge.then_some(config) },
             options: options.collect(),
-            labels: BTreeMap::new(),
+            ..Self::default()
         }
     }
 
+    /// Describes a network that a user has created on this machine.
+    pub(crate) fn created(network: &LocalNetwork) -> Self {
+        let config = |subnet: &Subnet| {
+            let reserved = network.reserved.iter().filter(|(_, address)| subnet.net.contains(address));
+            IpamConfig {
+                subnet: subnet.net.to_string(),
+                ip_range: subnet.range.map(|range| range.to_string()).unwrap_or_default(),
+                gateway: subnet.gateway.map(|gateway| gateway.to_string()).unwrap_or_default(),
+                auxiliary_addresses: reserved.map(|(name, address)| (name.clone(), address.to_string())).collect(),
+            }
+        };
+        let (spec, options) = (&network.spec, Some(network.address_options.clone()));
+        Self {
+            name: spec.name.clone(),
+            id: spec.id.clone(),
+            created: rfc3339_ns(network.created_ns),
+            scope: "local",
+            driver: driver_name(&spec.driver),
+            enable_ipv4: true,
+            enable_ipv6: spec.ipv6.is_some(),
+            ipam: Ipam { driver: "default".to_owned(), options, config: Some(spec.subnets().map(config).collect()) },
+            internal: spec.is_internal,
+            attachable: network.is_attachable,
+            options: network.options.clone(),
+            labels: network.labels.clone(),
+            is_dangling: network.users.is_empty(),
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether every machine has this network.
+    fn is_predefined(&self) -> bool {
+        Predefined::named(&self.name).is_some()
+    }
+
     /// Adds the running containers of the network.
-    pub(crate) fn with_containers(mut self, network: Predefined, bridge: Ipv4Net, all: &[ContainerDetails]) -> Self {
-        let is_running = |state| matches!(state, ContainerState::Running | ContainerState::Paused);
-        let members = all.iter().filter(|it| is_running(it.state) && Predefined::of(it) == Some(network));
-        let entries = members.map(|container| {
-            let address = container.address.map(|address| format!("{address}/{}", bridge.prefix_len()));
-            let entry = NetworkContainer {
-                name: container.name.clone(),
-                endpoint_id: endpoint_id(&container.id, network),
-                mac_address: "",
-                ipv4_address: address.unwrap_or_default(),
-                ipv6_address: "",
-            };
-            (container.id.clone(), entry)
-        });
-        self.containers = entries.collect();
+    pub(crate) fn with_containers(mut self, all: &[ContainerDetails]) -> Self {
+        self.containers = network_containers(&self.name, all);
         self
     }
 
@@ -190,22 +186,36 @@ impl Network {
     /// `dangling`, which selects unused networks that can be removed. Predefined networks cannot be
     /// removed.
     pub(crate) fn is_wanted(&self, filters: &Filters, dangling: Option<bool>) -> bool {
-        dangling != Some(true)
+        dangling.is_none_or(|wanted| wanted == self.is_dangling)
             && filters.allows("driver", self.driver)
             && filters.allows("scope", self.scope)
-            && filters.allows("type", "builtin")
+            && filters.allows("type", if self.is_predefined() { "builtin" } else { "custom" })
             && filters.allows_prefix_of("id", &self.id)
-            && filters.allows_pattern("name", self.name)
+            && filters.allows_pattern("name", &self.name)
             && filters.allows_labels(&self.labels)
     }
 }
 
-/// The body of `POST /networks/create`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct NetworkCreate {
-    pub(crate) name: String,
-    pub(crate) driver: String,
+/// Returns the containers that run on the network with this name, by id.
+pub(crate) fn network_containers(name: &str, all: &[ContainerDetails]) -> BTreeMap<String, NetworkContainer> {
+    let is_member = |container: &&ContainerDetails| {
+        matches!(container.state, ContainerState::Running | ContainerState::Paused)
+            && (container.endpoints.iter().any(|own| own.network().name == name)
+                || container.config.network_requests().iter().any(|request| request.network == name))
+    };
+    let entry = |container: &ContainerDetails| {
+        let endpoint_id = endpoint_id(&container.id, name);
+        let mut entry = NetworkContainer { name: container.name.clone(), endpoint_id, ..NetworkContainer::default() };
+        if let Some(own) = container.endpoints.iter().find(|own| own.network().name == name) {
+            let pairs = own.addresses().zip(own.network().subnets());
+            let mut texts = pairs.map(|(address, subnet)| format!("{address}/{}", subnet.net.prefix_len()));
+            entry.ipv4_address = texts.next().unwrap_or_default();
+            entry.ipv6_address = texts.next().unwrap_or_default();
+            entry.mac_address = mac_text(own.mac);
+        }
+        (container.id.clone(), entry)
+    };
+    all.iter().filter(is_member).map(entry).collect()
 }
 
 /// The body of `POST /networks/{id}/connect` and `/disconnect`.
@@ -213,6 +223,7 @@ pub(crate) struct NetworkCreate {
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct NetworkMember {
     pub(crate) container: String,
+    pub(crate) endpoint_config: EndpointConfig,
 }
 
 /// The answer of `/networks/prune`.

@@ -190,7 +190,7 @@ pub(crate) struct Info {
 #[serde(rename_all = "PascalCase")]
 struct Plugins {
     volume: [&'static str; 1],
-    network: [&'static str; 3],
+    network: [&'static str; 6],
     authorization: Option<()>,
     log: [&'static str; 2],
 }
@@ -265,7 +265,7 @@ impl Info {
             driver_status: vec![["Backing Filesystem".to_owned(), machine.filesystem]],
             plugins: Plugins {
                 volume: ["local"],
-                network: ["bridge", "host", "null"],
+                network: ["bridge", "host", "ipvlan", "macvlan", "null", "overlay"],
                 authorization: None,
                 log: ["json-file", "none"],
             },

@@ -10,6 +10,7 @@ mod containers;
 mod execs;
 mod files;
 mod images;
+mod networks;
 mod options;
 mod support;
 mod system;
@@ -53,6 +54,7 @@ fn main() -> ExitCode {
         system::TESTS,
         images::TESTS,
         volumes::TESTS,
+        networks::TESTS,
         tls::TESTS,
     ];
     let tests: Vec<Test> = groups.concat().into_iter().filter(|(name, _)| wanted(name)).collect();

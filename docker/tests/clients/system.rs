@@ -50,7 +50,7 @@ fn predefined_networks_exist(env: &TestEnv) {
         env.run(&["network", "inspect", &id[..12], "--format", "{{(index .IPAM.Config 0).Subnet}}"]),
         "10.97.0.0/24"
     );
-    assert!(env.fail(&["network", "create", "mine"]).contains("plugin \"bridge\" not found"));
+    assert!(env.fail(&["network", "create", "--driver", "weave", "mine"]).contains("plugin \"weave\" not found"));
     assert!(env.fail(&["network", "rm", "host"]).contains("host is a pre-defined network and cannot be removed"));
     assert_eq!(env.run(&["network", "prune", "--force"]), "");
 }

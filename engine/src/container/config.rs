@@ -6,6 +6,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skep_runtime::{ContainerSpec, container::MountAccess};
 
+use crate::network::NetworkRequest;
+
 /// A request to create a container.
 #[derive(Clone, Debug, Default)]
 pub struct NewContainer {
@@ -33,6 +35,9 @@ pub struct ContainerConfig {
     /// Names or ids of other containers. Their volumes and bind mounts are also mounted in this
     /// container. The suffix `:ro` makes these mounts read-only.
     pub volumes_from: Vec<String>,
+    /// Networks of this machine to which the container is connected. They replace the endpoints of
+    /// `spec`. `None` means that `spec` alone decides.
+    pub networks: Option<Vec<NetworkRequest>>,
     /// Decides whether the container starts again after its program has ended.
     pub restart: RestartPolicy,
     /// Whether the container and its anonymous volumes are removed when its program ends.

@@ -4,6 +4,7 @@ use skep_runtime::RuntimeError;
 use skep_runtime::files::FilesError;
 use skep_runtime::image::ImageError;
 
+use crate::network::NetworksError;
 use crate::volume::VolumeError;
 
 /// An operation on a container that failed.
@@ -115,6 +116,9 @@ pub enum ContainerError {
     /// A volume could not be used.
     #[error(transparent)]
     Volume(#[from] VolumeError),
+    /// A network cannot be used.
+    #[error(transparent)]
+    Network(#[from] NetworksError),
     /// A file operation failed.
     #[error("{action} {}", path.display())]
     File {

@@ -65,6 +65,7 @@ mod lifecycle;
 mod log_driver;
 mod mounts;
 mod name;
+mod networks;
 mod policy;
 mod record;
 mod run;
@@ -77,8 +78,10 @@ pub use details::{
 pub use error::ContainerError;
 pub use log_driver::{log_fields, log_target};
 pub use name::generated as generated_name;
+pub use networks::dns_names;
+pub(crate) use run::random_id;
 pub use run::{
-    CommitRequest, Containers, ContainersConfig, FoundFiles, RemoveRequest, StopRequest, UpdateRequest, WaitCondition,
-    WriteFilesOptions,
+    ClusterNetworks, CommitRequest, Containers, ContainersConfig, FoundFiles, RemoveRequest, StopRequest,
+    UpdateRequest, WaitCondition, WriteFilesOptions,
 };
 pub use skep_runtime::files::{ChangeKind, PathStat};

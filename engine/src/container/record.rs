@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use skep_runtime::ContainerSpec;
-use skep_runtime::container::{Mount, MountAccess, MountSource, NetworkMode, Propagation};
+use skep_runtime::container::{Mount, MountAccess, MountSource, Propagation};
 
 use super::mounts::depth;
 use super::{ContainerConfig, VolumeMount};
@@ -124,19 +124,6 @@ impl Record {
             (volume.name.clone(), attributes.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
         };
         self.config.volumes.iter().map(event).collect()
-    }
-
-    /// Returns the name of the container's network and the attributes of its events. Returns `None`
-    /// if the container uses the network of another container.
-    pub(super) fn network(&self) -> Option<(&'static str, BTreeMap<String, String>)> {
-        let (name, driver) = match self.config.spec.namespaces.network {
-            NetworkMode::Bridge => ("bridge", "bridge"),
-            NetworkMode::None => ("none", "null"),
-            NetworkMode::Host => ("host", "host"),
-            NetworkMode::Container(_) => return None,
-        };
-        let attributes = [("container", self.id.as_str()), ("name", name), ("type", driver)];
-        Some((name, attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).into()))
     }
 }
 

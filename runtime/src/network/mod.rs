@@ -97,6 +97,7 @@ mod port_alias;
 mod ports;
 mod run;
 mod spec;
+mod subnet_text;
 mod sys;
 mod veth;
 

@@ -92,12 +92,12 @@ pub enum MacvlanMode {
 #[serde(default)]
 pub struct Subnet {
     /// The addresses that containers reach directly.
-    #[serde(with = "net_text")]
+    #[serde(with = "super::subnet_text::required")]
     pub net: IpNet,
     /// Address of the router. On a bridge network, this machine has this address.
     pub gateway: Option<IpAddr>,
     /// The part of `net` from which addresses are leased. `None` means all of `net`.
-    #[serde(with = "optional_net_text")]
+    #[serde(with = "super::subnet_text::optional")]
     pub range: Option<IpNet>,
     /// Addresses that no container gets.
     pub reserved: Vec<IpAddr>,
@@ -303,34 +303,6 @@ fn interface_name_problem(name: &str) -> Option<String> {
     let is_reserved = ["", ".", "..", "lo", "all", "default"].contains(&name);
     (!has_plain_bytes || is_reserved || name.len() > INTERFACE_NAME_MAX)
         .then(|| format!("{name:?} cannot be the name of an interface; use 1 to 15 letters, digits, '-', '_' and '.'"))
-}
-
-/// Stores a subnet as text.
-mod net_text {
-    use ipnet::IpNet;
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
-
-    pub(super) fn serialize<S: Serializer>(net: &IpNet, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(net)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<IpNet, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(Error::custom)
-    }
-}
-
-/// Stores an optional subnet as text.
-mod optional_net_text {
-    use ipnet::IpNet;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
-
-    pub(super) fn serialize<S: Serializer>(net: &Option<IpNet>, serializer: S) -> Result<S::Ok, S::Error> {
-        net.map(|net| net.to_string()).serialize(serializer)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<IpNet>, D::Error> {
-        Option::<String>::deserialize(deserializer)?.map(|text| text.parse().map_err(Error::custom)).transpose()
-    }
 }
 
 #[cfg(test)]

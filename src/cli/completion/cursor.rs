@@ -29,6 +29,7 @@ pub(super) enum LookupKind {
     Nodes,
     Images,
     Containers,
+    Networks,
     Volumes,
     Objects(ObjectKind),
 }
@@ -150,6 +151,7 @@ fn values(arg: &Arg) -> Completions {
         "NODE" => Some(LookupKind::Nodes),
         "IMAGE" | "SOURCE_IMAGE[:TAG]" | "REPOSITORY[:TAG]" => Some(LookupKind::Images),
         "CONTAINER" => Some(LookupKind::Containers),
+        "NETWORK" => Some(LookupKind::Networks),
         "VOLUME" => Some(LookupKind::Volumes),
         "CONFIG" => Some(LookupKind::Objects(ObjectKind::Config)),
         "SECRET" => Some(LookupKind::Objects(ObjectKind::Secret)),

@@ -79,17 +79,18 @@ pub(crate) struct EndpointConfig {
     pub(crate) aliases: Vec<String>,
     pub(crate) driver_opts: BTreeMap<String, String>,
     pub(crate) mac_address: String,
+    pub(crate) gw_priority: i32,
 }
 
 /// The requested addresses for a new container in one network.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct EndpointAddresses {
-    #[serde(rename = "IPv4Address")]
+    #[serde(rename = "IPv4Address", skip_serializing_if = "String::is_empty")]
     pub(crate) ipv4_address: String,
-    #[serde(rename = "IPv6Address")]
+    #[serde(rename = "IPv6Address", skip_serializing_if = "String::is_empty")]
     pub(crate) ipv6_address: String,
-    #[serde(rename = "LinkLocalIPs")]
+    #[serde(rename = "LinkLocalIPs", skip_serializing_if = "Vec::is_empty")]
     pub(crate) link_local_ips: Vec<String>,
 }
 

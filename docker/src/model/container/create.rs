@@ -11,7 +11,7 @@ use skep_runtime::image::ImageConfig;
 use skep_runtime::security::CapabilitySet;
 use skep_runtime::{ContainerId, ContainerSpec, Protocol};
 
-use super::{ContainerBody, HostConfig, isolation, limits, log, mount, port};
+use super::{ContainerBody, HostConfig, endpoint_config, isolation, limits, log, mount, port};
 use crate::error::ApiError;
 
 /// Minimum value for the interval, the timeout and the other durations of a health check. *Source:*
@@ -75,6 +75,7 @@ pub(crate) fn container_config(body: &ContainerBody, context: &CreateContext<'_>
         spec,
         volumes: mounts.volumes,
         volumes_from: host.volumes_from.clone().unwrap_or_default(),
+        networks: endpoint_config::network_requests(body)?,
         restart,
         auto_remove: host.auto_remove,
         health: health(body)?,
@@ -94,35 +95,12 @@ pub(crate) fn stop_timeout(seconds: i64) -> Duration {
 /// Returns an error if the request has an option that the engine does not support.
 fn check_supported(body: &ContainerBody) -> Result<(), ApiError> {
     let host = &body.host_config;
-    let endpoints = &body.networking_config.endpoints_config;
-    let is_set = |list: &Option<Vec<String>>| list.as_ref().is_some_and(|list| !list.is_empty());
-    let has_address = !body.mac_address.is_empty()
-        || endpoints.values().any(|endpoint| {
-            let addresses = &endpoint.ipam_config;
-            !endpoint.mac_address.is_empty()
-                || !addresses.ipv4_address.is_empty()
-                || !addresses.ipv6_address.is_empty()
-                || !addresses.link_local_ips.is_empty()
-        });
     let is_for_windows = host.cpu_count != 0
         || host.cpu_percent != 0
         || host.io_maximum_iops != 0
         || host.io_maximum_bandwidth != 0
         || !matches!(host.isolation.as_str(), "" | "default");
     let faults = [
-        (
-            is_set(&host.links) || endpoints.values().any(|endpoint| !endpoint.links.is_empty()),
-            "links between containers are not supported; use the address of the other container",
-        ),
-        (has_address, "containers cannot choose their addresses on this machine; leave out the IP and MAC addresses"),
-        (
-            endpoints.values().any(|endpoint| !endpoint.aliases.is_empty()),
-            "network-scoped aliases are only supported for user-defined networks",
-        ),
-        (
-            endpoints.values().any(|endpoint| !endpoint.driver_opts.is_empty()),
-            "the networks of this machine have no driver options for containers",
-        ),
         (
             !host.cgroup_parent.is_empty() || !host.cgroup.is_empty(),
             "containers cannot choose their parent cgroup; leave out the option",
@@ -341,7 +319,7 @@ pub(super) mod tests {
     #[test]
     fn requests_with_invalid_or_unsupported_options_are_refused() {
         for (text, status, expected) in [
-            (r#"{"HostConfig":{"Links":["a"]}}"#, 400, "links between containers are not supported"),
+            (r#"{"HostConfig":{"Links":["a"],"NetworkMode":"host"}}"#, 400, "conflicting options: the network mode"),
             (r#"{"MacAddress":"02:42:ac:11:00:0a"}"#, 400, "containers cannot choose their addresses"),
             (r#"{"HostConfig":{"CapAdd":["NOPE"]}}"#, 400, "invalid CapAdd: unknown capability: \"CAP_NOPE\""),
             (

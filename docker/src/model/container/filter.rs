@@ -148,8 +148,12 @@ impl ContainerFilter {
     }
 
     fn has_network(&self, container: &ContainerDetails, settings: &DaemonSettings) -> bool {
-        let network = Predefined::of(container);
-        let is_wanted = |wanted: &str| network.is_some() && Predefined::find(wanted, settings) == network;
+        let is_wanted = |wanted: &str| {
+            let has_id = |id: &str| !wanted.is_empty() && id.starts_with(wanted);
+            let predefined = Predefined::find(wanted, settings).map(Predefined::name);
+            let requests = container.config.network_requests();
+            requests.iter().any(|it| it.network == predefined.unwrap_or(wanted) || has_id(&it.network_id))
+        };
         !self.filters.has("network") || self.filters.values("network").any(is_wanted)
     }
 }

@@ -119,8 +119,8 @@ struct NetworkSettings {
     ip_prefix_len: u8,
     #[serde(rename = "IPv6Gateway")]
     ipv6_gateway: &'static str,
-    mac_address: &'static str,
-    networks: BTreeMap<&'static str, Endpoint>,
+    mac_address: String,
+    networks: BTreeMap<String, Endpoint>,
 }
 
 impl ContainerInspect {
@@ -218,7 +218,7 @@ fn network_settings(container: &ContainerDetails, settings: &DaemonSettings) -> 
         ip_address: bridge.ip_address,
         ip_prefix_len: bridge.ip_prefix_len,
         ipv6_gateway: "",
-        mac_address: "",
+        mac_address: bridge.mac_address,
         networks,
     }
 }

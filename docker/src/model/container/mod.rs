@@ -15,6 +15,7 @@
 
 mod body;
 mod create;
+mod endpoint_config;
 mod filter;
 mod host_config;
 mod inspect;
@@ -30,8 +31,9 @@ mod stored;
 mod summary;
 mod top;
 
-pub(crate) use body::{ContainerBody, ContainerCreated, ContainersPruned, Updated, Waited, words};
+pub(crate) use body::{ContainerBody, ContainerCreated, ContainersPruned, EndpointConfig, Updated, Waited, words};
 pub(crate) use create::{CreateContext, check_name, container_config, stop_timeout};
+pub(crate) use endpoint_config::{PRIVATE_NETWORK, mac_text, optional};
 pub(crate) use filter::{CONTAINER_FILTERS, ContainerFilter, FilterContext};
 pub(crate) use host_config::HostConfig;
 pub(crate) use inspect::ContainerInspect;

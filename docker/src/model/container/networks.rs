@@ -1,12 +1,16 @@
 //! The JSON formats for the networks and ports of a container.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
-use skep_engine::container::{ContainerDetails, ContainerState};
+use skep_engine::container::{ContainerDetails, ContainerState, dns_names};
+use skep_engine::network::NetworkRequest;
+use skep_runtime::container::NetworkMode;
+use skep_runtime::network::Subnet;
 
+use super::body::EndpointAddresses;
 use super::host_config::PortBinding;
-use super::port;
+use super::{mac_text, port};
 use crate::model::{Predefined, endpoint_id};
 use crate::node::DaemonSettings;
 
@@ -15,12 +19,12 @@ use crate::node::DaemonSettings;
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Endpoint {
     #[serde(rename = "IPAMConfig")]
-    ipam_config: Option<()>,
-    links: Option<()>,
-    aliases: Option<()>,
-    mac_address: &'static str,
-    driver_opts: Option<()>,
-    gw_priority: u32,
+    ipam_config: Option<EndpointAddresses>,
+    links: Option<Vec<String>>,
+    aliases: Option<Vec<String>>,
+    pub(super) mac_address: String,
+    driver_opts: Option<BTreeMap<String, String>>,
+    gw_priority: i32,
     #[serde(rename = "NetworkID")]
     network_id: String,
     #[serde(rename = "EndpointID")]
@@ -31,13 +35,13 @@ pub(super) struct Endpoint {
     #[serde(rename = "IPPrefixLen")]
     pub(super) ip_prefix_len: u8,
     #[serde(rename = "IPv6Gateway")]
-    ipv6_gateway: &'static str,
+    ipv6_gateway: String,
     #[serde(rename = "GlobalIPv6Address")]
-    global_ipv6_address: &'static str,
+    global_ipv6_address: String,
     #[serde(rename = "GlobalIPv6PrefixLen")]
     global_ipv6_prefix_len: u8,
     #[serde(rename = "DNSNames")]
-    dns_names: Option<()>,
+    dns_names: Option<Vec<String>>,
 }
 
 /// Returns whether the container is connected to its network now.
@@ -47,24 +51,72 @@ pub(super) fn is_connected(container: &ContainerDetails) -> bool {
 
 /// Returns the networks of a container by name. There are none if the container uses the network of
 /// another container.
-pub(super) fn endpoints(container: &ContainerDetails, settings: &DaemonSettings) -> BTreeMap<&'static str, Endpoint> {
-    let Some(network) = Predefined::of(container) else { return BTreeMap::new() };
-    let mut endpoint = Endpoint { network_id: network.id(settings), ..Endpoint::default() };
-    if is_connected(container) {
-        endpoint.endpoint_id = endpoint_id(&container.id, network);
-        if let Some(address) = container.address {
-            endpoint.gateway = settings.bridge_address.addr().to_string();
-            endpoint.ip_address = address.to_string();
-            endpoint.ip_prefix_len = settings.bridge_address.prefix_len();
+pub(super) fn endpoints(container: &ContainerDetails, settings: &DaemonSettings) -> BTreeMap<String, Endpoint> {
+    let entry = |request: NetworkRequest| {
+        let mut endpoint = Endpoint::requested(&request);
+        if is_connected(container) {
+            endpoint.connect(container, &request);
+        }
+        if let Some(network) = Predefined::named(&request.network) {
+            (endpoint.network_id, endpoint.dns_names) = (network.id(settings), None);
+        }
+        (request.network, endpoint)
+    };
+    container.config.network_requests().into_iter().map(entry).collect()
+}
+
+impl Endpoint {
+    fn requested(request: &NetworkRequest) -> Self {
+        let addresses = EndpointAddresses {
+            ipv4_address: text(request.ipv4),
+            ipv6_address: text(request.ipv6),
+            link_local_ips: Vec::new(),
+        };
+        let links: Vec<String> = request.links.iter().map(|link| format!("{}:{}", link.target, link.alias)).collect();
+        Self {
+            ipam_config: Some(addresses).filter(|addresses| *addresses != EndpointAddresses::default()),
+            links: Some(links).filter(|links| !links.is_empty()),
+            aliases: Some(request.aliases.clone()).filter(|aliases| !aliases.is_empty()),
+            mac_address: request.mac.map(mac_text).unwrap_or_default(),
+            driver_opts: Some(request.options.clone()).filter(|options| !options.is_empty()),
+            gw_priority: request.gateway_priority,
+            network_id: request.network_id.clone(),
+            ..Self::default()
         }
     }
-    BTreeMap::from([(network.name(), endpoint)])
+
+    /// Adds the addresses and names that a running container has on the network.
+    fn connect(&mut self, container: &ContainerDetails, request: &NetworkRequest) {
+        self.endpoint_id = endpoint_id(&container.id, &request.network);
+        let Some(own) = container.endpoints.iter().find(|own| request.is_for(own.network())) else { return };
+        let network = own.network();
+        let gateway = |subnet: &Subnet| text(subnet.gateway.filter(|_| network.has_way_out()));
+        self.network_id.clone_from(&network.id);
+        self.mac_address = mac_text(own.mac);
+        (self.ip_address, self.ip_prefix_len) = (own.ipv4.to_string(), network.ipv4.net.prefix_len());
+        self.gateway = gateway(&network.ipv4);
+        if let Some(subnet) = &network.ipv6 {
+            (self.global_ipv6_address, self.global_ipv6_prefix_len) = (text(own.ipv6), subnet.net.prefix_len());
+            self.ipv6_gateway = gateway(subnet);
+        }
+        if !own.spec.names.is_empty() {
+            let mut seen = BTreeSet::new();
+            let mut names = dns_names(&container.name, &container.id, &container.config, request);
+            names.retain(|name| seen.insert(name.clone()));
+            self.dns_names = Some(names);
+        }
+    }
+}
+
+/// Returns a value as text, or an empty text if there is no value.
+fn text(value: Option<impl ToString>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
 }
 
 /// Returns the ports of a running container for `inspect`. Exposed ports that are not published
 /// have no bindings.
 pub(super) fn port_map(container: &ContainerDetails) -> BTreeMap<String, Option<Vec<PortBinding>>> {
-    if !is_connected(container) || Predefined::of(container) != Some(Predefined::Bridge) {
+    if !is_connected(container) || container.config.spec.namespaces.network != NetworkMode::Bridge {
         return BTreeMap::new();
     }
     let exposed = container.config.exposed_ports.iter().filter_map(|text| port::parse_range(text));

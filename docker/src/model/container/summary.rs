@@ -46,7 +46,7 @@ struct HostConfigSummary {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct NetworkSummary {
-    networks: BTreeMap<&'static str, Endpoint>,
+    networks: BTreeMap<String, Endpoint>,
 }
 
 /// A mount of a container.

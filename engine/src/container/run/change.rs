@@ -26,6 +26,7 @@ impl Engine {
         let unused = if renamed.is_ok() { &old.name } else { name };
         self.index.lock().release_name(unused, container.id.as_str());
         renamed?;
+        self.rename_on_networks(&container, &old.name, name).await;
         let old_name = format!("/{}", old.name);
         self.publish(&container.current().record, "rename", &[("oldName", old_name)]);
         Ok(())
@@ -66,7 +67,7 @@ impl Engine {
     }
 
     /// Stores a changed record, and then replaces the record in memory.
-    async fn replace_record(&self, container: &Container, record: Record) -> Result<(), ContainerError> {
+    pub(super) async fn replace_record(&self, container: &Container, record: Record) -> Result<(), ContainerError> {
         let state = container.current().stored();
         self.save(record.clone(), state).await?;
         container.current().record = record;

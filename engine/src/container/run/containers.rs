@@ -22,6 +22,7 @@ use crate::container::{
     ContainerDetails, ContainerError, ContainerState, ExecDetails, NewContainer, RestartPolicy, WaitedExit,
 };
 use crate::event::Events;
+use crate::network::Networks;
 use crate::volume::Volumes;
 
 /// The directories and components that [`Containers::open`] needs.
@@ -105,8 +106,10 @@ impl Containers {
         run_dir: PathBuf,
         events: Events,
     ) -> Result<Self, ContainerError> {
+        let (host, dir, network_events) = (machine.network_host(), data_dir.clone(), events.clone());
         let records = blocking(move || RecordStore::open(&data_dir, &run_dir)).await?;
-        let engine = Engine::new(machine, records, events);
+        let networks = blocking(move || Networks::open(&dir, host, network_events)).await?;
+        let engine = Engine::new(machine, records, networks, events);
         engine.recover().await?;
         Ok(Self { engine })
     }

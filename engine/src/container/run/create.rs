@@ -83,6 +83,7 @@ impl Engine {
         if !request.is_transient {
             mounts::add_image_volumes(&mut config, &image.config.volumes);
         }
+        self.check_networks(&mut config)?;
         mounts::check(&config)?;
         defaults::check(&config, request.is_transient, &image.config)?;
         let anonymous_volumes = name_volumes(&mut config);

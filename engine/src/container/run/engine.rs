@@ -9,6 +9,7 @@ use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::cluster_networks::Attachments;
 use super::container::Container;
 use super::disk::{RecordStore, StoredContainer, StoredState};
 use super::execs::Exec;
@@ -19,6 +20,7 @@ use crate::container::lifecycle::Lifecycle;
 use crate::container::record::Record;
 use crate::container::{ContainerError, RestartPolicy};
 use crate::event::{EventKind, Events};
+use crate::network::Networks;
 
 /// Maximum number of containers that restart policies start at the same time. After a reboot, the
 /// other containers wait. Otherwise, the machine would be too busy for its users.
@@ -29,6 +31,8 @@ const STARTS_MAX: usize = 16;
 pub(super) struct Engine {
     pub(super) machine: Arc<dyn Machine>,
     pub(super) records: RecordStore,
+    pub(super) networks: Networks,
+    pub(super) attachments: Attachments,
     pub(super) events: Events,
     pub(super) index: Mutex<Index<Arc<Container>>>,
     pub(super) execs: Mutex<ExecTable<Arc<Exec>>>,
@@ -40,10 +44,17 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    pub(super) fn new(machine: Arc<dyn Machine>, records: RecordStore, events: Events) -> Arc<Self> {
+    pub(super) fn new(
+        machine: Arc<dyn Machine>,
+        records: RecordStore,
+        networks: Networks,
+        events: Events,
+    ) -> Arc<Self> {
         Arc::new(Self {
             machine,
             records,
+            networks,
+            attachments: Attachments::default(),
             events,
             index: Mutex::default(),
             execs: Mutex::default(),
@@ -73,13 +84,6 @@ impl Engine {
         let mut attributes = record.attributes();
         attributes.extend(more.iter().map(|(key, value)| ((*key).to_owned(), value.clone())));
         self.events.publish(EventKind::Container, action, record.id.clone(), attributes);
-    }
-
-    /// Publishes that a container joins or leaves its network.
-    pub(super) fn publish_network(&self, record: &Record, action: &str) {
-        if let Some((network, attributes)) = record.network() {
-            self.events.publish(EventKind::Network, action, network, attributes);
-        }
     }
 
     /// Publishes that a container begins or stops using its volumes.
@@ -154,6 +158,6 @@ pub(super) fn random<const N: usize>() -> [u8; N] {
 }
 
 /// Returns 64 random hex digits.
-pub(super) fn random_id() -> String {
+pub(crate) fn random_id() -> String {
     random::<32>().iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -16,6 +16,7 @@ use skep_runtime::image::{Image, ImageError};
 use skep_runtime::{ContainerId, ContainerInfo, ContainerSpec, Exit, Resources, Runtime, RuntimeError};
 
 use crate::container::VolumeMount;
+use crate::network::NetworkHost;
 use crate::volume::{NewVolume, Volume, VolumeError, Volumes};
 
 /// Label of anonymous volumes. *Source:* Docker.
@@ -27,8 +28,10 @@ const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 pub(super) trait Machine: Debug + Send + Sync {
     /// Returns the current time in Unix nanoseconds.
     fn now_ns(&self) -> u64;
-    /// Returns the runtime for calls that read or write the files of containers.
+    /// Returns the runtime for calls that read or write the files of containers, or that change
+    /// the networks of running containers.
     fn runtime(&self) -> &Arc<Runtime>;
+    fn network_host(&self) -> Arc<dyn NetworkHost>;
     fn list(&self) -> Vec<ContainerInfo>;
     fn temporary_home(&self, id: &ContainerId) -> PathBuf;
     async fn create(&self, id: &ContainerId, spec: ContainerSpec) -> Result<ContainerInfo, RuntimeError>;
@@ -94,6 +97,10 @@ impl Machine for LocalMachine {
 
     fn runtime(&self) -> &Arc<Runtime> {
         &self.runtime
+    }
+
+    fn network_host(&self) -> Arc<dyn NetworkHost> {
+        Arc::<Runtime>::clone(&self.runtime)
     }
 
     fn list(&self) -> Vec<ContainerInfo> {

@@ -6,6 +6,7 @@
 //!   of the previous daemon.
 //! - `checks.rs` runs health checks. `execs.rs` does the work of `docker exec`: it runs additional
 //!   programs in containers.
+//! - `networks.rs` connects containers to networks, and `cluster_networks.rs` to overlay networks.
 //! - `container.rs` defines a container in memory, and `disk.rs` stores its record.
 //! - `machine.rs` connects the containers to the runtime, the images and the volumes.
 //! - `files.rs` reads and writes the files of containers. `access.rs` finds these files.
@@ -13,6 +14,7 @@
 mod access;
 mod change;
 mod checks;
+mod cluster_networks;
 mod container;
 mod containers;
 mod create;
@@ -22,6 +24,7 @@ mod execs;
 mod files;
 mod follow;
 mod machine;
+mod networks;
 mod open;
 mod remove;
 mod start;
@@ -31,7 +34,9 @@ mod supervision;
 mod tests;
 
 pub use access::FoundFiles;
+pub use cluster_networks::ClusterNetworks;
 pub use containers::{Containers, ContainersConfig, RemoveRequest, StopRequest, UpdateRequest, WaitCondition};
 pub use files::{CommitRequest, WriteFilesOptions};
 
 use engine::blocking;
+pub(crate) use engine::random_id;

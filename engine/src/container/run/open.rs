@@ -87,6 +87,12 @@ impl Engine {
             health.status = HealthStatus::Unhealthy;
         }
         self.reserve_again(&id, &mut record, next == NextStep::AwaitExit).await;
+        for endpoint in run.iter().filter(|_| next == NextStep::AwaitExit).flat_map(|run| &run.endpoints) {
+            let is_local = self.networks.resolve(&endpoint.network().id, Some(id.as_str())).is_ok();
+            if !is_local && endpoint.network().has_names() && record.config.networks.is_some() {
+                self.attachments.remember(id.as_str(), endpoint.network().clone());
+            }
+        }
         let home = self.home_of(&record, &id);
         let container = Container::new(id, record, state, home);
         container.current().run = self.adopted_run(run, next);

@@ -93,6 +93,7 @@ impl Engine {
             let records = self.records.clone();
             super::blocking(move || records.sync_removals()).await?;
         }
+        self.release_networks(id, None).await;
         self.machine.release_image(id);
         Ok(())
     }

@@ -106,7 +106,9 @@ impl Engine {
         let created = async {
             let names = record.volume_names();
             let dirs = if has_volumes { self.machine.mount_volumes(&record.id, names).await? } else { Vec::new() };
-            Ok(self.machine.create(&container.id, record.run_spec(home, dirs)).await?)
+            let mut spec = record.run_spec(home, dirs);
+            self.add_networks(&record, &mut spec).await?;
+            Ok(self.machine.create(&container.id, spec).await?)
         };
         match created.await {
             Ok(info) => {
@@ -115,6 +117,7 @@ impl Engine {
                 Ok(())
             }
             Err(error) => {
+                self.release_networks(&record.id, None).await;
                 if has_volumes {
                     self.machine.unmount_volumes(&record.id).await;
                 }
@@ -214,6 +217,7 @@ impl Engine {
     /// publishes the events for its network and its volumes.
     pub(super) async fn end_use(&self, record: &Record) {
         self.publish_network(record, "disconnect");
+        self.release_networks(&record.id, None).await;
         if !record.config.volumes.is_empty() {
             self.machine.unmount_volumes(&record.id).await;
             self.publish_volumes(record, "unmount");

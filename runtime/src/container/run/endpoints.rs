@@ -92,7 +92,7 @@ impl Runtime {
         self.change_endpoints(id, "disconnect", move |change| change.disconnect(&network_id)).await
     }
 
-    /// Replaces a DNS name of a container on all its networks.
+    /// Replaces the first DNS name of a container on all its networks.
     ///
     /// # Errors
     /// If the container has ended.
@@ -105,7 +105,7 @@ impl Runtime {
         let (old, new) = (old.to_owned(), new.to_owned());
         self.change_endpoints(id, "rename", move |change| {
             let mut connections = change.container.connections();
-            let names = connections.endpoints.iter_mut().flat_map(|endpoint| &mut endpoint.spec.names);
+            let names = connections.endpoints.iter_mut().filter_map(|endpoint| endpoint.spec.names.first_mut());
             names.filter(|name| **name == old).for_each(|name| name.clone_from(&new));
             change.store(connections)?;
             change.announce()

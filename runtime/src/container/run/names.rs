@@ -113,7 +113,8 @@ fn records(endpoint: &Endpoint) -> Vec<NameRecord> {
         addresses: endpoint.addresses().collect(),
         has_reverse: position == 0,
     };
-    endpoint.spec.names.iter().enumerate().map(record).collect()
+    let names = &endpoint.spec.names;
+    names.iter().enumerate().filter(|(position, name)| !names[..*position].contains(name)).map(record).collect()
 }
 
 fn link_network(id: &ContainerId) -> String {

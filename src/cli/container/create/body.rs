@@ -72,6 +72,8 @@ pub(crate) struct HostConfig {
     pub(crate) tmpfs: BTreeMap<String, String>,
     pub(crate) volumes_from: Option<Vec<String>>,
     pub(crate) network_mode: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) links: Vec<String>,
     pub(crate) port_bindings: BTreeMap<String, Vec<PortBinding>>,
     pub(crate) publish_all_ports: bool,
     pub(crate) dns: Vec<String>,
@@ -261,6 +263,10 @@ pub(crate) struct Endpoint {
     pub(crate) mac_address: String,
     #[serde(rename = "IPAMConfig")]
     pub(crate) ipam_config: Option<EndpointAddresses>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) driver_opts: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) gw_priority: Option<i32>,
 }
 
 /// Fixed addresses of the container in a network.

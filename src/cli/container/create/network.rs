@@ -8,6 +8,7 @@ use super::body::{Endpoint, HostConfig, NetworkingConfig};
 use super::isolation::some;
 use super::ports::PublishedPorts;
 use crate::cli::error::usage;
+use crate::cli::flags::labels::labels;
 
 /// Network in the request if the user did not give `--network`. The daemon replaces this word with
 /// the name of its default network.
@@ -22,7 +23,7 @@ pub(super) struct NetworkFlags {
     /// Add network-scoped alias for the container
     #[arg(long, visible_alias = "net-alias", value_name = "NAME")]
     network_alias: Vec<String>,
-    /// IPv4 address (e.g., 172.30.100.104)
+    /// IPv4 address (e.g., 172.20.100.104)
     #[arg(long, value_name = "IP")]
     ip: Option<String>,
     /// IPv6 address (e.g., 2001:db8::33)
@@ -31,6 +32,9 @@ pub(super) struct NetworkFlags {
     /// Container MAC address (e.g., 92:d0:c6:0a:29:33)
     #[arg(long, value_name = "ADDRESS")]
     mac_address: Option<String>,
+    /// Add link to another container
+    #[arg(long, value_name = "NAME[:ALIAS]")]
+    link: Vec<String>,
     /// Publish a container's port(s) to the host
     #[arg(short, long, value_name = "PORT")]
     publish: Vec<String>,
@@ -72,6 +76,7 @@ impl NetworkFlags {
     /// If a network or a host is invalid.
     pub(super) fn apply(&self, host: &mut HostConfig) -> anyhow::Result<NetworkingConfig> {
         host.publish_all_ports = self.publish_all;
+        host.links.clone_from(&self.link);
         host.dns.clone_from(&self.dns);
         host.dns_options.clone_from(&self.dns_option);
         host.dns_search.clone_from(&self.dns_search);
@@ -119,6 +124,11 @@ fn network(text: &str) -> anyhow::Result<(String, Endpoint)> {
             "ip" => endpoint.ipam_config.get_or_insert_default().ipv4_address = value,
             "ip6" => endpoint.ipam_config.get_or_insert_default().ipv6_address = value,
             "mac-address" => endpoint.mac_address = value,
+            "driver-opt" => endpoint.driver_opts.extend(labels(&[value])?),
+            "gw-priority" => {
+                let invalid = |_| usage(format!("failed to use the network {text:?}: gw-priority must be a number"));
+                endpoint.gw_priority = Some(value.parse().map_err(invalid)?);
+            }
             _ => return Err(usage(format!("failed to use the network {text:?}: the option {key:?} is unknown"))),
         }
     }

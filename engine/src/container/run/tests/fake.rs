@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use crate::container::VolumeMount;
 use crate::container::run::machine::Machine;
+use crate::network::{FakeHost, NetworkHost};
 use crate::volume::{Volume, VolumeError};
 
 /// Time at the beginning of a test in Unix nanoseconds.
@@ -202,6 +203,10 @@ impl Machine for FakeMachine {
 
     fn list(&self) -> Vec<ContainerInfo> {
         self.world.state.lock().runs.values().map(|run| run.info.clone()).collect()
+    }
+
+    fn network_host(&self) -> Arc<dyn NetworkHost> {
+        Arc::new(FakeHost::default())
     }
 
     fn runtime(&self) -> &Arc<Runtime> {

@@ -339,3 +339,27 @@ async fn containers_are_listed_newest_first_and_have_different_names() {
     let names: std::collections::BTreeSet<&str> = list.iter().map(|details| details.name.as_str()).collect();
     assert_eq!(names.len(), 100, "generated names differ");
 }
+
+#[tokio::test(start_paused = true)]
+async fn container_keeps_its_networks_from_being_removed_only_while_it_runs() {
+    use crate::network::{NetworkRequest, NewNetwork};
+    let bed = TestBed::new(0);
+    let containers = bed.open().await;
+    let create = |containers: &Containers| {
+        containers.networks().create(NewNetwork { name: "back".into(), ..NewNetwork::default() }).unwrap()
+    };
+    let request = NewContainer { name: "web".into(), config: config("sleep"), ..NewContainer::default() };
+    containers.create(request).await.unwrap();
+    containers.connect("web", NetworkRequest::named(&create(&containers).spec.id)).await.unwrap();
+    containers.disconnect("web", "bridge").await.unwrap();
+    containers.start("web").await.unwrap();
+    assert!(containers.networks().remove("back").is_err());
+    containers.stop("web", StopRequest::default()).await.unwrap();
+    containers.networks().remove("back").unwrap();
+    containers.close().await;
+    let containers = bed.reboot().await;
+    assert!(containers.start("web").await.unwrap_err().to_string().starts_with("find network back"));
+    create(&containers);
+    containers.start("web").await.unwrap();
+    assert_eq!(containers.get("web").unwrap().config.network_requests().len(), 1);
+}

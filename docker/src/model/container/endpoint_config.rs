@@ -1,0 +1,140 @@
+//! Translates the networks in a request into the requests for the engine.
+
+use std::str::FromStr;
+
+use skep_engine::network::NetworkRequest;
+use skep_runtime::network::{DEFAULT_NETWORK, NameLink};
+
+use super::ContainerBody;
+use super::body::EndpointConfig;
+use crate::error::ApiError;
+
+/// The error message if a container should have `none` and another network.
+pub(crate) const PRIVATE_NETWORK: &str =
+    "container cannot be connected to multiple networks with one of the networks in private (none) mode";
+
+/// Returns the networks of a new container, or `None` if its network mode says everything. The
+/// network of the mode comes first. The request must contain names, not ids.
+pub(super) fn network_requests(body: &ContainerBody) -> Result<Option<Vec<NetworkRequest>>, ApiError> {
+    let (host, endpoints) = (&body.host_config, &body.networking_config.endpoints_config);
+    let is_default = |name: &str| matches!(name, "" | "default");
+    let mode = if is_default(&host.network_mode) { DEFAULT_NETWORK } else { &host.network_mode };
+    let mut requests = Vec::new();
+    for (name, config) in endpoints {
+        requests.push(config.request(if is_default(name) { DEFAULT_NETWORK } else { name })?);
+    }
+    requests.sort_by_key(|request| request.network != mode);
+    // Docker leaves out the default network if the request names only other ones.
+    if requests.is_empty() || (requests[0].network != mode && mode != DEFAULT_NETWORK) {
+        requests.insert(0, NetworkRequest::named(mode));
+    }
+    requests[0].mac = requests[0].mac.or(mac(&body.mac_address)?);
+    for link in host.links.iter().flatten().map(|text| link(text)) {
+        if !requests[0].links.contains(&link) {
+            requests[0].links.push(link);
+        }
+    }
+    let is_mode = |name: &str| matches!(name, "host" | "none") || name.starts_with("container:");
+    let is_plain = requests == [NetworkRequest::named(&requests[0].network)];
+    match requests.iter().map(|request| request.network.as_str()).find(|name| is_mode(name)) {
+        Some("none") if requests.len() > 1 => Err(ApiError::invalid(PRIVATE_NETWORK)),
+        Some(name) if !is_plain || name != mode => Err(ApiError::invalid(format!(
+            "conflicting options: the network mode {name} allows no other networks, addresses, aliases or links"
+        ))),
+        Some(_) => Ok(None),
+        None if body.network_disabled || (is_plain && requests[0].network == DEFAULT_NETWORK) => Ok(None),
+        None => Ok(Some(requests)),
+    }
+}
+
+impl EndpointConfig {
+    /// Translates the settings for one network.
+    ///
+    /// # Errors
+    /// If an address is invalid, or if the engine does not support a setting.
+    pub(crate) fn request(&self, network: &str) -> Result<NetworkRequest, ApiError> {
+        if !self.ipam_config.link_local_ips.is_empty() {
+            return Err(ApiError::invalid("link-local addresses are not supported; leave them out"));
+        }
+        Ok(NetworkRequest {
+            ipv4: optional("IPv4 address", &self.ipam_config.ipv4_address)?,
+            ipv6: optional("IPv6 address", &self.ipam_config.ipv6_address)?,
+            mac: mac(&self.mac_address)?,
+            aliases: self.aliases.clone(),
+            links: self.links.iter().map(|text| link(text)).collect(),
+            options: self.driver_opts.clone(),
+            gateway_priority: self.gw_priority,
+            ..NetworkRequest::named(network)
+        })
+    }
+}
+
+/// Parses a value. An empty text means no value.
+pub(crate) fn optional<T: FromStr>(what: &str, text: &str) -> Result<Option<T>, ApiError> {
+    let parse = || text.parse().map_err(|_| ApiError::invalid(format!("invalid {what}: {text}")));
+    (!text.is_empty()).then(parse).transpose()
+}
+
+fn mac(text: &str) -> Result<Option<[u8; 6]>, ApiError> {
+    let byte = |digits: &str| u8::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 2);
+    let parse = || text.split([':', '-']).map(byte).collect::<Option<Vec<u8>>>()?.try_into().ok();
+    let invalid = || ApiError::invalid(format!("invalid MAC address {text}"));
+    (!text.is_empty()).then(|| parse().ok_or_else(invalid)).transpose()
+}
+
+/// Returns a hardware address as Docker writes it.
+pub(crate) fn mac_text(mac: [u8; 6]) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
+/// Parses `NAME`, `NAME:ALIAS`, or the form `/NAME:/OWN-NAME/ALIAS` of `docker inspect`.
+fn link(text: &str) -> NameLink {
+    let (target, alias) = text.split_once(':').unwrap_or((text, text));
+    let last = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
+    NameLink { target: last(target), alias: last(alias) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::parse_json;
+
+    fn translate(mode: &str, endpoints: &str, more: &str) -> Result<Option<Vec<NetworkRequest>>, String> {
+        let text = format!(
+            r#"{{"HostConfig":{{"NetworkMode":"{mode}"{more}}},"NetworkingConfig":{{"EndpointsConfig":{{{endpoints}}}}}}}"#
+        );
+        network_requests(&parse_json(text.as_bytes()).unwrap()).map_err(|error| error.message)
+    }
+
+    #[test]
+    fn network_of_the_mode_comes_first_and_gets_the_links() {
+        let endpoints =
+            r#""a":{"GwPriority":2},"b":{"MacAddress":"02:00:00:00:00:0A","IPAMConfig":{"IPv4Address":"10.0.0.9"}}"#;
+        let requests = translate("b", endpoints, r#","Links":["/db:/web/sql"]"#).unwrap().unwrap();
+        assert_eq!((requests[0].network.as_str(), requests[1].gateway_priority), ("b", 2));
+        assert_eq!(requests[0].mac.map(mac_text).unwrap(), "02:00:00:00:00:0a");
+        assert_eq!(requests[0].ipv4, Some([10, 0, 0, 9].into()));
+        assert_eq!(requests[0].links, [NameLink { target: "db".into(), alias: "sql".into() }]);
+    }
+
+    #[test]
+    fn plain_network_mode_needs_no_list_of_networks() {
+        for mode in ["default", "bridge", "host", "none", "container:web"] {
+            assert_eq!(translate(mode, &format!(r#""{mode}":{{}}"#), ""), Ok(None));
+        }
+    }
+
+    #[test]
+    fn impossible_networks_are_refused() {
+        for (mode, endpoints, reason) in [
+            ("none", r#""a":{}"#, "private (none) mode"),
+            ("a", r#""host":{}"#, "conflicting options"),
+            ("host", r#""host":{"Aliases":["x"]}"#, "conflicting options"),
+            ("a", r#""a":{"MacAddress":"02:00"}"#, "invalid MAC address"),
+            ("a", r#""a":{"IPAMConfig":{"IPv4Address":"::1"}}"#, "invalid IPv4 address"),
+        ] {
+            let error = translate(mode, endpoints, "").unwrap_err();
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! The body of `POST /networks/create`, and its translation for the engine.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use skep_engine::network::{NewNetwork, WantedSubnet};
+
+use super::container::optional;
+use crate::error::ApiError;
+
+/// A request to create a network.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct NetworkCreate {
+    pub(crate) name: String,
+    pub(crate) driver: String,
+    pub(crate) scope: String,
+    #[serde(rename = "EnableIPv4")]
+    pub(crate) enable_ipv4: Option<bool>,
+    #[serde(rename = "EnableIPv6")]
+    pub(crate) enable_ipv6: bool,
+    #[serde(rename = "IPAM")]
+    pub(crate) ipam: Ipam,
+    pub(crate) internal: bool,
+    pub(crate) attachable: bool,
+    pub(crate) ingress: bool,
+    pub(crate) config_only: bool,
+    pub(crate) config_from: ConfigFrom,
+    pub(crate) options: BTreeMap<String, String>,
+    pub(crate) labels: BTreeMap<String, String>,
+}
+
+/// The addresses of a network, in requests and in answers.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct Ipam {
+    pub(crate) driver: String,
+    pub(crate) options: Option<BTreeMap<String, String>>,
+    pub(crate) config: Option<Vec<IpamConfig>>,
+}
+
+/// One subnet of a network.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct IpamConfig {
+    pub(crate) subnet: String,
+    #[serde(rename = "IPRange", skip_serializing_if = "String::is_empty")]
+    pub(crate) ip_range: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) gateway: String,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) auxiliary_addresses: BTreeMap<String, String>,
+}
+
+/// Names the network from which another one takes its settings.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct ConfigFrom {
+    pub(crate) network: String,
+}
+
+/// The answer of `POST /networks/create`.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct NetworkCreated {
+    pub(crate) id: String,
+    pub(crate) warning: String,
+}
+
+impl NetworkCreate {
+    /// Translates a request for a network of this machine.
+    ///
+    /// # Errors
+    /// If an address is invalid, or if the engine does not support a setting.
+    pub(crate) fn local(self) -> Result<NewNetwork, ApiError> {
+        let faults = [
+            (!matches!(self.scope.as_str(), "" | "local"), "only overlay networks can have another scope than local"),
+            (self.ingress, "only an overlay network can be the ingress network"),
+            (self.enable_ipv4 == Some(false), "networks without IPv4 are not supported; leave out --ipv4=false"),
+            (
+                self.config_only || !self.config_from.network.is_empty(),
+                "networks that hold the settings of other networks are not supported; give the settings directly",
+            ),
+        ];
+        if let Some((_, text)) = faults.iter().find(|(is_wrong, _)| *is_wrong) {
+            return Err(ApiError::invalid(*text));
+        }
+        if !matches!(self.ipam.driver.as_str(), "" | "default") {
+            return Err(ApiError::not_found(format!("plugin {:?} not found", self.ipam.driver)));
+        }
+        let subnets = self.ipam.config.iter().flatten().filter_map(|config| config.wanted().transpose());
+        Ok(NewNetwork {
+            subnets: subnets.collect::<Result<_, _>>().map_err(|error| error.within("invalid network config"))?,
+            name: self.name,
+            driver: self.driver,
+            has_ipv6: self.enable_ipv6,
+            is_internal: self.internal,
+            is_attachable: self.attachable,
+            options: self.options,
+            address_options: self.ipam.options.unwrap_or_default(),
+            labels: self.labels,
+        })
+    }
+}
+
+impl IpamConfig {
+    /// Returns the subnet, or `None` if the entry is empty.
+    fn wanted(&self) -> Result<Option<WantedSubnet>, ApiError> {
+        if [&self.subnet, &self.ip_range, &self.gateway].iter().all(|text| text.is_empty()) {
+            return Ok(None);
+        }
+        let invalid = |_| ApiError::invalid(format!("invalid subnet {}: invalid CIDR block notation", self.subnet));
+        let mut reserved = BTreeMap::new();
+        for (name, address) in &self.auxiliary_addresses {
+            reserved.extend(optional("auxiliary address", address)?.map(|address| (name.clone(), address)));
+        }
+        Ok(Some(WantedSubnet {
+            net: self.subnet.parse().map_err(invalid)?,
+            gateway: optional("gateway", &self.gateway)?,
+            range: optional("ip-range", &self.ip_range)?,
+            reserved,
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::parse_json;
+
+    fn translate(text: &str) -> Result<NewNetwork, String> {
+        parse_json::<NetworkCreate>(text.as_bytes()).unwrap().local().map_err(|error| error.message)
+    }
+
+    #[test]
+    fn request_of_the_docker_command_is_translated() {
+        let text = r#"{"Driver":"bridge","Scope":"","EnableIPv6":true,"IPAM":{"Driver":"default","Options":{},"Config":[
+            {"Subnet":"10.44.0.0/24","IPRange":"10.44.0.128/25","AuxiliaryAddresses":{"a":"10.44.0.9"}}]},
+            "Internal":true,"ConfigFrom":null,"Options":{},"Labels":{"a":"b"},"Name":"net2"}"#;
+        let request = translate(text).unwrap();
+        assert!(request.has_ipv6 && request.is_internal && request.subnets[0].range.is_some());
+        assert_eq!(request.subnets[0].reserved["a"].to_string(), "10.44.0.9");
+    }
+
+    #[test]
+    fn invalid_subnet_has_the_message_of_docker() {
+        let error = translate(r#"{"IPAM":{"Config":[{"Subnet":"x"}]}}"#).unwrap_err();
+        assert_eq!(error, "invalid network config: invalid subnet x: invalid CIDR block notation");
+    }
+}

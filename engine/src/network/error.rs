@@ -1,0 +1,102 @@
+//! Errors of networks.
+
+use std::io;
+use std::path::PathBuf;
+
+use ipnet::IpNet;
+use skep_runtime::network::NetworkError;
+
+/// An error of a call for networks.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum NetworksError {
+    /// No network has this name or id.
+    #[error("find network {reference}: there is none with this name or id")]
+    NotFound {
+        /// The text that the caller has given.
+        reference: String,
+    },
+    /// Several ids begin with the text.
+    #[error("find network {reference}: several ids begin with these characters; give more of them")]
+    Ambiguous {
+        /// The text that the caller has given.
+        reference: String,
+    },
+    /// Another network has the name.
+    #[error("create network {name}: a network with this name exists")]
+    NameInUse {
+        /// Name of the network.
+        name: String,
+    },
+    /// The driver does not exist.
+    #[error("create a network: there is no driver {driver:?}; use bridge, macvlan or ipvlan")]
+    NoDriver {
+        /// The requested driver.
+        driver: String,
+    },
+    /// A value of the request is invalid or not supported.
+    #[error("create network {name}: {reason}")]
+    Invalid {
+        /// Name of the network.
+        name: String,
+        /// What is wrong, and what the user can do.
+        reason: String,
+    },
+    /// The subnet has addresses that are used for something else.
+    #[error("use subnet {subnet}: it overlaps with {other}; choose another subnet")]
+    Overlap {
+        /// The requested subnet.
+        subnet: IpNet,
+        /// Describes the other network or the route.
+        other: String,
+    },
+    /// The pool has no free subnet.
+    #[error("choose a subnet: all subnets of the pool are in use; remove unused networks, or give a subnet")]
+    PoolExhausted,
+    /// Containers run on the network.
+    #[error("remove network {name}: containers run on it ({}); stop or disconnect them first", users.join(", "))]
+    InUse {
+        /// Name of the network.
+        name: String,
+        /// Ids of the containers.
+        users: Vec<String>,
+    },
+    /// The container is already connected to the network.
+    #[error("connect container {container} to network {name}: it is already connected")]
+    Connected {
+        /// Name of the container.
+        container: String,
+        /// Name of the network.
+        name: String,
+    },
+    /// The container is not connected to the network.
+    #[error("disconnect container {container} from network {name}: it is not connected")]
+    NotConnected {
+        /// Id of the container.
+        container: String,
+        /// Name of the network.
+        name: String,
+    },
+    /// The cluster has refused to connect a container to one of its networks.
+    #[error("connect to network {name}: {reason}")]
+    Cluster {
+        /// Name or id of the network.
+        name: String,
+        /// What is wrong, and what the user can do.
+        reason: String,
+    },
+    /// The runtime has refused the network.
+    #[error(transparent)]
+    Runtime(#[from] NetworkError),
+    /// A record could not be read or written.
+    #[error("{action} {}", path.display())]
+    File {
+        /// The failed operation, for example "write".
+        action: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The error of the kernel.
+        #[source]
+        source: io::Error,
+    },
+}

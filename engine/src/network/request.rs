@@ -1,0 +1,82 @@
+//! Describes how a container wants to be connected to a network.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use serde::{Deserialize, Serialize};
+use skep_runtime::network::{DEFAULT_NETWORK, EndpointSpec, NameLink, NetworkDriver, NetworkError, NetworkSpec};
+
+use super::plan::DOCKER_OPTIONS;
+
+/// The option that names the interface in the container. *Source:* Docker.
+const INTERFACE_OPTION: &str = "com.docker.network.endpoint.ifname";
+
+/// The wanted connection of a container to a network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NetworkRequest {
+    /// Name of the network. In a new request, it can also be the id or its beginning.
+    pub network: String,
+    /// Id that the network had when the engine stored the request. Empty if the network did not
+    /// exist, and for the networks that every machine has.
+    pub network_id: String,
+    /// IPv4 address. `None` means any free address.
+    pub ipv4: Option<Ipv4Addr>,
+    /// IPv6 address. `None` means any free address, if the network has IPv6.
+    pub ipv6: Option<Ipv6Addr>,
+    /// Hardware address. `None` means an address that is made from the IPv4 address.
+    pub mac: Option<[u8; 6]>,
+    /// Further DNS names of the container on this network.
+    pub aliases: Vec<String>,
+    /// Names for other containers, which only this container can resolve.
+    pub links: Vec<NameLink>,
+    /// Options of the driver, with Docker's names.
+    pub options: BTreeMap<String, String>,
+    /// The network with the highest priority gets the default route and the published ports.
+    pub gateway_priority: i32,
+}
+
+impl NetworkRequest {
+    /// Creates a request without any settings.
+    #[must_use]
+    pub fn named(network: &str) -> Self {
+        Self { network: network.to_owned(), ..Self::default() }
+    }
+
+    /// Returns whether the request names this network. A request for a network of the cluster can
+    /// contain its id, because the engine cannot look up the name.
+    #[must_use]
+    pub fn is_for(&self, network: &NetworkSpec) -> bool {
+        network.name == self.network
+            || (network.driver == NetworkDriver::Overlay && network.id.starts_with(&self.network))
+    }
+
+    /// Returns the endpoint for the runtime. `names` are the DNS names of the container.
+    ///
+    /// # Errors
+    /// If the request does not fit the network.
+    pub(crate) fn endpoint(&self, network: NetworkSpec, names: Vec<String>) -> Result<EndpointSpec, NetworkError> {
+        let invalid = |reason: String| Err(NetworkError::Invalid { network: network.name.clone(), reason });
+        let is_default = network.id == DEFAULT_NETWORK;
+        if is_default && !self.aliases.is_empty() {
+            return invalid("network-scoped aliases are only supported for user-defined networks".to_owned());
+        }
+        if is_default && (self.ipv4.is_some() || self.ipv6.is_some()) {
+            return invalid("user specified IP address is supported on user defined networks only".to_owned());
+        }
+        if let Some(key) = self.options.keys().find(|key| key.starts_with(DOCKER_OPTIONS) && *key != INTERFACE_OPTION) {
+            return invalid(format!("the option {key} is not supported; leave it out"));
+        }
+        let spec = EndpointSpec {
+            network,
+            ipv4: self.ipv4,
+            ipv6: self.ipv6,
+            mac: self.mac,
+            names: if is_default { Vec::new() } else { names },
+            links: if is_default { Vec::new() } else { self.links.clone() },
+            interface: self.options.get(INTERFACE_OPTION).cloned(),
+            gateway_priority: self.gateway_priority,
+        };
+        spec.check().map(|()| spec)
+    }
+}
