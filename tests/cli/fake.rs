@@ -488,6 +488,10 @@ impl Local for FakeService {
         not_implemented()
     }
 
+    async fn examine_network(&self, _: Request<pb::Empty>) -> Result<Response<pb::NetworkReport>, Status> {
+        Ok(Response::new(pb::NetworkReport::default()))
+    }
+
     async fn list_images(&self, _: Request<pb::ListImagesRequest>) -> Result<Response<Self::ListImagesStream>, Status> {
         not_implemented()
     }

@@ -10,7 +10,7 @@ use skep_runtime::Runtime;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::image::ReplyStream;
-use super::{image, registry, swarm};
+use super::{image, network, registry, swarm};
 use crate::daemon::membership::Membership;
 
 /// The calls on the local socket that concern this machine. The gate serves the calls about the
@@ -61,6 +61,10 @@ impl Local for LocalService {
         request: Request<Streaming<pb::SwarmRestoreRequest>>,
     ) -> Result<Response<pb::SwarmInitReply>, Status> {
         swarm::restore(&self.membership, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn examine_network(&self, _: Request<pb::Empty>) -> Result<Response<pb::NetworkReport>, Status> {
+        network::examine(self.runtime.mesh().clone()).await.map(Response::new)
     }
 
     async fn list_images(&self, _: Request<pb::ListImagesRequest>) -> Result<Response<ReplyStream<pb::Image>>, Status> {

@@ -2,11 +2,12 @@
 //! request, makes one call to the runtime or to the [`membership`](super::membership), and converts
 //! the result.
 //!
-//! [`local`] implements the generated trait and delegates to [`swarm`], [`image`] and
+//! [`local`] implements the generated trait and delegates to [`swarm`], [`image`], [`network`] and
 //! [`registry`]. [`status`] is the only place that chooses gRPC codes for errors.
 
 pub(crate) mod image;
 pub(crate) mod local;
+pub(crate) mod network;
 pub(crate) mod registry;
 pub(crate) mod status;
 pub(crate) mod swarm;

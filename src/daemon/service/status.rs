@@ -7,6 +7,7 @@ use skep_engine::registry::RegistryError;
 use skep_proto::chain::chain;
 use skep_proto::reason::Reason;
 use skep_runtime::image::ImageError;
+use skep_runtime::network::mesh::MeshError;
 use tonic::{Code, Status};
 
 /// Maximum length of an error message in characters. An error message can contain long text from an
@@ -47,6 +48,11 @@ pub(crate) fn image_status(error: &ImageError) -> Status {
         _ => Code::FailedPrecondition,
     };
     with_code(code, error)
+}
+
+/// Returns the status for an error of the connections to other nodes.
+pub(crate) fn mesh_status(error: &MeshError) -> Status {
+    with_code(Code::Internal, error)
 }
 
 /// Returns the status for an error of a registry.

@@ -22,4 +22,4 @@ mod listing;
 mod tabs;
 
 pub(crate) use listing::{Column, Format, Listing};
-pub(crate) use tabs::align_wide;
+pub(crate) use tabs::{align, align_wide};

@@ -10,7 +10,7 @@ const PADDING: usize = 3;
 ///
 /// If a line has fewer cells than the line before it, some columns end at this line. If a later
 /// line has these columns again, their widths are computed again.
-pub(super) fn align(lines: &[Vec<String>]) -> String {
+pub(crate) fn align(lines: &[Vec<String>]) -> String {
     align_with(lines, MIN_WIDTH, PADDING)
 }
 

@@ -1,0 +1,161 @@
+//! `skep network doctor`: shows whether the connections of this node to the other nodes work.
+
+use std::time::Duration;
+
+use anyhow::anyhow;
+use clap::Args;
+use serde_json::{Value, json};
+use skep_proto::model::Moment;
+use skep_proto::pb;
+
+use super::connect::Daemon;
+use super::format::inspect::{InspectFormat, render};
+use super::format::table::align;
+use super::format::units::{ago, short_id};
+use super::output::{now, print};
+use crate::exit::Exit;
+
+/// Flags of `network doctor`.
+#[derive(Args, Clone, Debug, Default)]
+pub(crate) struct DoctorFlags {
+    /// Format the output: 'json' or a template
+    #[arg(short, long, value_name = "FORMAT")]
+    format: Option<String>,
+}
+
+/// Prints the report of this node.
+///
+/// # Errors
+/// If the daemon returns an error, or if the report contains a fault.
+pub(crate) async fn run(daemon: &Daemon, flags: &DoctorFlags) -> anyhow::Result<Exit> {
+    let format = InspectFormat::parse(flags.format.as_deref())?;
+    let report = daemon.local().examine_network(pb::Empty {}).await?.into_inner();
+    print(&if format == InspectFormat::Array { page(&report, now()) } else { render(&[object(&report)], &format)? })?;
+    let faults = faults(&report);
+    if faults.is_empty() { Ok(Exit::Done) } else { Err(anyhow!(faults.join("\n"))) }
+}
+
+/// Returns one sentence for each fault.
+fn faults(report: &pb::NetworkReport) -> Vec<String> {
+    let parts = report.parts.iter().filter(|part| !part.problem.is_empty()).map(|part| part.problem.clone());
+    parts.chain(report.paths.iter().filter_map(path_fault)).collect()
+}
+
+fn path_fault(path: &pb::NetworkPath) -> Option<String> {
+    let pb::NetworkPath { address, port, wanted_size, passed_size, .. } = path;
+    match *passed_size {
+        0 => Some(format!(
+            "failed to reach the node {address}: it does not answer on {port}/udp; check that it runs, and that the \
+             firewalls of both nodes and between them allow this port"
+        )),
+        passed if passed < *wanted_size => Some(format!(
+            "failed to send large packets to the node {address}: only {passed} of {wanted_size} bytes pass; lower the \
+             MTU of this node's interface by {} bytes, and create the overlay networks again",
+            wanted_size - passed
+        )),
+        _ => None,
+    }
+}
+
+fn page(report: &pb::NetworkReport, now: Moment) -> String {
+    if !report.is_complete {
+        return "This node has no networks from a swarm: it is not part of one, or has not reached a manager yet.\n".into();
+    }
+    if report.parts.is_empty() {
+        return "This node has no task on an overlay network, and the swarm publishes no port.\n".into();
+    }
+    let part = |part: &pb::NetworkPart| {
+        let state = match (part.problem.is_empty(), part.found == part.wanted) {
+            (false, _) => "failed",
+            (true, false) => "repaired",
+            (true, true) => "ok",
+        };
+        let network = short_id(&part.network_id).to_owned();
+        [part.name.clone(), network, part.wanted.to_string(), part.found.to_string(), state.to_owned()]
+    };
+    let path = |path: &pb::NetworkPath| {
+        let state = match path.passed_size {
+            0 => "no answer",
+            passed if passed < path.wanted_size => "large packets are lost",
+            _ => "ok",
+        };
+        let port = format!("{}/udp{}", path.port, if path.is_encrypted { " (encrypted)" } else { "" });
+        [path.address.clone(), port, format!("{}/{}", path.passed_size, path.wanted_size), state.to_owned()]
+    };
+    let repair = |repair: &pb::NetworkRepair| {
+        [ago(Duration::from_millis(now.0.saturating_sub(repair.time_ms))), repair.part.clone(), repair.damage.clone()]
+    };
+    let tables = [
+        table(["PART", "NETWORK", "WANTED", "FOUND", "STATE"], report.parts.iter().map(part)),
+        table(["NODE", "PORT", "PACKET SIZE", "STATE"], report.paths.iter().map(path)),
+        table(["REPAIRED", "PART", "DAMAGE"], report.repairs.iter().map(repair)),
+    ];
+    tables.into_iter().flatten().collect::<Vec<_>>().join("\n")
+}
+
+/// Returns the aligned table, or `None` if it has no rows.
+fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> Option<String> {
+    let lines: Vec<Vec<String>> = [header.map(str::to_owned)].into_iter().chain(rows).map(Vec::from).collect();
+    (lines.len() > 1).then(|| align(&lines))
+}
+
+fn object(report: &pb::NetworkReport) -> Value {
+    let part = |part: &pb::NetworkPart| {
+        let pb::NetworkPart { name, network_id, wanted, found, problem } = part;
+        json!({"Name": name, "NetworkID": network_id, "Wanted": wanted, "Found": found, "Problem": problem})
+    };
+    let path = |path: &pb::NetworkPath| {
+        json!({
+            "Address": path.address,
+            "Port": path.port,
+            "Encrypted": path.is_encrypted,
+            "WantedSize": path.wanted_size,
+            "PassedSize": path.passed_size,
+        })
+    };
+    let repair = |repair: &pb::NetworkRepair| {
+        let time = jiff::Timestamp::from_millisecond(repair.time_ms.cast_signed()).unwrap_or_default();
+        json!({"Time": time.to_string(), "Part": repair.part, "Damage": repair.damage})
+    };
+    json!({
+        "Complete": report.is_complete,
+        "Parts": report.parts.iter().map(part).collect::<Vec<_>>(),
+        "Paths": report.paths.iter().map(path).collect::<Vec<_>>(),
+        "Repairs": report.repairs.iter().map(repair).collect::<Vec<_>>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(passed_sizes: &[u32]) -> pb::NetworkReport {
+        let path = |passed_size: &u32| {
+            let address = "10.0.0.2".into();
+            pb::NetworkPath { address, port: 4789, is_encrypted: false, wanted_size: 1450, passed_size: *passed_size }
+        };
+        pb::NetworkReport {
+            is_complete: true,
+            parts: vec![pb::NetworkPart { name: "device skep0-in".into(), wanted: 4, found: 3, ..Default::default() }],
+            repairs: vec![pb::NetworkRepair { time_ms: 1_000, part: "device skep0-in".into(), damage: "lost".into() }],
+            paths: passed_sizes.iter().map(path).collect(),
+        }
+    }
+
+    #[test]
+    fn repaired_part_is_shown_but_is_no_fault() {
+        let page = page(&report(&[1450]), Moment(6_000));
+        let lines: Vec<String> = page.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        assert_eq!(lines[1], "device skep0-in 4 3 repaired");
+        assert_eq!(lines[4], "10.0.0.2 4789/udp 1450/1450 ok");
+        assert_eq!(lines[7], "5 seconds ago device skep0-in lost");
+        assert!(faults(&report(&[1450])).is_empty());
+    }
+
+    #[test]
+    fn lost_and_shortened_packets_are_faults_with_a_remedy() {
+        let faults = faults(&report(&[0, 1450, 1350]));
+        assert_eq!(faults.len(), 2);
+        assert!(faults[0].contains("does not answer on 4789/udp") && faults[1].contains("by 100 bytes"), "{faults:?}");
+    }
+}

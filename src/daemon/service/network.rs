@@ -1,0 +1,45 @@
+//! Examines the connections of this machine to the other nodes.
+
+use std::time::UNIX_EPOCH;
+
+use skep_proto::model::moment::millis;
+use skep_proto::pb;
+use skep_runtime::network::mesh::{Mesh, MeshPart, MeshRepair, PeerPath};
+use tonic::Status;
+
+use super::status::mesh_status;
+
+/// Compares the kernel with the desired state, and sends test packets to the other nodes.
+///
+/// # Errors
+/// If test packets cannot be sent.
+pub(crate) async fn examine(mesh: Mesh) -> Result<pb::NetworkReport, Status> {
+    let done = tokio::task::spawn_blocking(move || mesh.examine()).await;
+    let report = done.map_err(|_| Status::internal("examine the network: the call panicked"))?;
+    let report = report.map_err(|error| mesh_status(&error))?;
+    Ok(pb::NetworkReport {
+        is_complete: report.is_complete,
+        parts: report.parts.into_iter().map(part).collect(),
+        repairs: report.repairs.into_iter().map(repair).collect(),
+        paths: report.paths.iter().map(path).collect(),
+    })
+}
+
+fn part(MeshPart { name, network_id, wanted, found, problem }: MeshPart) -> pb::NetworkPart {
+    let (network_id, problem) = (network_id.unwrap_or_default(), problem.unwrap_or_default());
+    pb::NetworkPart { name, network_id, wanted: wanted as u64, found: found as u64, problem }
+}
+
+fn repair(MeshRepair { time, part, damage }: MeshRepair) -> pb::NetworkRepair {
+    pb::NetworkRepair { time_ms: time.duration_since(UNIX_EPOCH).map_or(0, millis), part, damage }
+}
+
+fn path(path: &PeerPath) -> pb::NetworkPath {
+    pb::NetworkPath {
+        address: path.address.to_string(),
+        port: path.port.into(),
+        is_encrypted: path.is_encrypted,
+        wanted_size: path.wanted_size,
+        passed_size: path.passed_size,
+    }
+}
