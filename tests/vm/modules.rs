@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 /// Modules for containers and their network. The kernel could load most of them on demand, but this
 /// needs `modprobe`, which the virtual machine does not have.
-const WANTED: [&str; 19] = [
+const WANTED: [&str; 20] = [
     "overlay",
     "bridge",
     "br_netfilter",
@@ -28,6 +28,7 @@ const WANTED: [&str; 19] = [
     "nft_fib_ipv4",
     "nft_fib_inet",
     "nft_reject_inet",
+    "nft_reject_ipv4",
 ];
 
 /// Returns the files of the wanted modules below `root`. Each module comes after its dependencies.

@@ -10,7 +10,7 @@ use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn6, recvmsg, sendmsg, setsockopt, sockopt,
 };
 use rustix::io::Errno;
-use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
+use rustix::net::netlink::{GENERIC, NETFILTER, SocketAddrNetlink};
 use rustix::net::sockopt::{
     Timeout, set_ipv6_v6only, set_socket_recv_buffer_size, set_socket_reuseaddr, set_socket_send_buffer_size_force,
     set_socket_timeout,
@@ -40,6 +40,8 @@ pub(super) enum Family {
     Route,
     /// nf_tables and connection tracking.
     Netfilter,
+    /// Families that the kernel registers at run time, such as WireGuard.
+    Generic,
 }
 
 /// Opens a netlink socket in the thread's network namespace. The socket continues to belong to this
@@ -48,6 +50,7 @@ pub(super) fn netlink(family: Family) -> io::Result<OwnedFd> {
     let protocol = match family {
         Family::Route => None,
         Family::Netfilter => Some(NETFILTER),
+        Family::Generic => Some(GENERIC),
     };
     let fd = rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
     set_socket_timeout(&fd, Timeout::Recv, Some(ANSWER_TIMEOUT))?;

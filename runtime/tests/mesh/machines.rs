@@ -13,6 +13,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use skep_runtime::network::mesh::{DEFAULT_PORT, LocalPeer, Mesh, Overlay, OverlayEndpoint, Peer};
 use skep_runtime::network::{EndpointSpec, Network, NetworkConfig, NetworkDriver, NetworkSpec, Subnet};
 use skep_runtime::{ContainerId, network::hardware_address};
+use tempfile::TempDir;
 
 /// Maximum time to wait for something that must happen.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -119,6 +120,8 @@ pub(crate) struct Machine {
     pub(crate) namespace: Namespace,
     pub(crate) mesh: Mesh,
     network: Arc<Network>,
+    /// Contains the key of the mesh.
+    directory: TempDir,
     /// The addresses of all machines.
     addresses: Vec<IpAddr>,
 }
@@ -129,7 +132,9 @@ impl Machine {
         let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.0.as_raw_fd());
         run(&format!("ip link add port{number} up master switch type veth peer name eth0 netns {path}"));
         namespace.run(&format!("ip link set lo up && ip link set eth0 up && {}", add_addresses(number, "eth0")));
-        Self { number, namespace, mesh: Mesh::new(Arc::clone(&network)), network, addresses }
+        let directory = TempDir::new().unwrap();
+        let mesh = Mesh::new(Arc::clone(&network), directory.path().join("key"));
+        Self { number, namespace, mesh, network, directory, addresses }
     }
 
     /// Tells the mesh about all machines.
@@ -163,7 +168,7 @@ impl Machine {
 
     /// Replaces the mesh by a new one that knows nothing, as a restart of the daemon does.
     pub(crate) fn restart(&mut self) {
-        self.mesh = Mesh::new(Arc::clone(&self.network));
+        self.mesh = Mesh::new(Arc::clone(&self.network), self.directory.path().join("key"));
     }
 
     /// Returns the spec of the overlay, and tells the mesh about it.

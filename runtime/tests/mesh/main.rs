@@ -7,6 +7,7 @@
     reason = "a test fails by panicking, and drives a real machine"
 )]
 
+mod encryption;
 mod forged;
 mod ingress;
 mod machines;

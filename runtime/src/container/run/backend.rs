@@ -29,7 +29,7 @@ impl Backend {
             bridge_address: config.bridge_address,
             nft_table: config.nft_table.clone(),
         }));
-        Ok(Self::Full { images, mesh: Mesh::new(Arc::clone(&network)), network })
+        Ok(Self::Full { images, mesh: Mesh::new(Arc::clone(&network), config.run_dir.join("network.key")), network })
     }
 
     pub(crate) fn mesh(&self) -> Option<&Mesh> {

@@ -26,6 +26,22 @@ pub enum MeshError {
         #[source]
         source: io::Error,
     },
+    /// The encrypted tunnel cannot be set up.
+    #[error("set up the encrypted tunnel {name}, which needs IPv6 and either WireGuard or TUN in the kernel")]
+    Tunnel {
+        /// Name of the tunnel's device.
+        name: String,
+        /// The cause.
+        #[source]
+        source: io::Error,
+    },
+    /// The file of the private key cannot be removed.
+    #[error("remove the key for encrypted networks")]
+    Key {
+        /// The cause.
+        #[source]
+        source: io::Error,
+    },
     /// A device must wait for another part, which has failed.
     #[error("connect this machine to the others, because {missing} is not in place")]
     Dependency {

@@ -19,6 +19,11 @@
 //! source NAT. The receiving peer stores the sender in the conntrack zone of the connection, and
 //! routes the answers back to it. So the backend sees the address of the client.
 //!
+//! **Encryption.** The devices of encrypted overlays send their packets through one WireGuard tunnel
+//! (`run/tunnel.rs`), between link-local IPv6 addresses. The kernel binds such a device to the tunnel
+//! in both directions, and removes it together with the tunnel. So no firewall rule is needed to
+//! keep packets from leaving or arriving in clear. IPsec would depend on such rules.
+//!
 //! **Invariants**
 //! - VXLAN packets are accepted only from the kernel of a peer (`tables/guard.rs`). The guard exists
 //!   before the first device.
@@ -47,7 +52,9 @@ mod model;
 mod report;
 mod routing;
 mod run;
+mod sys;
 mod tables;
+mod wireguard;
 
 pub use error::MeshError;
 pub use model::{Balancer, DEFAULT_PORT, INGRESS_VNI, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};

@@ -1,7 +1,7 @@
 //! Defines the values that describe the desired state, and the names and addresses that follow from
 //! them.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 use std::ops::Range;
 
 use crate::container::Protocol;
@@ -28,6 +28,12 @@ pub(super) const ANSWER_HOP: (Ipv4Addr, Hardware) = (Ipv4Addr::new(247, 91, 0, 1
 /// Packet mark of answers to other peers, and its mask. The low 16 bits are the peer's number.
 pub(super) const ANSWER_MARK: (u32, u32) = (0x5b5b_0000, 0xffff_0000);
 
+/// Network of the addresses inside the encrypted tunnel. The last 16 bits are the peer's number.
+const TUNNEL_NETWORK: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0x5b, 0);
+
+/// A public key of WireGuard.
+pub(super) type PublicKey = [u8; 32];
+
 /// An Ethernet address.
 pub(super) type Hardware = [u8; 6];
 
@@ -41,8 +47,22 @@ pub struct LocalPeer {
     pub number: u16,
     /// The address at which the other peers reach this machine.
     pub address: IpAddr,
-    /// UDP port of VXLAN. All peers must use the same port.
+    /// UDP port of VXLAN. All peers must use the same port. Encrypted packets use the next port.
     pub port: u16,
+}
+
+impl LocalPeer {
+    /// Returns the UDP port of the encrypted tunnel.
+    pub(super) fn tunnel_port(self) -> u16 {
+        self.port.checked_add(1).unwrap_or(u16::MAX - 1)
+    }
+}
+
+/// The other end of the encrypted tunnel to one peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct TunnelPeer {
+    pub(super) key: PublicKey,
+    pub(super) endpoint: SocketAddr,
 }
 
 /// Another machine.
@@ -109,6 +129,17 @@ pub(super) fn ingress_address(peer: u16) -> Ipv4Addr {
 pub(super) fn ingress_hardware(peer: u16) -> Hardware {
     let [high, low] = peer.to_be_bytes();
     [2, 0x5b, 0, 0, high, low]
+}
+
+/// Returns the address of a peer inside the encrypted tunnel.
+pub(super) fn tunnel_address(peer: u16) -> Ipv6Addr {
+    Ipv6Addr::from(TUNNEL_NETWORK.to_bits() | u128::from(peer))
+}
+
+/// Returns the number of the peer that has this address inside the encrypted tunnel.
+pub(super) fn tunnel_peer(address: IpAddr) -> Option<u16> {
+    let IpAddr::V6(address) = address else { return None };
+    u16::try_from(address.to_bits() ^ TUNNEL_NETWORK.to_bits()).ok()
 }
 
 /// Returns the bytes of an address in network order.

@@ -12,6 +12,7 @@ use crate::network::netlink::{Attributes, Message, attribute, number};
 
 pub(super) const AF_UNSPEC: u8 = 0;
 const AF_INET6: u8 = 10;
+const RTM_DELADDR: u16 = 21;
 const RTM_NEWRULE: u16 = 32;
 const RTM_DELRULE: u16 = 33;
 const IFA_F_NODAD: u8 = 0x2;
@@ -69,9 +70,18 @@ pub(super) fn default_route(like: IpAddr) -> Message {
 
 /// Returns the request that adds an address if it is missing.
 pub(super) fn add_address(device: u32, address: IpAddr, prefix_len: u8) -> Message {
+    address_request((RTM_NEWADDR, IF_MISSING), device, address, prefix_len)
+}
+
+/// Returns the request that removes an address.
+pub(super) fn delete_address(device: u32, address: IpAddr, prefix_len: u8) -> Message {
+    address_request((RTM_DELADDR, 0), device, address, prefix_len)
+}
+
+fn address_request((kind, flags): (u16, u16), device: u32, address: IpAddr, prefix_len: u8) -> Message {
     let head = [[family(address), prefix_len, IFA_F_NODAD, 0], device.to_ne_bytes()].concat();
     let bytes = octets(address);
-    Message::new(RTM_NEWADDR, IF_MISSING, &head, &Attributes::new().bytes(IFA_LOCAL, &bytes).bytes(IFA_ADDRESS, &bytes))
+    Message::new(kind, flags, &head, &Attributes::new().bytes(IFA_LOCAL, &bytes).bytes(IFA_ADDRESS, &bytes))
 }
 
 /// Returns the requests that add the address and the routes of the ingress device if they are

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -41,10 +42,11 @@ struct Shared {
 
 impl Mesh {
     /// Creates a mesh that changes nothing until [`Self::set_complete`]. `network` provides the
-    /// bridges, and the forwarding between interfaces.
+    /// bridges, and the forwarding between interfaces. `key_file` will contain the private key of
+    /// this machine, and should be in memory only.
     #[must_use]
-    pub fn new(network: Arc<Network>) -> Self {
-        let state = Mutex::new(MeshState::new(network));
+    pub fn new(network: Arc<Network>, key_file: PathBuf) -> Self {
+        let state = Mutex::new(MeshState::new(network, key_file));
         Self(Arc::new(Shared { state, has_thread: Mutex::new(false) }))
     }
 
@@ -135,7 +137,10 @@ impl Mesh {
     /// Returns the reason why an overlay does not reach the peers after the last update.
     #[must_use]
     pub fn overlay_problem(&self, network_id: &str) -> Option<String> {
-        self.0.state.lock().overlays.by_id.get(network_id)?.device.problem().cloned()
+        let state = self.0.state.lock();
+        let overlay = state.overlays.by_id.get(network_id)?;
+        let is_encrypted = overlay.spec.as_ref().is_some_and(|spec| spec.is_encrypted);
+        state.tunnel.problem().filter(|_| is_encrypted).or(overlay.device.problem()).cloned()
     }
 
     /// Returns the largest MTU of an overlay whose packets fit into the network between the peers.
@@ -145,11 +150,13 @@ impl Mesh {
         if is_encrypted { underlay.encrypted_mtu() } else { underlay.clear_mtu() }
     }
 
-    /// Returns the public key that the peers need for encrypted overlays, or `None` if this machine
-    /// cannot encrypt.
+    /// Returns the public key that the peers need for encrypted overlays, or `None` if the private
+    /// key cannot be stored. The key changes with [`Self::remove_all`] and when its file is lost.
     #[must_use]
     pub fn public_key(&self) -> Option<[u8; 32]> {
-        None
+        let mut state = self.0.state.lock();
+        let key = state.tunnel.key.get().inspect_err(|error| tracing::warn!(%error, "the network key cannot be stored"));
+        key.ok().map(|key| boringtun::x25519::PublicKey::from(key).to_bytes())
     }
 
     /// Gives a container the virtual addresses of these overlays, instead of its earlier ones.

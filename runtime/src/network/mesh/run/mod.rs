@@ -6,10 +6,13 @@
 //! - `table` and `device` keep one nftables table or one VXLAN device in its desired state.
 //! - `overlays` manages the devices of overlays, and the virtual addresses in containers.
 //! - `ingress` manages the ingress device and its tables. `ports` reserves the published ports.
+//! - `tunnel` manages the encrypted tunnel, and `key` its key. `user_tunnel` replaces the kernel's
+//!   WireGuard if it is missing.
 //! - `probe` sends test packets to the peers.
 
 mod device;
 mod ingress;
+mod key;
 mod mesh;
 mod notices;
 mod overlays;
@@ -18,6 +21,8 @@ mod ports;
 mod probe;
 mod state;
 mod table;
+mod tunnel;
 mod underlay;
+mod user_tunnel;
 
 pub use mesh::Mesh;

@@ -1,10 +1,12 @@
 //! Holds all parts of the mesh, and updates them in the right order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::super::model::{DEFAULT_PORT, INGRESS_VNI, LocalPeer, MeshNames, Peer, ingress_address};
+use super::super::device::Transport;
+use super::super::model::{DEFAULT_PORT, INGRESS_VNI, LocalPeer, MeshNames, Overlay, Peer, TunnelPeer, ingress_address, tunnel_address};
 use super::super::tables::content::TableContent;
 use super::super::tables::guard;
 use super::super::tables::layout::TableFamily;
@@ -15,6 +17,7 @@ use super::notices::{NoticeQueue, Notices};
 use super::overlays::{Overlays, PeerRoute};
 use super::pass::Pass;
 use super::table::{KernelTable, WantedTable};
+use super::tunnel::{Tunnel, TunnelSpec};
 use super::underlay::Underlay;
 use crate::network::Network;
 use crate::network::net::Socket;
@@ -36,6 +39,7 @@ pub(super) struct MeshState {
     pub(super) names: MeshNames,
     pub(super) overlays: Overlays,
     pub(super) ingress: Ingress,
+    pub(super) tunnel: Tunnel,
     pub(super) guard: (KernelTable, TableContent),
     pub(super) is_complete: bool,
     /// Whether the desired state may have changed since the last pass.
@@ -54,10 +58,11 @@ pub(super) struct MeshState {
 }
 
 impl MeshState {
-    pub(super) fn new(network: Arc<Network>) -> Self {
+    pub(super) fn new(network: Arc<Network>, key_file: PathBuf) -> Self {
         let names = MeshNames::new(network.config());
         Self {
             overlays: Overlays::default(),
+            tunnel: Tunnel::new(names.tunnel_device(), key_file),
             ingress: Ingress::new(&names, network),
             guard: (KernelTable::new(TableFamily::Inet, names.table("vxlan")), TableContent::default()),
             names,
@@ -105,9 +110,11 @@ impl MeshState {
     pub(super) fn remove_all(&mut self) -> Result<(), MeshError> {
         self.overlays.clear();
         self.ingress.clear(&self.names);
+        self.changed_peers.extend(self.peers.keys());
         (self.peers, self.addresses, self.guard.1) = Default::default();
         self.set_local(ALONE);
-        let result = self.update(false);
+        let removed = self.tunnel.key.remove();
+        let result = self.update(false).and(removed.map_err(|source| MeshError::Key { source }));
         (self.is_complete, self.sockets) = (false, None);
         self.repairs.clear();
         result
@@ -171,15 +178,39 @@ impl MeshState {
             (true, true) => Ok(Some(underlay.transport())),
             (true, false) => Err("the protection against forged VXLAN packets"),
         };
-        let (peers, local) = (&self.peers, self.local);
+        let encrypted = self.update_tunnel(&underlay, transport, access, pass);
+        let (peers, local, tunnel) = (&self.peers, self.local, &self.tunnel);
         let clear = PeerRoute { transport, locate: &|peer| locate(peers, local, peer) };
         self.ingress.update(&underlay, &clear, access, pass);
-        let encrypted = PeerRoute { transport: Err("encryption"), locate: &|_| None };
+        let inside = |peer| tunnel.has_peer(peer).then(|| tunnel_address(peer).into());
+        let encrypted = PeerRoute { transport: encrypted, locate: &inside };
         self.overlays.update_devices(&[clear, encrypted], access, pass);
         self.overlays.update_clients(pass);
         if !is_connected {
             self.update_guard(None, pass);
         }
+    }
+
+    /// Returns the transport of encrypted overlays. `clear` is the transport of the others.
+    fn update_tunnel(
+        &mut self,
+        underlay: &Underlay,
+        clear: Result<Option<Transport>, &'static str>,
+        access: &mut LinkAccess<'_>,
+        pass: &mut Pass<'_>,
+    ) -> Result<Option<Transport>, &'static str> {
+        let is_needed = self.overlays.specs().any(|overlay| overlay.is_encrypted);
+        let spec = clear.ok().flatten().filter(|_| is_needed).map(|outer| TunnelSpec {
+            number: self.local.number,
+            listen: SocketAddr::new(outer.source, self.local.tunnel_port()),
+            mtu: underlay.tunnel_mtu(),
+        });
+        self.tunnel.update(spec, access, pass);
+        let inside = |outer| {
+            let tunnel = Some(self.tunnel.index().ok_or("encryption")?);
+            Ok(Transport { source: tunnel_address(self.local.number).into(), tunnel, ..outer })
+        };
+        clear?.map(inside).transpose()
     }
 
     fn update_underlay(&mut self, access: &mut LinkAccess<'_>, pass: &mut Pass<'_>) -> Underlay {
@@ -196,6 +227,11 @@ impl MeshState {
         let changed = std::mem::take(&mut self.changed_peers);
         if changed.is_empty() {
             return;
+        }
+        for number in &changed {
+            let key = self.peers.get(number).and_then(|peer| peer.public_key);
+            let endpoint = locate(&self.peers, self.local, *number).map(|ip| (ip, self.local.tunnel_port()).into());
+            self.tunnel.set_peer(*number, key.zip(endpoint).map(|(key, endpoint)| TunnelPeer { key, endpoint }));
         }
         let overlays = self.overlays.by_id.values_mut().map(|overlay| &mut overlay.device);
         for device in overlays.chain([&mut self.ingress.device]) {
@@ -216,7 +252,7 @@ impl MeshState {
 
     /// Describes all parts as the last thorough pass has found them.
     pub(super) fn report(&self) -> MeshReport {
-        let parts = self.guard.0.report().into_iter().chain(self.ingress.report()).chain(self.overlays.report());
+        let parts = self.guard.0.report().into_iter().chain(self.tunnel.report()).chain(self.ingress.report()).chain(self.overlays.report());
         let repairs = self.repairs.iter().cloned().collect();
         MeshReport { is_complete: self.is_complete, parts: parts.collect(), repairs, paths: Vec::new() }
     }
@@ -225,17 +261,27 @@ impl MeshState {
     /// share a port or an overlay with this machine are sure to answer. The list starts after the
     /// number of this machine, so that different machines test different peers first.
     pub(super) fn paths(&self) -> Vec<(PeerPath, SocketAddr)> {
-        let entries = self.overlays.by_id.values().flat_map(|overlay| overlay.device.entries.iter());
-        let shared: BTreeSet<u16> = entries.filter_map(|(_, remote)| remote.peer).collect();
-        let has_ports = !self.ingress.ports.is_empty();
-        let (local, wanted_size) = (self.local, self.underlay().clear_mtu());
-        let peers = self.peers.range(local.number..).chain(self.peers.range(..local.number));
-        let peers = peers.filter(|(number, _)| **number != local.number && (has_ports || shared.contains(number)));
-        let path = |(&peer, &Peer { address, .. }): (&u16, &Peer)| {
-            let path = PeerPath { peer, address, port: local.port, is_encrypted: false, wanted_size, passed_size: 0 };
-            (path, SocketAddr::from((ingress_address(peer), 0)))
+        let sharing = |is_encrypted: bool| -> BTreeSet<u16> {
+            let is_chosen = |spec: &Overlay| spec.is_encrypted || !is_encrypted;
+            let overlays = self.overlays.by_id.values().filter(|overlay| overlay.spec.as_ref().is_some_and(is_chosen));
+            overlays.flat_map(|overlay| overlay.device.entries.iter().filter_map(|(_, remote)| remote.peer)).collect()
         };
-        peers.map(path).collect()
+        let (any, encrypted, has_ports) = (sharing(false), sharing(true), !self.ingress.ports.is_empty());
+        let (local, underlay, mut paths) = (self.local, self.underlay(), Vec::new());
+        let peers = self.peers.range(local.number..).chain(self.peers.range(..local.number));
+        for (&peer, &Peer { address, .. }) in peers.filter(|(_, peer)| peer.address != local.address) {
+            let wanted_size = underlay.clear_mtu();
+            let path = PeerPath { peer, address, port: local.port, is_encrypted: false, wanted_size, passed_size: 0 };
+            if has_ports || any.contains(&peer) {
+                paths.push((path.clone(), SocketAddr::from((ingress_address(peer), 0))));
+            }
+            if let Some(tunnel) = self.tunnel.index().filter(|_| encrypted.contains(&peer)) {
+                let (port, wanted_size) = (local.tunnel_port(), underlay.tunnel_mtu());
+                let target = SocketAddrV6::new(tunnel_address(peer), 0, 0, tunnel);
+                paths.push((PeerPath { port, is_encrypted: true, wanted_size, ..path }, target.into()));
+            }
+        }
+        paths
     }
 }
 

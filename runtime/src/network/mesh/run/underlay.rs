@@ -12,6 +12,9 @@ use crate::network::{bridge, link};
 /// The MTU of Ethernet. It is used if no interface leads to other machines.
 const USUAL_MTU: u32 = 1500;
 
+/// The smallest MTU with which an interface can use IPv6. *Source:* RFC 8200.
+const IPV6_MTU_MIN: u32 = 1280;
+
 /// Name of the loopback interface, whose MTU says nothing about the way to other machines.
 const LOOPBACK: &str = "lo";
 
@@ -58,13 +61,13 @@ impl Underlay {
     }
 
     /// Returns the MTU of the encrypted tunnel. WireGuard adds 32 bytes, a UDP header and an IP
-    /// header.
-    pub(super) const fn tunnel_mtu(&self) -> u32 {
-        self.mtu.saturating_sub(if self.local.address.is_ipv4() { 60 } else { 80 })
+    /// header. If the result is too small for IPv6, the encrypted packets are fragmented.
+    pub(super) fn tunnel_mtu(&self) -> u32 {
+        self.mtu.saturating_sub(if self.local.address.is_ipv4() { 60 } else { 80 }).max(IPV6_MTU_MIN)
     }
 
     /// Returns the MTU of devices with encryption, which use IPv6 inside the tunnel.
-    pub(super) const fn encrypted_mtu(&self) -> u32 {
+    pub(super) fn encrypted_mtu(&self) -> u32 {
         self.tunnel_mtu().saturating_sub(vxlan_overhead(IpAddr::V6(Ipv6Addr::UNSPECIFIED)))
     }
 

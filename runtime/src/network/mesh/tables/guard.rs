@@ -6,7 +6,7 @@
 //! - The source port must be below 1024. This stops ordinary users of a peer.
 //! - A container can use such a port, and gets the address of its machine through masquerading. So
 //!   each peer drops the VXLAN packets that its containers send to other peers.
-//! - Packets of an encrypted overlay must come out of the tunnel.
+//! - Packets of an encrypted overlay must come out of the tunnel. The tunnel leads to no other port.
 //!
 //! The table checks only the identifiers of our devices, so other programs can use the same port.
 //! It also keeps our packets out of connection tracking. Each inner connection has its own source
@@ -25,6 +25,8 @@ use crate::network::bridge::GROUP;
 /// The 24 bits of the network identifier, and the reserved byte after them.
 const VNI: Field = Field::Header(2, 12, 4);
 
+const ICMPV6: u8 = 58;
+
 /// Returns the layout. `is_own_address` is false if a router translates the address of this
 /// machine. `tunnel` is the name of the encrypted tunnel.
 pub(crate) fn layout(local: LocalPeer, is_own_address: bool, tunnel: &str) -> TableLayout {
@@ -42,7 +44,12 @@ pub(crate) fn layout(local: LocalPeer, is_own_address: bool, tunnel: &str) -> Ta
     }
     clear.extend([rule().version(version).load(&[source(version)]).within(peers).accept(), rule().discard()]);
     let encrypted = vec![from_user(), rule().interface(INPUT_NAME, tunnel).accept(), rule().discard()];
-    let input = vec![ours(Set::ClearVnis).goto("clear"), ours(Set::EncryptedVnis).goto("encrypted")];
+    let input = vec![
+        ours(Set::ClearVnis).goto("clear"),
+        ours(Set::EncryptedVnis).goto("encrypted"),
+        rule().interface(INPUT_NAME, tunnel).equal(PROTOCOL, &[ICMPV6]).accept(),
+        rule().interface(INPUT_NAME, tunnel).discard(),
+    ];
     let from_container = vxlan().equal(INPUT_GROUP, &GROUP.to_ne_bytes()).version(version);
     let to_peer = from_container.load(&[destination(version)]).within(peers).load(&[source(version)]).outside(peers);
     TableLayout {

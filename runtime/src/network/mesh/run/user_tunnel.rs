@@ -1,0 +1,212 @@
+//! Runs WireGuard in this process, for kernels that do not have it.
+//!
+//! One thread moves the packets between a TUN device and a UDP socket. The crate `boringtun`
+//! implements the protocol, and replaces the session keys every two minutes. While this process
+//! does not run, the device drops all packets.
+#![expect(clippy::disallowed_methods, reason = "driver: its thread ends when the tunnel is dropped")]
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use boringtun::noise::{Tunn, TunnResult};
+use boringtun::x25519::StaticSecret;
+use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_buffer_size_force};
+
+use super::super::model::{TunnelPeer, tunnel_address, tunnel_peer};
+use super::super::sys;
+
+/// Time between two runs of the protocol's timers.
+const TICK: Duration = Duration::from_millis(250);
+
+/// Time after which an unanswered handshake is repeated. The protocol waits five seconds, but a
+/// new peer often learns our key only a moment after the first packet.
+const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
+
+/// Maximum size of a packet in bytes.
+const PACKET_MAX: usize = 1 << 16;
+
+/// Room for the header, the tag and the padding that encryption adds.
+const OVERHEAD_MAX: usize = 256;
+
+/// Maximum number of packets in one direction before the other direction gets its turn.
+const BURST: usize = 64;
+
+/// Size of each buffer of the UDP socket. A full buffer drops packets.
+const SOCKET_BYTES: usize = 4 << 20;
+
+/// A running tunnel. It ends when this value is dropped.
+pub(super) struct UserTunnel {
+    shared: Arc<Shared>,
+    thread: Option<JoinHandle<()>>,
+}
+
+struct Shared {
+    tun: OwnedFd,
+    udp: UdpSocket,
+    peers: Mutex<PeerTable>,
+    is_stopped: AtomicBool,
+}
+
+struct PeerTable {
+    key: StaticSecret,
+    by_number: BTreeMap<u16, TunnelPeer>,
+    by_address: BTreeMap<IpAddr, u16>,
+    /// A session is created with the first packet, so idle peers cost no time.
+    sessions: BTreeMap<u16, PeerSession>,
+}
+
+struct PeerSession {
+    protocol: Tunn,
+    endpoint: SocketAddr,
+    /// The time of the last handshake that this code has asked for.
+    greeted: Option<Instant>,
+}
+
+impl std::fmt::Debug for UserTunnel {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("UserTunnel").finish_non_exhaustive()
+    }
+}
+
+impl UserTunnel {
+    /// Opens the device `name` and the port, and starts the thread.
+    pub(super) fn start(name: &str, key: &StaticSecret, listen: SocketAddr) -> io::Result<Self> {
+        let udp = UdpSocket::bind(listen)?;
+        udp.set_nonblocking(true)?;
+        set_socket_recv_buffer_size_force(&udp, SOCKET_BYTES)?;
+        set_socket_send_buffer_size_force(&udp, SOCKET_BYTES)?;
+        let (by_number, by_address, sessions) = Default::default();
+        let peers = Mutex::new(PeerTable { key: key.clone(), by_number, by_address, sessions });
+        let shared = Arc::new(Shared { tun: sys::open_tun(name)?, udp, peers, is_stopped: AtomicBool::new(false) });
+        let own = Arc::clone(&shared);
+        let thread = std::thread::Builder::new().name("skep:tunnel".into()).spawn(move || own.run())?;
+        Ok(Self { shared, thread: Some(thread) })
+    }
+
+    /// Sets or removes a peer. The session with a changed peer ends.
+    pub(super) fn set_peer(&self, number: u16, peer: Option<&TunnelPeer>) {
+        let mut table = self.shared.peers.lock();
+        if table.by_number.get(&number) == peer {
+            return;
+        }
+        table.sessions.remove(&number);
+        let old = table.by_number.remove(&number).map(|old| old.endpoint.ip());
+        if let Some(old) = old.filter(|old| table.by_address.get(old) == Some(&number)) {
+            // A machine that has joined again has two numbers until the old one is removed.
+            let other = table.by_number.iter().find(|(_, peer)| peer.endpoint.ip() == old).map(|(other, _)| *other);
+            table.by_address.remove(&old);
+            table.by_address.extend(other.map(|other| (old, other)));
+        }
+        if let Some(peer) = peer {
+            table.by_number.insert(number, *peer);
+            table.by_address.insert(peer.endpoint.ip(), number);
+        }
+    }
+}
+
+impl Drop for UserTunnel {
+    fn drop(&mut self) {
+        self.shared.is_stopped.store(true, Ordering::Relaxed);
+        // The next tunnel needs the device and the port, so wait until the thread has ended.
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}
+
+impl PeerTable {
+    fn session(&mut self, number: u16) -> Option<&mut PeerSession> {
+        let peer = self.by_number.get(&number)?;
+        Some(self.sessions.entry(number).or_insert_with(|| PeerSession {
+            protocol: Tunn::new(self.key.clone(), peer.key.into(), None, None, number.into(), None),
+            endpoint: peer.endpoint,
+            greeted: None,
+        }))
+    }
+}
+
+impl Shared {
+    /// Moves packets until the tunnel is dropped or its device is deleted.
+    fn run(&self) {
+        let (mut input, mut output) = (vec![0; PACKET_MAX], vec![0; PACKET_MAX + OVERHEAD_MAX]);
+        let timeout = Timespec::try_from(TICK).unwrap_or_default();
+        let mut ticked = Instant::now();
+        while !self.is_stopped.load(Ordering::Relaxed) {
+            let mut fds = [PollFd::new(&self.tun, PollFlags::IN), PollFd::new(&self.udp, PollFlags::IN)];
+            // After an interruption, the reads below find nothing.
+            let _ = poll(&mut fds, Some(&timeout));
+            if fds[0].revents().contains(PollFlags::ERR) {
+                // The device is deleted or switched off, and `poll` would return immediately again.
+                std::thread::sleep(TICK);
+            }
+            let mut peers = self.peers.lock();
+            if ticked.elapsed() >= TICK {
+                ticked = Instant::now();
+                for session in peers.sessions.values_mut() {
+                    self.send(session.protocol.update_timers(&mut output), session.endpoint);
+                }
+            }
+            for _ in 0..BURST {
+                let Ok(count) = rustix::io::read(&self.tun, &mut input[..]) else { break };
+                self.encrypt(&mut peers, &input[..count], &mut output);
+            }
+            for _ in 0..BURST {
+                let Ok((count, sender)) = self.udp.recv_from(&mut input) else { break };
+                self.decrypt(&mut peers, (&input[..count], sender.ip().to_canonical()), &mut output);
+            }
+        }
+    }
+
+    /// Sends the datagram that the protocol has produced. Returns whether there was one.
+    fn send(&self, result: TunnResult<'_>, endpoint: SocketAddr) -> bool {
+        let TunnResult::WriteToNetwork(datagram) = result else { return false };
+        // A datagram that cannot be sent is lost, as on any network.
+        let _ = self.udp.send_to(datagram, endpoint);
+        true
+    }
+
+    fn encrypt(&self, peers: &mut PeerTable, packet: &[u8], output: &mut [u8]) {
+        let Some(session) = Tunn::dst_address(packet).and_then(tunnel_peer).and_then(|number| peers.session(number)) else { return };
+        if self.send(session.protocol.encapsulate(packet, output), session.endpoint) {
+            session.greeted.get_or_insert_with(Instant::now);
+        } else {
+            self.greet(session, output);
+        }
+    }
+
+    /// Starts a handshake if there is no session, but not more often than [`HANDSHAKE_RETRY`].
+    fn greet(&self, session: &mut PeerSession, output: &mut [u8]) {
+        let is_due = session.greeted.is_none_or(|time| time.elapsed() >= HANDSHAKE_RETRY);
+        if is_due && session.protocol.time_since_last_handshake().is_none() {
+            session.greeted = Some(Instant::now());
+            self.send(session.protocol.format_handshake_initiation(output, true), session.endpoint);
+        }
+    }
+
+    fn decrypt(&self, peers: &mut PeerTable, (datagram, sender): (&[u8], IpAddr), output: &mut [u8]) {
+        let Some(number) = peers.by_address.get(&sender).copied() else { return };
+        let Some(session) = peers.session(number) else { return };
+        match session.protocol.decapsulate(Some(sender), datagram, output) {
+            // A peer may use only its own address.
+            TunnResult::WriteToTunnelV6(packet, source) if source == tunnel_address(number) => {
+                let _ = rustix::io::write(&self.tun, packet);
+            }
+            answer @ TunnResult::WriteToNetwork(_) => {
+                self.send(answer, session.endpoint);
+                // Send the packets that have waited for the handshake.
+                while session.protocol.time_since_last_handshake().is_some()
+                    && self.send(session.protocol.decapsulate(None, &[], output), session.endpoint)
+                {}
+            }
+            // The peer can still use a session of an earlier process.
+            TunnResult::Err(_) => self.greet(session, output),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Opens TUN devices. *Source:* `linux/if_tun.h`.
+#![expect(unsafe_code, reason = "TUN devices are configured with ioctl")]
+
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use rustix::fs::{Mode, OFlags};
+
+/// The kernel's `struct ifreq`, with the flags as the only member of its union.
+#[repr(C, align(8))]
+struct InterfaceRequest {
+    name: [u8; 16],
+    flags: u16,
+    rest: [u8; 22],
+}
+
+/// The device exchanges IP packets without a further header.
+const IFF_TUN_AND_NO_PI: u16 = 0x1 | 0x1000;
+
+/// Opens the TUN device with this name in the thread's network namespace, and creates it if it is
+/// missing. The device stays when the descriptor is closed, and then drops all packets.
+pub(super) fn open_tun(name: &str) -> io::Result<OwnedFd> {
+    let fd = rustix::fs::open("/dev/net/tun", OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK, Mode::empty())?;
+    let mut request = InterfaceRequest { name: [0; 16], flags: IFF_TUN_AND_NO_PI, rest: [0; 22] };
+    request.name.iter_mut().take(15).zip(name.bytes()).for_each(|(place, byte)| *place = byte);
+    // SAFETY: The request has the size of `struct ifreq`, and the kernel uses it only during the call.
+    if unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: The argument of this request is a number, and not a pointer.
+    if unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETPERSIST, 1_usize) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(fd)
+}
