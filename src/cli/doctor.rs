@@ -59,7 +59,8 @@ fn path_fault(path: &pb::NetworkPath) -> Option<String> {
 
 fn page(report: &pb::NetworkReport, now: Moment) -> String {
     if !report.is_complete {
-        return "This node has no networks from a swarm: it is not part of one, or has not reached a manager yet.\n".into();
+        return "This node has no networks from a swarm: it is not part of one, or has not reached a manager yet.\n"
+            .into();
     }
     if report.parts.is_empty() {
         return "This node has no task on an overlay network, and the swarm publishes no port.\n".into();
@@ -145,7 +146,8 @@ mod tests {
     #[test]
     fn repaired_part_is_shown_but_is_no_fault() {
         let page = page(&report(&[1450]), Moment(6_000));
-        let lines: Vec<String> = page.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        let lines: Vec<String> =
+            page.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         assert_eq!(lines[1], "device skep0-in 4 3 repaired");
         assert_eq!(lines[4], "10.0.0.2 4789/udp 1450/1450 ok");
         assert_eq!(lines[7], "5 seconds ago device skep0-in lost");

@@ -11,7 +11,7 @@ use super::super::model::vxlan_overhead;
 use super::super::tables::listing::Tally;
 use super::super::{MeshError, MeshPart};
 use super::notices::Notices;
-use super::pass::{PartStatus, Pass};
+use super::pass::{Depth, PartStatus, Pass};
 use crate::network::link::{self, Link};
 use crate::network::net::{Socket, is_missing};
 
@@ -112,7 +112,7 @@ impl Device {
     ) -> io::Result<()> {
         let before = self.installed.take().filter(|before| before.spec == spec).map(|before| before.index);
         let has_bridge_notice = matches!(&spec.role, DeviceRole::Port { bridge } if access.notices.has_link(bridge));
-        let is_suspect = pass.is_thorough || has_bridge_notice || access.notices.has_link(&self.name);
+        let is_suspect = pass.depth >= Depth::Devices || has_bridge_notice || access.notices.has_link(&self.name);
         let (index, damage) = match before {
             Some(index) if !is_suspect => (index, None),
             _ => self.install_link(&spec, access.socket)?,
@@ -124,7 +124,8 @@ impl Device {
             if was_installed && damage.is_none() {
                 entries.send(access.socket, changed)?;
             }
-            if !was_installed || damage.is_some() || pass.is_thorough || entries.is_suspect(access.notices) {
+            if !was_installed || damage.is_some() || pass.depth >= Depth::Devices || entries.is_suspect(access.notices)
+            {
                 let tally = entries.repair(access.socket)?;
                 let found = tally.found + usize::from(damage.is_none());
                 self.status.tally = Tally { wanted: tally.wanted + 1, found, ..tally };

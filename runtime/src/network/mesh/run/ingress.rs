@@ -17,7 +17,7 @@ use super::super::tables::listing::Tally;
 use super::super::{MeshError, MeshPart, routing};
 use super::device::{Device, LinkAccess};
 use super::overlays::PeerRoute;
-use super::pass::{PartStatus, Pass};
+use super::pass::{Depth, PartStatus, Pass};
 use super::ports::IngressPorts;
 use super::table::{KernelTable, WantedTable};
 use super::underlay::Underlay;
@@ -164,7 +164,7 @@ impl Ingress {
     fn update_routes(&mut self, local: u16, access: &mut LinkAccess<'_>, pass: &mut Pass<'_>) {
         let (index, name) = (self.device.index().unwrap_or(0), self.device.name().to_owned());
         let is_known = self.routed == Some(index);
-        let is_suspect = pass.is_thorough || access.notices.has_routing || access.notices.has_link(&name);
+        let is_suspect = pass.depth >= Depth::Devices || access.notices.has_routing || access.notices.has_link(&name);
         if is_known && (index == 0 || !is_suspect) {
             return;
         }

@@ -47,6 +47,7 @@ impl KeyFile {
 
     pub(super) fn remove(&mut self) -> io::Result<()> {
         self.key = None;
-        fs::remove_file(&self.path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+        fs::remove_file(&self.path)
+            .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
     }
 }

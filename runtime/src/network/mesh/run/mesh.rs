@@ -12,6 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::super::model::{Balancer, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
 use super::super::tables::layout::TableFamily;
 use super::super::{MeshError, MeshReport, entry};
+use super::pass::Depth;
 use super::probe;
 use super::state::MeshState;
 use super::table::KernelTable;
@@ -115,7 +116,7 @@ impl Mesh {
             return Ok(());
         }
         let started = self.start_thread().map_err(|source| MeshError::Thread { source });
-        state.update(false).and(started)
+        state.update(Depth::Nothing).and(started)
     }
 
     fn start_thread(&self) -> io::Result<()> {
@@ -155,7 +156,8 @@ impl Mesh {
     #[must_use]
     pub fn public_key(&self) -> Option<[u8; 32]> {
         let mut state = self.0.state.lock();
-        let key = state.tunnel.key.get().inspect_err(|error| tracing::warn!(%error, "the network key cannot be stored"));
+        let key =
+            state.tunnel.key.get().inspect_err(|error| tracing::warn!(%error, "the network key cannot be stored"));
         key.ok().map(|key| boringtun::x25519::PublicKey::from(key).to_bytes())
     }
 
@@ -176,7 +178,7 @@ impl Mesh {
         attached.map_err(|source| MeshError::Netlink { source })?;
         if state.is_complete {
             // Errors of other parts do not concern this container.
-            let _ = state.update(false);
+            let _ = state.update(Depth::Nothing);
         }
         let problem = state.overlays.client_problem(id).cloned();
         problem.map_or(Ok(()), |problem| Err(MeshError::Attach { problem }))
@@ -200,7 +202,7 @@ impl Mesh {
             return Ok(MeshReport::default());
         }
         // The first pass creates new parts, so that the second one does not report them as missing.
-        let _ = (state.update(false), state.update(true));
+        let _ = (state.update(Depth::Nothing), state.update(Depth::Everything));
         let (report, paths) = (state.report(), state.paths());
         drop(state);
         let (mut clear, mut encrypted): (Vec<_>, Vec<_>) =

@@ -13,7 +13,7 @@ use super::super::tables::content::{ContentChanges, TableContent};
 use super::super::tables::{balancer, guard};
 use super::super::{MeshError, MeshPart};
 use super::device::{self, Device, LinkAccess, Locate};
-use super::pass::Pass;
+use super::pass::{Depth, Pass};
 use super::table::{KernelTable, WantedTable};
 use crate::container::ContainerId;
 use crate::network::link;
@@ -173,7 +173,11 @@ impl Overlays {
         let changed = self.take_changes();
         for (id, client) in &mut self.clients {
             let own: Vec<_> = client.network_ids.iter().filter_map(|network| changed.get(network)).collect();
-            if own.is_empty() && !pass.is_thorough && client.table.is_installed() && !client.table.is_suspect() {
+            if own.is_empty()
+                && pass.depth < Depth::Everything
+                && client.table.is_installed()
+                && !client.table.is_suspect()
+            {
                 continue;
             }
             let overlays = client.network_ids.iter().filter_map(|network| self.by_id.get(network));

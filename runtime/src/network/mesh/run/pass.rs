@@ -27,11 +27,19 @@ impl PartStatus {
     }
 }
 
+/// The parts that a pass compares with the kernel, even without a sign of a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Depth {
+    Nothing,
+    /// Devices, entries and routes. Tables need no such check, because the kernel counts their changes.
+    Devices,
+    Everything,
+}
+
 /// One update of all parts. A failed part does not stop the others.
 #[derive(Debug)]
 pub(super) struct Pass<'a> {
-    /// Whether all parts are compared with the kernel, even without a sign of a change.
-    pub(super) is_thorough: bool,
+    pub(super) depth: Depth,
     /// Whether a part must be tried again later.
     pub(super) needs_retry: bool,
     pub(super) first_error: Option<MeshError>,

@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::super::device::Transport;
-use super::super::model::{DEFAULT_PORT, INGRESS_VNI, LocalPeer, MeshNames, Overlay, Peer, TunnelPeer, ingress_address, tunnel_address};
+use super::super::model::{
+    DEFAULT_PORT, INGRESS_VNI, LocalPeer, MeshNames, Overlay, Peer, TunnelPeer, ingress_address, tunnel_address,
+};
 use super::super::tables::content::TableContent;
 use super::super::tables::guard;
 use super::super::tables::layout::TableFamily;
@@ -15,7 +17,7 @@ use super::device::LinkAccess;
 use super::ingress::Ingress;
 use super::notices::{NoticeQueue, Notices};
 use super::overlays::{Overlays, PeerRoute};
-use super::pass::Pass;
+use super::pass::{Depth, Pass};
 use super::table::{KernelTable, WantedTable};
 use super::tunnel::{Tunnel, TunnelSpec};
 use super::underlay::Underlay;
@@ -29,9 +31,9 @@ const ALONE: LocalPeer = LocalPeer { number: 0, address: IpAddr::V4(Ipv4Addr::LO
 /// Number of checks after which a failed part is tried again.
 const RETRY_CHECKS: u64 = 4;
 
-/// Number of checks after which all parts are compared with the kernel. The kernel sends no
+/// Number of checks after which all devices are compared with the kernel. The kernel sends no
 /// notification for some changes, for example of settings.
-const THOROUGH_CHECKS: u64 = 240;
+const DEVICE_CHECKS: u64 = 240;
 
 /// The desired state, and the knowledge about the kernel.
 #[derive(Debug)]
@@ -114,7 +116,7 @@ impl MeshState {
         (self.peers, self.addresses, self.guard.1) = Default::default();
         self.set_local(ALONE);
         let removed = self.tunnel.key.remove();
-        let result = self.update(false).and(removed.map_err(|source| MeshError::Key { source }));
+        let result = self.update(Depth::Nothing).and(removed.map_err(|source| MeshError::Key { source }));
         (self.is_complete, self.sockets) = (false, None);
         self.repairs.clear();
         result
@@ -130,11 +132,11 @@ impl MeshState {
     pub(super) fn check(&mut self) {
         self.checks += 1;
         let notices = self.sockets.as_ref().map(|(_, queue)| queue.take()).unwrap_or_default();
-        let is_thorough = self.checks.is_multiple_of(THOROUGH_CHECKS);
+        let depth = if self.checks.is_multiple_of(DEVICE_CHECKS) { Depth::Devices } else { Depth::Nothing };
         let is_retry = self.needs_retry && self.checks.is_multiple_of(RETRY_CHECKS);
-        if self.is_changed || is_thorough || is_retry || !notices.is_empty() || self.is_suspect() {
+        if self.is_changed || depth > Depth::Nothing || is_retry || !notices.is_empty() || self.is_suspect() {
             // Each part logs its own problem.
-            let _ = self.run_pass(&notices, is_thorough);
+            let _ = self.run_pass(&notices, depth);
         }
         self.overlays.delete_stale_flows();
     }
@@ -144,18 +146,18 @@ impl MeshState {
     }
 
     /// Updates all parts, and returns the first error.
-    pub(super) fn update(&mut self, is_thorough: bool) -> Result<(), MeshError> {
+    pub(super) fn update(&mut self, depth: Depth) -> Result<(), MeshError> {
         let notices = self.sockets.as_ref().map(|(_, queue)| queue.take()).unwrap_or_default();
-        self.run_pass(&notices, is_thorough)
+        self.run_pass(&notices, depth)
     }
 
-    fn run_pass(&mut self, notices: &Notices, is_thorough: bool) -> Result<(), MeshError> {
+    fn run_pass(&mut self, notices: &Notices, depth: Depth) -> Result<(), MeshError> {
         (self.is_changed, self.needs_retry) = (false, true);
         let open = || Ok((Socket::open(Family::Route)?, NoticeQueue::open()?));
         let (mut socket, queue) =
             self.sockets.take().map_or_else(open, Ok).map_err(|source| MeshError::Netlink { source })?;
         let mut repairs = std::mem::take(&mut self.repairs);
-        let mut pass = Pass { is_thorough, needs_retry: false, first_error: None, repairs: &mut repairs };
+        let mut pass = Pass { depth, needs_retry: false, first_error: None, repairs: &mut repairs };
         self.update_parts(&mut LinkAccess { socket: &mut socket, notices }, &mut pass);
         let Pass { needs_retry, first_error, .. } = pass;
         (self.sockets, self.repairs, self.needs_retry) = (Some((socket, queue)), repairs, needs_retry);
@@ -214,7 +216,7 @@ impl MeshState {
     }
 
     fn update_underlay(&mut self, access: &mut LinkAccess<'_>, pass: &mut Pass<'_>) -> Underlay {
-        let is_suspect = pass.is_thorough || access.notices.has_routing;
+        let is_suspect = pass.depth >= Depth::Devices || access.notices.has_routing;
         if self.underlay.as_ref().is_none_or(|known| is_suspect || access.notices.has_link(&known.interface)) {
             let read = Underlay::read(access.socket, self.local).map(|underlay| self.underlay = Some(underlay));
             pass.fail_if(read.map_err(|source| MeshError::Netlink { source }));
@@ -250,9 +252,16 @@ impl MeshState {
         table.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
     }
 
-    /// Describes all parts as the last thorough pass has found them.
+    /// Describes all parts as the last comparison has found them.
     pub(super) fn report(&self) -> MeshReport {
-        let parts = self.guard.0.report().into_iter().chain(self.tunnel.report()).chain(self.ingress.report()).chain(self.overlays.report());
+        let parts = self
+            .guard
+            .0
+            .report()
+            .into_iter()
+            .chain(self.tunnel.report())
+            .chain(self.ingress.report())
+            .chain(self.overlays.report());
         let repairs = self.repairs.iter().cloned().collect();
         MeshReport { is_complete: self.is_complete, parts: parts.collect(), repairs, paths: Vec::new() }
     }

@@ -8,7 +8,7 @@ use super::super::tables::content::{ContentChanges, TableContent};
 use super::super::tables::layout::{TableFamily, TableLayout};
 use super::super::tables::listing::{self, TableListing, Tally};
 use super::super::{MeshError, MeshPart};
-use super::pass::{PartStatus, Pass};
+use super::pass::{Depth, PartStatus, Pass};
 use crate::network::net::{Socket, is_missing};
 use crate::network::netlink::Message;
 use crate::network::nftables::snapshot;
@@ -114,7 +114,12 @@ impl KernelTable {
     fn install(&mut self, wanted: &WantedTable<'_>, known: &Known, pass: &mut Pass<'_>) -> io::Result<()> {
         if let Known::Installed(old) = known {
             let damage = match self.send(self.id.update(old, &wanted.layout, wanted.changes)) {
-                Ok(()) if !pass.is_thorough && (self.can_own || self.read_generation()? == self.generation) => None,
+                Ok(())
+                    if pass.depth < Depth::Everything
+                        && (self.can_own || self.read_generation()? == self.generation) =>
+                {
+                    None
+                }
                 Ok(()) => self.compare(wanted)?.damage("rules and elements"),
                 Err(error) => Some(format!("the kernel refused a change: {error}")),
             };
@@ -199,20 +204,20 @@ mod tests {
         }
         let (mut content, mut repairs) = (TableContent::default(), VecDeque::new());
         balancer::set(&mut content, [10, 0, 0, 2].into(), Some(&[[10, 0, 0, 3].into()]));
-        let mut update = |table: &mut KernelTable, is_thorough| {
-            let mut pass = Pass { is_thorough, needs_retry: false, first_error: None, repairs: &mut repairs };
+        let mut update = |table: &mut KernelTable, depth| {
+            let mut pass = Pass { depth, needs_retry: false, first_error: None, repairs: &mut repairs };
             let contents = &[&content];
             table.update(Some(WantedTable { layout: balancer::layout(contents), contents, changes: &[] }), &mut pass);
             assert!(pass.first_error.is_none(), "{pass:?}");
         };
         let mut table = KernelTable { can_own, ..KernelTable::new(TableFamily::Inet, "test".into()) };
-        update(&mut table, false);
-        update(&mut table, false);
+        update(&mut table, Depth::Nothing);
+        update(&mut table, Depth::Nothing);
         assert!(!table.is_suspect());
         let is_deleted = KernelTable::new(TableFamily::Inet, "test".into()).remove().is_ok();
         assert_eq!((is_deleted, table.is_suspect()), (!table.can_own, !table.can_own));
-        update(&mut table, false);
-        update(&mut table, true);
+        update(&mut table, Depth::Nothing);
+        update(&mut table, Depth::Everything);
         assert_eq!(table.status.tally, Tally { wanted: 3, found: 3, foreign: 0 });
         Some((is_deleted, repairs.len()))
     }

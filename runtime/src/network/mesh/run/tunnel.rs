@@ -13,7 +13,7 @@ use super::super::wireguard::{self, WIREGUARD, WireguardDevice};
 use super::super::{MeshError, MeshPart, device, routing};
 use super::device::{LinkAccess, delete};
 use super::key::KeyFile;
-use super::pass::{PartStatus, Pass};
+use super::pass::{Depth, PartStatus, Pass};
 use super::user_tunnel::UserTunnel;
 use crate::network::link::{self, Link};
 use crate::network::net::Socket;
@@ -129,7 +129,8 @@ impl Tunnel {
 
     /// After an error, `running` is `None`, so that the next pass sets up everything.
     fn install(&mut self, spec: TunnelSpec, access: &mut LinkAccess<'_>, pass: &mut Pass<'_>) -> io::Result<()> {
-        let is_suspect = pass.is_thorough || access.notices.has_routing || access.notices.has_link(&self.name);
+        let is_suspect =
+            pass.depth >= Depth::Devices || access.notices.has_routing || access.notices.has_link(&self.name);
         let mut running = self.running.take().filter(|running| running.spec == spec);
         let mut damage = None;
         if let Some(Running { index, .. }) = running.as_ref().filter(|_| is_suspect) {
@@ -140,7 +141,7 @@ impl Tunnel {
         }
         let is_new = running.is_none();
         let mut running = running.map_or_else(|| self.start(spec, access.socket), Ok)?;
-        self.send_peers(&mut running, is_new || pass.is_thorough)?;
+        self.send_peers(&mut running, is_new || pass.depth >= Depth::Devices)?;
         self.status.tally = Tally { wanted: 1, found: usize::from(damage.is_none()), foreign: 0 };
         damage.into_iter().for_each(|damage| pass.repaired(&self.part(), damage.to_owned()));
         self.running = Some(running);

@@ -172,7 +172,10 @@ impl Shared {
     }
 
     fn encrypt(&self, peers: &mut PeerTable, packet: &[u8], output: &mut [u8]) {
-        let Some(session) = Tunn::dst_address(packet).and_then(tunnel_peer).and_then(|number| peers.session(number)) else { return };
+        let Some(session) = Tunn::dst_address(packet).and_then(tunnel_peer).and_then(|number| peers.session(number))
+        else {
+            return;
+        };
         if self.send(session.protocol.encapsulate(packet, output), session.endpoint) {
             session.greeted.get_or_insert_with(Instant::now);
         } else {

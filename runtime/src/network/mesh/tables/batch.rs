@@ -14,7 +14,7 @@ use crate::network::nftables::wire::{
     NFTA_CHAIN_NAME, NFTA_CHAIN_TYPE, NFTA_HOOK_HOOKNUM, NFTA_HOOK_PRIORITY, NFTA_LIST_ELEM, NFTA_RULE_CHAIN,
     NFTA_RULE_EXPRESSIONS, NFTA_RULE_USERDATA, NFTA_SET_DATA_LEN, NFTA_SET_DATA_TYPE, NFTA_SET_ELEM_DATA,
     NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_SET_ELEM_LIST_SET, NFTA_SET_FLAGS, NFTA_SET_ID,
-    NFTA_SET_KEY_LEN, NFTA_SET_KEY_TYPE, NFTA_SET_NAME, NFTA_TABLE_NAME, message, value, verdict,
+    NFTA_SET_KEY_LEN, NFTA_SET_KEY_TYPE, NFTA_SET_NAME, NFTA_SET_USERDATA, NFTA_TABLE_NAME, message, value, verdict,
 };
 
 const NFT_MSG_DELSET: u16 = 11;
@@ -104,10 +104,15 @@ impl TableId {
 
     fn add_set(&self, set: Set) -> Message {
         let ((key_type, key_length), values) = set.types();
+        // Each note for the program `nft` has a type, a length and a value.
+        let host_order = (0..).zip(set.host_order()).filter(|(_, is_host)| *is_host);
+        let notes: Vec<u8> =
+            host_order.flat_map(|(kind, _)| [kind, 4].into_iter().chain(1_u32.to_ne_bytes())).collect();
         self.request(NFT_MSG_NEWSET, NLM_F_CREATE, |list| {
             // The kernel requires an id, but our rules refer to sets by name.
             let list = list.text(NFTA_SET_NAME, &set.name()).be32(NFTA_SET_ID, 1);
             let list = list.be32(NFTA_SET_KEY_TYPE, key_type).be32(NFTA_SET_KEY_LEN, key_length);
+            let list = if notes.is_empty() { list } else { list.bytes(NFTA_SET_USERDATA, &notes) };
             values.into_iter().fold(list, |list, (kind, length)| {
                 list.be32(NFTA_SET_FLAGS, NFT_SET_MAP).be32(NFTA_SET_DATA_TYPE, kind).be32(NFTA_SET_DATA_LEN, length)
             })

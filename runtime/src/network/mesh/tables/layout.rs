@@ -119,6 +119,12 @@ impl Set {
         }
     }
 
+    /// Returns whether the keys and the values are numbers in the machine's byte order. The program
+    /// `nft` must know this to print them.
+    pub(super) const fn host_order(self) -> [bool; 2] {
+        [matches!(self, Self::Marks | Self::Hardware), matches!(self, Self::Zones | Self::Marks)]
+    }
+
     /// Returns the type of the keys, and for a map the type of the values.
     pub(super) fn types(self) -> (DataType, Option<DataType>) {
         match self {
