@@ -17,7 +17,7 @@ use super::image::{
 use super::info::{self, InfoFlags};
 use super::inspect::{self, InspectArguments};
 use super::login::{self, LoginFlags, LogoutFlags};
-use super::network::{self, NetworkCommand};
+use super::network::{self, DoctorFlags, NetworkCommand};
 use super::node::{self, NodeCommand};
 use super::object::{self, ObjectCommand};
 use super::service::{self, ServiceCommand};
@@ -62,6 +62,9 @@ enum Command {
     Logout(LogoutFlags),
     /// Show the versions of the client and the daemon
     Version(VersionFlags),
+    /// Manage networks
+    #[command(subcommand)]
+    Network(NetworkGroup),
     /// Manage stacks: groups of services from Compose files
     #[command(subcommand)]
     Stack(StackCommand),
@@ -69,6 +72,15 @@ enum Command {
     Docker(DockerCommand),
     #[command(flatten)]
     Client(ClientCommand),
+}
+
+/// The subcommands of `network`. Only `doctor` needs the gRPC API.
+#[derive(Debug, Subcommand)]
+enum NetworkGroup {
+    #[command(flatten)]
+    Docker(NetworkCommand),
+    /// Check the connections of this node to the other nodes
+    Doctor(DoctorFlags),
 }
 
 /// Commands that use only the Docker API of the daemon.
@@ -81,9 +93,6 @@ enum DockerCommand {
     /// Manage containers
     #[command(subcommand)]
     Container(ContainerCommand),
-    /// Manage networks
-    #[command(subcommand)]
-    Network(NetworkCommand),
     /// Manage volumes
     #[command(subcommand)]
     Volume(VolumeCommand),
@@ -161,6 +170,8 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Complete(flags) => block_on(completion::complete(&flags)),
         Command::Logout(flags) => login::logout(&flags),
         Command::Version(flags) => block_on(version::run(&host, &flags)),
+        Command::Network(NetworkGroup::Docker(command)) => block_on(network::run(&docker_client(&host)?, command)),
+        Command::Network(NetworkGroup::Doctor(flags)) => block_on(network::doctor(&host, &flags)),
         Command::Stack(command) => block_on(stack::run(&host, command)),
         Command::Docker(command) => block_on(call_docker(&docker_client(&host)?, command)),
         Command::Client(command) => block_on(call(&host, command)),
@@ -183,7 +194,6 @@ async fn call_docker(client: &DockerClient, command: DockerCommand) -> anyhow::R
         DockerCommand::Action(action) => container::act(client, action).await,
         DockerCommand::Ps(flags) => container::list(client, &flags).await,
         DockerCommand::Container(command) => container::run(client, command).await,
-        DockerCommand::Network(command) => network::run(client, command).await,
         DockerCommand::Volume(command) => volume::run(client, command).await,
         DockerCommand::Events(flags) => system::events(client, &flags).await,
         DockerCommand::History(flags) => image::history(client, &flags).await,

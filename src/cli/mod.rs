@@ -29,7 +29,6 @@ pub(crate) mod connect;
 pub(crate) mod container;
 pub(crate) mod convergence;
 pub(crate) mod docker;
-pub(crate) mod doctor;
 pub(crate) mod error;
 pub(crate) mod flags;
 pub(crate) mod format;

@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 use skep_proto::model::Moment;
 use skep_proto::pb;
 
-use super::connect::Daemon;
-use super::format::inspect::{InspectFormat, render};
-use super::format::table::align;
-use super::format::units::{ago, short_id};
-use super::output::{now, print};
+use crate::cli::connect::Daemon;
+use crate::cli::format::inspect::{InspectFormat, render};
+use crate::cli::format::table::align;
+use crate::cli::format::units::{ago, short_id};
+use crate::cli::output::{now, print};
 use crate::exit::Exit;
 
 /// Flags of `network doctor`.
@@ -27,9 +27,9 @@ pub(crate) struct DoctorFlags {
 ///
 /// # Errors
 /// If the daemon returns an error, or if the report contains a fault.
-pub(crate) async fn run(daemon: &Daemon, flags: &DoctorFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn doctor(host: &str, flags: &DoctorFlags) -> anyhow::Result<Exit> {
     let format = InspectFormat::parse(flags.format.as_deref())?;
-    let report = daemon.local().examine_network(pb::Empty {}).await?.into_inner();
+    let report = Daemon::connect(host).await?.local().examine_network(pb::Empty {}).await?.into_inner();
     print(&if format == InspectFormat::Array { page(&report, now()) } else { render(&[object(&report)], &format)? })?;
     let faults = faults(&report);
     if faults.is_empty() { Ok(Exit::Done) } else { Err(anyhow!(faults.join("\n"))) }
