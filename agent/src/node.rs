@@ -218,7 +218,8 @@ impl NodeMachine {
     pub fn receive(&mut self, now: Moment, message: FromManager) -> Vec<NodeEffect> {
         self.session.message_received(now);
         match message {
-            FromManager::HeartbeatAck(_) => Vec::new(),
+            // The driver measures tasks, because this changes no state.
+            FromManager::HeartbeatAck(_) | FromManager::UsageRequest(_) => Vec::new(),
             FromManager::Welcome(welcome) => {
                 let (heartbeat, before) = (Duration::from_millis(welcome.heartbeat_ms), self.session.epoch());
                 if !self.session.observe_epoch(ClusterEpoch(welcome.epoch)) {
@@ -317,6 +318,7 @@ impl NodeMachine {
             description: Some((&self.description).into()),
             address: self.address.clone(),
             epoch: self.session.epoch().0,
+            measures_usage: true,
             managers: self.session.managers().to_vec(),
             ..pb::Hello::default()
         }

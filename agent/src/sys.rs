@@ -9,6 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::Stream;
 use skep_proto::model::{Moment, NodeDescription, TaskId};
+use skep_proto::pb;
 
 use crate::order::{Exited, Fault, FaultKind, Recovered, Started, TaskOrder};
 
@@ -100,6 +101,10 @@ pub trait Executor: Send + Sync + 'static {
     /// If the containers cannot be listed. In this case the agent must not start, because it could
     /// run tasks twice.
     async fn recover(&self) -> Result<Vec<(TaskId, Recovered)>, ExecError>;
+
+    /// Measures a running task for the autoscaler. Returns `None` if the task does not run. The call
+    /// takes at most two seconds.
+    async fn measure(&self, probe: &pb::UsageProbe) -> Option<pb::TaskUsage>;
 
     /// Reads the output of a task.
     ///

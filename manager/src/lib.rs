@@ -10,6 +10,7 @@
 //! [`leader`] starts loops that run only on the leader. Each loop waits for a change, reads the
 //! state and proposes new transactions:
 //! - [`orchestrator`] creates and removes tasks.
+//! - [`autoscaler`] chooses the number of replicas from the load.
 //! - [`allocator`] assigns published ports.
 //! - [`scheduler`] assigns tasks to nodes.
 //! - [`dispatcher`] sends each agent its tasks and receives its reports.
@@ -36,6 +37,7 @@
 pub mod access;
 pub mod allocator;
 pub mod api;
+pub mod autoscaler;
 pub mod balance;
 pub mod ca;
 pub mod caller;

@@ -22,6 +22,7 @@ mod recovery;
 mod refusals;
 mod registry;
 mod returning_managers;
+mod rollbacks;
 mod services;
 mod stacks;
 mod survival;

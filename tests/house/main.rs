@@ -128,8 +128,19 @@ fn crates_do_not_use_forbidden_crates() {
 
 #[test]
 fn components_of_the_manager_do_not_use_each_other() {
-    let components =
-        ["access", "orchestrator", "scheduler", "allocator", "dispatcher", "ca", "api", "logs", "forward", "raft"];
+    let components = [
+        "access",
+        "orchestrator",
+        "scheduler",
+        "allocator",
+        "autoscaler",
+        "dispatcher",
+        "ca",
+        "api",
+        "logs",
+        "forward",
+        "raft",
+    ];
     let mut problems = Vec::new();
     for component in components {
         let folder = root().join("manager/src").join(component);

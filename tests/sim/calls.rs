@@ -83,7 +83,7 @@ impl Simulation {
                 }
             }
             request => {
-                let change = requests::change(&request, &store.read(), &group);
+                let change = requests::change(&request, &store.read(), &group, self.managers[manager].wall(&self.ctx));
                 self.propose_change(manager, number, change);
             }
         }

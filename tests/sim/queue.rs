@@ -26,6 +26,7 @@ pub(crate) enum ProposalOwner {
     Orchestrator,
     Scheduler,
     Allocator,
+    Autoscaler,
     /// The dispatcher's loop that commits reports and node states.
     BatchWriter,
     /// A change that the user has requested, with the number of the API call.
@@ -64,6 +65,7 @@ pub(crate) enum LeaderLoop {
     Orchestrator,
     Scheduler,
     Allocator,
+    Autoscaler,
     NodeMonitor,
     /// The dispatcher's loop that commits reports and node states.
     BatchWriter,

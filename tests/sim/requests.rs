@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_manager::api::single_writer::check_removal;
-use skep_manager::api::validate;
+use skep_manager::api::{rollout, validate};
 use skep_manager::group::Group;
 use skep_manager::store::{Change, State};
 use skep_proto::model::{
     Availability, Constraint, Meta, Mode, Moment, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeState,
     NodeStatus, Object, ObjectId, ObjectKind, ObjectSpec, PortConfig, Protocol, PublishMode, ServiceId, ServiceSpec,
-    UpdateConfig,
+    UpdateConfig, UpdateState,
 };
 
 use super::time::Micros;
@@ -22,6 +22,10 @@ pub(crate) enum ApiRequest {
     Create(ServiceId, Box<ServiceSpec>),
     Scale(ServiceId, u32),
     Edit(ServiceId, SpecEdit),
+    /// A request about the update of a service.
+    Steer(ServiceId, Steering),
+    /// Not a request of the user: a rollback or the autoscaler has given the service this spec.
+    SpecChanged(ServiceId, Box<ServiceSpec>),
     Remove(ServiceId),
     Availability(NodeId, Availability),
     Label(NodeId, String),
@@ -32,6 +36,15 @@ pub(crate) enum ApiRequest {
     LabelObject(ObjectId, String),
     RemoveObject(ObjectId),
     Read,
+}
+
+/// A request about the update of a service.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Steering {
+    Pause,
+    Resume,
+    Abort,
+    Rollback,
 }
 
 /// A change of a service spec. [`ApiRequest::Scale`] changes the number of replicas.
@@ -125,9 +138,12 @@ impl ApiRequest {
     /// Returns the id of the object that the request changes, or `None` for a read.
     pub(crate) fn target(&self) -> Option<StoredId> {
         match self {
-            Self::Create(id, _) | Self::Scale(id, _) | Self::Edit(id, _) | Self::Remove(id) => {
-                Some(StoredId::Service(*id))
-            }
+            Self::Create(id, _)
+            | Self::Scale(id, _)
+            | Self::Edit(id, _)
+            | Self::Steer(id, _)
+            | Self::SpecChanged(id, _)
+            | Self::Remove(id) => Some(StoredId::Service(*id)),
             Self::Availability(id, _)
             | Self::Label(id, _)
             | Self::Role(id, _)
@@ -156,6 +172,9 @@ impl ApiRequest {
                 }
             }
             Self::Edit(_, edit) => apply_edit(edit, &mut spec),
+            // The spec after a rollback depends on the history, so `SpecChanged` records it.
+            Self::Steer(..) => {}
+            Self::SpecChanged(_, new) => spec.clone_from(new),
             _ => return None,
         }
         validate::service(&spec).ok().map(|()| spec)
@@ -186,7 +205,7 @@ impl ApiRequest {
 ///
 /// # Errors
 /// Returns the answer to the user if there is nothing to propose.
-pub(crate) fn change(request: &ApiRequest, state: &State, group: &Group) -> Result<Change, ApiAnswer> {
+pub(crate) fn change(request: &ApiRequest, state: &State, group: &Group, now: Moment) -> Result<Change, ApiAnswer> {
     let refused = ApiAnswer::Refused;
     match request {
         ApiRequest::Create(id, spec) => {
@@ -198,6 +217,19 @@ pub(crate) fn change(request: &ApiRequest, state: &State, group: &Group) -> Resu
             let spec = Box::new(request.edit_service(&service.spec).ok_or(refused)?);
             Ok(Change::UpdateService { service: *id, if_version: service.meta.version, spec })
         }
+        ApiRequest::Steer(id, steering) => {
+            let service = state.service(*id).filter(|service| !service.removing).ok_or(refused)?;
+            let is_paused = service.update_status.as_ref().is_some_and(|it| it.state == UpdateState::Paused);
+            let change = match steering {
+                // A second pause writes nothing, so it has no version that a read could check.
+                Steering::Pause if is_paused => return Err(ApiAnswer::Failed),
+                Steering::Pause => rollout::pause(state, service, now),
+                Steering::Resume => rollout::resume(service, now),
+                Steering::Abort => rollout::abort(state, service, now),
+                Steering::Rollback => rollout::rollback(service, None),
+            };
+            change.map_err(|_| ApiAnswer::Failed)
+        }
         ApiRequest::Remove(id) => {
             let service = state.service(*id).filter(|service| !service.removing).ok_or(refused)?;
             Ok(Change::RemoveService { service: *id, if_version: service.meta.version })
@@ -208,7 +240,7 @@ pub(crate) fn change(request: &ApiRequest, state: &State, group: &Group) -> Resu
             check_demotion(node, &spec, group)?;
             Ok(Change::SetNodeSpec { node: *id, if_version: node.meta.version, spec })
         }
-        ApiRequest::Read => Err(ApiAnswer::Failed),
+        ApiRequest::Read | ApiRequest::SpecChanged(..) => Err(ApiAnswer::Failed),
         ApiRequest::AddNode(id) => Ok(Change::PutNode(Box::new(new_node(*id)))),
         ApiRequest::RemoveNode(id) => {
             let node = state.node(*id).ok_or(refused)?;

@@ -268,6 +268,7 @@ impl Simulation {
             self.checker.invariant_no_acknowledged_write_is_lost(&state, &self.user.history)
         });
         drop(state);
+        self.user.record_spec_changes(std::mem::take(&mut self.checker.rollouts.spec_changes), self.ctx.now);
         self.record_verdict(verdict);
     }
 
@@ -397,6 +398,8 @@ impl Simulation {
             ("tasks started", starts),
             ("complete runs", self.checker.jobs.complete_runs),
             ("scheduled runs", self.checker.jobs.scheduled_runs),
+            ("rollbacks", self.checker.rollouts.rollbacks),
+            ("autoscaler steps", self.checker.rollouts.scale_steps),
             ("levels raised", u64::from(self.first_raise_at.is_some())),
             ("managers too old", self.too_old_managers),
         ])

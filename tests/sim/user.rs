@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use skep_manager::store::{Change, State};
 use skep_proto::model::{
-    Availability, FileContent, MinAvailable, Mode, NetworkAttachment, NetworkContent, NodeId, NodeRole, ObjectContent,
-    ObjectId, ObjectSpec, OnDisconnect, PublishMode, Resources, RestartCondition, RestartPolicy, ServiceId,
-    ServiceName, ServiceSpec, TaskSpec, UpdateConfig,
+    Autoscale, Availability, FailureAction, FailureRatio, FileContent, MetricTarget, MinAvailable, Mode,
+    NetworkAttachment, NetworkContent, NodeId, NodeRole, ObjectContent, ObjectId, ObjectSpec, OnDisconnect,
+    PublishMode, Resources, RestartCondition, RestartPolicy, Service, ServiceId, ServiceName, ServiceSpec, TaskSpec,
+    UpdateConfig, UpdateState,
 };
 
 use super::executor::{CRASHING, ENDING, MISSING, STEADY};
@@ -113,6 +114,16 @@ impl User {
         id.into_iter().for_each(|id| self.history.add_version(id, version));
     }
 
+    /// Records specs that rollbacks and the autoscaler have just stored. Later reads must return them.
+    pub(crate) fn record_spec_changes(&mut self, changes: Vec<(ServiceId, ServiceSpec)>, now: Micros) {
+        for (id, spec) in changes {
+            self.count += 1;
+            let (request, ended) =
+                (ApiRequest::SpecChanged(id, Box::new(spec)), Some((now, requests::ApiAnswer::Done)));
+            self.calls.insert(self.count, ApiCall { request, started_at: now, ended });
+        }
+    }
+
     /// Records the versions that a read has returned. Later reads must not return older ones.
     pub(crate) fn record_read(&mut self, state: &State) {
         requests::versions(state).for_each(|(id, version)| self.history.add_version(id, version));
@@ -123,10 +134,14 @@ fn random_request(rng: &mut SimRng, state: &State, number: u64) -> ApiRequest {
     let services: Vec<ServiceId> = state.services().filter(|service| !service.removing).map(|s| s.id).collect();
     let nodes: Vec<NodeId> = state.nodes().map(|node| node.id).collect();
     let (service, node) = (rng.pick(&services), rng.pick(&nodes));
+    let has_rollbacks = state.feature_level() >= skep_manager::feature::WORKLOADS;
+    if let Some(request) = random_steering(rng, state) {
+        return request;
+    }
     let draw = rng.below(100);
     let request = match (draw, service, node) {
         (0..15, Some(service), _) => Some(ApiRequest::Scale(service, u32::try_from(rng.below(9)).unwrap_or(1))),
-        (15..38, Some(service), _) => Some(ApiRequest::Edit(service, random_edit(rng))),
+        (15..38, Some(service), _) => Some(ApiRequest::Edit(service, random_edit(rng, has_rollbacks))),
         (38..45, Some(service), _) => Some(ApiRequest::Remove(service)),
         (45..61, _, Some(node)) => {
             use Availability::{Active, Drain, Pause};
@@ -142,7 +157,11 @@ fn random_request(rng: &mut SimRng, state: &State, number: u64) -> ApiRequest {
     };
     let create = |rng: &mut SimRng| {
         let id = ServiceId::new(rng.bits());
-        ApiRequest::Create(id, Box::new(with_networks(random_spec(rng, number), id, state)))
+        let mut spec = random_spec(rng, number);
+        if has_rollbacks {
+            add_reactions(rng, &mut spec);
+        }
+        ApiRequest::Create(id, Box::new(with_networks(spec, id, state)))
     };
     match request {
         Some(request) => request,
@@ -216,12 +235,13 @@ fn random_role(state: &State, node: NodeId) -> NodeRole {
     if is_manager(state, node) || managers >= MANAGERS_MAX { NodeRole::Worker } else { NodeRole::Manager }
 }
 
-fn random_edit(rng: &mut SimRng) -> SpecEdit {
+fn random_edit(rng: &mut SimRng, has_rollbacks: bool) -> SpecEdit {
     match rng.below(10) {
         0..3 => SpecEdit::Image(random_image(rng)),
         3 => SpecEdit::ForceUpdate,
         4 => SpecEdit::Env(rng.below(3)),
         5 => SpecEdit::Zone(rng.pick(&[None, Some("a"), Some("b")]).flatten()),
+        6 if has_rollbacks => SpecEdit::Rollout(random_reaction(rng, true)),
         6 => SpecEdit::Rollout(random_rollout(rng)),
         7 => SpecEdit::Memory(rng.below(4) << 30),
         8 => SpecEdit::HostPort(rng.pick(&[0, 8_080, 8_081]).unwrap_or(0)),
@@ -242,6 +262,54 @@ fn random_rollout(rng: &mut SimRng) -> UpdateConfig {
         start_first: rng.chance(400),
         ..UpdateConfig::default()
     }
+}
+
+/// Returns settings for an update or a rollback with a failure action and a short deadline.
+fn random_reaction(rng: &mut SimRng, may_roll_back: bool) -> UpdateConfig {
+    use FailureAction::{Continue, Pause, Rollback};
+    let actions: &[FailureAction] =
+        if may_roll_back { &[Pause, Continue, Rollback, Rollback] } else { &[Pause, Continue] };
+    UpdateConfig {
+        failure_action: rng.pick(actions).unwrap_or_default(),
+        max_failure_ratio: rng.pick(&[0.0, 0.0, 0.0, 0.4]).and_then(FailureRatio::new).unwrap_or_default(),
+        deadline: Duration::from_secs(rng.between(4, 12)),
+        ..random_rollout(rng)
+    }
+}
+
+/// Adds failure actions and rollback settings to a spec, and sometimes autoscaling.
+fn add_reactions(rng: &mut SimRng, spec: &mut ServiceSpec) {
+    (spec.update, spec.rollback) = (random_reaction(rng, true), random_reaction(rng, false));
+    spec.update.start_first &= !spec.task.is_single_writer();
+    spec.rollback.start_first &= !spec.task.is_single_writer();
+    spec.task.restart.max_delay = Duration::from_secs(rng.between(1, 8));
+    if matches!(spec.mode, Mode::Replicated { replicas: 1.. }) && rng.chance(300) {
+        let metric = Some(MetricTarget { port: 80, path: "/load".to_owned(), target_millis: 1_000 });
+        let quiet = Duration::from_secs(rng.below(7));
+        spec.autoscale = Some(Autoscale {
+            min_replicas: 1,
+            max_replicas: 8,
+            cpu_percent: None,
+            memory_percent: None,
+            metric,
+            quiet,
+        });
+    }
+}
+
+/// Sometimes pauses, resumes, aborts or rolls back the update of a service, mostly an unfinished one.
+fn random_steering(rng: &mut SimRng, state: &State) -> Option<ApiRequest> {
+    use requests::Steering::{Abort, Pause, Resume, Rollback};
+    let updated: Vec<&Service> =
+        state.services().filter(|it| it.spec_version > 1 && !it.removing).map(AsRef::as_ref).collect();
+    let service = rng.pick(&updated)?;
+    let (permille, choices) = match service.update_status.as_ref().filter(|it| it.replaces).map(|it| it.state) {
+        Some(UpdateState::Updating) => (200, [Pause, Pause, Abort]),
+        Some(UpdateState::Paused) => (400, [Resume, Resume, Abort]),
+        _ => (40, [Rollback; 3]),
+    };
+    let steering = rng.pick(&choices)?;
+    rng.chance(permille).then_some(ApiRequest::Steer(service.id, steering))
 }
 
 fn random_restart_policy(rng: &mut SimRng) -> RestartPolicy {

@@ -34,6 +34,7 @@ mod task_dir;
 pub mod template;
 pub mod tunnel;
 pub mod units;
+mod usage;
 
 pub use run::RuntimeExecutor;
 pub use supervisor::{TaskSettings, remove_task_files};

@@ -354,6 +354,10 @@ impl Executor for RuntimeExecutor {
         Ok(all)
     }
 
+    async fn measure(&self, probe: &skep_proto::pb::UsageProbe) -> Option<skep_proto::pb::TaskUsage> {
+        super::usage::measure(&self.runtime, probe).await
+    }
+
     async fn logs(&self, task: TaskId, options: LogOptions) -> Result<LogStream, ExecError> {
         if self.runtime.inspect(&container_id(task)).is_ok_and(|info| info.spec.log == LogTarget::None) {
             let source = "its service has the log driver none, so its output is not stored".into();

@@ -85,6 +85,9 @@ impl Driver {
                 if let FromManager::Welcome(welcome) = &message {
                     self.compare_clocks(welcome);
                 }
+                if let FromManager::UsageRequest(request) = &message {
+                    self.link.measure(request.clone(), Arc::clone(&self.executor));
+                }
                 self.machine.receive(now, message)
             }
             LinkEvent::Connected => self.machine.connected(now),

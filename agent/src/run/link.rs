@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, StreamExt};
 use skep_proto::model::{Moment, NodeId};
 use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as ToManager;
@@ -31,6 +31,9 @@ use crate::sys::Executor;
 /// reports. So a full queue means that the connection hangs. Further heartbeats are then dropped,
 /// and the agent soon closes the connection.
 const OUTBOUND_MAX: usize = 32;
+
+/// Maximum number of tasks that are measured at the same time. The other tasks wait.
+const MEASUREMENTS_MAX: usize = 32;
 
 /// An event of the stream.
 pub(crate) enum LinkEvent {
@@ -59,6 +62,8 @@ struct Stream {
     /// The shortest measured time that a message needs to reach the manager.
     delay: Option<Duration>,
     logs: Option<AbortOnDropHandle<()>>,
+    /// The last measurement for the autoscaler.
+    measurement: Option<AbortOnDropHandle<()>>,
 }
 
 enum State {
@@ -129,6 +134,29 @@ impl Link {
             });
             stream.logs = Some(AbortOnDropHandle::new(listener));
         }
+    }
+
+    /// Measures tasks in the background and sends the result. Ignores the request if the last
+    /// measurement has not ended. The result is dropped if the queue has no room for reports.
+    pub(crate) fn measure(&mut self, request: pb::UsageRequest, executor: Arc<dyn Executor>) {
+        let State::Open(stream) = &mut self.state else { return };
+        if stream.measurement.as_ref().is_some_and(|last| !last.is_finished()) {
+            return;
+        }
+        // A weak sender does not keep the stream open after the goodbye.
+        let Some(outbound) = stream.outbound.as_ref().map(mpsc::Sender::downgrade) else { return };
+        stream.measurement = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+            let measure = |probe| {
+                let executor = Arc::clone(&executor);
+                async move { executor.measure(&probe).await }
+            };
+            let measured = futures_util::stream::iter(request.tasks).map(measure).buffer_unordered(MEASUREMENTS_MAX);
+            let tasks = measured.filter_map(std::future::ready).collect().await;
+            if let Some(outbound) = outbound.upgrade().filter(|out| out.capacity() > OUTBOUND_MAX / 2) {
+                let _ =
+                    outbound.try_send(pb::AgentMessage { message: Some(ToManager::Usage(pb::UsageReport { tasks })) });
+            }
+        })));
     }
 
     /// Returns when the hello message was sent, by the wall clock, and how long ago that was.
@@ -226,7 +254,16 @@ async fn open(connector: Arc<dyn Connect>, address: String, mut hello: pb::Hello
     outbound.try_send(hello).expect("the channel is new and has room");
     let mut client = DispatcherClient::new(channel.clone()).max_decoding_message_size(MESSAGE_LEN_MAX);
     let inbound = client.session(ReceiverStream::new(messages)).await?.into_inner();
-    Ok(Stream { outbound: Some(outbound), inbound, channel, hello_sent, beat: None, delay: None, logs: None })
+    Ok(Stream {
+        outbound: Some(outbound),
+        inbound,
+        channel,
+        hello_sent,
+        beat: None,
+        delay: None,
+        logs: None,
+        measurement: None,
+    })
 }
 
 /// Maximum size of a message from a manager. Most messages are a hundred times smaller, but even a

@@ -185,6 +185,11 @@ impl Executor for SimExecutor {
         Ok(NodeDescription { hostname, platform, resources, ..NodeDescription::default() })
     }
 
+    /// Simulated tasks have no load.
+    async fn measure(&self, _: &skep_proto::pb::UsageProbe) -> Option<skep_proto::pb::TaskUsage> {
+        None
+    }
+
     async fn fetch_image(&self, order: &TaskOrder) -> Result<(), ExecError> {
         if order.template.spec.container.image == self.config.endless_image {
             std::future::pending::<()>().await;

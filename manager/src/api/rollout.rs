@@ -94,7 +94,9 @@ fn unfinished(state: &State, service: &Service, now: Moment, verb: &'static str)
     let is_outdated = |task: &Task| task.is_live() && !freshness.is_current(task, || node_of(task));
     match &service.update_status {
         Some(status) if status.replaces && status.state != UpdateState::Completed => Ok(status.clone()),
-        None if state.slots(service.id).flat_map(|(_, tasks)| tasks).any(is_outdated) => {
+        None if !service.spec.mode.is_job()
+            && state.slots(service.id).flat_map(|(_, tasks)| tasks).any(is_outdated) =>
+        {
             Ok(UpdateStatus::begun(true, 0, now))
         }
         _ => Err(RolloutError::NoUpdate { verb, name: service.spec.name.to_string() }),

@@ -51,6 +51,7 @@ pub fn price(message: &pb::AgentMessage) -> Duration {
         // Nearly all messages are heartbeats, so their size is not measured.
         FromAgent::Heartbeat(_) | FromAgent::Goodbye(_) => return MESSAGE_PRICE,
         FromAgent::Report(report) => (report.encoded_len(), TASK_PRICE * count(report.tasks.len())),
+        FromAgent::Usage(report) => (report.encoded_len(), TASK_PRICE * count(report.tasks.len())),
         FromAgent::Hello(hello) => (hello.encoded_len(), ENTRY_PRICE),
         FromAgent::Description(description) => (description.encoded_len(), ENTRY_PRICE),
         FromAgent::Credentials(credentials) => (credentials.encoded_len(), ENTRY_PRICE),

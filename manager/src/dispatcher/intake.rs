@@ -62,6 +62,8 @@ pub struct AgentHello {
     pub epoch: ClusterEpoch,
     /// HOST:PORT of the managers that the agent knows.
     pub managers: Vec<String>,
+    /// Whether the agent can measure its tasks for the autoscaler.
+    pub measures_usage: bool,
 }
 
 /// Reads a hello. Also returns the names of the texts that were too long.
@@ -86,7 +88,18 @@ pub fn read_hello(hello: pb::Hello) -> (AgentHello, ShortenedTexts) {
         credentials
     });
     let (clock_ms, epoch) = (hello.clock_ms, ClusterEpoch(hello.epoch));
-    (AgentHello { description, address, clock_ms, credentials, epoch, managers }, cut)
+    (
+        AgentHello {
+            measures_usage: hello.measures_usage,
+            description,
+            address,
+            clock_ms,
+            credentials,
+            epoch,
+            managers,
+        },
+        cut,
+    )
 }
 
 /// Reads the credentials of an agent. Returns `None` if the digest of a root certificate is too

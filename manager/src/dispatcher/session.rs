@@ -57,6 +57,8 @@ pub enum SessionEffect {
     PartRefused(String),
     /// Keep these statuses in memory.
     KeepStatuses(Vec<(TaskId, TaskStatus)>),
+    /// Keep these measurements for the autoscaler.
+    KeepUsage(pb::UsageReport),
     /// Record the new credentials of the node.
     CredentialsChanged(NodeCredentials),
     /// Check that this manager still leads. Then call [`Session::confirm_leadership`] with this
@@ -171,6 +173,7 @@ impl Session {
                 Ok(Some(beat.seq).filter(|seq| *seq > 0).map(SessionEffect::ConfirmLeadership).into_iter().collect())
             }
             FromAgent::Report(report) => Ok(self.handle_report(report, state)),
+            FromAgent::Usage(report) => Ok(vec![SessionEffect::KeepUsage(report)]),
             FromAgent::Goodbye(goodbye) => Ok(vec![SessionEffect::End { leaving: goodbye.leaving }]),
             FromAgent::Credentials(credentials) => Ok(vec![self.handle_credentials(credentials)]),
             FromAgent::Description(description) => {

@@ -18,13 +18,15 @@ use super::heartbeat::jittered_period;
 use super::node_monitor::SessionEnd;
 use super::session::{Session, SessionEffect, say};
 use super::settings::SessionSettings;
-use crate::store::{ChangedTasks, NodeCredentials, State};
+use crate::store::{ChangedTasks, NodeCredentials, State, UsageRound};
 
 /// An action that the caller must take after a message from the agent.
 #[derive(Debug, PartialEq)]
 pub enum SessionAction {
     /// Keep these task statuses in the leader's memory.
     KeepStatuses(Vec<(TaskId, TaskStatus)>),
+    /// Keep these measurements for the autoscaler.
+    KeepUsage(pb::UsageReport),
     /// Record the new credentials of the node.
     CredentialsChanged(NodeCredentials),
     /// Check that this manager still leads. Then call [`SessionQueue::confirm_leadership`] with
@@ -64,6 +66,8 @@ pub struct SessionQueue {
     report: Option<PendingWrite>,
     /// The settings that the agent knows.
     sent_settings: SessionSettings,
+    /// The last round of measurements for which the agent was asked. `None` if it cannot measure.
+    usage_round: Option<u64>,
 }
 
 impl SessionQueue {
@@ -80,6 +84,7 @@ impl SessionQueue {
             session,
             outgoing: VecDeque::from([welcome]),
             report: None,
+            usage_round: None,
             sent_settings: settings.clone(),
         }
     }
@@ -116,6 +121,20 @@ impl SessionQueue {
     /// the node.
     pub fn set_renewal(&mut self, renew: bool) {
         self.machine.set_renewal(renew);
+    }
+
+    /// Records that the agent can measure its tasks.
+    pub fn enable_usage(&mut self) {
+        self.usage_round = Some(0);
+    }
+
+    /// Asks the agent to measure its tasks, once in each round.
+    pub fn request_usage(&mut self, round: &UsageRound) {
+        let Some((number, request)) = round.request(self.node) else { return };
+        if self.usage_round.is_some_and(|sent| sent != number) {
+            self.usage_round = Some(number);
+            self.outgoing.push_back(say(ToAgent::UsageRequest(request.clone())));
+        }
     }
 
     /// Adds messages about everything that changed for the node.
@@ -185,6 +204,7 @@ impl SessionQueue {
                 return None;
             }
             SessionEffect::KeepStatuses(statuses) => SessionAction::KeepStatuses(statuses),
+            SessionEffect::KeepUsage(report) => SessionAction::KeepUsage(report),
             SessionEffect::Store { seq, reported } => {
                 let from = ReportId { node: self.node, session: self.session, seq };
                 self.report = Some(PendingWrite::Report { from, reported });

@@ -1,7 +1,8 @@
 //! Starts and stops the loops that only the leader runs.
 //!
-//! - **Owns** these loops: dispatcher, membership, allocator, scheduler, orchestrator, stacks and the
-//!   rotation of the root certificate. Only this module and [`crate::run`] import all components.
+//! - **Owns** these loops: dispatcher, membership, allocator, scheduler, orchestrator, stacks,
+//!   autoscaler and the rotation of the root certificate.
+//!   Only this module and [`crate::run`] import all components.
 //! - **Input and output.** This module watches whether this manager leads. While it leads, this
 //!   module runs the loops.
 //! - **Invariants.** A loop runs only while this manager leads. All loops of one term end before

@@ -93,6 +93,26 @@ fn stack_loop_finishes_its_work_despite_any_interruption() {
         });
 }
 
+#[test]
+fn autoscaler_finishes_its_work_despite_any_interruption() {
+    Trial::new("autoscaler", |bed| crate::autoscaler::run(bed.store(), bed.stop()))
+        .given(|world| {
+            world.create_cluster(5);
+            let (cpu_percent, quiet) = (Some(50), Duration::ZERO);
+            let autoscale = Some(skep_proto::model::Autoscale {
+                min_replicas: 2,
+                max_replicas: 3,
+                cpu_percent,
+                memory_percent: None,
+                metric: None,
+                quiet,
+            });
+            world.create(ServiceSpec { autoscale, ..replicated(1) });
+        })
+        .within(Duration::from_secs(20))
+        .run(|bed| bed.store.read().services().all(|service| service.spec.mode == Mode::Replicated { replicas: 2 }));
+}
+
 fn make_manager(world: &mut World, number: u32, wanted: NodeRole) {
     let manager = ManagerStatus { raft_id: number.into(), address: format!("m{number}:2377") };
     world.edit_node(number, |node| {

@@ -102,7 +102,9 @@ fn overdue_slots<'a>(view: &PlannerView<'_>, slots: &'a [SlotTasks<'a>]) -> Vec<
 /// Returns whether a new task of this slot has ended with a failure during the current update.
 pub(super) fn has_failed_task(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> bool {
     let status = view.service.update_status.as_ref().filter(|status| status.replaces);
-    let (Some(status), Some(newest)) = (status, tasks.newest()) else { return false };
-    let is_marked = newest.failures.in_update == status.started_at && !view.is_outdated(newest);
-    is_marked || (newest.status.state.is_terminal() && trial::fails_the_update(view, tasks, newest))
+    let Some(status) = status else { return false };
+    tasks.head().into_iter().chain(tasks.newest()).any(|task| {
+        let is_marked = task.failures.in_update == status.started_at && !view.is_outdated(task);
+        is_marked || (task.status.state.is_terminal() && trial::fails_the_update(view, tasks, task))
+    })
 }

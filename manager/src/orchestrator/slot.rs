@@ -356,8 +356,12 @@ pub(super) fn fill(view: &PlannerView<'_>, slot: Slot, tasks: Option<&SlotTasks<
     let stopping = tasks.and_then(|tasks| blockers(view, tasks).last());
     let desired = if stopping.is_some() { DesiredState::Ready } else { DesiredState::Running };
     let last_created_at = tasks.map(SlotTasks::last_created_at).unwrap_or_default();
-    let from =
-        SuccessorOptions { replaces: stopping.map(|task| task.id), last_created_at, ..SuccessorOptions::default() };
+    let from = SuccessorOptions {
+        replaces: stopping.map(|task| task.id),
+        spec_version: view.fill_version(),
+        last_created_at,
+        ..SuccessorOptions::default()
+    };
     draft.new_task(view.service, slot, desired, from)
 }
 

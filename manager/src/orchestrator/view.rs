@@ -137,6 +137,14 @@ impl<'a> PlannerView<'a> {
         if stays { task.spec_version } else { self.service.spec_version }
     }
 
+    /// Returns the spec version for a task in an empty slot. While a failure has paused the update,
+    /// this is the last version that worked, if tasks still use it.
+    pub(super) fn fill_version(&self) -> Option<u64> {
+        self.service.update_status.as_ref().filter(|status| self.is_paused() && status.failure.is_some())?;
+        let good = self.service.past_spec(self.service.last_good_version()?)?;
+        self.service.revisions.iter().rfind(|(_, revision)| revision.task == good.task).map(|(version, _)| *version)
+    }
+
     /// Returns the revision for the successor of this task.
     pub(super) fn next_revision(&self, task: &Task) -> &'a Revision {
         self.service.revisions.get(&self.next_version(task)).unwrap_or_else(|| self.service.current())

@@ -19,6 +19,8 @@ pub struct LeaderState {
     clocks: BTreeMap<NodeId, i64>,
     credentials: BTreeMap<NodeId, NodeCredentials>,
     renewals: BTreeSet<NodeId>,
+    /// The measurements for the autoscaler.
+    pub usage: super::usage::UsageRound,
 }
 
 impl LeaderState {

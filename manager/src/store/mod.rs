@@ -80,6 +80,7 @@ pub mod state;
 mod task_table;
 #[cfg(test)]
 mod tests;
+mod usage;
 
 pub use backup::{BackupError, BackupReader};
 pub use change::{Change, ObservedStatus, TaskPlacement, Transaction};
@@ -100,3 +101,4 @@ pub use run::{
     TransactionResult, Watch,
 };
 pub use state::State;
+pub use usage::{UsageAnswers, UsageRound};

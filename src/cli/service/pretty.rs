@@ -13,6 +13,7 @@ pub(super) fn pretty(service: &Value) -> String {
     let mut lines = vec![format!("\nID:\t\t{}", word(&service["ID"])), format!("Name:\t\t{}", word(&spec["Name"]))];
     labels(&mut lines, &spec["Labels"]);
     super::pretty_placement::mode(&mut lines, spec);
+    autoscale(&mut lines, &spec["Autoscale"]);
     update_status(&mut lines, &service["UpdateStatus"]);
     placement(&mut lines, &task["Placement"]);
     super::pretty_placement::rules(&mut lines, task);
@@ -43,6 +44,21 @@ pub(crate) fn labels(lines: &mut Vec<String>, labels: &Value) {
         lines.push("Labels:".to_owned());
         lines.extend(labels.iter().map(|(key, value)| format!(" {key}={}", word(value))));
     }
+}
+
+fn autoscale(lines: &mut Vec<String>, part: &Value) {
+    if part.is_null() {
+        return;
+    }
+    lines.push(format!("Autoscale:\t{} to {} replicas", word(&part["MinReplicas"]), word(&part["MaxReplicas"])));
+    for (field, label, unit) in
+        [("CPUPercent", "CPU:\t", "%"), ("MemoryPercent", "Memory:", "%"), ("Metric", "Metric:", "")]
+    {
+        if !part[field].is_null() {
+            lines.push(format!(" {label}\t{}{unit}", word(&part[field])));
+        }
+    }
+    lines.push(format!(" Quiet period:\t{}", span(&part["QuietPeriod"])));
 }
 
 fn update_status(lines: &mut Vec<String>, status: &Value) {

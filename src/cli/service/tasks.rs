@@ -94,7 +94,26 @@ struct TaskDisplay {
 /// If a service does not exist or a flag is invalid.
 pub(super) async fn run_for_services(daemon: &Daemon, flags: ServiceTasksFlags) -> anyhow::Result<Exit> {
     let of = |service| pb::ListTasksRequest { services: vec![service], ..Default::default() };
-    run(daemon, &flags.tasks, flags.services.into_iter().map(of).map(Ok).collect()).await
+    let exit = run(daemon, &flags.tasks, flags.services.iter().cloned().map(of).map(Ok).collect()).await?;
+    if flags.tasks.list.is_table() {
+        let services = daemon.control().list_services(pb::ListServicesRequest { refs: flags.services }).await?;
+        let notes = collect(services.into_inner()).await?.into_iter().filter_map(|entry| scale_note(&entry, now()));
+        notes.into_iter().try_for_each(|note| crate::cli::output::print_to_stderr(&note))?;
+    }
+    Ok(exit)
+}
+
+/// Describes the load of an autoscaled service and the last change of its replicas.
+fn scale_note(entry: &pb::ServiceEntry, now: Moment) -> Option<String> {
+    let service = entry.service.as_ref()?;
+    let settings = service.spec.as_ref()?.autoscale.as_ref()?;
+    let (name, min, max) = (super::name(service), settings.min_replicas, settings.max_replicas);
+    let load = if entry.load.is_empty() { "the load is not known yet" } else { &entry.load };
+    let last = service.last_scale.as_ref().map(|last| {
+        let when = crate::cli::format::units::ago(age(now, last.at)).to_lowercase();
+        format!("; scaled from {} to {} {when}: {}", last.from, last.to, last.reason)
+    });
+    Some(format!("{name} scales between {min} and {max} replicas: {load}{}", last.unwrap_or_default()))
 }
 
 /// Lists the tasks of all successful requests, then returns the errors of the failed requests.

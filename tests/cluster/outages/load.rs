@@ -25,7 +25,10 @@ fn program_that_crashes_repeatedly_does_not_fill_the_disk() {
     let machine = network.machine();
     machine.init();
     machine.import_busybox("box");
-    machine.skep(&["service", "create", "-d", "--name", "crash", "--restart-delay", "1ms", "box", "false"]).ok();
+    let without_backoff = ["--restart-delay", "1ms", "--restart-max-delay", "0"];
+    machine
+        .skep(&[&["service", "create", "-d", "--name", "crash"], &without_backoff[..], &["box", "false"]].concat())
+        .ok();
     let mut seen = BTreeSet::new();
     wait_for("the program to crash often", SOON, || {
         let tasks = machine.column(&["service", "ps", "--no-trunc", "crash"], "{{.ID}}");

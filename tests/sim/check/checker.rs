@@ -40,6 +40,7 @@ pub(crate) struct InvariantChecker {
     /// The slots of each service that an update has stopped.
     pub(super) updates: BTreeMap<ServiceId, updates::StoppedSlots>,
     pub(crate) jobs: super::jobs::JobChecker,
+    pub(crate) rollouts: super::rollouts::RolloutChecker,
     /// The highest feature level that was seen.
     pub(super) feature_level: FeatureLevel,
     /// Index of the log entry that has raised the feature level to the newest one.

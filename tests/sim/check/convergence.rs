@@ -65,6 +65,7 @@ fn invariant_services_match_their_specs(state: &State) -> Verdict {
             slots.iter().map(|(slot, tasks)| (*slot, slot_status(state, service, tasks))).collect();
         let stuck = is_paused(service)
             || statuses.iter().any(|(_, status)| matches!(status, SlotStatus::Waiting | SlotStatus::Finished));
+        invariant_update_ends(service, &statuses)?;
         let is_wrong =
             |status: &SlotStatus| *status == SlotStatus::Unfinished || (*status == SlotStatus::Outdated && !stuck);
         let is_paused_node = |slot: &Slot| matches!(slot, Slot::Node(node) if !accepts_tasks(state, *node));
@@ -100,6 +101,19 @@ fn invariant_services_match_their_specs(state: &State) -> Verdict {
             }
             Mode::ReplicatedJob { .. } | Mode::GlobalJob => {}
         }
+    }
+    Ok(())
+}
+
+/// An update with a deadline must complete or pause. Otherwise the user would wait forever. Only a
+/// slot that needs an operator may keep it open.
+fn invariant_update_ends(service: &Service, statuses: &[(Slot, SlotStatus)]) -> Verdict {
+    let is_open = service.update_status.as_ref().is_some_and(|it| it.replaces && it.state == UpdateState::Updating);
+    let has_short_deadline = service.rollout().deadline < skep_proto::model::rollout::DEADLINE_DEFAULT;
+    let needs_operator = service.spec.min_available != skep_proto::model::MinAvailable::default()
+        && statuses.iter().any(|(_, status)| *status == SlotStatus::Waiting);
+    if is_open && has_short_deadline && !needs_operator {
+        return violated("update_ends", format!("{}: {statuses:?}; {:?}", service.id, service.update_status));
     }
     Ok(())
 }

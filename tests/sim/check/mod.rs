@@ -1,7 +1,8 @@
 //! The invariants. Each one is a function `invariant_*` whose comment explains why it must hold.
 //!
 //! [`checker`] checks the stored state after each applied log entry, with the invariants in
-//! [`tasks`], [`updates`], [`nodes`], [`networks`] and [`levels`]. It also remembers earlier states, because some
+//! [`tasks`], [`updates`], [`rollouts`], [`nodes`], [`networks`] and [`levels`].
+//! It also remembers earlier states, because some
 //! invariants compare the old and the new state. [`containers`] compares the stored state with the
 //! running programs. [`consistency`] checks what the API has answered. [`convergence`] checks the
 //! final state, after all faults have ended and the cluster has had time to recover. [`jobs`] has the
@@ -15,6 +16,7 @@ mod jobs;
 mod levels;
 mod networks;
 mod nodes;
+mod rollouts;
 mod tasks;
 mod updates;
 

@@ -55,7 +55,7 @@ impl InvariantChecker {
         nodes: &mut BTreeSet<NodeId>,
         ended: &mut Vec<TaskId>,
     ) -> Verdict {
-        if state.service(service).is_some_and(|service| service.spec.update.start_first) {
+        if state.service(service).is_some_and(|service| service.rollout().start_first) {
             self.start_first_at.insert(service, self.now);
         }
         let before = self.service_tasks.remove(&service).unwrap_or_default();
@@ -85,6 +85,8 @@ impl InvariantChecker {
         }
         if let Some(service) = state.service(service) {
             self.invariant_update_respects_its_parallelism(state, service, &stopped)?;
+            stopped.retain(|task| self.updates.get(&service.id).is_some_and(|slots| slots.is_down(task.slot)));
+            self.rollouts.check(state, service, &stopped)?;
         } else {
             self.updates.remove(&service);
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_manager::store::State;
-use skep_proto::model::{NodeId, Revision, Service, ServiceId, Slot, Task, TaskState};
+use skep_proto::model::{Availability, FailureAction, NodeId, Revision, Service, ServiceId, Slot, Task, TaskState};
 
 use super::convergence::{has_room, is_current};
 use super::{InvariantChecker, Verdict, violated};
@@ -42,7 +42,8 @@ impl InvariantChecker {
     ///
     /// The update may stop the next task when a new task has run for the monitor time, even if that
     /// task ends later. So this is checked only when the update stops a task, and a slot counts
-    /// from the stop of its old task to the start of its new one. Two kinds of slots do not count:
+    /// from the stop of its old task to the start of its new one. These slots do not count:
+    /// - A new task has failed, and the user has asked the update to go on.
     /// - The old task could not have stayed on its node.
     /// - No node has room for the new task, because another slot has taken the room. That slot did
     ///   not run before, so the service has as many running tasks as without the update. If the
@@ -53,6 +54,11 @@ impl InvariantChecker {
         service: &Service,
         stopped: &[&Task],
     ) -> Verdict {
+        let config = service.rollout();
+        let tolerates = config.failure_action == FailureAction::Continue || config.max_failure_ratio.share() > 0.0;
+        if tolerates && service.update_status.as_ref().is_some_and(|status| status.failure.is_some()) {
+            self.updates.remove(&service.id);
+        }
         let stopped: Vec<&&Task> = stopped.iter().filter(|task| is_replaced(state, task)).collect();
         if stopped.is_empty() {
             self.updates.get_mut(&service.id).into_iter().for_each(|slots| slots.settle(state, service));
@@ -66,7 +72,7 @@ impl InvariantChecker {
             }
         }
         self.forget_lost_slots(state, service.id);
-        let most = usize::try_from(service.spec.update.parallelism).unwrap_or(usize::MAX);
+        let most = usize::try_from(service.rollout().parallelism).unwrap_or(usize::MAX);
         let down: Vec<Slot> =
             self.updates.get(&service.id).into_iter().flat_map(|slots| slots.down.keys().copied()).collect();
         if most == 0 || down.len() <= most {
@@ -84,12 +90,19 @@ impl InvariantChecker {
         slots.down.retain(|slot, (node, revision)| {
             let suits = state.node(*node).is_some_and(|node| revision.task.placement.allows(node));
             let is_wanted = state.slot(service, *slot).any(|task| task.desired.is_live());
-            suits && is_wanted && !unavailable.contains_key(node)
+            // The slot of a global service gets no task while its node is paused.
+            let is_paused = state.node(*node).is_some_and(|node| node.spec.availability == Availability::Pause);
+            suits && is_wanted && !(is_paused && *slot == Slot::Node(*node)) && !unavailable.contains_key(node)
         });
     }
 }
 
 impl StoppedSlots {
+    /// Returns whether the update has stopped this slot, and the slot has not run since.
+    pub(super) fn is_down(&self, slot: Slot) -> bool {
+        self.down.contains_key(&slot)
+    }
+
     /// Forgets each slot whose room was taken by one of the slots in `gained`.
     fn settle(&mut self, state: &State, service: &Service) {
         if self.gained.is_empty() {

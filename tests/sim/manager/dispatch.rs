@@ -385,6 +385,7 @@ fn handle_message(
     for action in actions {
         match action {
             SessionAction::KeepStatuses(statuses) => store.update_statuses(statuses),
+            SessionAction::KeepUsage(report) => store.record_usage(session.node, report),
             SessionAction::ReportWaits => session.handle.pause_silence(),
             SessionAction::PartRefused(_) | SessionAction::CredentialsChanged(_) => {}
             SessionAction::DescriptionChanged(description) => {

@@ -22,6 +22,7 @@ impl SimManager {
             LeaderLoop::Orchestrator => self.run_orchestrator(ctx),
             LeaderLoop::Scheduler => self.run_scheduler(ctx),
             LeaderLoop::Allocator => self.run_allocator(ctx),
+            LeaderLoop::Autoscaler => self.run_autoscaler(ctx),
             LeaderLoop::NodeMonitor => self.run_node_monitor(ctx),
             LeaderLoop::BatchWriter => self.propose_batch(ctx),
             LeaderLoop::Membership => self.run_membership(ctx),

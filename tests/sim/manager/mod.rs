@@ -5,6 +5,7 @@
 //! leader's loops, [`admission`] accepts the streams of the agents, and [`dispatch`] serves them.
 
 mod admission;
+mod autoscaler;
 mod dispatch;
 mod loops;
 mod membership;

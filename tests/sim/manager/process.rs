@@ -279,7 +279,9 @@ impl SimManager {
             ProposalOwner::Membership => self.handle_membership_result(ctx, &result),
             ProposalOwner::FeatureLevel => self.handle_level_result(ctx, &result),
             ProposalOwner::Admission(conn) => self.handle_admission(ctx, conn, &result),
-            ProposalOwner::UserChange(_)
+            // The next round of the autoscaler repeats a change that has failed.
+            ProposalOwner::Autoscaler
+            | ProposalOwner::UserChange(_)
             | ProposalOwner::UserRead(_)
             | ProposalOwner::Join
             | ProposalOwner::MembershipQuery(..) => {}

@@ -83,6 +83,7 @@ pub(crate) struct Term {
     pub(super) orchestrator: OrchestratorState,
     pub(super) scheduler: SchedulerState,
     pub(super) allocator: AllocatorState,
+    pub(super) autoscaler: skep_manager::autoscaler::Autoscaler,
     pub(super) dispatcher: DispatcherState,
     /// Whether a step of the membership loop is in progress.
     pub(super) has_open_step: bool,
@@ -127,6 +128,7 @@ impl Term {
                 waiting_heartbeats: Vec::new(),
                 open_heartbeats: Vec::new(),
             },
+            autoscaler: Default::default(),
             has_open_step: false,
             has_open_raise: false,
             due: BTreeMap::new(),
@@ -139,6 +141,7 @@ impl Term {
             LeaderLoop::Orchestrator,
             LeaderLoop::Scheduler,
             LeaderLoop::Allocator,
+            LeaderLoop::Autoscaler,
             LeaderLoop::NodeMonitor,
             LeaderLoop::Membership,
             LeaderLoop::FeatureLevel,

@@ -121,7 +121,7 @@ impl ControlService {
     }
 }
 
-fn entry(state: &State, _: &LeaderState, id: ServiceId) -> Option<pb::ServiceEntry> {
+fn entry(state: &State, leader_state: &LeaderState, id: ServiceId) -> Option<pb::ServiceEntry> {
     let service = state.service(id)?;
     if let Some(job) = JobCount::of(state, service) {
         let service = Some(pb::Service { job_status: Some((&job.status).into()), ..without_old_revisions(service) });
@@ -135,6 +135,7 @@ fn entry(state: &State, _: &LeaderState, id: ServiceId) -> Option<pb::ServiceEnt
     let count = count_tasks(state, service);
     Some(pb::ServiceEntry {
         service: Some(without_old_revisions(service)),
+        load: leader_state.usage.load(id).unwrap_or_default().to_owned(),
         running: count.running,
         desired: count.desired,
         ..Default::default()

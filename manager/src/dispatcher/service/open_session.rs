@@ -32,6 +32,7 @@ fn refresh(queue: &mut SessionQueue, dispatcher: &Dispatcher, node: NodeId, news
     let state = dispatcher.store.read();
     queue.set_renewal(dispatcher.store.leader_state().must_renew(node));
     queue.update(&state, news);
+    queue.request_usage(&dispatcher.store.leader_state().usage);
 }
 
 /// Waits until the session may read from the node again.
@@ -80,6 +81,9 @@ impl OpenSession {
         let (mut channels, watch) = (stream.channels.clone(), store.watch_node(stream.node));
         let mut queue =
             SessionQueue::new(stream.node, handle.session, &channels.settings.borrow_and_update(), &store.read());
+        if hello.measures_usage {
+            queue.enable_usage();
+        }
         if let Some(credentials) = hello.credentials {
             queue.set_credentials(credentials.clone());
             stream.dispatcher.store.set_credentials(stream.node, credentials);
@@ -234,6 +238,7 @@ impl OpenSession {
     async fn apply(&mut self, action: SessionAction) -> Result<(), SessionEnd> {
         match action {
             SessionAction::KeepStatuses(statuses) => self.dispatcher.store.update_statuses(statuses),
+            SessionAction::KeepUsage(report) => self.dispatcher.store.record_usage(self.node, report),
             SessionAction::ReportWaits => self.handle.pause_silence(),
             SessionAction::PartRefused(why) => {
                 tracing::warn!(node.id = %self.node, why, "part of a node's message was refused");

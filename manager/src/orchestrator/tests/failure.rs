@@ -222,3 +222,15 @@ fn resumed_update_tries_the_failed_slot_again() {
         }
     }
 }
+
+/// Swarm rule 9, weakness O2.
+#[test]
+fn slot_that_is_added_during_a_failed_update_gets_the_spec_that_works() {
+    let (mut world, service) = World::up_at_newest_level(2, reacting(2, FailureAction::Pause));
+    world.update(service, image("bad"));
+    world.run_for(service, 3, is_bad);
+    let if_version = world.service(service).meta.version;
+    world.apply(vec![crate::store::Change::ScaleService { service, if_version, replicas: 3, reason: String::new() }]);
+    world.settle(service);
+    assert_eq!((world.serving_image(service, "good"), world.update_status(service).state), (3, UpdateState::Paused));
+}

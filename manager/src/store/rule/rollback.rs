@@ -81,7 +81,10 @@ impl ApplyContext<'_> {
         }
         let running = service.update_status.as_ref().map_or(0, |status| status.running);
         let begun = UpdateStatus::begun(true, running, self.at);
-        service.update_status = Some(UpdateStatus { message, rollback: Some(rollback), ..begun });
+        // A job has no rolling update. It only runs again with the earlier spec.
+        if !service.spec.mode.is_job() {
+            service.update_status = Some(UpdateStatus { message, rollback: Some(rollback), ..begun });
+        }
         self.write_service(id, Some(service));
         Ok(())
     }

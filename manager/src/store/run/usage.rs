@@ -1,0 +1,31 @@
+//! Passes the questions of the autoscaler to the sessions, and the answers back.
+
+use std::collections::BTreeMap;
+
+use skep_proto::model::{NodeId, ServiceId};
+use skep_proto::pb;
+
+use super::super::usage::UsageAnswers;
+use super::Store;
+
+impl Store {
+    /// Begins a round of measurements, and wakes the sessions of the nodes that must measure tasks.
+    /// `loads` describes the result of the previous round for users.
+    pub fn request_usage(&self, requests: BTreeMap<NodeId, pb::UsageRequest>, loads: BTreeMap<ServiceId, String>) {
+        let nodes = requests.keys().copied().collect();
+        self.inner.leader_state.write().usage.begin(requests, loads);
+        self.inner.nodes.wake_with_tasks(&nodes, &BTreeMap::new());
+    }
+
+    /// Stores the measurements of a node.
+    pub fn record_usage(&self, node: NodeId, report: pb::UsageReport) {
+        let state = self.read();
+        self.inner.leader_state.write().usage.record(&state, node, report);
+    }
+
+    /// Returns the measurements that have arrived since the last call.
+    #[must_use]
+    pub fn take_usage(&self) -> UsageAnswers {
+        std::mem::take(&mut self.inner.leader_state.write().usage.answers)
+    }
+}

@@ -1,0 +1,115 @@
+//! Checks rollbacks, paused updates and the autoscaler.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use skep_manager::store::State;
+use skep_proto::model::{FailureAction, Mode, Service, ServiceId, ServiceSpec, Task, UpdateState};
+
+use super::convergence::is_current;
+use super::{Verdict, violated};
+
+/// The earlier states of all services.
+#[derive(Debug, Default)]
+pub(crate) struct RolloutChecker {
+    last_seen: BTreeMap<ServiceId, Arc<Service>>,
+    /// Each spec version that was seen, and whether a rollback has produced it.
+    specs: BTreeMap<(ServiceId, u64), (ServiceSpec, bool)>,
+    /// The specs that rollbacks and the autoscaler have stored since the last entry was checked.
+    pub(crate) spec_changes: Vec<(ServiceId, ServiceSpec)>,
+    pub(crate) rollbacks: u64,
+    pub(crate) scale_steps: u64,
+}
+
+impl RolloutChecker {
+    /// Checks a service that has changed. `replaced` are the running tasks that the update has just
+    /// stopped.
+    pub(super) fn check(&mut self, state: &State, service: &Arc<Service>, replaced: &[&Task]) -> Verdict {
+        let before = self.last_seen.insert(service.id, Arc::clone(service));
+        let is_new_version = before.as_ref().is_none_or(|before| before.spec_version != service.spec_version);
+        let is_rollback = is_new_version && service.history.restores.is_some();
+        let is_scaled = before.as_ref().is_some_and(|before| !is_new_version && before.spec != service.spec);
+        if is_rollback || is_scaled {
+            self.spec_changes.push((service.id, service.spec.clone()));
+        }
+        self.rollbacks += u64::from(is_rollback);
+        self.scale_steps += u64::from(is_scaled);
+        if is_new_version {
+            self.specs.insert((service.id, service.spec_version), (service.spec.clone(), is_rollback));
+            self.invariant_rollback_restores_an_earlier_spec(service)?;
+            self.invariant_only_a_failed_update_that_asks_for_it_is_rolled_back(service)?;
+        }
+        let Some(before) = before.filter(|_| !is_new_version) else { return Ok(()) };
+        invariant_autoscaler_changes_only_the_replicas_within_their_bounds(&before, service)?;
+        invariant_paused_update_replaces_no_task(state, &before, service, replaced)
+    }
+
+    /// A user who rolls back must get exactly the spec that the service had. Only the autoscaler's
+    /// number of replicas stays.
+    fn invariant_rollback_restores_an_earlier_spec(&self, service: &Service) -> Verdict {
+        let Some((old, _)) = service.history.restores.and_then(|to| self.specs.get(&(service.id, to))) else {
+            return Ok(());
+        };
+        let mode = if old.autoscale.is_some() { service.spec.mode } else { old.mode };
+        if service.spec == (ServiceSpec { mode, ..old.clone() }) {
+            return Ok(());
+        }
+        violated("rollback_restores_an_earlier_spec", format!("{} has another spec than {old:?}", service.id))
+    }
+
+    /// The managers must not change a spec on their own unless the user has asked for it. If they
+    /// rolled back a rollback, two bad specs could alternate forever.
+    fn invariant_only_a_failed_update_that_asks_for_it_is_rolled_back(&self, service: &Service) -> Verdict {
+        let automatic = service.rollback().filter(|rollback| rollback.cause.is_some());
+        match automatic.and_then(|rollback| self.specs.get(&(service.id, rollback.from))) {
+            Some((failed, was_rollback))
+                if *was_rollback || failed.update.failure_action != FailureAction::Rollback =>
+            {
+                violated(
+                    "only_a_failed_update_that_asks_for_it_is_rolled_back",
+                    format!("{}: {automatic:?}", service.id),
+                )
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Within one spec version, only the number of replicas of an autoscaled service may change.
+fn invariant_autoscaler_changes_only_the_replicas_within_their_bounds(before: &Service, service: &Service) -> Verdict {
+    let (old, new) = (&before.spec, &service.spec);
+    let is_bounded = match (&new.autoscale, new.mode) {
+        (Some(settings), Mode::Replicated { replicas }) => {
+            (settings.min_replicas..=settings.max_replicas).contains(&replicas)
+        }
+        _ => false,
+    };
+    if old == new || (is_bounded && *new == ServiceSpec { mode: new.mode, ..old.clone() }) {
+        return Ok(());
+    }
+    violated("autoscaler_changes_only_the_replicas_within_their_bounds", format!("{old:?} became {new:?}"))
+}
+
+/// After a pause is stored, the update must not take another slot, even if the orchestrator has
+/// planned this before the pause.
+fn invariant_paused_update_replaces_no_task(
+    state: &State,
+    before: &Service,
+    service: &Service,
+    replaced: &[&Task],
+) -> Verdict {
+    let is_paused = before.update_status.as_ref().is_some_and(|status| status.state == UpdateState::Paused);
+    if !is_paused || before.update_status != service.update_status {
+        return Ok(());
+    }
+    // The new task of a slot that was already being updated is older than the pause.
+    let is_new =
+        |task: &Task| task.is_live() && task.spec_version == service.spec_version && task.meta.version == state.index();
+    let is_updated = |old: &&&Task| !is_current(state, service, old) && state.slot(service.id, old.slot).any(is_new);
+    match replaced.iter().find(is_updated) {
+        Some(old) => {
+            violated("paused_update_replaces_no_task", format!("task {} of {} was stopped", old.id, service.id))
+        }
+        None => Ok(()),
+    }
+}
