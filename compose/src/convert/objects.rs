@@ -233,5 +233,5 @@ fn subnet(field: Field<'_>) -> Result<pb::Subnet> {
     let (cidr, gateway) = (fields.get("subnet"), fields.get("gateway").text()?);
     let (ip_range, aux_addresses) = (fields.get("ip_range").text()?, fields.get("aux_addresses").pairs()?);
     fields.finish()?;
-    Ok(pb::Subnet { cidr: cidr.required_text()?, gateway, ip_range, aux_addresses })
+    Ok(pb::Subnet { cidr: cidr.required_text()?, gateway, ip_range, aux_addresses, ..Default::default() })
 }
