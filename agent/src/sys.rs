@@ -64,7 +64,7 @@ pub trait Executor: Send + Sync + 'static {
 
     /// Takes a page of changes to the node's overlay networks and to the ingress ports. Must not
     /// block.
-    fn update_networks(&self, _page: skep_proto::pb::NetworkUpdate) {}
+    fn update_networks(&self, _page: pb::NetworkUpdate) {}
 
     /// Waits until a started task has ended. Stops it if it becomes unhealthy. Returns immediately
     /// if it has already ended.

@@ -9,7 +9,6 @@ use super::rng::SimRng;
 
 /// Makes the spec a job with random limits, and sometimes with a schedule.
 pub(crate) fn make_job(rng: &mut SimRng, spec: &mut ServiceSpec) {
-    spec.autoscale = None;
     let number = |rng: &mut SimRng, low, high| u32::try_from(rng.between(low, high)).unwrap_or(1);
     spec.mode = match spec.mode {
         Mode::Global => Mode::GlobalJob,

@@ -354,7 +354,7 @@ impl Executor for RuntimeExecutor {
         Ok(all)
     }
 
-    async fn measure(&self, probe: &skep_proto::pb::UsageProbe) -> Option<skep_proto::pb::TaskUsage> {
+    async fn measure(&self, probe: &pb::UsageProbe) -> Option<pb::TaskUsage> {
         super::usage::measure(&self.runtime, probe).await
     }
 
