@@ -131,6 +131,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
     let gate = Gate::closed("this daemon is starting");
     let (publish_api, api) = guest_api();
     let networks = NodeNetworks::new(Arc::clone(&runtime), options.run_dir.join("swarm-networks"));
+    engine.containers.set_cluster_networks(Arc::new(networks.clone()));
     let config = MembershipConfig {
         tasks: TaskSettings {
             dir: options.run_dir.join(TASKS_DIR),

@@ -192,7 +192,9 @@ mod tests {
     fn view() -> NetworkView {
         let content = ObjectContent::Network(NetworkContent::default());
         let spec = ObjectSpec { name: "back".into(), labels: BTreeMap::new(), content };
-        let network = Change::Network((&Object { id: NETWORK, meta: Meta::default(), spec }).into());
+        let network = Change::Network(
+            (&Object { id: NETWORK, meta: Meta::default(), spec, versions: Default::default() }).into(),
+        );
         let mut changes = vec![Change::DataPath(pb::DataPath { number: 1, ..Default::default() })];
         changes.extend([network, service(&["10.0.0.9"]), task(1, true), task(2, true), task(3, false)]);
         changes.push(Change::Ingress(pb::IngressService { service_id: WEB.to_bytes(), ports: vec![(&PORT).into()] }));

@@ -5,9 +5,11 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::net::IpAddr;
 use std::time::Duration;
 
+use async_trait::async_trait;
+use skep_engine::container::ClusterNetworks;
+use skep_engine::network::NetworkRequest;
 use skep_proto::chain::chain;
 use skep_proto::model::ObjectId;
 use skep_proto::pb;
@@ -133,33 +135,27 @@ impl NodeNetworks {
         attachments.set_held((request.container_id.clone(), network), true);
         Ok(Some(spec))
     }
+}
 
-    /// Connects a container to the network with this name or id. `names` are its name and its
-    /// aliases, and `addresses` are those that the user has chosen. Returns `None` if the swarm has no
-    /// such network.
-    ///
-    /// # Errors
-    /// The reason why the container cannot use the network.
-    pub async fn attach(
-        &self,
-        id: &str,
-        network: &str,
-        mut names: Vec<String>,
-        addresses: &[IpAddr],
-    ) -> Result<Option<EndpointSpec>, String> {
+#[async_trait]
+impl ClusterNetworks for NodeNetworks {
+    async fn attach(&self, id: &str, name: &str, request: &NetworkRequest) -> Result<Option<EndpointSpec>, String> {
         if self.0.attachments.held.lock().is_none() {
             return Ok(None);
         }
-        names.extend(id.get(..SHORT_ID_LEN).map(str::to_owned));
-        let addresses = addresses.iter().map(IpAddr::to_string).collect();
-        let request =
-            pb::AttachmentRequest { container_id: id.to_owned(), network: network.to_owned(), names, addresses };
+        let own = [name.trim_start_matches('/'), id.get(..SHORT_ID_LEN).unwrap_or(id)].map(str::to_owned);
+        let addresses = [request.ipv4.map(|it| it.to_string()), request.ipv6.map(|it| it.to_string())];
+        let request = pb::AttachmentRequest {
+            container_id: id.to_owned(),
+            network: request.network.clone(),
+            names: own.into_iter().chain(request.aliases.iter().cloned()).collect(),
+            addresses: addresses.into_iter().flatten().collect(),
+        };
         let late = |_| Err("the managers of the swarm do not answer; see `skep info`".to_owned());
         timeout(ATTACH_TIME_MAX, self.attach_container(&request)).await.unwrap_or_else(late)
     }
 
-    /// Releases the addresses of a container on a network, without waiting for the managers.
-    pub fn detach(&self, id: &str, network_id: &str) {
+    async fn detach(&self, id: &str, network_id: &str) {
         if let Ok(network) = network_id.parse() {
             self.0.attachments.set_held((id.to_owned(), network), false);
             self.0.attachments.released.notify_one();

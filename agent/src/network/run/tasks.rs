@@ -47,8 +47,8 @@ impl NodeNetworks {
     pub(crate) async fn connect(&self, order: &TaskOrder, spec: &mut ContainerSpec) -> Result<(), ConnectTaskError> {
         let (networks, ports) = (&order.template.spec.networks, &order.template.ports);
         match networks.first().map(|attachment| attachment.network.as_str()) {
-            Some("host") => (spec.network, spec.ports) = (NetworkMode::Host, Vec::new()),
-            Some("none") => spec.network = NetworkMode::None,
+            Some("host") => (spec.namespaces.network, spec.ports) = (NetworkMode::Host, Vec::new()),
+            Some("none") => spec.namespaces.network = NetworkMode::None,
             _ => {}
         }
         // Managers before feature level 3 describe no data path. The task's own node then publishes
