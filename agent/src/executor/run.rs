@@ -17,14 +17,13 @@ use skep_runtime::container::LogTarget;
 use skep_runtime::image::{ImageError, parse_reference};
 use skep_runtime::logs::{self, LogQuery, Stream};
 use skep_runtime::{ContainerStatus, Runtime, RuntimeError};
-use tokio::sync::MutexGuard;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
 use super::container::{container_id, exited, recovered, spec, started, task_id};
 use super::describe::{describe, read_machine_facts};
 use super::supervisor::{Supervisor, TaskSettings};
-use super::units::{UNITS_LABEL, used_units};
+use super::units::is_unstarted_with_units;
 use crate::order::{Exited, FaultKind, Recovered, Started, TaskOrder};
 use crate::sys::{ExecError, Executor, LogItem, LogLine, LogOptions, LogStream};
 use crate::task::RETRY_DELAY;
@@ -43,8 +42,6 @@ pub struct RuntimeExecutor {
     hostname: Option<String>,
     supervisor: Supervisor,
     networks: NodeNetworks,
-    /// Held from the choice of a task's units until its container exists.
-    choosing_units: tokio::sync::Mutex<()>,
 }
 
 impl RuntimeExecutor {
@@ -59,15 +56,7 @@ impl RuntimeExecutor {
         let runtime = Arc::clone(containers.runtime());
         let networks = settings.networks.clone();
         let supervisor = Supervisor::new(containers.clone(), settings);
-        Self {
-            containers,
-            runtime,
-            registries,
-            hostname,
-            supervisor,
-            networks,
-            choosing_units: tokio::sync::Mutex::default(),
-        }
+        Self { containers, runtime, registries, hostname, supervisor, networks }
     }
 
     fn hostname(&self) -> Result<String, ExecError> {
@@ -92,43 +81,10 @@ impl RuntimeExecutor {
         let name = spec.name.clone();
         let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
         self.supervisor.configure(&mut config, order, &self.hostname()?)?;
-        let _choice = self.give_units(order, &mut config).await?;
+        let _choice = self.supervisor.settings.units.give_to(order, &self.runtime, &mut config.spec).await?;
         let request = NewContainer { name, id: Some(container_id(order.task).to_string()), config, is_transient: true };
         let created = self.containers.create(request).await;
         created.map(drop).map_err(|error| container_failed("create the container", error))
-    }
-
-    /// Adds the generic resources of a task to its container. The caller must keep the result until
-    /// the container exists.
-    async fn give_units(
-        &self,
-        order: &TaskOrder,
-        config: &mut ContainerConfig,
-    ) -> Result<Option<MutexGuard<'_, ()>>, ExecError> {
-        let wanted = &order.template.spec.generic_reservations;
-        if wanted.is_empty() {
-            return Ok(None);
-        }
-        let choice = self.choosing_units.lock().await;
-        let given =
-            self.supervisor.settings.units.give(wanted, &used_units(self.runtime.list().into_iter()), &mut config.spec);
-        given.map_err(|error| ExecError {
-            action: "choose the generic resources",
-            kind: FaultKind::Node,
-            source: Box::new(error),
-        })?;
-        Ok(Some(choice))
-    }
-
-    /// Removes a container that has units and will never start, so that its units become free. Such
-    /// a container has no logs.
-    async fn release_units(&self, task: TaskId) -> Result<(), ExecError> {
-        let info = self.runtime.inspect(&container_id(task));
-        if info.is_ok_and(|info| info.status == ContainerStatus::Created && info.spec.labels.contains_key(UNITS_LABEL))
-        {
-            self.remove_container(task).await?;
-        }
-        Ok(())
     }
 
     async fn remove_container(&self, task: TaskId) -> Result<(), ExecError> {
@@ -317,7 +273,11 @@ impl Executor for RuntimeExecutor {
     async fn stop(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
         self.networks.drain(task, grace).await;
         let exit = self.stop_program(task, grace).await?;
-        self.release_units(task).await.map(|()| exit)
+        // A container that never started keeps its units until it is removed. It has no logs.
+        if self.runtime.inspect(&container_id(task)).is_ok_and(|info| is_unstarted_with_units(&info)) {
+            self.remove_container(task).await?;
+        }
+        Ok(exit)
     }
 
     async fn remove(&self, task: TaskId) -> Result<(), ExecError> {

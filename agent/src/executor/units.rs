@@ -9,18 +9,23 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use skep_proto::model::GenericResource;
-use skep_runtime::{ContainerInfo, ContainerSpec, ContainerStatus};
+use skep_runtime::{ContainerInfo, ContainerSpec, ContainerStatus, Runtime};
+use tokio::sync::{Mutex, MutexGuard};
 
 use super::cdi::{CdiDevice, read_devices};
+use crate::order::{FaultKind, TaskOrder};
+use crate::sys::ExecError;
 
 /// The label that lists the named units of a container as `KIND=NAME`, separated by commas.
-pub const UNITS_LABEL: &str = "skep.units";
+const UNITS_LABEL: &str = "skep.units";
 
 /// The generic resources of this node.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub struct NodeUnits {
     resources: Vec<GenericResource>,
     devices: Vec<CdiDevice>,
+    /// Held from the choice of a task's units until its container exists.
+    choosing: Mutex<()>,
 }
 
 /// The reason why a resource cannot be offered or used.
@@ -82,7 +87,7 @@ impl NodeUnits {
                 add_units(&mut resources, &device.class, &device.name);
             }
         }
-        Ok(Self { resources, devices })
+        Ok(Self { resources, devices, choosing: Mutex::default() })
     }
 
     /// Returns the resources for the description of the node.
@@ -91,12 +96,30 @@ impl NodeUnits {
         &self.resources
     }
 
-    /// Chooses units that are not in `used`, and adds them to the container. The caller must create
-    /// the container before it chooses the units of another one.
-    ///
-    /// # Errors
-    /// If the node has too few free units.
-    pub fn give(
+    /// Adds the generic resources of a task to its container. The caller must keep the result until
+    /// the container exists.
+    pub(super) async fn give_to(
+        &self,
+        order: &TaskOrder,
+        runtime: &Runtime,
+        spec: &mut ContainerSpec,
+    ) -> Result<Option<MutexGuard<'_, ()>>, ExecError> {
+        let wanted = &order.template.spec.generic_reservations;
+        if wanted.is_empty() {
+            return Ok(None);
+        }
+        let choice = self.choosing.lock().await;
+        let failed = |error: UnitError| ExecError {
+            action: "choose the generic resources",
+            kind: FaultKind::Node,
+            source: Box::new(error),
+        };
+        self.give(wanted, &used_units(runtime.list().into_iter()), spec).map_err(failed)?;
+        Ok(Some(choice))
+    }
+
+    /// Chooses units that are not in `used`, and adds them to the container.
+    fn give(
         &self,
         wanted: &[GenericResource],
         used: &BTreeSet<String>,
@@ -125,8 +148,13 @@ impl NodeUnits {
     }
 }
 
+/// Returns whether a container has named units and was never started.
+pub(super) fn is_unstarted_with_units(info: &ContainerInfo) -> bool {
+    info.status == ContainerStatus::Created && info.spec.labels.contains_key(UNITS_LABEL)
+}
+
 /// Returns the units of the containers that run or can still start.
-pub fn used_units(containers: impl Iterator<Item = ContainerInfo>) -> BTreeSet<String> {
+fn used_units(containers: impl Iterator<Item = ContainerInfo>) -> BTreeSet<String> {
     let living = containers.filter(|info| info.status != ContainerStatus::Exited);
     let labels: Vec<String> = living.filter_map(|info| info.spec.labels.get(UNITS_LABEL).cloned()).collect();
     labels.iter().flat_map(|label| label.split(',')).map(str::to_owned).collect()

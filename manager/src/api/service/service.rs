@@ -130,6 +130,7 @@ fn entry(state: &State, leader_state: &LeaderState, id: ServiceId) -> Option<pb:
             running: job.running,
             desired: job.desired,
             completed: job.completed(),
+            ..Default::default()
         });
     }
     let count = count_tasks(state, service);
