@@ -260,18 +260,22 @@ impl Supervisor {
     }
 
     async fn follow_files(&self, task: TaskId) -> Infallible {
-        if self.dir(task).notes().follows_files {
-            let mut changes = self.manager.file_changes();
-            // The manager refuses the call when the task should stop.
-            while let Ok(files) = self.manager.files(task, true).await {
-                if let Err(error) = self.replace_files(task, &files) {
-                    tracing::warn!(task.id = %task, %error, "a task cannot get the new version of a secret or config");
-                }
-                self.send_signals(task).await;
-                let _ = changes.changed().await;
-            }
+        if !self.dir(task).notes().follows_files {
+            return std::future::pending().await;
         }
-        std::future::pending().await
+        let mut changes = self.manager.file_changes();
+        loop {
+            let replaced = match self.manager.files(task, true).await {
+                Ok(files) => self.replace_files(task, &files).map_err(|error| error.to_string()),
+                Err(status) => Err(status.message().to_owned()),
+            };
+            if let Err(error) = replaced {
+                tracing::warn!(task.id = %task, error, "a task cannot get the new version of a secret or config");
+            }
+            self.send_signals(task).await;
+            // The sender is part of this component, so the channel never closes.
+            let _ = changes.changed().await;
+        }
     }
 
     fn replace_files(&self, task: TaskId, files: &[ReceivedFile]) -> io::Result<()> {

@@ -34,7 +34,8 @@ pub(super) async fn redirect(
         // Other errors are reported by the command itself.
         _ => return Ok(None),
     }
-    let daemon = Daemon::connect(&client.main_socket().display().to_string()).await?;
+    // Members of the group `docker` cannot use the main socket, so they can only mean a container.
+    let Ok(daemon) = Daemon::connect(&client.main_socket().display().to_string()).await else { return Ok(None) };
     let Some(tunnel) = TaskTunnel::find(daemon.tunnels(), name, purpose).await? else { return Ok(None) };
     let length = name.len();
     argument.replace_range(..length, &tunnel.container());
