@@ -73,7 +73,7 @@ async fn list(call: Call) -> Answer {
 
 async fn inspect(call: Call) -> Answer {
     let network = match FoundNetwork::find(&call.api.config, &call.name) {
-        Ok(network) if call.query.text("scope") != "swarm" => network.body(&call),
+        Ok(network) if matches!(call.query.text("scope"), "" | "local") => network.body(&call),
         Err(error) if error.status != StatusCode::NOT_FOUND => return Err(error),
         _ => return swarm::network::inspect(&call).await,
     };

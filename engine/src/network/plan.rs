@@ -79,9 +79,9 @@ fn check_name(name: &str) -> Result<(), String> {
     if ["bridge", "host", "none", "default"].contains(&name) {
         return Err("every machine has a network with this name; use another one".to_owned());
     }
-    let is_allowed = |letter: char| !letter.is_whitespace() && !letter.is_control() && !"/:".contains(letter);
+    let is_allowed = |letter: char| !letter.is_control() && !"/:".contains(letter);
     if name.is_empty() || name.len() > NAME_MAX || !name.chars().all(is_allowed) {
-        return Err(format!("a name has 1 to {NAME_MAX} characters, and no spaces, '/' or ':'"));
+        return Err(format!("a name has 1 to {NAME_MAX} characters, and no '/' or ':'"));
     }
     Ok(())
 }
@@ -248,7 +248,7 @@ mod tests {
             (request(&["fd00::/64"], &[("driver.mtu", "1000")]), "MTU of 1000"),
             (request(&[], &[("bridge.enable_icc", "maybe")]), "true or false"),
             (request(&[], &[("bridge.gateway_mode_ipv4", "routed")]), "not supported"),
-            (NewNetwork { name: "a b".into(), ..request(&[], &[]) }, "no spaces"),
+            (NewNetwork { name: "a/b".into(), ..request(&[], &[]) }, "a name has"),
             (NewNetwork { driver: "macvlan".into(), ..request(&[], &[]) }, "parent=INTERFACE"),
             (NewNetwork { driver: "weave".into(), ..request(&[], &[]) }, "no driver"),
         ] {

@@ -1,7 +1,7 @@
 //! Describes how a container wants to be connected to a network.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
 use skep_runtime::network::{DEFAULT_NETWORK, EndpointSpec, NameLink, NetworkDriver, NetworkError, NetworkSpec};
@@ -24,6 +24,8 @@ pub struct NetworkRequest {
     pub ipv4: Option<Ipv4Addr>,
     /// IPv6 address. `None` means any free address, if the network has IPv6.
     pub ipv6: Option<Ipv6Addr>,
+    /// Further addresses of the interface, which are valid only on this network.
+    pub link_local: Vec<IpAddr>,
     /// Hardware address. `None` means an address that is made from the IPv4 address.
     pub mac: Option<[u8; 6]>,
     /// Further DNS names of the container on this network.
@@ -71,6 +73,7 @@ impl NetworkRequest {
             network,
             ipv4: self.ipv4,
             ipv6: self.ipv6,
+            link_local: self.link_local.clone(),
             mac: self.mac,
             names: if is_default { Vec::new() } else { names },
             links: if is_default { Vec::new() } else { self.links.clone() },

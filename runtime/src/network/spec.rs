@@ -113,6 +113,8 @@ pub struct EndpointSpec {
     pub ipv4: Option<Ipv4Addr>,
     /// IPv6 address. `None` means any free address, if the network has IPv6.
     pub ipv6: Option<Ipv6Addr>,
+    /// Further addresses of the interface, from 169.254.0.0/16 or fe80::/10.
+    pub link_local: Vec<IpAddr>,
     /// Hardware address. `None` means [`super::hardware_address`] of the IPv4 address.
     pub mac: Option<[u8; 6]>,
     /// DNS names of the container on this network, while it runs.
@@ -247,6 +249,13 @@ impl EndpointSpec {
         let wanted = self.ipv4.map(IpAddr::V4).into_iter().chain(self.ipv6.map(IpAddr::V6));
         if let Some(address) = wanted.into_iter().find(|address| !network.subnets().any(|s| s.has_host(*address))) {
             return Some(format!("none of its subnets contains the address {address}"));
+        }
+        let is_usable = |address: &IpAddr| match address {
+            IpAddr::V4(address) => address.is_link_local(),
+            IpAddr::V6(address) => address.is_unicast_link_local() && network.ipv6.is_some(),
+        };
+        if let Some(address) = self.link_local.iter().find(|address| !is_usable(address)) {
+            return Some(format!("{address} is not a link-local address of a family that the network has"));
         }
         let lacks_address = self.ipv4.is_none() || (network.ipv6.is_some() && self.ipv6.is_none());
         if network.driver == NetworkDriver::Overlay && lacks_address {

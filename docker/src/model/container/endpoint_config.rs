@@ -51,14 +51,13 @@ impl EndpointConfig {
     /// Translates the settings for one network.
     ///
     /// # Errors
-    /// If an address is invalid, or if the engine does not support a setting.
+    /// If an address is invalid.
     pub(crate) fn request(&self, network: &str) -> Result<NetworkRequest, ApiError> {
-        if !self.ipam_config.link_local_ips.is_empty() {
-            return Err(ApiError::invalid("link-local addresses are not supported; leave them out"));
-        }
+        let link_local = self.ipam_config.link_local_ips.iter().map(|text| optional("link-local address", text));
         Ok(NetworkRequest {
             ipv4: optional("IPv4 address", &self.ipam_config.ipv4_address)?,
             ipv6: optional("IPv6 address", &self.ipam_config.ipv6_address)?,
+            link_local: link_local.filter_map(Result::transpose).collect::<Result<_, _>>()?,
             mac: mac(&self.mac_address)?,
             aliases: self.aliases.clone(),
             links: self.links.iter().map(|text| link(text)).collect(),

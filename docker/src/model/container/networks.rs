@@ -70,7 +70,7 @@ impl Endpoint {
         let addresses = EndpointAddresses {
             ipv4_address: text(request.ipv4),
             ipv6_address: text(request.ipv6),
-            link_local_ips: Vec::new(),
+            link_local_ips: request.link_local.iter().map(ToString::to_string).collect(),
         };
         let links: Vec<String> = request.links.iter().map(|link| format!("{}:{}", link.target, link.alias)).collect();
         Self {

@@ -54,6 +54,10 @@ impl<'a> Inside<'a> {
             let net = IpNet::new(address, subnet.net.prefix_len()).unwrap_or(address.into());
             self.request("add the address", &bridge::add_any_address(index, net))?;
         }
+        for address in &endpoint.spec.link_local {
+            let net = IpNet::new(*address, if address.is_ipv4() { 16 } else { 64 }).unwrap_or((*address).into());
+            self.request("add the link-local address", &bridge::add_any_address(index, net))?;
+        }
         self.request("switch on the interface", &link::switch_on(index))
     }
 
