@@ -4,7 +4,7 @@ use std::net::{IpAddr, UdpSocket};
 
 use skep_runtime::network::mesh::DEFAULT_PORT;
 
-use crate::machines::{VNI, ipv4, machines, wait_for};
+use crate::machines::{VNI, ipv4, machines, udp_socket, wait_for, wait_for_udp};
 use crate::pair;
 
 /// Returns a VXLAN packet with a UDP datagram from container 11 to port 7 of container 12. The
@@ -46,4 +46,13 @@ fn only_the_root_of_a_peer_can_send_into_an_overlay() {
         arrived.len() >= 5
     });
     assert!(arrived.iter().all(|byte| *byte == 0), "{arrived:?}");
+}
+
+#[test]
+fn genuine_packets_pass_with_every_source_port_that_the_kernel_chooses() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let (a, _b) = pair(&one, &two);
+    // Each flow gets one of 512 source ports in each direction.
+    let ask = |_| wait_for_udp(&udp_socket(), [10, 5, 0, 12].into(), 80, "12 sees 10.5.0.11");
+    a.namespace.inside(|| (0..1500).for_each(ask));
 }

@@ -70,7 +70,8 @@ pub(super) fn parse(body: &[u8]) -> Option<KernelDevice> {
 impl DeviceSpec {
     fn settings(&self) -> Attributes {
         let Transport { source, port, tunnel } = self.transport;
-        let range = [SOURCE_PORTS.start.to_be_bytes(), SOURCE_PORTS.end.to_be_bytes()].concat();
+        // Newer kernels also use the upper limit of the range as a port.
+        let range = [SOURCE_PORTS.start.to_be_bytes(), (SOURCE_PORTS.end - 1).to_be_bytes()].concat();
         Attributes::new()
             .u32(IFLA_VXLAN_ID, self.vni)
             .u32(IFLA_VXLAN_LINK, tunnel.unwrap_or(0))

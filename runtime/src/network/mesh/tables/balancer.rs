@@ -30,7 +30,9 @@ pub(crate) fn layout(contents: &[&TableContent]) -> TableLayout {
     let mut layout = TableLayout::default();
     layout.sets.extend([Set::Backends(IpVersion::V4), Set::Backends(IpVersion::V6)]);
     layout.sets.extend(contents.iter().flat_map(|content| content.elements.keys()));
-    let mut rules = Vec::new();
+    // The kernel tracks connections only while a rule needs them. Without this rule, the removal of
+    // the last backend would end the translation of open connections, and skip this chain.
+    let mut rules = vec![rule().translated().accept()];
     for set in layout.sets() {
         let Set::Virtual(version, count) = set else { continue };
         let called = rule().version(version).load(&[destination(version)]).within(set);
