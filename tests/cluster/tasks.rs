@@ -50,6 +50,7 @@ fn task_on_another_node_gets_its_secrets_and_can_be_entered_from_the_manager() {
     run(manager, "secret rm key", &[]);
 }
 
+/// Swarm rule 11.
 #[test]
 fn task_runs_only_while_it_is_healthy_also_after_a_restart_of_the_daemon() {
     if !can_run() {

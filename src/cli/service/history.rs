@@ -56,7 +56,7 @@ const COLUMNS: [Column; 5] = [
 /// If the service does not exist or a flag is invalid.
 pub(super) async fn run_history(daemon: &Daemon, flags: &ServiceHistoryFlags) -> anyhow::Result<Exit> {
     let mut filters = flags.list.filters(&["state"])?;
-    filters.expect_words("state", &["updating", "replaced", "completed", "failed", "paused"])?;
+    filters.expect_words("state", &["current", "updating", "replaced", "completed", "failed", "paused"])?;
     let (records, now) = (records(daemon, &flags.service).await?, now());
     let shown = (0..records.len()).rev().filter(|place| filters.is_exact("state", state_word(&records, *place)));
     let rows = shown.map(|place| row(&records, place, now)).collect();
@@ -80,6 +80,8 @@ async fn records(daemon: &Daemon, word: &str) -> anyhow::Result<Vec<SpecRecord>>
 
 fn state_word(records: &[SpecRecord], place: usize) -> &'static str {
     match records[place].outcome {
+        // A job has runs instead of rolling updates.
+        SpecOutcome::Unfinished if place + 1 == records.len() && records[place].spec.mode.is_job() => "current",
         SpecOutcome::Unfinished if place + 1 == records.len() => "updating",
         SpecOutcome::Unfinished => "replaced",
         SpecOutcome::Completed => "completed",

@@ -111,7 +111,7 @@ fn scale_note(entry: &pb::ServiceEntry, now: Moment) -> Option<String> {
     let load = if entry.load.is_empty() { "the load is not known yet" } else { &entry.load };
     let last = service.last_scale.as_ref().map(|last| {
         let when = crate::cli::format::units::ago(age(now, last.at)).to_lowercase();
-        format!("; scaled from {} to {} {when}: {}", last.from, last.to, last.reason)
+        format!("; scaled from {} to {} replicas {when}: {}", last.from, last.to, last.reason)
     });
     Some(format!("{name} scales between {min} and {max} replicas: {load}{}", last.unwrap_or_default()))
 }
