@@ -148,7 +148,7 @@ mod tests {
             ),
             (
                 &["service", "create", "--mode", "swarm", "x"],
-                "failed to set --mode: the value must be replicated or global, not \"swarm\"",
+                "failed to set --mode: the value must be replicated, global, replicated-job or global-job, not \"swarm\"",
             ),
             (
                 &["service", "create", "--limit-cpu", "-1", "x"],

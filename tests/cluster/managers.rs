@@ -66,6 +66,7 @@ fn slot(name: &str) -> String {
     name.rsplit_once('.').unwrap().0.to_owned()
 }
 
+/// Swarm rule 40.
 #[test]
 fn new_leader_does_not_move_tasks_of_healthy_machines() {
     if !can_run() {

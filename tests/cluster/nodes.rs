@@ -124,6 +124,7 @@ fn node_is_shown_as_down_immediately_after_it_leaves_the_swarm() {
     wait_for("all tasks to run on the manager", SOON, || (manager.container_pids().len() == 3).then_some(()));
 }
 
+/// Swarm rule 41.
 #[test]
 fn heartbeat_period_can_be_changed_at_runtime() {
     if !can_run() {

@@ -102,6 +102,7 @@ fn running_task_is_updated_although_another_task_has_no_node() {
     });
 }
 
+/// Swarm rule 48.
 #[test]
 fn node_chooses_the_number_of_a_host_port_if_the_user_does_not_specify_it() {
     if !can_run() {

@@ -274,7 +274,7 @@ impl Simulation {
 
     /// Creates the Raft group before the simulation starts. The first manager founds the group,
     /// adds the others, and commits the first transaction.
-    pub(super) fn form_group(&mut self, first: Transaction) {
+    pub(super) fn form_group(&mut self, first: [Transaction; 2]) {
         for index in 0..self.managers.len() {
             let id = raft_id(index);
             self.managers[index].start(&mut self.ctx);
@@ -284,10 +284,13 @@ impl Simulation {
             }
             self.deliver_all_packets();
         }
-        let (reply, _) = tokio::sync::oneshot::channel();
-        let proposal = Proposal { transactions: vec![first], awaits_writes: false, term: None, reply };
-        self.managers[0].run_raft_input(RaftInput::Propose(Box::new(proposal)));
-        self.deliver_all_packets();
+        // The first transaction sets the feature level, which the second one needs.
+        for transaction in first.into_iter().filter(|transaction| !transaction.changes.is_empty()) {
+            let (reply, _) = tokio::sync::oneshot::channel();
+            let proposal = Proposal { transactions: vec![transaction], awaits_writes: false, term: None, reply };
+            self.managers[0].run_raft_input(RaftInput::Propose(Box::new(proposal)));
+            self.deliver_all_packets();
+        }
         for index in 0..self.managers.len() {
             self.check_applied_entries(index);
             self.managers[index].update_leadership(&mut self.ctx);

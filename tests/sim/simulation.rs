@@ -152,7 +152,7 @@ impl Simulation {
             feature_level: config.version,
         };
         let mut changes = vec![Change::PutCluster(Box::new(cluster))];
-        changes.extend(crate::user::create_networks().filter(|change| change.first_level() <= config.version));
+        let networks = crate::user::create_networks().filter(|it| it.missing_level(config.version).is_none()).collect();
         changes.extend(nodes.iter().enumerate().map(|(index, node)| {
             let mut node = new_node(*node);
             if index < self.managers.len() {
@@ -165,7 +165,7 @@ impl Simulation {
         for index in 0..self.managers.len() {
             self.managers[index].clock_error = self.random_clock_error();
         }
-        self.form_group(Transaction { changes, at });
+        self.form_group([changes, networks].map(|changes| Transaction { changes, at }));
         self.user.initial_specs = self.newest_store().map(|store| specs_of(&store.read())).unwrap_or_default();
         for node in nodes {
             self.add_agent(node);

@@ -16,6 +16,7 @@ fn wait_for_replicas(manager: &Machine, wanted: &str) {
 
 /// A node is disconnected until its tasks are replaced, and then returns with the old tasks. In
 /// other orchestrators, old and new tasks run with the same addresses.
+/// Swarm rules 34 and 35.
 #[test]
 fn replaced_tasks_are_stopped_when_their_node_returns() {
     if !can_run() {

@@ -24,6 +24,7 @@ fn lookup_does_not_find_removed_services() {
     assert!(service(&world.state, &id.to_string()).is_err());
 }
 
+/// Swarm rule 37.
 #[test]
 fn hostname_lookup_ignores_nodes_that_left_the_cluster() {
     let mut world = World::new(3);

@@ -24,6 +24,12 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
     status.next_run_at.into_iter().for_each(|at| draft.wake_at(at));
     let slots: Vec<SlotTasks<'_>> =
         view.state.slots(view.service.id).map(|(slot, all)| SlotTasks { slot, all }).collect();
+    history::clean_up(view, stored, &slots, draft);
+    // A new task waits only for tasks that are already stopping. So ended runs must stop first.
+    let must_stop = |task: &&Task| task.is_live() && !stored.run(task.job_iteration).is_some_and(JobRun::is_active);
+    if slots.iter().any(|tasks| tasks.all.iter().any(must_stop)) {
+        return;
+    }
     for (index, run) in stored.runs.iter().enumerate() {
         let may_reopen = index + 1 == stored.runs.len() && waits_for_new_nodes(view, run);
         if !run.is_active() && !may_reopen {
@@ -37,7 +43,6 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
             return draft.add_atomic(changes, || reason);
         }
     }
-    history::clean_up(view, stored, &slots, draft);
     history::remove_when_due(view, stored, draft);
 }
 

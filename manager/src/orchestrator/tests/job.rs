@@ -9,6 +9,7 @@ use skep_proto::model::{
     RestartCondition, RunState, Schedule, ServiceId, ServiceSpec, Slot, Task, TaskId, TaskState, Zone,
 };
 
+use crate::api::service_progress::JobCount;
 use crate::fixture::{World, node_id, spec};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -66,12 +67,15 @@ impl World {
     }
 }
 
-/// Swarm rules 54 and 56.
+/// Swarm rules 54, 55 and 56.
 #[test]
 fn job_runs_each_slot_once_and_at_most_the_allowed_number_at_a_time() {
     let (mut world, service) = start(3, job(2, 5));
     for slots in [&[1, 2][..], &[3, 4], &[5]] {
         assert_eq!((world.live_slots(service), world.last_run(service).state), (slots.to_vec(), RunState::Running));
+        let count = JobCount::of(&world.state, world.service(service)).unwrap();
+        let expected = u32::try_from(slots.len()).unwrap();
+        assert_eq!((count.running, count.desired, count.completed()), (expected, expected, slots[0] - 1));
         world.end_running(service, TaskState::Complete);
     }
     let run = world.last_run(service);

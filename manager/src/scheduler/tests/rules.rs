@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use skep_proto::model::{
-    Affinity, DesiredState, GenericResource, MinAvailable, ServiceId, ServiceName, ServiceSpec, TaskState,
+    Affinity, DesiredState, GenericResource, MinAvailable, PublishMode, ServiceId, ServiceName, ServiceSpec, TaskState,
 };
 
-use crate::fixture::{World, node_id, replicated};
+use crate::fixture::{World, node_id, port, replicated};
 
 const CPU: u64 = 1_000_000_000;
 
@@ -198,6 +198,19 @@ fn preemption_spares_equal_priorities_and_the_minimum_of_a_service() {
         world.add("high", 2, sized(2, 1));
         world.schedule();
         assert_eq!(world.preempted(other), stopped, "{priority} {minimum}");
+    }
+}
+
+/// Swarm weakness S6.
+#[test]
+fn host_port_stays_taken_until_its_last_holder_has_ended() {
+    let mut world = cluster(1);
+    let service = world.add_on(1, "web", 2, |spec| spec.ports = vec![port(80, 80, PublishMode::Host)]);
+    let holders: Vec<_> = world.state.tasks_of(service).map(|task| task.id).collect();
+    world.add_tasks(service, 1);
+    for (holder, placed) in holders.into_iter().zip([0, 1]) {
+        world.report(holder, TaskState::Shutdown);
+        assert_eq!(world.schedule().placed.len(), placed);
     }
 }
 
