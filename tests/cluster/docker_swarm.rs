@@ -56,7 +56,9 @@ fn docker_command_creates_and_changes_a_swarm() {
     }
     let network = TestNetwork::new();
     let (manager, worker) = (network.machine(), network.machine());
-    docker(&manager, &format!("swarm init --advertise-addr {}", manager.address)).ok();
+    docker(&manager, &format!("swarm init --default-addr-pool 10.20.0.0/16 --advertise-addr {}", manager.address)).ok();
+    docker(&manager, "network create -d overlay back").ok();
+    assert!(docker(&manager, "network inspect back").ok().contains("\"Subnet\": \"10.20."));
     let old_token = docker(&manager, "swarm join-token -q worker").ok();
     let token = docker_update(&manager, "swarm join-token -q --rotate worker");
     let join = |token: &str| docker(&worker, &format!("swarm join --token {token} {}:2377", manager.address));

@@ -27,7 +27,8 @@ impl Change {
                 let spec = pb::ServiceSpec::from(&**spec);
                 spec != older_service(spec.clone())
             }
-            Self::PutCluster(cluster) => {
+            // A new cluster has no level yet, and its first change sets the level.
+            Self::PutCluster(cluster) if cluster.feature_level < feature::WORKLOADS => {
                 let spec = pb::ClusterSpec::from(&cluster.spec);
                 spec != older_cluster(&spec)
             }

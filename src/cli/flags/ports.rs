@@ -152,19 +152,12 @@ pub(crate) fn protocol_word(protocol: Protocol) -> &'static str {
     }
 }
 
-/// Returns the name of a publish mode.
-pub(crate) fn mode_word(mode: PublishMode) -> &'static str {
-    match mode {
-        PublishMode::Ingress => "ingress",
-        PublishMode::Host => "host",
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn parsed(text: &str) -> Vec<String> {
+        let mode_word = |mode| if mode == PublishMode::Host { "host" } else { "ingress" };
         let one =
             |p: PortConfig| format!("{}:{}/{}/{}", p.published, p.target, protocol_word(p.protocol), mode_word(p.mode));
         ports(text).unwrap().into_iter().map(one).collect()

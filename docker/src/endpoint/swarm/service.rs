@@ -14,6 +14,7 @@ use crate::model::swarm::body::ServiceBody;
 use crate::model::swarm::filter::{service_filters, wants_service};
 use crate::model::swarm::service::{service, service_status};
 use crate::model::swarm::{meta_id, or_null};
+use crate::request::ApiVersion;
 use crate::server::{Call, Reply, now_ns};
 use crate::status::{lookup_error, out_of_sequence};
 
@@ -88,9 +89,10 @@ fn container_of(spec: &mut pb::ServiceSpec) -> Option<&mut pb::ContainerSpec> {
 }
 
 /// Stores the content of the image in the spec, unless the client has already put a digest into its
-/// name. Returns a warning if the content is unknown.
+/// name. Returns a warning if the content is unknown. From version 1.30 of the API, the client
+/// decides this: a name without a digest then means the image that each node has.
 async fn pin_image(call: &Call, spec: &mut pb::ServiceSpec) -> Vec<String> {
-    let Some(container) = container_of(spec) else { return Vec::new() };
+    let Some(container) = container_of(spec).filter(|_| call.version < ApiVersion(1, 30)) else { return Vec::new() };
     let credentials = call.registry_credentials();
     let pinned = call.api.config.images.registries().pin(&container.image, credentials.as_ref(), true).await;
     container.image_digest = pinned.content;

@@ -46,6 +46,7 @@ mod tests {
         let wanted = json!({
             "ID": "0000000000000000000000000",
             "Version": {"Index": 14},
+            "ContentVersion": null,
             "CreatedAt": "2026-11-23T17:34:52.991Z",
             "UpdatedAt": "2026-11-23T17:34:52.991Z",
             "Spec": {"Name": "st_c", "Labels": {"a": "b"}, "Data": "aGVsbG8K", "Templating": {"Name": "golang"}},

@@ -15,6 +15,7 @@ use super::spec::{port_list, spec_or_null};
 pub fn service(service: &pb::Service) -> Value {
     let spec = spec_or_null(service.spec.as_ref());
     let address = |part: &pb::NetworkAddress| json!({"NetworkID": id_text(&part.network_id), "Addr": part.address});
+    let scale = |it: &pb::ScaleEvent| json!({"At": time(it.at), "From": it.from, "To": it.to, "Reason": it.reason});
     let fields = json!({
         "Version": {"Index": service.spec_version},
         "PreviousSpec": spec_or_null(service.previous_spec.as_ref()),
@@ -25,6 +26,7 @@ pub fn service(service: &pb::Service) -> Value {
         },
         "UpdateStatus": service.update_status.as_ref().map_or(Value::Null, update_status),
         "JobStatus": job_status(service),
+        "LastScale": service.last_scale.as_ref().map(scale),
         "Spec": spec,
     });
     with_meta(service.meta.as_ref(), fields)

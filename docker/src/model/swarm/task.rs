@@ -32,11 +32,12 @@ pub fn task(entry: &pb::TaskEntry) -> Value {
     with_meta(task.meta.as_ref(), fields)
 }
 
-/// Returns a task for Docker's clients. It differs from [`task`] in three points:
+/// Returns a task for Docker's clients. It differs from [`task`] in four points:
 /// - Some clients refuse a whole list if it contains the state `unknown`. So a task on a lost node
 ///   has its last reported state, and only its error says that the node is lost.
 /// - The slots of a job count from 0, and its tasks have the desired state `complete`.
 /// - The networks have their names and settings.
+/// - An ended task has no addresses, because monitoring programs connect to each listed address.
 pub(crate) fn task_for_docker(entry: &pb::TaskEntry, networks: &NetworksById) -> Value {
     let mut shown = task(entry);
     let Some(task) = &entry.task else { return shown };
@@ -45,7 +46,8 @@ pub(crate) fn task_for_docker(entry: &pb::TaskEntry, networks: &NetworksById) ->
     shown["Status"]["Timestamp"] = time(status.at).into();
     shown["Slot"] = number_or_null(docker_slot(task).into());
     shown["DesiredState"] = docker_desired_word(task).into();
-    shown["NetworksAttachments"] = attachments(&task.addresses, networks);
+    let has_ended = status.state > i32::from(pb::TaskState::Running);
+    shown["NetworksAttachments"] = if has_ended { Value::Null } else { attachments(&task.addresses, networks) };
     shown
 }
 
@@ -177,6 +179,19 @@ mod tests {
         let shown = task_for_docker(&entry, &NetworksById::new());
         assert_eq!(shown["Status"]["State"], "running");
         assert!(shown["Status"]["Err"].as_str().unwrap().starts_with("no contact with node a"));
+    }
+
+    #[test]
+    fn ended_task_has_no_addresses_for_docker_clients() {
+        let networks = |state: pb::TaskState| {
+            let status = Some(pb::TaskStatus { state: state.into(), ..Default::default() });
+            let address = pb::NetworkAddress { network_id: vec![0; 16], address: "10.0.0.3/24".into() };
+            let task = Some(pb::Task { status, addresses: vec![address], ..Default::default() });
+            task_for_docker(&pb::TaskEntry { task, ..Default::default() }, &NetworksById::new())["NetworksAttachments"]
+                .take()
+        };
+        assert_eq!(networks(pb::TaskState::Running)[0]["Addresses"], json!(["10.0.0.3/24"]));
+        assert_eq!(networks(pb::TaskState::Shutdown), Value::Null);
     }
 
     #[test]
