@@ -7,6 +7,7 @@
 //! code.
 
 mod effect;
+mod networks;
 mod shutdown;
 mod task_list;
 
@@ -246,8 +247,9 @@ impl NodeMachine {
             }
             FromManager::LeadershipConfirmed(contact) => self.leader_confirmed(now, contact.seq),
             FromManager::Assignments(mut message) => {
-                let networks = message.networks.take().map(NodeEffect::UpdateNetworks);
-                networks.into_iter().chain(self.receive_assignments(now, message)).collect()
+                let mut effects = message.networks.take().map(|page| self.receive_networks(page)).unwrap_or_default();
+                effects.extend(self.receive_assignments(now, message));
+                effects
             }
             FromManager::EndSession(pb::EndSession { removed, leader, .. }) => {
                 self.session_step(now, AgentSessionInput::EndSession { removed, leader })
@@ -419,6 +421,18 @@ mod tests {
         assert_eq!(machine.description().trouble, "full");
         assert!(!sends_description(&machine.set_trouble("full".into())));
         assert!(sends_description(&machine.set_trouble(String::new())));
+    }
+
+    #[test]
+    fn description_is_sent_again_if_the_data_path_arrives_in_the_middle_of_a_session() {
+        let mut machine = NodeMachine::new(NodeId::new(1), String::new(), Vec::new(), Seed::new(1), Moment(0));
+        let mut sends = |complete| {
+            let change = Some(pb::network_change::Change::DataPath(pb::DataPath::default()));
+            let networks = pb::NetworkUpdate { complete, more: false, changes: vec![pb::NetworkChange { change }] };
+            let message = pb::Assignments { networks: Some(networks), ..pb::Assignments::default() };
+            sends_description(&machine.receive(Moment(0), FromManager::Assignments(message)))
+        };
+        assert_eq!([sends(true), sends(false)], [false, true]);
     }
 
     fn assignment_of(task: u128, desired: pb::DesiredState) -> FromManager {

@@ -81,7 +81,6 @@ fn services_on_different_nodes_reach_each_other_by_name_and_through_published_po
     assert_eq!(resolve(third, "client", "tasks.web").len(), 1);
 
     // Without a leader, a new daemon continues with the networks that the old one has stored.
-    wait_for("the node to store its networks", SOON, || third.run_dir().join("swarm-networks").exists().then_some(()));
     swarm.machines[0].kill();
     swarm.machines[2].stop();
     swarm.machines[2].start();

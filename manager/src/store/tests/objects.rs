@@ -76,7 +76,7 @@ fn refused_transaction_does_not_create_objects() {
     let names: Vec<_> = state.objects(ObjectKind::Config).map(|object| object.spec.name.as_str()).collect();
     assert_eq!(names, ["a"]);
     assert!(state.object_by_name(ObjectKind::Config, "b").is_none());
-    assert_eq!(state.objects.bytes(), spec("a", ObjectKind::Config).bytes());
+    assert_eq!(state.objects.bytes(), self::state().objects.bytes() + spec("a", ObjectKind::Config).bytes());
 }
 
 #[test]

@@ -1,0 +1,19 @@
+//! Passes the changes of networks to the driver.
+
+use skep_proto::pb;
+use skep_proto::pb::agent_message::Message as ToManager;
+use skep_proto::pb::network_change::Change;
+
+use super::{NodeEffect, NodeMachine};
+
+impl NodeMachine {
+    /// Handles a page of changes. If the node gets its data path in the middle of a session, it
+    /// describes itself again. The session may have begun before feature level 3, and the managers
+    /// have then dropped the node's key and address from its description.
+    pub(super) fn receive_networks(&self, page: pb::NetworkUpdate) -> Vec<NodeEffect> {
+        let is_data_path = |change: &pb::NetworkChange| matches!(change.change, Some(Change::DataPath(_)));
+        let is_late = !page.complete && page.changes.iter().any(is_data_path);
+        let description = is_late.then(|| NodeEffect::Send(ToManager::Description((&self.description).into())));
+        [NodeEffect::UpdateNetworks(page)].into_iter().chain(description).collect()
+    }
+}
