@@ -7,6 +7,7 @@ use http::StatusCode;
 use skep_engine::container::{ContainerConfig, NewContainer};
 use skep_runtime::ContainerId;
 use skep_runtime::image::Image;
+use skep_runtime::network::NetworkDriver;
 
 use super::network::FoundNetwork;
 use super::{Answer, blocking};
@@ -31,7 +32,20 @@ async fn create(mut call: Call) -> Answer {
     let name = name.trim_start_matches('/').to_owned();
     let request = NewContainer { name, config, ..NewContainer::default() };
     let container = call.api.config.containers.create(request).await?;
-    Ok(Reply::json_with(StatusCode::CREATED, &ContainerCreated { id: container.id, warnings: Vec::new() }))
+    let warnings = port_warning(&call.api.config, &container.config).into_iter().collect();
+    Ok(Reply::json_with(StatusCode::CREATED, &ContainerCreated { id: container.id, warnings }))
+}
+
+/// Returns a warning if none of a container's networks can carry its published ports. This is no
+/// error, because the container can be connected to another network later.
+fn port_warning(api: &ApiConfig, config: &ContainerConfig) -> Option<String> {
+    let requests = config.networks.as_ref().filter(|_| !config.spec.ports.is_empty())?;
+    let is_closed = |name: &str| {
+        let network = api.containers.networks().get(name);
+        network.is_ok_and(|network| network.spec.is_internal || network.spec.driver != NetworkDriver::Bridge)
+    };
+    let text = "The ports are not published until the container is on a bridge network that is not internal";
+    requests.iter().all(|request| is_closed(&request.network)).then(|| text.to_owned())
 }
 
 /// Translates a request to create a container into the engine's configuration.

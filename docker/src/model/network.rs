@@ -152,7 +152,7 @@ impl Network {
                 auxiliary_addresses: reserved.map(|(name, address)| (name.clone(), address.to_string())).collect(),
             }
         };
-        let (spec, options) = (&network.spec, Some(network.address_options.clone()));
+        let (spec, options) = (&network.spec, Some(network.address_options.clone()).filter(|map| !map.is_empty()));
         Self {
             name: spec.name.clone(),
             id: spec.id.clone(),

@@ -320,7 +320,7 @@ pub(super) mod tests {
     fn requests_with_invalid_or_unsupported_options_are_refused() {
         for (text, status, expected) in [
             (r#"{"HostConfig":{"Links":["a"],"NetworkMode":"host"}}"#, 400, "conflicting options: the network mode"),
-            (r#"{"MacAddress":"02:42:ac:11:00:0a"}"#, 400, "containers cannot choose their addresses"),
+            (r#"{"MacAddress":"02:42:ac"}"#, 400, "invalid MAC address 02:42:ac"),
             (r#"{"HostConfig":{"CapAdd":["NOPE"]}}"#, 400, "invalid CapAdd: unknown capability: \"CAP_NOPE\""),
             (
                 r#"{"HostConfig":{"AutoRemove":true,"RestartPolicy":{"Name":"always"}}}"#,
