@@ -102,6 +102,7 @@ pub fn target(state: &State, word: &str) -> Result<TaskId, AccessError> {
         (task.status.state == TaskState::Running, is_started, task.meta.created_at)
     };
     let placed = tasks.into_iter().filter(|task| task.node.is_some() && task.status.state >= TaskState::Assigned);
+    let placed = placed.filter(|task| task.status.state != TaskState::Rejected);
     let missing = || AccessError::NoContainer { word: word.to_owned(), service: service.spec.name.to_string() };
     placed.max_by_key(rank).map(|task| task.id).ok_or_else(missing)
 }

@@ -57,7 +57,7 @@ pub enum FileError {
         source: FileTemplateError,
     },
     /// Services use the object.
-    #[error("remove {kind} {name}: it is in use by the following service: {users}; update or remove them first")]
+    #[error("remove {kind} {name}: these services use it: {users}; update or remove them first")]
     InUse {
         /// The kind of object.
         kind: ObjectKind,

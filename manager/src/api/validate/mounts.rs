@@ -89,13 +89,14 @@ fn sample(text: &str) -> Result<String, Invalid> {
 
 fn volume(mount: &Mount, options: &VolumeOptions) -> Result<(), Invalid> {
     let name = sample(&mount.source)?;
-    let is_name = name.starts_with(|letter: char| letter.is_ascii_alphanumeric())
+    let is_name = mount.source.len() > 1
+        && name.starts_with(|letter: char| letter.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
     if name.is_empty() && !mount.subpath.is_empty() {
         return refuse("the subpath of a mount", &mount.subpath, "an anonymous volume is empty; name a volume");
     }
     if !name.is_empty() && !is_name {
-        let rule = "use letters, digits, '_', '.' and '-'; for a path of the node, use type=bind";
+        let rule = "use two or more letters, digits, '_', '.' and '-'; for a path of the node, use type=bind";
         return refuse("the name of a volume", &mount.source, rule);
     }
     if !matches!(options.driver.as_str(), "" | "local") {
@@ -160,6 +161,7 @@ mod tests {
         }
         for bad in [
             mount_of(volume(), "/srv", "/data"),
+            mount_of(volume(), "v", "/data"),
             mount_of(volume(), "data-{{.Task.Colour}}", "/data"),
             mount_of(volume(), "data", "data"),
             Mount { subpath: "../x".into(), ..mount_of(volume(), "data", "/data") },

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_proto::model::{
-    FileContent, Object, ObjectContent, ObjectId, RegistryLogin, Service, ServiceId, ServiceSpec, TaskSpec,
+    ContainerSpec, FileContent, Object, ObjectContent, ObjectId, RegistryLogin, Service, ServiceId, ServiceSpec,
+    TaskSpec,
 };
 use zeroize::Zeroizing;
 
@@ -36,7 +37,8 @@ impl ApplyContext<'_> {
         let previous = before.and_then(|before| before.previous_spec.as_deref()).map(|spec| &spec.task);
         let known = || before.iter().flat_map(|before| before.revisions.values()).map(|it| &it.task).chain(previous);
         for option in denied.iter().filter(|option| option.is_used_by(&spec.task)) {
-            let is_same = |task: &TaskSpec| task.container == spec.task.container && option.is_used_by(task);
+            let is_same =
+                |task: &TaskSpec| option.is_used_by(task) && without_versions(task) == without_versions(&spec.task);
             if !known().any(is_same) {
                 return Err(Refusal::Denied { name: spec.name.to_string(), option });
             }
@@ -96,6 +98,14 @@ impl ApplyContext<'_> {
         self.write_object((kind, id), Some(after));
         Ok(())
     }
+}
+
+/// Returns the container of a task without the versions of its files. A denied option must not
+/// prevent that a service gets a new version of its secret.
+fn without_versions(task: &TaskSpec) -> ContainerSpec {
+    let mut container = task.container.clone();
+    container.files_mut().for_each(|(_, file)| file.version = None);
+    container
 }
 
 /// Removes the oldest unused versions until the rest is within the limits. Returns `false` if the

@@ -135,9 +135,9 @@ fn logins_and_older_versions_are_in_a_snapshot_but_not_in_a_reply() {
 
 #[test]
 fn denied_option_is_refused_in_new_containers_but_an_old_service_can_be_scaled() {
-    let mut state = state();
+    let mut state = with_key();
     let privileged = |name| {
-        let mut spec = spec(name, Mode::Replicated { replicas: 1 });
+        let mut spec = using(name, FileReference { on_change: OnChange::Roll, ..FileReference::named("key") });
         spec.task.container.privileges.privileged = true;
         spec
     };
@@ -149,5 +149,6 @@ fn denied_option_is_refused_in_new_containers_but_an_old_service_can_be_scaled()
     assert!(is_denied(apply(&mut state, vec![new_service(2, privileged("new"))])));
     assert!(is_denied(update(&mut state, 1, |spec| spec.task.container.image = "other".into())));
     update(&mut state, 1, |spec| spec.mode = Mode::Replicated { replicas: 2 }).unwrap();
+    assert_eq!(new_version(&mut state, "second").unwrap().rolled, ["old"]);
     update(&mut state, 1, |spec| spec.task.container.privileges.privileged = false).unwrap();
 }

@@ -119,7 +119,7 @@ fn conflicting_or_invalid_flags_cause_a_usage_error() {
 fn unknown_flags_and_values_are_rejected() {
     let cases: [&[&str]; 5] = [
         &[],
-        &["--secret", "s", "x"],
+        &["--colour", "red", "x"],
         &["--mode", "job", "x"],
         &["--limit-cpu", "half", "x"],
         &["--timeout", "5", "x"],
