@@ -12,7 +12,7 @@ pub(crate) fn make_job(rng: &mut SimRng, spec: &mut ServiceSpec) {
     let number = |rng: &mut SimRng, low, high| u32::try_from(rng.between(low, high)).unwrap_or(1);
     spec.mode = match spec.mode {
         Mode::Global => Mode::GlobalJob,
-        _ => Mode::ReplicatedJob { max_concurrent: number(rng, 1, 3), total_completions: number(rng, 1, 5) },
+        _ => Mode::ReplicatedJob { max_concurrent: number(rng, 1, 2), total_completions: number(rng, 1, 3) },
     };
     rng.pick(&[ENDING, ENDING, ENDING, CRASHING, MISSING]).unwrap_or(ENDING).clone_into(&mut spec.task.container.image);
     (spec.min_available, spec.autoscale) = (MinAvailable::default(), None);

@@ -273,7 +273,7 @@ impl Simulation {
     }
 
     /// Creates the Raft group before the simulation starts. The first manager founds the group,
-    /// adds the others, and commits the first transaction.
+    /// adds the others, and commits the first transactions.
     pub(super) fn form_group(&mut self, first: [Transaction; 2]) {
         for index in 0..self.managers.len() {
             let id = raft_id(index);

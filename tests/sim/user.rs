@@ -50,7 +50,7 @@ impl WriteHistory {
 #[derive(Debug, Default)]
 pub(crate) struct User {
     count: u64,
-    /// Whether half of the new services are jobs.
+    /// Whether most new services are jobs.
     has_jobs: bool,
     /// All API calls, by their number.
     pub(crate) calls: BTreeMap<u64, ApiCall>,
@@ -74,7 +74,7 @@ impl User {
         let may_be_job = self.has_jobs && state.feature_level() >= skep_manager::feature::WORKLOADS;
         if let ApiRequest::Create(_, spec) = &mut request
             && may_be_job
-            && rng.chance(500)
+            && rng.chance(800)
         {
             super::jobs::make_job(rng, spec);
         }

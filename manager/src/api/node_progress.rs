@@ -7,6 +7,7 @@ use skep_proto::model::{Availability, Mode, Node, NodeId, NodeState, Service, Sl
 use skep_proto::pb;
 
 use super::service_progress::count_tasks;
+use super::waiting::placement_reason;
 use crate::store::{LeaderState, State};
 
 /// Maximum number of tasks that a progress report lists. Most terminals show no more lines. The
@@ -86,9 +87,10 @@ impl<'a> NodeProgressBuilder<'a> {
 
     /// Returns the reason why the scheduler found no node for the task. Returns `None` if the task
     /// has a node, or if the scheduler has not tried yet.
-    fn waiting(&self, task: &Task) -> Option<&'a str> {
+    fn waiting(&self, task: &Task) -> Option<String> {
         let waits = task.node.is_none();
-        waits.then(|| self.leader_state.waiting(task.service, task.spec_version)).flatten()
+        let reason = waits.then(|| self.leader_state.waiting(task.service, task.spec_version)).flatten()?;
+        Some(placement_reason(self.state, task).unwrap_or_else(|| reason.to_owned()))
     }
 
     /// Returns the reason why a task is still on the node.
@@ -151,7 +153,7 @@ impl<'a> NodeProgressBuilder<'a> {
                 // a replacement in the same transaction that marked this task as stopped.
                 Some(task) if task.status.state.has_ended_by_itself() => {}
                 Some(task) if task.is_live() => {
-                    let why = self.waiting(task).map(str::to_owned);
+                    let why = self.waiting(task);
                     self.progress.starting += 1;
                     let state = self.leader_state.status(task).state;
                     self.add_move(task, why.unwrap_or_else(|| format!("is {}", state.name())));
