@@ -77,9 +77,10 @@ fn packet_in_clear_does_not_enter_an_encrypted_overlay() {
     give_key(&two, &one, ipv6);
     let (a, b) = pair(&one, &two);
     let server = b.namespace.inside(|| UdpSocket::bind("0.0.0.0:7").unwrap());
+    let root = one.namespace.inside(|| forged::bind(600));
     let mut arrived = Vec::new();
     wait_for("the genuine packets", || {
-        one.namespace.inside(|| forged::send(1, 600, ipv6(2)));
+        forged::send(1, &root, ipv6(2));
         a.namespace.inside(|| udp_socket().send_to(&[0], (IpAddr::from(SERVER), 7)).unwrap());
         arrived.extend(std::iter::from_fn(|| forged::received(&server)));
         arrived.len() >= 5

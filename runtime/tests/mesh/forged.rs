@@ -16,9 +16,14 @@ fn packet(byte: u8) -> Vec<u8> {
     [&vxlan[..], &ethernet, &ip, &[0, 7, 0, 7, 0, 9, 0, 0, byte]].concat()
 }
 
-/// Sends the packet from a port of the thread's network namespace.
-pub(crate) fn send(byte: u8, source_port: u16, target: IpAddr) {
-    UdpSocket::bind(("::", source_port)).unwrap().send_to(&packet(byte), (target, DEFAULT_PORT)).unwrap();
+/// Opens a socket in the thread's network namespace.
+pub(crate) fn bind(port: u16) -> UdpSocket {
+    UdpSocket::bind(("::", port)).unwrap()
+}
+
+/// Sends the packet to the VXLAN port of a machine.
+pub(crate) fn send(byte: u8, socket: &UdpSocket, target: IpAddr) {
+    socket.send_to(&packet(byte), (target, DEFAULT_PORT)).unwrap();
 }
 
 /// Returns the next byte that has arrived at a socket.
@@ -33,15 +38,19 @@ fn only_the_root_of_a_peer_can_send_into_an_overlay() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, b) = pair(&one, &two);
     let server = b.namespace.inside(|| UdpSocket::bind("0.0.0.0:7").unwrap());
+    // Only the first sender is genuine. The others are outside, ordinary users and containers.
+    let senders = [
+        one.namespace.inside(|| bind(601)),
+        bind(600),
+        one.namespace.inside(|| bind(40_000)),
+        two.namespace.inside(|| bind(40_000)),
+        a.namespace.inside(|| bind(600)),
+        b.namespace.inside(|| bind(600)),
+    ];
     let mut arrived = Vec::new();
     // Several rounds make sure that no forged packet is still on its way.
     wait_for("the genuine packets", || {
-        send(1, 600, ipv4(2));
-        one.namespace.inside(|| send(2, 40_000, ipv4(2)));
-        two.namespace.inside(|| send(3, 40_000, ipv4(2)));
-        a.namespace.inside(|| send(4, 600, ipv4(2)));
-        b.namespace.inside(|| send(5, 600, ipv4(2)));
-        one.namespace.inside(|| send(0, 601, ipv4(2)));
+        (0..).zip(&senders).for_each(|(byte, socket)| send(byte, socket, ipv4(2)));
         arrived.extend(std::iter::from_fn(|| received(&server)));
         arrived.len() >= 5
     });

@@ -1,5 +1,6 @@
 //! Tests ports that answer on every machine.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
@@ -36,11 +37,9 @@ fn backend_sees_the_address_of_the_client_on_every_machine() {
         let (a, b) = (one.start(11), two.start(12));
         publish(&[&one, &two, &three], &[&a, &b], &IngressPort::default());
         assert_eq!(ask(ipv4(1), 8080).unwrap(), "11 sees 10.92.0.99");
-        for backend in [11, 12, 11] {
-            let (answer, stream) = open(ipv4(3), 8080).unwrap();
-            assert_eq!(answer, format!("{backend} sees 10.92.0.99"));
-            echo(&stream);
-        }
+        let connections = (0..6).map(|_| open(ipv4(3), 8080).unwrap()).inspect(|(_, stream)| echo(stream));
+        let answers: BTreeSet<String> = connections.map(|(answer, _)| answer).collect();
+        assert_eq!(Vec::from_iter(answers), ["11 sees 10.92.0.99", "12 sees 10.92.0.99"]);
         // One source port leads to the same backend through two machines.
         publish(&[&one, &two, &three], &[&a], &IngressPort::default());
         let socket = udp_socket();

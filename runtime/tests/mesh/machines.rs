@@ -155,15 +155,16 @@ impl Machine {
 
     /// Changes the desired state, and applies it.
     pub(crate) fn change(&self, change: impl FnOnce(&Mesh) + Send) {
-        self.namespace.inside(|| {
-            change(&self.mesh);
-            self.mesh.apply().unwrap();
-        });
+        self.namespace.inside(|| change(&self.mesh));
+        self.wait_until_idle();
     }
 
-    /// Waits until the mesh has finished all repairs.
+    /// Waits until the kernel has the desired state. An attempt can fail, because a child process of
+    /// another test holds the closed sockets of this process until it has started its program.
     pub(crate) fn wait_until_idle(&self) {
-        self.namespace.inside(|| wait_for("the end of the repairs", || self.mesh.apply().is_ok()));
+        self.namespace.inside(|| {
+            wait_for("the desired state", || self.mesh.apply().inspect_err(|error| println!("{error:?}")).is_ok())
+        });
     }
 
     /// Replaces the mesh by a new one that knows nothing, as a restart of the daemon does.

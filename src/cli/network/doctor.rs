@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use anyhow::anyhow;
 use clap::Args;
 use serde_json::{Value, json};
 use skep_proto::model::Moment;
 use skep_proto::pb;
 
 use crate::cli::connect::Daemon;
+use crate::cli::error::CommandError;
 use crate::cli::format::inspect::{InspectFormat, render};
 use crate::cli::format::table::align;
 use crate::cli::format::units::{ago, short_id};
@@ -32,7 +32,10 @@ pub(crate) async fn doctor(host: &str, flags: &DoctorFlags) -> anyhow::Result<Ex
     let report = Daemon::connect(host).await?.local().examine_network(pb::Empty {}).await?.into_inner();
     print(&if format == InspectFormat::Array { page(&report, now()) } else { render(&[object(&report)], &format)? })?;
     let faults = faults(&report);
-    if faults.is_empty() { Ok(Exit::Done) } else { Err(anyhow!(faults.join("\n"))) }
+    if faults.is_empty() {
+        return Ok(Exit::Done);
+    }
+    Err(CommandError { exit: Exit::Failed, message: faults.join("\n") }.into())
 }
 
 /// Returns one sentence for each fault.
