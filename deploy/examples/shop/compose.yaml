@@ -21,7 +21,12 @@ services:
   web:
     <<: *server
     # Each replica keeps its own copy of the products.
-    command: sh -c 'wget -q -O - http://db/products >/tmp/new && cat /tmp/new >/cache/products; exec httpd -f -h /cache'
+    command:
+      - sh
+      - -c
+      - |
+        until wget -q -O /cache/products http://db/products; do sleep 1; done
+        exec httpd -f -h /cache
     depends_on:
       db: {condition: service_healthy}
     networks: [back]

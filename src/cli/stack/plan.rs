@@ -1,5 +1,6 @@
 //! Describes the changes of a stack, before and after they are made.
 
+use serde_json::Value;
 use skep_compose::Stack;
 use skep_proto::model::{Mode, ServiceSpec};
 use skep_proto::pb::{self, StackAction};
@@ -62,15 +63,7 @@ pub(super) fn describe(stack: &Stack, plan: &pb::StackPlan) -> String {
 fn details(step: &pb::StackStep) -> Vec<String> {
     let read = |spec: &Option<pb::ServiceSpec>| ServiceSpec::try_from(spec.clone()?).ok();
     match (read(&step.before), read(&step.after)) {
-        (Some(before), Some(after)) => {
-            let mut lines = Vec::new();
-            for change in changes(&before, &after) {
-                for (sign, value) in [('-', &change.old), ('+', &change.new)] {
-                    lines.extend(value.iter().map(|value| format!("{sign}{}: {value}", change.field())));
-                }
-            }
-            lines
-        }
+        (Some(before), Some(after)) => differences(&before, &after),
         (None, Some(new)) => {
             let count = if let Mode::Replicated { replicas } = new.mode {
                 format!("replicas {replicas}")
@@ -86,6 +79,39 @@ fn details(step: &pb::StackStep) -> Vec<String> {
     }
 }
 
+/// Returns the old and the new values of the changed fields. The old values of a field come first.
+fn differences(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
+    let mut values = Vec::new();
+    for change in changes(before, after) {
+        let path = change.field();
+        let field = path.trim_start_matches("TaskTemplate.").trim_start_matches("ContainerSpec.");
+        for (is_new, value) in [(false, &change.old), (true, &change.new)] {
+            values.extend(value.iter().map(|value| (field.to_owned(), is_new, short_text(value))));
+        }
+    }
+    values.sort();
+    values
+        .into_iter()
+        .map(|(field, is_new, text)| format!("{} {field}: {text}", if is_new { '+' } else { '-' }))
+        .collect()
+}
+
+/// Returns a value without its empty parts. It also leaves out the ids of secrets and configs,
+/// because a new object gets its real id only in the deploy.
+fn short_text(value: &Value) -> String {
+    match value {
+        Value::String(text) if !text.contains(char::is_control) => text.clone(),
+        Value::Object(fields) => {
+            let shown = fields
+                .iter()
+                .filter(|(key, part)| !part.is_null() && !["SecretID", "ConfigID"].contains(&key.as_str()));
+            let parts: Vec<String> = shown.map(|(key, part)| format!("{key}={}", short_text(part))).collect();
+            format!("{{{}}}", parts.join(" "))
+        }
+        other => other.to_string(),
+    }
+}
+
 fn place(stack: &Stack, problem: &pb::StackProblem) -> String {
     let subject = &problem.subject;
     stack.places.get(subject).map_or_else(|| subject.clone(), |place| format!("{subject} ({place})"))
@@ -94,4 +120,22 @@ fn place(stack: &Stack, problem: &pb::StackProblem) -> String {
 /// Returns a problem as a text that completes "failed to".
 pub(super) fn problem_text(stack: &Stack, problem: &pb::StackProblem) -> String {
     format!("deploy {}: failed to {}", place(stack, problem), problem.message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plan_shows_only_the_changed_values_with_the_old_ones_first() {
+        let spec = |image: &str, variable: &str| {
+            let env = vec!["SAME=1".to_owned(), variable.to_owned()];
+            let container = Some(pb::ContainerSpec { image: image.to_owned(), env, ..Default::default() });
+            let task = Some(pb::TaskSpec { container, ..Default::default() });
+            let mode = Some(Mode::Global.into());
+            Some(pb::ServiceSpec { name: "web".to_owned(), task, mode, ..Default::default() })
+        };
+        let step = pb::StackStep { before: spec("web:2", "B=1"), after: spec("web:1", "A=1"), ..Default::default() };
+        assert_eq!(details(&step), ["- Env: B=1", "+ Env: A=1", "- Image: web:2", "+ Image: web:1"]);
+    }
 }

@@ -54,9 +54,6 @@ fn services_verdict(services: &[pb::StackServiceProgress]) -> Verdict {
         if !service.failure.is_empty() {
             return Verdict::Failed(format!("service {} has failed: {}", service.name, service.failure));
         }
-        if service.progress.as_ref().is_some_and(|progress| progress.job.is_none() && progress.ended > progress.done) {
-            return Verdict::Failed(format!("a task of service {} has ended and is not restarted", service.name));
-        }
         verdict = Verdict::Waiting;
     }
     verdict

@@ -103,6 +103,10 @@ impl StackDraft<'_> {
 fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
     spec.task.force_update = live.task.force_update;
     let (before, container) = (&live.task.container, &mut spec.task.container);
+    // Docker's command adds the default tag. This difference must not replace the tasks.
+    if before.image.strip_suffix(":latest") == Some(container.image.as_str()) {
+        container.image.clone_from(&before.image);
+    }
     if container.image_digest.is_empty() && container.image == before.image {
         container.image_digest.clone_from(&before.image_digest);
     }

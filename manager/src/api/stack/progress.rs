@@ -49,10 +49,19 @@ pub(super) fn failure(progress: &pb::ServiceProgress, expects_rollback: bool) ->
         }
         // A pause without a failure is a decision of a user, who can resume the update.
         UpdateState::Paused | UpdateState::RollbackPaused => reason.filter(|_| progress.failure.is_some()),
-        UpdateState::Unspecified | UpdateState::Updating | UpdateState::Completed => {
-            reason.filter(|_| !progress.converged)
+        UpdateState::Updating => reason,
+        UpdateState::Unspecified | UpdateState::Completed => {
+            reason.or_else(|| late_failure(progress)).filter(|_| !progress.converged)
         }
     }
+}
+
+/// Returns a reason if a task has failed after its monitor time and is not restarted. The status of
+/// the service does not record this, but the service will never converge.
+fn late_failure(progress: &pb::ServiceProgress) -> Option<String> {
+    let error = progress.slots.iter().map(|slot| slot.error.as_str()).find(|error| !error.is_empty());
+    let reason = || format!("a task has ended and is not restarted: {}", error.unwrap_or("no reason is known"));
+    (progress.job.is_none() && progress.ended > progress.done).then(reason)
 }
 
 /// Returns whether a service that has this dependency may start.

@@ -151,6 +151,13 @@ fn unchanged_stack_causes_no_write() {
 }
 
 #[test]
+fn default_tag_of_an_image_is_not_a_change() {
+    let mut world = world();
+    world.deploy(&request(vec![service("web", "web:latest")]));
+    assert_eq!(world.stack_plan(&request(vec![service("web", "web")])).changes, []);
+}
+
+#[test]
 fn plan_reports_every_problem_with_its_service() {
     let mut world = world();
     let mut other = replicated(1);
@@ -194,6 +201,24 @@ fn new_service_gets_no_task_until_its_dependency_runs() {
     assert_eq!(world.stack_states(), [StackState::Replaced, StackState::Completed]);
     world.deploy(&request(vec![service("db", "slow"), web("v2")]));
     assert_eq!(world.running_images(), ["web=v2"], "an update does not wait");
+}
+
+#[test]
+fn awaited_task_that_fails_after_its_monitor_time_ends_the_deploy() {
+    for (end, wanted) in [(TaskState::Failed, StackState::Failed), (TaskState::Complete, StackState::Completed)] {
+        let mut world = world();
+        let migration = edited(service("migration", "v1"), |spec| {
+            spec.task.as_mut().unwrap().restart.as_mut().unwrap().set_condition(pb::RestartCondition::None);
+        });
+        let condition = pb::DependencyCondition::Completed.into();
+        let dependencies = vec![pb::Dependency { service: "migration".to_owned(), condition, optional: false }];
+        world.deploy(&request(vec![migration, pb::StackService { dependencies, ..service("web", "v1") }]));
+        assert_eq!(world.running_images(), ["migration=v1"]);
+        world.report(world.running(world.named("migration").id)[0].id, end);
+        world.run_stack(20);
+        assert_eq!(world.stack_states(), [wanted]);
+        assert_eq!(world.running_images().len(), usize::from(end == TaskState::Complete));
+    }
 }
 
 #[test]
