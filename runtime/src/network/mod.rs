@@ -77,6 +77,8 @@
 //! instead of 0.1 ms, and it may not be installed. But the rules of legacy iptables are changed
 //! with the program `iptables-legacy`.
 //!
+//! [`mesh`] connects the networks and ports of several machines.
+//!
 //! To learn more, read `spec.rs`, then `run/network.rs` for the calls, then `nftables/mod.rs`
 //! for the table as text, then `veth.rs`.
 
