@@ -100,6 +100,7 @@ fn used<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>) -> NodeUsage {
     let mut usage = NodeUsage::default();
     for task in tasks.filter(|task| (TaskState::Assigned..=TaskState::Running).contains(&task.status.state)) {
         let revision: &Revision = &state.service(task.service).unwrap().revisions[&task.spec_version];
+        usage.holding += 1;
         usage.nano_cpus += revision.task.reservations.nano_cpus;
         usage.memory_bytes += revision.task.reservations.memory_bytes;
         State::host_ports(&revision.ports).into_iter().for_each(|port| *usage.host_ports.entry(port).or_default() += 1);

@@ -12,29 +12,33 @@ use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
 use prost::Message;
 use ring::digest::{Context, SHA256};
-use skep_proto::model::{Cluster, FeatureLevel, Moment, ObjectId, ObjectKind};
+use skep_proto::model::{Cluster, FeatureLevel, Moment, NetworkAttachment, ObjectContent, ObjectId, ObjectKind};
 use skep_proto::pb;
 
-use super::super::fixture::transaction;
-use super::super::{Change, ChangedObjects, State, Store, Transaction, codec};
+use super::super::fixture::{service_id, task_id, transaction};
+use super::super::{Change, ChangedObjects, State, StateBuilder, Store, Transaction, codec};
 use super::random_changes::random_change;
 use crate::feature::NEWEST;
 use crate::fixture::World;
+use crate::fixture::network::create_network;
 
 /// The recorded feature levels, each with its log and the expected digest. The digest covers the
 /// final state and all results.
-const RECORDED: [(u32, &[u8], &str); 2] = [
+const RECORDED: [(u32, &[u8], &str); 3] = [
     (1, include_bytes!("level-1.log"), "1aa292a00bdd85dec2bad2be0b13dcd2892c04ce42029f442719c1c30e5a8b17"),
     (2, include_bytes!("level-2.log"), "d9809c901600d795107e4d050ef194032366d4efa1338fd3af0e3cf84aee3a84"),
+    (3, include_bytes!("level-3.log"), "DIGEST"),
 ];
 
 /// Number of transactions in a recorded log.
 const TRANSACTIONS: u64 = 1_500;
 
-/// Applies the entries of a log, and returns the digest of the state and the results.
-fn replay(log: &[u8]) -> String {
+/// Applies the entries of a log, and returns the digest of the state and the results. `between`
+/// may replace the state before each entry.
+fn replay(log: &[u8], between: fn(State) -> State) -> String {
     let (mut state, mut digest) = (State::default(), Context::new(&SHA256));
     for (index, transaction) in (1..).zip(pb::Entry::decode(log).unwrap().transactions) {
+        state = between(state);
         let entry = pb::Entry { transactions: vec![transaction] }.encode_to_vec();
         let transactions: Vec<Transaction> = codec::decode(&entry).unwrap().into_iter().map(Result::unwrap).collect();
         let results = state.apply(index, transactions, &mut ChangedObjects::default());
@@ -57,6 +61,35 @@ fn object_change(state: &State, draw: u64) -> Change {
     }
 }
 
+/// Returns a random change of a kind that exists since feature level 3.
+fn workload_change(state: &State, draw: u64) -> Change {
+    let (service, task) = (service_id(u128::from(draw % 3 + 1)), task_id(u128::from(draw % 11 + 1)));
+    let (network, secret) = (ObjectId::new(u128::from(10 + draw % 2)), ObjectId::new(u128::from(draw % 7)));
+    let version = |kind, id| state.object(kind, id).map_or(0, |object| object.meta.version);
+    let stored = state.service(service);
+    let if_version = stored.map_or(0, |service| service.meta.version);
+    match (draw % 13, stored) {
+        (0, _) => Change::RemoveObject { id: network, if_version: version(ObjectKind::Network, network) },
+        (1, _) => Change::PreemptTask { task, if_version: state.task(task).map_or(0, |task| task.meta.version) },
+        (2, _) => {
+            let ObjectContent::Secret(content) = super::objects::spec("a", ObjectKind::Secret).content else {
+                panic!("a secret has the content of a secret")
+            };
+            Change::AddObjectVersion { id: secret, if_version: version(ObjectKind::Secret, secret), content }
+        }
+        (3, _) => Change::ScaleService { service, if_version, replicas: 3, reason: "load".to_owned() },
+        (4 | 5, Some(stored)) => {
+            Change::RollbackService { service, if_version, to: stored.spec_version - 1, cause: None }
+        }
+        (6..=10, Some(stored)) => {
+            let mut spec = Box::new(stored.spec.clone());
+            spec.task.networks = vec![NetworkAttachment { network: network.to_string(), ..Default::default() }];
+            Change::UpdateService { service, if_version, spec }
+        }
+        _ => create_network(network, &format!("network{}", draw % 2), &[]),
+    }
+}
+
 /// Creates a log with random changes that are allowed at this feature level.
 fn record(level: FeatureLevel) -> Vec<u8> {
     let mut world = World::new(0);
@@ -70,6 +103,7 @@ fn record(level: FeatureLevel) -> Vec<u8> {
         let changes = match index {
             1 => vec![Change::PutCluster(Box::new(cluster.clone()))],
             _ if level >= crate::feature::OBJECTS && index % 4 == 0 => vec![object_change(&state, index * 7_919)],
+            _ if level >= crate::feature::WORKLOADS && index % 5 == 0 => vec![workload_change(&state, index * 7_919)],
             _ if index % 3 == 0 => vec![random().change(&state), random().change(&state)],
             _ => vec![random().change(&state)],
         };
@@ -86,11 +120,23 @@ fn recorded_logs_still_lead_to_the_same_state() {
         let log = record(FeatureLevel(level.parse().unwrap()));
         let path = format!("{}/src/store/tests/level-{level}.log", env!("CARGO_MANIFEST_DIR"));
         std::fs::write(&path, &log).unwrap();
-        panic!("recorded {path}; its digest is {}", replay(&log));
+        panic!("recorded {path}; its digest is {}", replay(&log, |state| state));
     }
     for (level, log, digest) in RECORDED {
-        assert_eq!(replay(log), digest, "the rules of feature level {level} have changed");
+        assert_eq!(replay(log, |state| state), digest, "the rules of feature level {level} have changed");
     }
+}
+
+#[test]
+fn manager_that_starts_from_a_snapshot_reaches_the_same_state() {
+    let from_snapshot = |state: State| {
+        let (store, mut builder, index) = (Store::new().0, StateBuilder::default(), state.index());
+        store.install(state);
+        store.snapshot().for_each(|chunk| builder.add(chunk.unwrap()).unwrap());
+        builder.finish(index)
+    };
+    let (_, log, _) = RECORDED[RECORDED.len() - 1];
+    assert_eq!(replay(log, from_snapshot), replay(log, |state| state));
 }
 
 #[test]
