@@ -270,7 +270,7 @@ fn io_weight(weight: u64) -> u64 {
 }
 
 /// Returns the names of the limits that have no effect on a machine with these parent groups.
-/// `exists` returns whether a file exists in the directory of a group.
+/// `exists` returns whether a group has a file and the kernel uses its value.
 #[must_use]
 pub fn unsupported(
     parents: &[Group],
@@ -280,7 +280,8 @@ pub fn unsupported(
     let is_weight = |kind| kind == BlockLimitKind::Weight;
     let has_weights = resources.block_weight > 0 || resources.block_limits.iter().any(|limit| is_weight(limit.kind));
     let has_rates = resources.block_limits.iter().any(|limit| !is_weight(limit.kind));
-    let limits: [(&str, bool, &[&str]); 5] = [
+    let limits: [(&str, bool, &[&str]); 6] = [
+        ("memory reservation", resources.memory_reservation_bytes > 0, &["memory.soft_limit_in_bytes", "memory.low"]),
         ("memory and swap", resources.memory_swap_bytes > 0, &["memory.memsw.limit_in_bytes", "memory.swap.max"]),
         ("swappiness", resources.memory_swappiness.is_some(), &["memory.swappiness"]),
         ("disabled out-of-memory killer", resources.oom_kill_disable, &["memory.oom_control"]),

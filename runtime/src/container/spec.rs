@@ -175,9 +175,9 @@ pub struct ContainerSpec {
 /// Resource limits. 0 or an empty text means no limit, unless a field says something else.
 ///
 /// Some limits exist only in some kernels or in one cgroup version: `memory_swap_bytes`,
-/// `memory_swappiness`, `oom_kill_disable` and the limits for block I/O. The runtime ignores such a
-/// limit if the kernel does not support it. [`crate::Runtime::unsupported_limits`] returns the
-/// names of the ignored limits.
+/// `memory_reservation_bytes`, `memory_swappiness`, `oom_kill_disable` and the limits for block
+/// I/O. The runtime ignores such a limit if the kernel does not support it.
+/// [`crate::Runtime::unsupported_limits`] returns the names of the ignored limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Resources {

@@ -98,6 +98,9 @@ fn limits_are_written_to_the_cgroups() {
             block_weight: 300,
             ..Resources::default()
         };
+        // The kernel must store the reservation, unless the user is warned that it has no effect.
+        let unsupported = runtime.unsupported_limits(spec.resources.clone()).await.unwrap();
+        let reservation = if unsupported.contains(&"memory reservation") { UNLIMITED } else { ["33554432"; 2] };
         runtime.create(id("a"), spec).await.unwrap();
         for (files, values) in [
             (["cpu.cfs_quota_us", "cpu.max"], ["30000", "30000 50000"]),
@@ -106,7 +109,7 @@ fn limits_are_written_to_the_cgroups() {
             (["cpuset.cpus"; 2], ["0"; 2]),
             (["cpuset.mems"; 2], ["0"; 2]),
             (MEMORY, ["67108864"; 2]),
-            (["memory.soft_limit_in_bytes", "memory.low"], ["33554432"; 2]),
+            (["memory.soft_limit_in_bytes", "memory.low"], reservation),
             (SWAP, ["100663296", "33554432"]),
             (PIDS, ["50"; 2]),
         ] {

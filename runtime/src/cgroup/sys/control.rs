@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::write;
 use crate::cgroup::limits::{self, Limits};
@@ -70,7 +72,22 @@ pub fn available_list(hierarchies: &[Hierarchy], file: &str) -> String {
 /// exist.
 #[must_use]
 pub fn unsupported_limits(parents: &[Group], resources: &Resources) -> Vec<&'static str> {
-    limits::unsupported(parents, resources, &|group, file| group.dir.join(file).exists())
+    limits::unsupported(parents, resources, &|group, file| match file {
+        "memory.soft_limit_in_bytes" => keeps_soft_limit(&group.dir.join(file)),
+        _ => group.dir.join(file).exists(),
+    })
+}
+
+/// Returns whether the kernel stores a value in the file of the soft memory limit. Newer kernels
+/// still have this file of cgroup v1, but ignore its value.
+fn keeps_soft_limit(path: &Path) -> bool {
+    /// A limit that is too large to have an effect: 1 EiB.
+    const PROBE: &str = "1152921504606846976";
+    static PROBING: Mutex<()> = Mutex::new(());
+    let _only_probe = PROBING.lock();
+    let Ok(before) = fs::read_to_string(path) else { return false };
+    let is_kept = fs::write(path, PROBE).is_ok() && fs::read_to_string(path).is_ok_and(|text| text.trim() == PROBE);
+    fs::write(path, before).is_ok() && is_kept
 }
 
 /// Suspends all processes of the container, and waits until they have stopped.
