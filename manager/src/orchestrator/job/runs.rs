@@ -92,8 +92,11 @@ impl<'a> RunPlanner<'a> {
         changed
     }
 
+    /// Returns the continued run if a node needs a task, or if a node has reported a late success.
     fn reopened(&self) -> Option<JobRun> {
-        self.vacant().next()?;
+        if self.vacant().next().is_none() && self.completed() <= self.run.completed {
+            return None;
+        }
         let deadline = self.view.service.spec.job.time_limit.map(|limit| self.view.now + limit);
         Some(JobRun { state: RunState::Running, deadline, ended_at: None, message: String::new(), ..self.run.clone() })
     }

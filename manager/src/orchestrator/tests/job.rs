@@ -206,6 +206,20 @@ fn global_job_runs_once_on_each_node_and_also_on_nodes_that_become_suitable_late
 }
 
 #[test]
+fn complete_global_job_counts_the_success_of_a_node_that_returns() {
+    let (mut world, service) = start(2, spec(Mode::GlobalJob));
+    let [first, second] = [1, 2].map(|node| world.state.tasks_on(node_id(node)).next().unwrap().id);
+    world.set_node_state(2, NodeState::Down);
+    world.report(first, TaskState::Complete);
+    world.settle(service);
+    world.set_node_state(2, NodeState::Ready);
+    world.report(second, TaskState::Complete);
+    world.settle(service);
+    let run = world.last_run(service);
+    assert_eq!((run.state, run.completed, run.total, run.message.as_str()), (RunState::Complete, 2, 2, ""));
+}
+
+#[test]
 fn global_job_that_fits_on_no_node_is_not_complete() {
     let mut spec = spec(Mode::GlobalJob);
     spec.task.placement.constraints = vec![Constraint::new("node.hostname", true, "nowhere")];

@@ -100,7 +100,7 @@ proptest! {
         for (node, zone) in (1..).zip(&zones) {
             world.edit_node(node, |node| drop(node.spec.labels.insert("zone".to_owned(), zone.to_string())));
         }
-        for _ in 0..replicas {
+        for _ in 0..2 * replicas {
             world.settle(service);
             prop_assert_eq!(counts(&world).iter().sum::<u32>(), replicas);
             world.wait(EVERY);

@@ -224,8 +224,12 @@ proptest! {
         let mut world = cluster(3);
         for (index, (tasks, cpus, priority)) in services.into_iter().enumerate() {
             world.add(&format!("s{index}"), tasks, sized(cpus, priority));
-            for _ in 0..3 {
-                world.schedule();
+            for passes in 0.. {
+                let plan = world.schedule();
+                if plan.placed.is_empty() && plan.preempted.is_empty() {
+                    break;
+                }
+                prop_assert!(passes < 30, "the preemptions do not come to an end");
                 prop_assert!((1..=3).all(|node| world.state.usage(node_id(node)).nano_cpus <= 4 * CPU));
                 world.run_agents();
             }
