@@ -46,7 +46,10 @@ pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: ObjectUpdateFl
     }
     let deadline = flags.wait.deadline();
     for name in reply.rolled.iter().filter(|_| !flags.wait.detach) {
-        converge_until(daemon, &service::get(daemon, name).await?, &flags.wait, deadline).await?;
+        let exit = converge_until(daemon, &service::get(daemon, name).await?, &flags.wait, deadline).await?;
+        if exit != Exit::Done {
+            return Ok(exit);
+        }
     }
     Ok(Exit::Done)
 }

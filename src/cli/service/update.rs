@@ -147,7 +147,9 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::
 /// Rolls back, pauses, resumes or aborts an update. The other flags must not change the spec.
 async fn run_action(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::Result<Exit> {
     let before = ServiceSpec::try_from(get(daemon, &flags.service).await?.spec.unwrap_or_default())?;
+    let networks = flags.networks.resolve(daemon).await?;
     let mut spec = before.clone();
+    networks.apply(&mut spec);
     flags.edit(&mut spec, &client_variable)?;
     if spec != before || flags.image.is_some() {
         return Err(crate::cli::error::usage(format!(
