@@ -140,7 +140,8 @@ pub(in crate::endpoint) async fn prune(call: &Call, filters: &Filters) -> Result
     if !is_manager(call) {
         return Ok(removed);
     }
-    let until_ns = filters.values("until").next().map(|text| parse_moment(text, now_ns())).transpose()?;
+    let limits = filters.values("until").map(|text| parse_moment(text, now_ns()));
+    let until_ns = limits.collect::<Result<Vec<u64>, _>>()?.into_iter().min();
     let daemon = DaemonConnection::open(call).await?;
     for network in all(&daemon).await?.into_values() {
         let created_ms = network.meta.as_ref().map_or(0, |meta| meta.created_at);
