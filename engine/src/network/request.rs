@@ -46,11 +46,12 @@ impl NetworkRequest {
     }
 
     /// Returns whether the request names this network. A request for a network of the cluster can
-    /// contain its id, because the engine cannot look up the name.
+    /// contain its id, because the engine cannot look up the name. A request with a `network_id`
+    /// always contains a name.
     #[must_use]
     pub fn is_for(&self, network: &NetworkSpec) -> bool {
-        network.name == self.network
-            || (network.driver == NetworkDriver::Overlay && network.id.starts_with(&self.network))
+        let can_be_id = self.network_id.is_empty() && network.driver == NetworkDriver::Overlay;
+        network.name == self.network || (can_be_id && network.id.starts_with(&self.network))
     }
 
     /// Returns the endpoint for the runtime. `names` are the DNS names of the container.
@@ -81,5 +82,18 @@ impl NetworkRequest {
             gateway_priority: self.gateway_priority,
         };
         spec.check().map(|()| spec)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_of_a_local_network_does_not_match_the_id_of_an_overlay() {
+        let overlay = NetworkSpec { id: "db12".into(), driver: NetworkDriver::Overlay, ..NetworkSpec::default() };
+        let local = NetworkRequest { network_id: "7f".into(), ..NetworkRequest::named("db") };
+        assert!(NetworkRequest::named("db").is_for(&overlay));
+        assert!(!local.is_for(&overlay));
     }
 }
