@@ -14,6 +14,10 @@ const TTL_SECONDS: u32 = 1;
 /// Length of the header of a message in bytes.
 const HEADER_BYTES: usize = 12;
 
+/// Maximum number of entries in one section of a query. A query with more entries is refused before
+/// it is parsed, because thousands of compressed names would keep the parser busy.
+const SECTION_ENTRIES_MAX: u16 = 8;
+
 /// Maximum size of a UDP answer for a client without EDNS, in bytes.
 const UDP_BYTES_PLAIN: u16 = 512;
 
@@ -63,6 +67,10 @@ pub(super) fn resolve(
         return Resolution::Ignore;
     }
     let refuse = |code| Resolution::Answer(error_answer(message, code));
+    let counts = [4, 6, 8, 10].map(|at: usize| u16::from_be_bytes([message[at], message[at + 1]]));
+    if counts.iter().any(|count| *count > SECTION_ENTRIES_MAX) {
+        return refuse(ErrorCode::Format);
+    }
     let query = match Packet::parse(message) {
         Ok(query) if query.opcode() == OPCODE::StandardQuery => query,
         Ok(_) => return refuse(ErrorCode::NotImplemented),
