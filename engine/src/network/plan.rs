@@ -174,7 +174,7 @@ impl UsedAddresses<'_> {
     }
 
     /// Refuses a subnet that overlaps with another network, or whose bridge would compete with a route
-    /// of the machine. A part of a larger route is allowed, because the shorter prefix then loses.
+    /// of the machine. A part of a larger route is allowed, because the longer prefix wins.
     fn check(&self, subnet: IpNet, driver: &NetworkDriver) -> Result<(), NetworksError> {
         let network = self.network_at(&subnet).map(|network| format!("network {}", network.name));
         let route = self.routes.iter().find(|to| *driver == NetworkDriver::Bridge && subnet.contains(*to));

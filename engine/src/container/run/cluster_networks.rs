@@ -1,5 +1,5 @@
 //! Gets the endpoints of containers on networks that belong to a cluster. The engine knows nothing of
-//! clusters, so it asks whatever the daemon has registered.
+//! clusters, so the daemon registers a [`ClusterNetworks`] for these calls.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

@@ -313,8 +313,8 @@ pub(crate) fn adopt(runtime: &Runtime, container: &Container) -> Result<(), Runt
     EndpointChange { runtime, network, container, netns: netns.as_fd() }.announce()
 }
 
-/// Frees what an ended container must not keep until its removal: its names, and addresses that
-/// somebody may have chosen for its successor.
+/// Frees the names and the published ports of an ended container. Also frees its addresses unless
+/// it is only on the default network, because another container may ask for the same addresses.
 pub(crate) fn end(runtime: &Runtime, container: &Container) -> Result<(), RuntimeError> {
     unwire(runtime, &container.id);
     if container.connections().endpoints.iter().all(|endpoint| endpoint.network().id == DEFAULT_NETWORK) {

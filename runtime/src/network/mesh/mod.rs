@@ -37,7 +37,8 @@
 //! belong to the sockets of this process, so other programs cannot change or flush them. On older
 //! kernels, the thread compares a table when the kernel's change counter has increased.
 //!
-//! **Restart.** All objects work without this process. A new process changes nothing until
+//! **Restart.** The objects in the kernel work without this process. The relay for IPv6 clients and
+//! the tunnel of `run/user_tunnel.rs` end with it. A new process changes nothing until
 //! [`Mesh::set_complete`]. Then it replaces each table atomically, keeps the devices and entries
 //! that are correct, and removes the others.
 //!

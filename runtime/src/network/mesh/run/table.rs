@@ -23,7 +23,7 @@ pub(super) struct WantedTable<'a> {
     pub(super) changes: &'a [&'a ContentChanges],
 }
 
-/// What this process knows about the table in the kernel.
+/// The state of the kernel's table, as far as this process knows it.
 #[derive(Debug, PartialEq, Eq)]
 enum Known {
     Nothing,

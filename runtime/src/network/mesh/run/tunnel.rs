@@ -177,7 +177,7 @@ impl Tunnel {
         Ok(Running { spec, index: link.index, cipher })
     }
 
-    /// Sets the MTU and the address, and switches the device on. Returns what was wrong.
+    /// Sets the MTU and the address, and switches the device on. Returns the damage, if any.
     fn set_up(&self, link: &Link, spec: TunnelSpec, socket: &mut Socket) -> io::Result<Option<&'static str>> {
         let is_ready = link.up && link.mtu == spec.mtu;
         if !is_ready {

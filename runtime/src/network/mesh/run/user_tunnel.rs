@@ -66,7 +66,7 @@ struct PeerTable {
 struct PeerSession {
     protocol: Tunn,
     endpoint: SocketAddr,
-    /// The time of the last handshake that this code has asked for.
+    /// The time of the last handshake that this machine has started.
     greeted: Option<Instant>,
 }
 
