@@ -1,5 +1,4 @@
 //! The ends of a tunnel, which carries one connection between a user and the container of a task.
-#![expect(clippy::disallowed_methods, reason = "driver: starts a task for each tunnel, which ends with the session")]
 
 use std::fmt;
 use std::sync::Arc;

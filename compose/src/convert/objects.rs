@@ -218,7 +218,7 @@ impl Converter<'_> {
             }
             _ => {}
         }
-        Ok(pb::FileContent { data: data.unwrap_or_default(), template_driver, ..Default::default() })
+        Ok(pb::FileContent { data: data.unwrap_or_default(), template_driver })
     }
 
     /// Returns the content of a file, or reports it as missing.

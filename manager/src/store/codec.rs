@@ -65,6 +65,7 @@ impl TryFrom<pb::Transaction> for Transaction {
 }
 
 impl From<&Change> for Wire {
+    #[expect(clippy::too_many_lines, reason = "a table with one entry for each kind of change")]
     fn from(change: &Change) -> Self {
         match change {
             Change::PutCluster(cluster) => Self::PutCluster((&**cluster).into()),

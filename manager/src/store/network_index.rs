@@ -203,7 +203,7 @@ impl NetworkIndex {
         self.update_containers(before, after);
         let [before, after] = [before, after].map(|node| node.filter(|node| node.status.number != 0));
         let facts = |node: &Node| {
-            let key = node.description.data_path_key.clone();
+            let key = node.description.data_path_key;
             (node.status.number, node.data_path_address(), node.status.state == NodeState::Down, key)
         };
         if before.map(facts) == after.map(facts) {

@@ -12,8 +12,8 @@ mod lock;
 mod node;
 mod object;
 mod placement;
-#[expect(clippy::module_inception, reason = "the folder of the RPCs and the object have the same name")]
 mod rollout;
+#[expect(clippy::module_inception, reason = "the folder of the RPCs and the object have the same name")]
 mod service;
 mod stack;
 mod task;
