@@ -1,8 +1,8 @@
 //! Computes how many replicas a service needs for its current load.
 //!
-//! The need is the sum of the loads of all tasks, divided by the target for one task. A slot without
-//! a measurement counts as idle if the service would grow, and as fully used if it would shrink. So
-//! tasks that start slowly or do not answer cause no further change.
+//! The need is the sum of the loads of all tasks, divided by the target for one task. A slot
+//! without a measurement counts as idle if the service would grow, and as fully used if it would
+//! shrink. So tasks that start slowly or do not answer cause no further change.
 
 use skep_proto::model::autoscale::millis_text;
 use skep_proto::model::{Autoscale, TaskSpec};

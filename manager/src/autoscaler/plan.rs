@@ -16,8 +16,8 @@ pub const PERIOD: Duration = Duration::from_secs(3);
 /// start of a program.
 const ROUNDS_MIN: u32 = 2;
 
-/// One step at most doubles the replicas, but it may always add this number. So one wrong
-/// measurement cannot fill the cluster.
+/// Number of replicas that one step may always add. Otherwise a step at most doubles the replicas,
+/// so that one wrong measurement cannot fill the cluster.
 const GROWTH_ALWAYS: u32 = 4;
 
 /// The memory of the autoscaler between two rounds.

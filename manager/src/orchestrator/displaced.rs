@@ -80,9 +80,9 @@ impl<'a> Arrivals<'a> {
     /// slot that took it was itself stopped by the update, it has left its own room. So the next
     /// question is which slot has taken that room.
     ///
-    /// The times come from the clocks of several leaders, which can differ. So the arrival must also
-    /// be later in the log. The log alone is not sufficient, because a task gets a new version with
-    /// each change.
+    /// The times come from the clocks of several leaders, which can differ. So the arrival must
+    /// also be later in the log. The log alone is not sufficient, because a task gets a new version
+    /// with each change.
     fn has_taken_room_of(&self, view: &PlannerView<'_>, last: &Task) -> bool {
         let mut left = last;
         // If the slots have only exchanged their nodes, the search would never end.

@@ -6,9 +6,9 @@
 //! slots, because a service can have a million of them. Instead, the successor of a failed task
 //! names the update ([`SlotFailures`]).
 //!
-//! **The failure action** applies if a task fails now, and the share of failed slots is greater than
-//! the spec allows. Until then, the restart policy handles the failed tasks, and their slots do not
-//! hold up the update.
+//! **The failure action** applies if a task fails now, and the share of failed slots is greater
+//! than the spec allows. Until then, the restart policy handles the failed tasks, and their slots
+//! do not hold up the update.
 //! - *Pause*: the update replaces no more tasks. A slot whose new task fails returns to its
 //!   previous spec ([`trial::fallback`]).
 //! - *Rollback*: the service returns to the last spec that worked. A rollback is an update with its

@@ -16,7 +16,7 @@
 //!
 //! **Invariants.**
 //! - A slot has at most one task with the desired state RUNNING. It can have two during an update
-//!   with `start-first`, or when a node is down or drained: see [`slot`].
+//!   with `start-first`, during a move, or when a node is down or drained: see [`slot`].
 //! - To drain a node, the orchestrator never stops a running task if the service would then have
 //!   fewer running tasks than its minimum: see [`drain`].
 //! - A task with the desired state READY starts when its restart delay is over and all stopping

@@ -3,10 +3,10 @@
 //! The times of earlier restarts are stored in the newest task of the slot ([`Task::restarts`]). So
 //! a new leader knows them, and they are not lost when old tasks are deleted.
 //!
-//! **Back-off.** The delay doubles with each task that fails after a short run. A task that runs for
-//! [`BACKOFF_RESET_AFTER`] or ends with code 0 resets the delay, and so does a new spec. The time
-//! that the back-off adds does not count towards the restart window. Otherwise growing delays would
-//! push restarts out of the window, and the slot would never reach its restart limit.
+//! **Back-off.** The delay doubles with each task that fails after a short run. A task that runs
+//! for [`BACKOFF_RESET_AFTER`] or ends with code 0 resets the delay, and so does a new spec. The
+//! time that the back-off adds does not count towards the restart window. Otherwise growing delays
+//! would push restarts out of the window, and the slot would never reach its restart limit.
 
 use skep_proto::model::rollout::BACKOFF_RESET_AFTER;
 use skep_proto::model::{Moment, RestartCondition, RestartPolicy, SlotFailures, Task, TaskState};

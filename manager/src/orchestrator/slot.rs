@@ -1,8 +1,9 @@
 //! Reconciles one slot, independently of the other slots of the service.
 //!
-//! A slot has at most one task with the desired state RUNNING. There are three exceptions, in which
+//! A slot has at most one task with the desired state RUNNING. There are four exceptions, in which
 //! the old task continues until the new one runs:
 //! - an update with `start-first`,
+//! - a move to an emptier node ([`super::rebalance`]),
 //! - a node that is drained ([`super::drain`]),
 //! - a node that went down while the task ran. If the node comes back before the replacement runs,
 //!   the slot keeps the old task.

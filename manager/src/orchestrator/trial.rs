@@ -6,8 +6,9 @@
 //! the trial.
 //!
 //! **A failure** is a task of the newest spec that ends within its monitor time, or that fails
-//! later and is not restarted. There are three exceptions: a job that ends with code 0, a task that
-//! was moved, and a task that one node rejected while another node may accept it.
+//! later and is not restarted. There are three exceptions: a task that ends with code 0 and needs
+//! no restart, a task that was moved, and a task that one node rejected while another node may
+//! accept it.
 //!
 //! **Deadline.** A new task that should run but does not start within the deadline of the update
 //! has failed, too. It may have no node, its image may not arrive, or it may never become healthy.
@@ -57,7 +58,7 @@ pub(super) fn old_beside<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>, new:
     tasks.wanted().filter(serves).find(|task| task.id != new.id && view.is_outdated(task))
 }
 
-/// Returns the failure of the slot's newest task, if that task has ended and still needs a reaction.
+/// Returns the failure of the slot's newest task, if it has ended and still needs a reaction.
 pub(super) fn failure_in(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> Option<TaskFailure> {
     let head = tasks.head().filter(|head| head.status.state.is_terminal())?;
     fails_the_update(view, tasks, head).then(|| failure_of(head, reason(head)))

@@ -16,7 +16,7 @@ pub(super) struct AddressBudget {
 }
 
 impl AddressBudget {
-    /// Returns those of `tasks` for which all networks of the revision have an address.
+    /// Returns the first tasks, as many as each network of the revision has free addresses.
     pub(super) fn limit<'a>(
         &self,
         state: &State,

@@ -41,7 +41,7 @@ struct RankedNode {
 }
 
 /// How full a node is, in one number that is quick to compare. From the highest bits to the lowest,
-/// it has the tasks of the service (24 bits), the reserved share (16 bits), and all tasks (24 bits).
+/// it has the service's tasks (24 bits), the reserved share (16 bits), and all tasks (24 bits).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Fill(u64);
 

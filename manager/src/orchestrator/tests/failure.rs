@@ -41,8 +41,8 @@ impl World {
         self.running(service).into_iter().filter(serves).count()
     }
 
-    /// Runs the cluster for some seconds. A task fails after one second if `fails` selects it by its
-    /// image and slot.
+    /// Runs the cluster for some seconds. A task fails after one second if `fails` selects it by
+    /// its image and slot.
     pub(super) fn run_for(&mut self, service: ServiceId, seconds: u32, fails: impl Fn(&str, Slot) -> bool) {
         for _ in 0..seconds {
             self.settle(service);
