@@ -11,6 +11,9 @@ use crate::store::State;
 const NAMES_MAX: usize = 64;
 /// Maximum length of a DNS name, and of the id of a container.
 const TEXT_LEN_MAX: usize = 253;
+/// Maximum size of all names of one attachment in bytes. A node object lists all its attachments,
+/// and it must fit into one reply of the API.
+const NAMES_BYTES_MAX: usize = 1_024;
 
 /// Returns the attachment that a request describes.
 ///
@@ -22,7 +25,8 @@ pub fn attachment(state: &State, request: pb::AttachmentRequest) -> Result<Attac
     let read = |text: &String| Some(NetworkAddress { network, address: text.parse::<std::net::IpAddr>().ok()?.into() });
     let addresses: Option<Vec<NetworkAddress>> = addresses.iter().map(read).collect();
     let is_short = |text: &String| (1..=TEXT_LEN_MAX).contains(&text.len());
-    let fits = names.len() <= NAMES_MAX && names.iter().chain([&id]).all(is_short);
+    let bytes: usize = names.iter().map(String::len).sum();
+    let fits = names.len() <= NAMES_MAX && bytes <= NAMES_BYTES_MAX && names.iter().chain([&id]).all(is_short);
     let addresses = addresses.filter(|addresses| fits && addresses.len() <= 2).ok_or(AccessError::Attachment)?;
     Ok(AttachedContainer { id, network, names, addresses })
 }

@@ -44,7 +44,7 @@ pub enum AccessError {
     #[error("find the network: there is none with this name or id")]
     NoNetwork,
     /// The request for an attachment is malformed or too large.
-    #[error("connect the container: it can have 64 names of 253 bytes, and one address of each family")]
+    #[error("connect the container: it can have 64 names (253 bytes each, 1024 in all) and one address of each family")]
     Attachment,
     /// The attachment was not stored.
     #[error(transparent)]
