@@ -1,7 +1,7 @@
 //! Gives nodes the confidential data of their tasks, and connects users with these tasks.
 //!
-//! - **Owns** the open tunnels. A tunnel carries one connection between a user and the Docker API of
-//!   the node of a task. The managers only copy its bytes.
+//! - **Owns** the open tunnels. A tunnel carries one connection between a user and the Docker API
+//!   of the node of a task. The managers only copy its bytes.
 //! - **Input and output.** A node asks for the secrets and configs of a task, or for its registry
 //!   login, at the moment when it needs them. A user opens a tunnel, the node gets an offer on its
 //!   permanent stream, and it accepts the offer with a new stream.
@@ -9,8 +9,8 @@
 //!   networks ([`attachment`]). The store keeps them.
 //! - **Invariants.** A node gets data only for a task that is assigned to it, should run, and has
 //!   not ended. Each tunnel is logged with its user. A slow tunnel delays no other stream.
-//! - **Crash and leader change.** This component stores nothing. Nodes ask the next leader again. All tunnels
-//!   break, and their users get an error.
+//! - **Crash and leader change.** This component has no files. Nodes ask the next leader again.
+//!   All tunnels break, and their users get an error.
 //! - **Why do secrets not travel with the assignments?** The agent would have to keep them in its
 //!   memory and out of its task list, and large files would delay the heartbeats of the session.
 //! - **Why do the managers expand the templates?** They can then refuse a service with a broken

@@ -77,8 +77,8 @@ impl OwnTask {
     }
 }
 
-/// Returns the task with this id or name. `SERVICE.SLOT` and `SERVICE.NODE` mean the newest task
-/// there that runs. If none runs, they mean the newest task that has a node.
+/// Returns the task with this id or name. `SERVICE.SLOT` and `SERVICE.NODE` mean the newest running
+/// task in that slot or on that node. If no task runs, they mean the newest task that has a node.
 ///
 /// # Errors
 /// If there is no such task.

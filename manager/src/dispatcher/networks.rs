@@ -1,7 +1,9 @@
 //! Tells a node what it must know to carry traffic.
 //!
-//! A node hears only of the overlay networks on which it has a living task. It hears of the other
-//! nodes and of the ingress ports if it has such a network, or if any service has an ingress port.
+//! A node gets only the overlay networks on which it has a living task or an attached container. It
+//! gets the other nodes and the ingress ports if it has such a network, or if any service has an
+//! ingress port.
+//!
 //! The journals of the store name the changed keys, and the session sends their current values.
 
 use std::collections::BTreeSet;
@@ -33,7 +35,8 @@ pub struct SentNetworks {
 impl SentNetworks {
     /// Adds the changes for the node to the assignments in `pages`, and records them as sent. The
     /// changes come first, because the agent needs the networks of a task to prepare it. They are
-    /// part of the assignments, because older agents ignore unknown fields but not unknown messages.
+    /// part of the assignments, because older agents ignore unknown fields, but not unknown
+    /// messages.
     pub fn add_to(&mut self, mut pages: Vec<pb::Assignments>, node: NodeId, state: &State) -> Vec<pb::Assignments> {
         let mut updates = self.update(node, state);
         let Some(last) = updates.pop() else { return pages };
@@ -189,7 +192,7 @@ fn hostname(state: &State, service: &Service, task: &Task, slot: &str) -> Option
     };
     let name: String =
         pieces(&service.revision_of(task)?.task.container.hostname).ok()?.into_iter().map(value).collect();
-    // The name of the service must keep its meaning.
+    // In DNS, the name of the service must not resolve to a single task.
     (!name.eq_ignore_ascii_case(service.spec.name.as_str())).then_some(name)
 }
 

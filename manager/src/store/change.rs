@@ -145,7 +145,7 @@ pub enum Change {
         /// The new spec.
         spec: Box<ServiceSpec>,
     },
-    /// Sets an earlier spec as a new version, like [`Change::UpdateService`], and starts a rollback.
+    /// Starts a rollback: sets an earlier spec as a new version, like [`Change::UpdateService`].
     /// If the spec cannot be used any more, a rollback with a `cause` pauses the update instead.
     RollbackService {
         /// The service.
@@ -213,7 +213,7 @@ pub enum Change {
         /// The move.
         status: MoveStatus,
     },
-    /// Stops a task to make room for a task with a higher priority. Skipped if the task has changed.
+    /// Stops a task to make room for one with a higher priority. Skipped if the task has changed.
     PreemptTask {
         /// The task.
         task: TaskId,

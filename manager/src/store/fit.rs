@@ -113,7 +113,7 @@ impl State {
         Some(VolumeBinding { node: id, ends_at })
     }
 
-    /// Returns the only node on which a waiting task may run, or `None` if the scheduler may choose.
+    /// Returns the only node on which a waiting task may run, or `None` if it is not bound.
     #[must_use]
     pub fn only_node(&self, service: &Service, task: &Task, now: Moment) -> Option<NodeId> {
         let bound = || self.volume_binding(service, task).filter(|binding| binding.holds(now));

@@ -2,8 +2,9 @@
 //! after a change.
 //!
 //! # What it owns
-//! [`State`] contains the cluster, nodes, services and tasks, with every index that a decision
-//! needs. [`LeaderState`] contains the data that exists only on the leader. The store also owns the
+//! [`State`] contains the cluster, nodes, services, tasks and named objects (secrets, configs,
+//! networks and stacks), with every index that a decision needs.
+//! [`LeaderState`] contains the data that exists only on the leader. The store also owns the
 //! queue of [`Proposal`]s for the log, and it wakes the loops that wait for changes. It does not
 //! depend on Raft: the `raft` component reads the queue and calls [`Store::apply`].
 //!
@@ -17,8 +18,8 @@
 //!
 //! # Invariants
 //! - `apply` is deterministic: all managers get the same state from the same log. A transaction
-//!   contains the time, all ids and all choices, so `apply` reads no clock and draws no random
-//!   numbers.
+//!   contains the time and all ids, so `apply` reads no clock and draws no random numbers. It
+//!   chooses subnets, addresses and the numbers of nodes from the state alone.
 //! - A transaction is applied completely or changes nothing. A change names the version of the
 //!   object from which it was computed. So a transaction cannot change one object twice: the first
 //!   change gives the object a new version, which the second change cannot know.
@@ -28,10 +29,11 @@
 //!   random changes. `apply` never visits all tasks.
 //!
 //! # Cost
-//! A task is a record of about 300 bytes in one dense table, and the indexes refer to it by a handle of
-//! four bytes (`task_table.rs`). A placement takes about a microsecond. So the largest plan,
-//! 100,000 placements, holds the write lock for a tenth of a second. A change by a user holds it
-//! for microseconds.
+//! A task is a record of about 300 bytes in one dense table, and the indexes refer to it by a
+//! handle of four bytes (`task_table.rs`). A placement takes about a microsecond. So the largest
+//! plan, 100,000 placements, holds the write lock for a tenth of a second. Most changes by a user
+//! hold it for microseconds. The removal of a named object and a new version of one visit all
+//! services (`files.rs`).
 //!
 //! # Crash and leader change
 //! After a restart, the state is rebuilt from the last snapshot ([`StateBuilder`]) and the log. The

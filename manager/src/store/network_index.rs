@@ -1,8 +1,8 @@
 //! Indexes of the overlay networks and ingress ports: which addresses are taken, which nodes take
 //! part in a network, and what has changed lately.
 //!
-//! An address is taken exactly as long as a living task or a service has it. So no address can
-//! leak, and nothing must be released.
+//! An address is taken exactly as long as a living task, a service or an attached container has it.
+//! So no address can leak, and nothing must be released.
 //!
 //! All sessions of the dispatcher read the same journals. A session only remembers its position,
 //! and needs no copy of what it has sent. The journals are not part of the replicated state.
@@ -84,7 +84,7 @@ pub fn is_ready(task: &Task) -> bool {
 #[derive(Clone, Debug, Default)]
 pub struct NetworkIndex {
     networks: BTreeMap<ObjectId, NetworkEntry>,
-    /// The networks on which each node has a living task.
+    /// The networks on which each node has a living task or an attached container.
     on_nodes: BTreeSet<(NodeId, ObjectId)>,
     peers: BTreeMap<u16, NodeId>,
     numbers: BTreeMap<NodeId, u16>,
@@ -118,7 +118,7 @@ impl NetworkIndex {
         self.networks.get(&network).map_or(&NONE, |entry| &entry.taken[usize::from(like.is_ipv6())])
     }
 
-    /// Returns the services of a network, and then its living tasks.
+    /// Returns the services of a network, then its living tasks, then its attached containers.
     pub fn members(&self, network: ObjectId) -> impl Iterator<Item = NetworkMember> {
         self.networks.get(&network).into_iter().flat_map(|entry| &entry.members).copied()
     }
@@ -136,7 +136,7 @@ impl NetworkIndex {
         self.networks.get(&network)?.journal.since(position)
     }
 
-    /// Returns the networks on which a node has a living task.
+    /// Returns the networks on which a node has a living task or an attached container.
     pub fn networks_on(&self, node: NodeId) -> impl Iterator<Item = ObjectId> {
         let all = (node, ObjectId::new(0))..=(node, ObjectId::new(u128::MAX));
         self.on_nodes.range(all).map(|(_, network)| *network)

@@ -38,7 +38,7 @@ impl UsageRound {
         (self.number, self.requests, self.loads) = (self.number + 1, requests, loads);
     }
 
-    /// Stores the answer of a node. Ignores the tasks of other nodes, and a node that was not asked.
+    /// Stores the answer of a node. Ignores tasks of other nodes, and nodes that were not asked.
     pub(super) fn record(&mut self, state: &State, node: NodeId, report: pb::UsageReport) {
         if !self.requests.contains_key(&node) {
             return;

@@ -1,18 +1,18 @@
 //! Stacks: services, networks, secrets and configs that are changed together.
 //!
 //! - **Owns** the object of each stack, with its history and the state of its newest deploy. Only
-//!   Docker's label makes a service a part of a stack. So the stacks of `docker stack deploy`, which
-//!   have no object, work in the same way.
+//!   Docker's label makes a service a part of a stack. So the stacks of `docker stack deploy`,
+//!   which have no object, work in the same way.
 //! - **Input and output.** [`deploy`] compares a wanted stack with the state, and [`rollback`] does
-//!   the same for an earlier revision. Both return one transaction and its description. `stack plan`
-//!   shows this description, so the plan and the deploy cannot differ.
+//!   the same for an earlier revision. Both return one transaction and its description.
+//!   `stack plan` shows this description, so the plan and the deploy cannot differ.
 //! - **Invariants.** A deploy changes everything or nothing. An unchanged stack causes no write.
-//!   The content of a secret or config never changes: new content gets a new object, and the old one
-//!   stays while the history refers to it. The history contains no data of secrets.
-//! - **Dependencies.** A deploy creates all services at once, so it has their names and ports. The
-//!   orchestrator gives a new service no tasks while the stack's object lists it as waiting.
-//! - **Crash and leader change.** The loop in [`run`] finishes each deploy from the stored state: it
-//!   ends the waits, records the result, and starts a rollback. So a deploy needs no client.
+//!   A deploy never changes the content of a secret or config. New content gets a new object, and
+//!   the old one stays while the history refers to it. The history contains no data of secrets.
+//! - **Dependencies.** A deploy creates all services at once, to reserve their names and ports.
+//!   The orchestrator gives a new service no tasks while the stack's object lists it as waiting.
+//! - **Crash and leader change.** The loop in [`run`] finishes each deploy from the stored state.
+//!   It ends the waits, records the result, and starts a rollback. So a deploy needs no client.
 //! - **Why a part of the API?** The loop makes the same decisions as a user's rollback, and judges
 //!   services by the same progress reports that users see.
 //!

@@ -1,4 +1,4 @@
-//! Runs the leader's loop for stacks: it waits for changes, plans the next steps, and proposes them.
+//! The leader's loop for stacks. It waits for changes, plans the next steps, and proposes them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,8 +19,8 @@ const CHECK_PERIOD: Duration = Duration::from_secs(30);
 /// Delay after a proposal that has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The pause after a round is this factor times the time of its plans. A plan reads all tasks of the
-/// changing services, so the pause limits the load during a very large deploy.
+/// After a round, the loop pauses this many times as long as it needed to plan. A plan reads all
+/// tasks of the changing services, so the pause limits the load during a very large deploy.
 const PAUSE_FACTOR: u32 = 10;
 
 /// Runs the loop until this manager loses leadership or `stop` is cancelled.

@@ -86,7 +86,7 @@ async fn log_reader_that_does_not_read_does_not_block_the_session_of_a_node() {
     let message = pb::PublishRequest { subscription: asked.id, lines, ..Default::default() };
     let (out, messages) = tokio::sync::mpsc::channel(1);
     let agent = async {
-        // On a busy machine, the loop may end before all buffers are full. That only weakens the test.
+        // On a busy machine, the loop may end before all buffers are full. The test still passes.
         while let Ok(Ok(())) = tokio::time::timeout(Duration::from_millis(500), out.send(message.clone())).await {}
         super::client::open_session(channel, &member).await
     };

@@ -23,7 +23,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Records a move. With the version 0, it neither checks nor changes the version of the service.
+    /// Records a move. If `was` is 0, the version of the service is neither checked nor changed.
     pub(in super::super) fn set_move_status(
         &mut self,
         id: ServiceId,

@@ -118,9 +118,9 @@ fn restored_spec(service: &Service, version: u64) -> Option<ServiceSpec> {
     Some(spec)
 }
 
-/// Returns the position of the spec to forget first. This is the oldest one that was only scaled
-/// afterwards, or else the oldest one. The last completed spec goes last, because a failed update
-/// returns to it.
+/// Returns the position of the spec to forget first. This is the oldest spec that differs from the
+/// next one only in its replicas, or else the oldest spec. The last completed spec is kept longest,
+/// because a failed update returns to it.
 fn least_useful(past: &[Arc<SpecRecord>]) -> usize {
     let good = past.iter().rposition(|record| record.outcome == SpecOutcome::Completed);
     let was_scaled = |place: &usize| {

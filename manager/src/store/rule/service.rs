@@ -123,8 +123,8 @@ impl ApplyContext<'_> {
         status: Option<UpdateStatus>,
     ) -> Result<(), Refusal> {
         let before = self.service(id, was)?;
-        // The orchestrator repeats the status at each step of an update, to check the version. A new
-        // version would make the requests of users fail without need.
+        // The orchestrator repeats the status at each step of an update, to check the version. A
+        // new version would make the requests of users fail without need.
         if before.update_status == status && self.state.feature_level() >= crate::feature::WORKLOADS {
             return Ok(());
         }
