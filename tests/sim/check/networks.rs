@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use skep_manager::store::State;
-use skep_proto::model::network::overlays;
 use skep_proto::model::{DesiredState, NodeState, ObjectId, Service, Task, TaskState};
 
 use super::super::agent::SimAgent;
@@ -35,7 +34,7 @@ pub(super) fn invariant_address_belongs_to_one_living_task(state: &State) -> Ver
             return violated(NAME, format!("network {network} counts {taken:?} as taken, but has {owners:?}"));
         }
     }
-    let wanted = |task: &Task| Some(overlays(&state.service(task.service)?.revision_of(task)?.task.networks).count());
+    let wanted = |task: &Task| Some(state.service(task.service)?.revision_of(task)?.task.networks.len());
     match living(state).find(|task| wanted(task) != Some(task.addresses.len())) {
         Some(task) => violated(NAME, format!("task {} has the addresses {:?}", task.id, task.addresses)),
         None => Ok(()),
