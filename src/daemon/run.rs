@@ -245,7 +245,11 @@ impl Engine {
 }
 
 async fn stop_all(membership: &Membership, stop: &CancellationToken) {
-    if tokio::time::timeout(STOP_TIME_MAX, membership.stop()).await.is_err() {
+    let stopping = async {
+        membership.stop().await;
+        membership.config().tasks.networks.store_now().await;
+    };
+    if tokio::time::timeout(STOP_TIME_MAX, stopping).await.is_err() {
         tracing::warn!("the clean stop took too long; the next start continues the unfinished work");
     }
     stop.cancel();

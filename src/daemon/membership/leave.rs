@@ -160,14 +160,16 @@ impl Membership {
         disk::remove_swarm(&self.config.data_dir)
     }
 
-    /// Removes the containers of all tasks. Keeps the containers of users. If users have no
-    /// containers, also removes the network and the cgroups for containers.
+    /// Removes the containers and the secrets of all tasks, and the networks of the swarm. Keeps
+    /// the containers of users. If users have no containers, also removes the network and the
+    /// cgroups for containers.
     async fn remove_tasks(&self) -> anyhow::Result<()> {
         let MembershipConfig { containers, runtime, .. } = &self.config;
         for info in runtime.list().iter().filter(|info| task_id(info).is_some()) {
             let removed = containers.remove(info.id.as_str(), RemoveRequest { force: true, volumes: true }).await;
             removed.with_context(|| format!("remove the task {}", info.spec.name))?;
         }
+        skep_agent::executor::remove_task_files(&self.config.tasks.dir).context("remove the secrets of tasks")?;
         self.config.tasks.networks.remove_all().await.context("remove the networks of the swarm")?;
         Ok(runtime.purge_unused().await?)
     }

@@ -52,7 +52,7 @@ pub(super) struct WantedTraffic {
 #[derive(Debug, Default)]
 struct AppliedTraffic {
     settings: GivenSettings,
-    /// The last failure, so that the log has it only once.
+    /// The last failure. It is kept so that the same failure is logged only once.
     failure: Option<String>,
 }
 
@@ -113,6 +113,12 @@ impl NodeNetworks {
     /// Waits until the kernel has all changes so far.
     pub(super) async fn apply(&self) {
         self.blocking(SharedNetworks::apply).await;
+    }
+
+    /// Writes the changes of the view that still wait for their write. Call this before the daemon
+    /// ends, so that the next daemon continues with the newest view.
+    pub async fn store_now(&self) {
+        self.blocking(SharedNetworks::store).await;
     }
 
     /// Returns this node's public key for encrypted networks.
