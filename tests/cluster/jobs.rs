@@ -18,7 +18,7 @@ fn sorted_logs(machine: &Machine, service: &str) -> Vec<String> {
 }
 
 #[test]
-fn exit_code_of_a_command_tells_the_result_of_its_run() {
+fn exit_code_of_service_create_shows_the_result_of_the_job() {
     if !can_run() {
         return;
     }

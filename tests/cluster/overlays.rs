@@ -31,7 +31,7 @@ fn expect_answers(client: &Machine, name: &str, nodes: &[&str]) {
     });
 }
 
-/// Returns the addresses on the network `back` with which a name resolves.
+/// Returns the addresses on the network `back` to which a name resolves.
 fn resolve(machine: &Machine, service: &str, name: &str) -> BTreeSet<String> {
     let output = in_task(machine, service, &format!("busybox nslookup -type=a {name}."));
     output.split_whitespace().filter(|word| word.starts_with("10.1.0.")).map(str::to_owned).collect()
@@ -78,7 +78,7 @@ fn services_on_different_nodes_reach_each_other_by_name_and_through_published_po
 
     first.skep(&["service", "update", "--constraint-add", "node.hostname!=m2", "web"]).ok();
     expect_answers(third, "web", &["m1"]);
-    assert_eq!(resolve(third, "client", "tasks.web").len(), 1);
+    wait_for("one address for tasks.web", SOON, || (resolve(third, "client", "tasks.web").len() == 1).then_some(()));
 
     // Without a leader, a new daemon continues with the networks that the old one has stored.
     swarm.machines[0].kill();

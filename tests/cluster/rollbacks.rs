@@ -51,7 +51,7 @@ fn failed_update_is_rolled_back_with_exit_code_3() {
 }
 
 #[test]
-fn twelve_updates_at_the_same_time_all_arrive() {
+fn twelve_simultaneous_updates_are_all_applied() {
     if !can_run() {
         return;
     }

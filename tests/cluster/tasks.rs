@@ -1,5 +1,5 @@
-//! Tests what the containers of tasks get: secrets, mounts, hooks, health checks, and visits from
-//! users of other machines.
+//! Tests the secrets, mounts, hooks and health checks of tasks. Also tests `exec` and `logs` from
+//! another machine.
 
 use std::fs;
 
@@ -62,8 +62,8 @@ fn task_runs_only_while_it_is_healthy_also_after_a_restart_of_the_daemon() {
     machine.import_busybox("box");
     let shared = machine.scratch("shared");
     let read = |name: &str| fs::read_to_string(shared.join(name)).unwrap_or_default();
-    // After the start period, one failed check makes a container unhealthy. The same is true as
-    // soon as one check has succeeded.
+    // The start period is long, so failed checks do not count until one check has succeeded. After
+    // that, one failed check makes the container unhealthy.
     let create = format!(
         "service create -d --name db --restart-condition none --init --stop-grace-period 1m --health-interval 100ms \
          --health-retries 1 --health-start-period 1h --health-start-interval 100ms --mount dst=/scratch \

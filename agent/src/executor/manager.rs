@@ -112,7 +112,7 @@ impl ManagerLink {
         })
     }
 
-    /// Repeats a call until a manager answers it or refuses it for good.
+    /// Repeats a call until a manager answers it or refuses it permanently.
     async fn ask<T, F>(&self, call: impl Fn(TaskAccessClient<Channel>) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,

@@ -1,5 +1,5 @@
-//! Does everything for the container of a task that needs more than one call of the engine: its
-//! secrets and configs, its mounts, its hooks and its health.
+//! Manages the secrets, configs, mounts, hooks and health check of a task's container. Each of them
+//! needs more than one call of the engine.
 #![expect(clippy::disallowed_methods, reason = "driver: creates the sources of mounts, and limits the time of hooks")]
 
 use std::collections::BTreeMap;

@@ -60,7 +60,7 @@ pub(super) async fn measure(runtime: &Arc<Runtime>, probe: &pb::UsageProbe) -> O
 /// the connection.
 async fn fetch(namespace: File, port: u16, path: &str) -> io::Result<Vec<u8>> {
     let (sender, connected) = oneshot::channel();
-    // A thread of a pool must not change its namespace. This thread ends after the connection attempt.
+    // A thread of a pool must not change its namespace. This thread ends after one attempt.
     std::thread::Builder::new().name("metric".into()).spawn(move || {
         let connect = |()| TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, port).into(), REQUEST_TIME_MAX);
         let _ = sender.send(setns(namespace, CloneFlags::CLONE_NEWNET).map_err(io::Error::from).and_then(connect));

@@ -31,7 +31,7 @@ pub(super) enum TrafficSetting {
     Port((Protocol, u16), Option<IngressPort>),
 }
 
-/// The settings that the runtime has, as far as they are needed to take them back.
+/// Records which settings the runtime has, so that they can be removed later.
 #[derive(Debug, Default)]
 pub(super) struct GivenSettings {
     data_path: Option<pb::DataPath>,

@@ -23,12 +23,12 @@ const PORTS_LABEL: &str = "skep.ingress-ports";
 /// Maximum time that a new task gets to listen on a published port. After this time, it counts as
 /// running nevertheless. A program that needs longer should have a health check.
 const LISTEN_TIME_MAX: Duration = Duration::from_secs(5);
-/// If no connection has arrived for this time, all nodes are taken to know that the task stops.
+/// If no connection has arrived for this time, the agent assumes that all nodes know of the stop.
 const QUIET_TIME: Duration = Duration::from_millis(500);
-/// Maximum time to wait for that, as in Docker. Health checks, and clients that know the task's own
-/// address, never stop connecting.
+/// Maximum time to wait until no more connections arrive, as in Docker. Health checks, and clients
+/// that know the task's own address, never stop connecting.
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Longest pause between two looks at the sockets of a task.
+/// Maximum delay between two reads of the sockets of a task.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The reason why a task cannot be connected.
@@ -127,7 +127,7 @@ impl NodeNetworks {
     }
 
     /// Takes a task out of the ingress ports, and waits until it has answered its open requests.
-    /// Returns after `grace` at the latest. The task of a removed service is not waited for.
+    /// Returns after `grace` at the latest. Does not wait for the task of a removed service.
     pub(crate) async fn drain(&self, task: TaskId, grace: Duration) {
         let Ok(info) = self.0.runtime.inspect(&container_id(task)) else { return };
         let Some((service, pid)) = service_id(&info).zip(info.pid).filter(|_| info.exit.is_none()) else { return };
