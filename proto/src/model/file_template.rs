@@ -4,6 +4,8 @@
 //! `config` and `env`, comments, and Go's markers `{{-` and `-}}`. As in Docker, `secret` and
 //! `config` take the target of another file of the same container, and insert its data unchanged.
 
+use std::collections::BTreeMap;
+
 use zeroize::Zeroizing;
 
 use super::object::ObjectKind;
@@ -80,6 +82,7 @@ enum Action {
 pub fn expand_file(data: &[u8], inputs: &TemplateInputs<'_>) -> Result<Zeroizing<Vec<u8>>, FileTemplateError> {
     let text = str::from_utf8(data).map_err(|_| FileTemplateError::NotText)?;
     let (mut out, mut rest) = (Zeroizing::new(Vec::new()), text);
+    let mut variables = BTreeMap::new();
     while let Some((before, after)) = rest.split_once("{{") {
         let line = || text[..text.len() - after.len()].matches('\n').count() + 1;
         let is_comment = after.trim_start_matches(['-', ' ']).starts_with("/*");
@@ -91,7 +94,7 @@ pub fn expand_file(data: &[u8], inputs: &TemplateInputs<'_>) -> Result<Zeroizing
         out.extend_from_slice(if trims_before { before.trim_ascii_end() } else { before }.as_bytes());
         if !is_comment {
             let action = action(inner.trim()).ok_or_else(|| FileTemplateError::Unsupported { line: line() })?;
-            append(&mut out, action, inputs)?;
+            append(&mut out, action, inputs, &mut variables)?;
         }
         rest = if trims_after { after[end + 2..].trim_ascii_start() } else { &after[end + 2..] };
         if out.len() > EXPANDED_BYTES_MAX {
@@ -111,7 +114,14 @@ fn action(text: &str) -> Option<Action> {
     }
 }
 
-fn append(out: &mut Vec<u8>, action: Action, inputs: &TemplateInputs<'_>) -> Result<(), FileTemplateError> {
+/// Appends the value of an action. `variables` keeps the expanded variables, because a template can
+/// use one large variable many thousand times.
+fn append(
+    out: &mut Vec<u8>,
+    action: Action,
+    inputs: &TemplateInputs<'_>,
+    variables: &mut BTreeMap<String, String>,
+) -> Result<(), FileTemplateError> {
     match action {
         Action::Text(text) => out.extend_from_slice(text.as_bytes()),
         Action::Value(placeholder) => out.extend_from_slice(inputs.values.value(&placeholder).as_bytes()),
@@ -120,8 +130,10 @@ fn append(out: &mut Vec<u8>, action: Action, inputs: &TemplateInputs<'_>) -> Res
             out.extend_from_slice((inputs.file)(kind, &target).ok_or_else(missing)?);
         }
         Action::Env(name) => {
-            let value = inputs.env.iter().rev().find_map(|text| text.strip_prefix(name.as_str())?.strip_prefix('='));
-            let value = value.and_then(|text| inputs.values.expand(text).ok()).unwrap_or_default();
+            let value = variables.entry(name).or_insert_with_key(|name| {
+                let text = inputs.env.iter().rev().find_map(|text| text.strip_prefix(name.as_str())?.strip_prefix('='));
+                text.and_then(|text| inputs.values.expand(text).ok()).unwrap_or_default()
+            });
             out.extend_from_slice(value.as_bytes());
         }
     }
@@ -130,8 +142,6 @@ fn append(out: &mut Vec<u8>, action: Action, inputs: &TemplateInputs<'_>) -> Res
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use proptest::prelude::*;
 
     use super::super::{NodeId, ServiceId, TaskId};
