@@ -171,6 +171,11 @@ pub const ENTRY_PRICE: Duration = Duration::from_millis(500);
 /// rejection.
 pub const REFUSAL_PRICE: Duration = Duration::from_millis(100);
 
+/// Cost of connecting a container to an attachable network, or of disconnecting it. Each call
+/// writes a log entry. These calls have their own counter, and are refused above [`ALLOWANCE`]. It
+/// allows 500 calls at once, and then 50 a second.
+pub const ATTACHMENT_PRICE: Duration = Duration::from_millis(20);
+
 // Limits on objects that users store. A list of objects is a stream with one message for each
 // object, and gRPC limits a message to 4 MiB.
 

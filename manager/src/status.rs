@@ -153,7 +153,7 @@ impl From<AccessError> for Status {
             AccessError::Attachment => Code::InvalidArgument,
             AccessError::Write(error) => propose_code(error),
             AccessError::NoContainer { .. } => Code::OutOfRange,
-            AccessError::Full { .. } => Code::ResourceExhausted,
+            AccessError::Full { .. } | AccessError::TooFrequent => Code::ResourceExhausted,
             AccessError::Silent { .. } => Code::Unavailable,
         };
         status(code, &error)

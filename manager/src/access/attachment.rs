@@ -1,10 +1,13 @@
 //! Reads the requests with which a node connects its containers to attachable networks.
 
+use std::collections::BTreeMap;
+
 use skep_proto::model::id::prefix_range;
-use skep_proto::model::{AttachedContainer, NetworkAddress, ObjectId, ObjectKind};
+use skep_proto::model::{AttachedContainer, Moment, NetworkAddress, NodeId, ObjectId, ObjectKind};
 use skep_proto::pb;
 
 use super::AccessError;
+use crate::limits::{ALLOWANCE, ATTACHMENT_PRICE};
 use crate::store::State;
 
 /// Maximum number of DNS names of a container on one network.
@@ -14,6 +17,30 @@ const TEXT_LEN_MAX: usize = 253;
 /// Maximum size of all names of one attachment in bytes. A node object lists all its attachments,
 /// and it must fit into one reply of the API.
 const NAMES_BYTES_MAX: usize = 1_024;
+
+/// Limits how often each node changes its attachments, so that one node cannot flood the log.
+#[derive(Debug, Default)]
+pub struct AttachmentRate {
+    /// The time at which the cost counter of each node is zero again.
+    clear_at: BTreeMap<NodeId, Moment>,
+}
+
+impl AttachmentRate {
+    /// Counts one call of a node.
+    ///
+    /// # Errors
+    /// If the node has made too many calls.
+    pub fn admit(&mut self, node: NodeId, now: Moment) -> Result<(), AccessError> {
+        let clear_at = self.clear_at.entry(node).or_default();
+        // The limit keeps a clock that has jumped back from blocking the node for a long time.
+        *clear_at = (*clear_at).clamp(now, now + ALLOWANCE);
+        if clear_at.since(now) + ATTACHMENT_PRICE > ALLOWANCE {
+            return Err(AccessError::TooFrequent);
+        }
+        *clear_at = *clear_at + ATTACHMENT_PRICE;
+        Ok(())
+    }
+}
 
 /// Returns the attachment that a request describes.
 ///
@@ -39,4 +66,18 @@ fn find_network(state: &State, word: &str) -> Option<ObjectId> {
     let (low, high) = prefix_range(word)?;
     let mut ids = state.objects(ObjectKind::Network).map(|it| it.id).filter(|id| (low..=high).contains(&id.bits()));
     ids.next().filter(|_| ids.next().is_none())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_that_floods_is_refused_and_other_nodes_are_not() {
+        let (mut rate, flooder) = (AttachmentRate::default(), NodeId::new(1));
+        let mut admitted = |node, ms| (0..1_000).filter(|_| rate.admit(node, Moment(ms)).is_ok()).count();
+        assert_eq!(admitted(flooder, 5_000), 500);
+        assert_eq!(admitted(NodeId::new(2), 5_000), 500);
+        assert_eq!(admitted(flooder, 6_000), 50);
+    }
 }

@@ -46,6 +46,9 @@ pub enum AccessError {
     /// The request for an attachment is malformed or too large.
     #[error("connect the container: it can have 64 names (253 bytes each, 1024 in all) and one address of each family")]
     Attachment,
+    /// The node has changed too many attachments in a short time.
+    #[error("connect the container: this node has changed too many connections just now; try again in a few seconds")]
+    TooFrequent,
     /// The attachment was not stored.
     #[error(transparent)]
     Write(#[from] crate::store::ProposeError),

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::AccessError;
+use super::attachment::AttachmentRate;
 use super::rules::{OwnTask, target};
 use crate::caller::{Caller, ForwardedBy};
 use crate::limits::TUNNELS_MAX;
@@ -45,6 +46,7 @@ pub struct AccessService {
     stop: CancellationToken,
     permits: Arc<Semaphore>,
     tunnels: Arc<Mutex<TunnelTable>>,
+    attachments: Arc<Mutex<AttachmentRate>>,
 }
 
 #[derive(Debug, Default)]
@@ -65,7 +67,8 @@ impl AccessService {
     /// Creates the services. Their streams end when `stop` is cancelled.
     #[must_use]
     pub fn new(store: Store, own: NodeId, stop: CancellationToken) -> Self {
-        Self { store, own, stop, permits: Arc::new(Semaphore::new(TUNNELS_MAX)), tunnels: Arc::default() }
+        let permits = Arc::new(Semaphore::new(TUNNELS_MAX));
+        Self { store, own, stop, permits, tunnels: Arc::default(), attachments: Arc::default() }
     }
 
     fn calling_node<T>(&self, request: &Request<T>) -> Result<NodeId, AccessError> {
@@ -172,6 +175,7 @@ impl TaskAccess for AccessService {
         request: Request<pb::AttachmentRequest>,
     ) -> Result<Response<pb::AttachmentReply>, Status> {
         let node = self.calling_node(&request)?;
+        self.attachments.lock().admit(node, sys::now())?;
         let wanted = super::attachment::attachment(&self.store.read(), request.into_inner())?;
         let changes = vec![Change::SetAttachment(node, Box::new(wanted.clone()))];
         self.store.propose(Transaction { changes, at: sys::now() }).await.map_err(AccessError::Write)?;
