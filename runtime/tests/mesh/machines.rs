@@ -193,7 +193,7 @@ impl Machine {
     }
 
     pub(crate) fn start_with(&self, host: u8, is_encrypted: bool) -> Container {
-        let (id, namespace) = (ContainerId::new(&format!("c{host}")).unwrap(), Namespace::new());
+        let (id, namespace) = (ContainerId::new(format!("c{host}")).unwrap(), Namespace::new());
         let addresses @ [IpAddr::V4(ipv4), IpAddr::V6(ipv6)] = overlay_addresses(host) else { unreachable!() };
         let gateway = self.namespace.inside(|| {
             let network = self.set_overlay(is_encrypted);
