@@ -93,6 +93,7 @@ impl Simulation {
         let at = self.managers[manager].wall(&self.ctx);
         match change {
             Ok(change) => {
+                self.user.proposed.insert(number);
                 let transaction = Transaction { changes: vec![change], at };
                 self.managers[manager].propose(&mut self.ctx, ProposalOwner::UserChange(number), vec![transaction]);
             }

@@ -378,8 +378,9 @@ impl Simulation {
     }
 
     fn finish(&mut self) {
-        let verdict = check::invariant_replicas_agree(&self.managers)
-            .and_then(|()| check::invariant_control_api_is_linearizable(&self.user.calls, &self.user.initial_specs));
+        let verdict = check::invariant_replicas_agree(&self.managers).and_then(|()| {
+            check::invariant_control_api_is_linearizable(&self.user.calls_to_check(), &self.user.initial_specs)
+        });
         self.record_verdict(verdict);
         self.is_over = true;
     }

@@ -54,6 +54,8 @@ pub(crate) struct User {
     has_jobs: bool,
     /// All API calls, by their number.
     pub(crate) calls: BTreeMap<u64, ApiCall>,
+    /// The numbers of the calls whose change a manager has proposed.
+    pub(crate) proposed: BTreeSet<u64>,
     /// The specs at the start of the simulation.
     pub(crate) initial_specs: ClusterSpecs,
     /// The minimum versions for each open read, by the number of the call.
@@ -106,6 +108,13 @@ impl User {
         self.calls.insert(self.count, ApiCall { request: ApiRequest::Read, started_at: now, ended: None });
         self.reads.insert(self.count, self.history.min_versions.clone());
         self.count
+    }
+
+    /// Returns the calls that have an answer or may have had an effect. A call that no manager has
+    /// proposed must have no effect. Many such calls would make the search for an order very slow.
+    pub(crate) fn calls_to_check(&self) -> BTreeMap<u64, ApiCall> {
+        let counts = |(number, call): &(&u64, &ApiCall)| call.ended.is_some() || self.proposed.contains(number);
+        self.calls.iter().filter(counts).map(|(number, call)| (*number, call.clone())).collect()
     }
 
     /// Records that a change was acknowledged. `version` is the new version of the changed object.

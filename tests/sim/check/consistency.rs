@@ -24,8 +24,8 @@ const CALLS_MAX: usize = 64 * WORDS;
 const WORDS: usize = 16;
 
 /// Maximum number of states that the search visits. At this limit, the history is accepted without
-/// a complete check. This needs many unanswered calls, and has not happened yet.
-const STATES_MAX: usize = 200_000;
+/// a complete check. This needs many proposed calls without an answer.
+const STATES_MAX: usize = 20_000;
 
 /// A set of calls that have taken effect, with one bit for each call.
 type CallSet = [u64; WORDS];
@@ -83,6 +83,8 @@ fn operations(id: StoredId, calls: &BTreeMap<u64, ApiCall>) -> Vec<Operation<'_>
 fn operation(id: StoredId, call: &ApiCall) -> Option<Operation<'_>> {
     let (ended, known) = match &call.ended {
         None if matches!(call.request, ApiRequest::Read) => return None,
+        // Such a request changes no spec by itself, and each open call would double the search.
+        None | Some((_, ApiAnswer::Done)) if matches!(call.request, ApiRequest::Steer(..)) => return None,
         None => (Micros::MAX, KnownResult::Unknown),
         Some((_, ApiAnswer::Failed)) => return None,
         Some((at, ApiAnswer::Done)) => (*at, KnownResult::Done),
