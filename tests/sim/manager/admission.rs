@@ -85,7 +85,8 @@ impl SimManager {
         let session = SimSession::new(node, handle, dispatcher, &daemon.store);
         dispatcher.sessions.insert(conn, session);
         let description = Box::new(hello.description.unwrap_or_default().into());
-        let address = if hello.address.is_empty() { format!("10.0.0.{conn}") } else { hello.address };
+        let of_stream = || format!("192.168.{}.{}", conn / 250 % 250, conn % 250 + 1);
+        let address = if hello.address.is_empty() { of_stream() } else { hello.address };
         ctx.send(conn, Side::Agent, Packet::Accept);
         self.handle_session_event(ctx, SessionEvent::Started { node, address, description });
         // The former session of this node must end now.
