@@ -101,7 +101,8 @@ pub(crate) fn container_tests() -> PathBuf {
     let messages = String::from_utf8_lossy(&output.stdout).into_owned();
     let mut built = messages.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     let executable = built.find_map(|message| {
-        let ours = message["target"]["name"] == "containers";
+        // The engine has a test program with the same name.
+        let ours = message["target"]["src_path"].as_str()?.ends_with("runtime/tests/containers/main.rs");
         message["executable"].as_str().filter(|_| ours).map(PathBuf::from)
     });
     executable.expect("cargo says where the container tests are")
