@@ -87,6 +87,7 @@ pub(super) fn phase(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> SlotPhase 
         return SlotPhase::Converging;
     }
     let newest = tasks.newest().filter(|newest| !newest.desired.is_live() && !view.is_outdated(newest));
+    let newest = newest.filter(|newest| trial::has_failed(view, newest));
     if newest.is_some_and(|newest| restart::is_finished(view, newest) && !is_from_earlier_attempt(view, newest)) {
         return SlotPhase::Stuck;
     }
@@ -180,8 +181,11 @@ fn replace_ended(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, dra
             draft.add_atomic(changes, || format!("{:?}: task {} ended and gets a successor", tasks.slot, head.id));
         }
         RestartDecision::Finished => {
-            let lost = tasks.wanted().filter(|task| task.id != head.id && view.node_fit(task) == NodeFit::Lost);
-            changes.extend(lost.filter_map(|task| stop_task(task, DesiredState::Shutdown)));
+            // With `start-first`, a new task that has done its work also replaces the old one.
+            let has_succeeded = !view.is_outdated(head) && !trial::has_failed(view, head);
+            let goes = |task: &Task| view.node_fit(task) == NodeFit::Lost || (has_succeeded && view.is_outdated(task));
+            let replaced = tasks.wanted().filter(|task| task.id != head.id && goes(task));
+            changes.extend(replaced.filter_map(|task| stop_task(task, DesiredState::Shutdown)));
             draft.add_atomic(changes, || format!("{:?}: task {} ended for good", tasks.slot, head.id));
         }
     }

@@ -211,3 +211,17 @@ fn new_task_waits_for_a_stop_grace_period_of_several_minutes() {
     world.plan_all(service);
     assert_eq!(world.head(service, 1).desired, DesiredState::Ready);
 }
+
+#[test]
+fn start_first_update_completes_if_the_new_task_ends_successfully() {
+    let mut spec = rolling(1, UpdateConfig { start_first: true, ..UpdateConfig::default() });
+    spec.task.restart.condition = RestartCondition::OnFailure;
+    let (mut world, service) = World::up(1, spec);
+    world.update(service, force);
+    world.settle(service);
+    let new = world.head(service, 1).id;
+    world.report(new, TaskState::Complete);
+    world.settle(service);
+    assert!(world.running(service).is_empty());
+    assert_eq!(world.update_status(service).state, UpdateState::Completed);
+}
