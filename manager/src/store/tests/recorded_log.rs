@@ -33,20 +33,29 @@ const RECORDED: [(u32, &[u8], &str); 3] = [
 /// Number of transactions in a recorded log.
 const TRANSACTIONS: u64 = 1_500;
 
-/// Applies the entries of a log, and returns the digest of the state and the results. `between`
-/// may replace the state before each entry.
-fn replay(log: &[u8], between: fn(State) -> State) -> String {
-    let (mut state, mut digest) = (State::default(), Context::new(&SHA256));
-    for (index, transaction) in (1..).zip(pb::Entry::decode(log).unwrap().transactions) {
-        state = between(state);
+/// Returns the entries of a log with their indexes.
+fn entries(log: &[u8]) -> impl Iterator<Item = (u64, Vec<Transaction>)> {
+    let decode = |transaction| {
         let entry = pb::Entry { transactions: vec![transaction] }.encode_to_vec();
-        let transactions: Vec<Transaction> = codec::decode(&entry).unwrap().into_iter().map(Result::unwrap).collect();
+        codec::decode(&entry).unwrap().into_iter().map(Result::unwrap).collect()
+    };
+    (1..).zip(pb::Entry::decode(log).unwrap().transactions.into_iter().map(decode))
+}
+
+fn snapshot(state: &State) -> Vec<pb::SnapshotChunk> {
+    let (store, _) = Store::new();
+    store.install(state.clone());
+    store.snapshot().map(Result::unwrap).collect()
+}
+
+/// Applies the entries of a log, and returns the digest of the state and the results.
+fn replay(log: &[u8]) -> String {
+    let (mut state, mut digest) = (State::default(), Context::new(&SHA256));
+    for (index, transactions) in entries(log) {
         let results = state.apply(index, transactions, &mut ChangedObjects::default());
         results.iter().for_each(|result| digest.update(&[u8::from(result.is_ok())]));
     }
-    let (store, _) = Store::new();
-    store.install(state);
-    store.snapshot().for_each(|chunk| digest.update(&chunk.unwrap().encode_to_vec()));
+    snapshot(&state).iter().for_each(|chunk| digest.update(&chunk.encode_to_vec()));
     digest.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -120,23 +129,30 @@ fn recorded_logs_still_lead_to_the_same_state() {
         let log = record(FeatureLevel(level.parse().unwrap()));
         let path = format!("{}/src/store/tests/level-{level}.log", env!("CARGO_MANIFEST_DIR"));
         std::fs::write(&path, &log).unwrap();
-        panic!("recorded {path}; its digest is {}", replay(&log, |state| state));
+        panic!("recorded {path}; its digest is {}", replay(&log));
     }
     for (level, log, digest) in RECORDED {
-        assert_eq!(replay(log, |state| state), digest, "the rules of feature level {level} have changed");
+        assert_eq!(replay(log), digest, "the rules of feature level {level} have changed");
     }
 }
 
 #[test]
 fn manager_that_starts_from_a_snapshot_reaches_the_same_state() {
-    let from_snapshot = |state: State| {
-        let (store, mut builder, index) = (Store::new().0, StateBuilder::default(), state.index());
-        store.install(state);
-        store.snapshot().for_each(|chunk| builder.add(chunk.unwrap()).unwrap());
-        builder.finish(index)
-    };
     let (_, log, _) = RECORDED[RECORDED.len() - 1];
-    assert_eq!(replay(log, from_snapshot), replay(log, |state| state));
+    let (mut running, mut restarted) = (State::default(), State::default());
+    for (index, transactions) in entries(log) {
+        let mut builder = StateBuilder::default();
+        snapshot(&restarted).into_iter().for_each(|chunk| builder.add(chunk).unwrap());
+        restarted = builder.finish(restarted.index());
+        let [wanted, found] = [&mut running, &mut restarted].map(|state| {
+            let results = state.apply(index, transactions.clone(), &mut ChangedObjects::default());
+            // The order of the tasks in a snapshot depends on the history of their table.
+            let mut chunks = snapshot(state);
+            chunks.iter_mut().for_each(|chunk| chunk.tasks.sort_by_key(Message::encode_to_vec));
+            (results, chunks)
+        });
+        assert_eq!(found, wanted, "entry {index}");
+    }
 }
 
 #[test]
