@@ -12,7 +12,7 @@ use crate::archive::Archive;
 use crate::files::VmFiles;
 use crate::modules;
 
-/// Time limit for a whole run. On an idle machine, a run takes a tenth of this time. On a busy
+/// Time limit for a whole run. On an idle machine, a run takes a third of this time. On a busy
 /// machine, the emulator is much slower.
 const RUN_TIME_MAX: Duration = Duration::from_secs(900);
 
