@@ -354,8 +354,12 @@ fn exec_programs_end_when_their_container_ends() {
         let runtime = env.open().await;
         running(&runtime, sleeping()).await;
         let mut execs = Vec::new();
-        for _ in 0..5 {
-            execs.push(runtime.exec(&id("a"), script("echo x; sleep 1000"), OUTPUT).await.unwrap());
+        for number in 0..5 {
+            let program = script(&format!("echo x; : >/printed{number}; sleep 1000"));
+            let exec = runtime.exec(&id("a"), program, OUTPUT).await.unwrap();
+            let mark = format!("/proc/{}/root/printed{number}", exec.pid);
+            wait_for("the output of the program", || std::path::Path::new(&mark).exists());
+            execs.push(exec);
         }
         let begun = std::time::Instant::now();
         runtime.signal(&id("a"), 9).await.unwrap();
