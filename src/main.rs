@@ -13,9 +13,8 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 /// The allocator of the whole program. On a manager, one thread often frees memory that another
-/// thread has allocated. With the allocator of libc, a manager would spend a fifth of the time of
-/// each write on this. Huge pages are off, because they would cost even the smallest process
-/// megabytes.
+/// thread has allocated. With the allocator of libc, these frees would take a fifth of the time of
+/// each write. Huge pages are off, because they would add megabytes even to the smallest process.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

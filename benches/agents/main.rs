@@ -1,14 +1,14 @@
-//! Measures a whole manager with many nodes. It uses real Raft on a disk and real gRPC over mutual
-//! TLS on loopback. Only the containers are simulated.
+//! Measures a whole manager with many nodes. The manager uses real Raft on a disk, and real gRPC
+//! with mutual TLS on the loopback interface. Only the containers are simulated.
 //!
 //! Usage: `cargo run --release --example agents -- [AGENTS] [TASKS_PER_AGENT] [IDLE_SECONDS]`, by
 //! default 500, 100 and 10.
 //!
 //! The program runs as two processes, so that the memory and CPU time of the manager can be
 //! measured separately. The first process is the manager, and the second process contains all
-//! agents. Both processes share the processors of this machine, but in a real cluster, each node
-//! has its own processors. The agents store their task lists in memory (/dev/shm), because in a
-//! real cluster, thousands of nodes do not share one disk.
+//! agents. Unlike in a real cluster, the manager and the agents share the same processors. The
+//! agents store their task lists in memory (/dev/shm), because otherwise thousands of agents would
+//! compete for one disk.
 //!
 //! [`manager`] creates the cluster and its tasks. [`nodes`] runs the agents in the second process.
 //! [`process`] reads the resource usage of processes.

@@ -25,9 +25,9 @@ use crate::{NODES_WORD, Size};
 /// in a real cluster.
 const REPLICAS_MAX: usize = 10_000;
 
-/// Maximum time without a new node or task. After this time, the measurement fails. Even a busy
-/// machine needs much less time. The limit is also longer than the interval at which the manager's
-/// loops check all objects.
+/// The measurement fails if no new node or task appears for this time. The value is generous even
+/// for a busy machine, and is longer than the interval at which the manager's loops check all
+/// objects.
 const PROGRESS_TIME_MAX: Duration = Duration::from_secs(90);
 
 /// Minimum pause after each count of the nodes or tasks, as a multiple of the time that the count

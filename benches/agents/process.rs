@@ -21,8 +21,8 @@ impl Usage {
             let path = format!("/proc/{pid}/{file}");
             std::fs::read_to_string(&path).with_context(|| format!("read {path}"))
         };
-        // The name in parentheses may contain spaces. The CPU times are the 12th and 13th field
-        // after it, in hundredths of a second.
+        // Skip the process name, which is in parentheses and may contain spaces. The CPU times are
+        // the 12th and 13th field after the name, in hundredths of a second.
         let stat = read("stat")?;
         let after_name = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
         let field =

@@ -19,9 +19,9 @@ use anyhow::{Context, bail, ensure};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-/// Maximum number of connections to the server. The clients share these connections. One connection
-/// is not enough, because it allows only a limited number of simultaneous requests. With more than
-/// 8 connections, the client and the server would only become slower.
+/// Maximum number of connections to the server. The clients share them. One connection is not
+/// enough, because a connection limits the number of in-flight requests. More than 8 connections
+/// would slow down both sides.
 const CONNECTIONS_MAX: usize = 8;
 
 /// A connection to one of the two servers.

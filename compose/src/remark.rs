@@ -63,7 +63,7 @@ pub struct Remarks {
     pub notices: Vec<Remark>,
     /// Files and variables that must exist before the stack can be deployed.
     pub missing: Vec<Remark>,
-    /// Whether a variable in `missing` is one that `${NAME:?error}` requires.
+    /// Whether `missing` contains a variable that `${NAME:?error}` requires.
     pub lacks_variable: bool,
 }
 
@@ -76,7 +76,8 @@ impl Remarks {
         self.missing.push(Remark { place: place.clone(), message: message.into() });
     }
 
-    /// Sorts the remarks by line and removes repetitions, which aliases and `extends` cause.
+    /// Sorts the remarks by line and removes duplicates. Aliases and `extends` cause such
+    /// duplicates.
     pub(crate) fn tidy(&mut self) {
         for remarks in [&mut self.notices, &mut self.missing] {
             remarks.sort();
@@ -84,8 +85,8 @@ impl Remarks {
         }
     }
 
-    /// Adds the remarks about the line of an error to its message. An unset variable is often the
-    /// real cause of an invalid value.
+    /// Extends an error message with the remarks about the same line. An unset variable is often
+    /// the real cause of an invalid value.
     pub(crate) fn explain(&self, mut error: ComposeError) -> ComposeError {
         if let Some(remark) = self.missing.iter().chain(&self.notices).find(|remark| remark.place == error.place) {
             error.message = format!("{} ({})", error.message, remark.message);

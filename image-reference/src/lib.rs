@@ -1,9 +1,8 @@
 //! Image references: `[registry/][path/]name[:tag][@digest]`, parsed and displayed as in Docker.
 //!
-//! The managers check the references in service specs, and the image store of each node finds
-//! images by them. Managers and image stores must accept the same texts, but their code is in
-//! crates that do not depend on each other. So the grammar has its own crate, which depends on no
-//! other crate of Skep.
+//! The managers check the references in service specs, and the image store of each node uses
+//! references to find images. Both must accept the same texts, but their crates do not depend on
+//! each other. So the grammar has its own crate, which depends on no other crate of Skep.
 //!
 //! *Source*: the grammar in `reference.go` of github.com/distribution/reference, which Docker uses.
 

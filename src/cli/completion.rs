@@ -81,7 +81,7 @@ fn script(shell: ShellArg) -> io::Result<Vec<u8>> {
 /// possible there, so that the shell completes file names.
 ///
 /// # Errors
-/// If the output cannot be written. A daemon that does not answer is no error.
+/// If the output cannot be written. It is not an error if the daemon does not answer.
 pub(crate) async fn complete(flags: &CompleteFlags) -> anyhow::Result<Exit> {
     let mut tree = Arguments::command();
     tree.build();
@@ -99,8 +99,8 @@ pub(crate) async fn complete(flags: &CompleteFlags) -> anyhow::Result<Exit> {
     Ok(if completions.is_file { Exit::Failed } else { Exit::Done })
 }
 
-/// Joins the pieces of words that bash has split. Also returns at which byte of the last word its
-/// last piece begins, because bash replaces only this piece.
+/// Joins the pieces of words that bash has split. Also returns the byte offset of the last piece
+/// within the last word, because bash replaces only this piece.
 fn joined(pieces: &[String]) -> (Vec<String>, usize) {
     let (mut words, mut goes_on, mut shown_from) = (Vec::<String>::new(), false, 0);
     for piece in pieces {

@@ -26,8 +26,8 @@ pub(crate) struct ConvergenceTarget {
     pub(crate) id: String,
     /// Name of the service.
     pub(crate) name: String,
-    /// The service version that this command created. The wait does not end if only an older
-    /// version has converged.
+    /// The spec version that this command created. The convergence of an older version does not end
+    /// the wait.
     spec_version: u64,
     global: bool,
     /// How long a new task must run before it counts as updated.
@@ -105,8 +105,8 @@ pub(crate) fn warning(progress: &pb::ServiceProgress, target: &ConvergenceTarget
     })
 }
 
-/// Returns whether the service can no longer converge. This is the case if every task that does not
-/// run has ended and is not restarted, and at least one of these tasks has failed.
+/// Returns whether the service can no longer converge. Two conditions must hold: every task either
+/// runs or has ended without a restart, and at least one task has failed.
 pub(crate) fn cannot_converge(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> bool {
     let (current, ended) = (progress.spec_version >= target.spec_version, progress.ended);
     let is_rolling_back = progress.update() == pb::UpdateState::RollbackStarted;
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn command_continues_to_wait_if_an_older_version_of_the_service_has_converged() {
+    fn convergence_of_an_older_version_does_not_end_the_wait() {
         let converged = pb::ServiceProgress { converged: true, spec_version: 2, ..Default::default() };
         assert!(target(2, false).is_met(&converged) && target(1, false).is_met(&converged));
         assert!(!target(3, false).is_met(&converged));
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_with_a_number_above_the_replica_count_uses_a_free_progress_line() {
+    fn slot_above_the_replica_count_uses_a_free_progress_line() {
         let slots = [4, 2].map(|number| slot(number, pb::TaskState::Running, "")).to_vec();
         let progress = pb::ServiceProgress { desired: 2, running: 2, slots, ..Default::default() };
         let drawn = lines(&snapshot(&progress, &target(0, false), WaitPhase::Working));

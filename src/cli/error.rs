@@ -29,8 +29,8 @@ pub(crate) fn usage(message: impl Into<String>) -> anyhow::Error {
     CommandError { exit: Exit::Usage, message: message.into() }.into()
 }
 
-/// Returns an error without a message. It is used if the program that reads the output has closed
-/// it, or if the user has pressed Ctrl-C.
+/// Returns an error without a message. It is used after a broken pipe on the output, and after
+/// Ctrl-C.
 pub(crate) fn silent() -> anyhow::Error {
     CommandError { exit: Exit::Failed, message: String::new() }.into()
 }
@@ -52,8 +52,8 @@ pub(crate) fn split_results<T>(results: Vec<anyhow::Result<T>>) -> (Vec<T>, Vec<
     (good, bad)
 }
 
-/// Joins the errors of a command that handles several arguments. The joined error has the exit code
-/// of these errors if it is the same for all, and otherwise [`Exit::Failed`].
+/// Joins the errors of a command that handles several arguments. If all errors have the same exit
+/// code, the joined error keeps it. Otherwise, the code is [`Exit::Failed`].
 ///
 /// # Errors
 /// If `errors` is not empty.
@@ -74,8 +74,8 @@ pub(crate) fn exit(error: &anyhow::Error) -> Exit {
     error.downcast_ref::<CommandError>().map_or(usage, |ended| ended.exit)
 }
 
-/// Returns the message for an error. A message from the daemon is returned as it is. The message
-/// for an error of this program also contains the causes of the error.
+/// Returns the message for an error. A message from the daemon stays unchanged. For a local error,
+/// the message includes the chain of causes.
 pub(crate) fn message(error: &anyhow::Error) -> String {
     if let Some(ended) = error.downcast_ref::<CommandError>() {
         return ended.message.clone();
@@ -93,8 +93,8 @@ pub(crate) fn message(error: &anyhow::Error) -> String {
     text
 }
 
-/// Returns the innermost cause of a broken connection, or `None` if the connection works and the
-/// daemon returned the error. The outer errors contain no more information.
+/// If the error is a broken connection, returns its innermost cause. The outer errors add no
+/// information. Returns `None` if the daemon itself sent the error.
 fn connection_error(error: &(dyn Error + 'static)) -> Option<String> {
     let mut cause = error.downcast_ref::<tonic::Status>()?.source()?;
     while let Some(deeper) = cause.source() {

@@ -161,7 +161,8 @@ fn swarm_lines(lines: &mut Vec<String>, info: &pb::InfoReply) {
         return;
     }
     lines.push(format!("  NodeID: {}", id_text(&info.node_id)));
-    // The daemon of a locked manager reports that it is not a manager. This would confuse the user.
+    // A locked manager reports that it is not a manager. Omit this line, because it would
+    // confuse the user.
     if info.swarm() != pb::SwarmState::Locked {
         lines.push(format!("  Is Manager: {}", info.manager));
     }
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn info_output_does_not_contain_missing_data() {
+    fn info_output_omits_unknown_values() {
         let text = page(&manager());
         assert!(text.contains(" Swarm: active\n  NodeID: 0000"), "{text}");
         assert!(text.contains("  Manager Addresses:\n   10.0.0.1:2377\n"), "{text}");

@@ -85,9 +85,9 @@ async fn find(daemon: &Daemon, name: &str, flags: &InspectArguments) -> anyhow::
     Err(not_found_error(name, unavailable.as_ref()))
 }
 
-/// Converts an error to the reason why the search of one kind returned no object. The search then
-/// continues with the next kind. Returns the error itself if the whole search must end. The swarm
-/// cannot be searched if this machine is not a manager or is locked, or if the swarm has no leader.
+/// Decides whether the search continues with the next kind after an error. Returns a [`Miss`] if it
+/// continues, and the error itself if it must end. For example, the search skips swarm objects if
+/// this machine is not a manager, is locked, or finds no leader.
 fn miss(error: anyhow::Error) -> Result<Miss, anyhow::Error> {
     let unavailable = [Code::FailedPrecondition, Code::Unavailable, Code::PermissionDenied, Code::Unimplemented];
     match (error.downcast_ref::<Status>().map(Status::code), status(&error)) {

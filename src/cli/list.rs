@@ -68,9 +68,8 @@ impl ListFlags {
 pub(crate) enum NullFields {
     /// Prints null fields, because the daemon's Docker API decides which fields are null.
     Keep,
-    /// Omits null fields. This program creates the JSON of swarm objects. Each field that a
-    /// template can use is present, and null if it is empty. Docker's JSON does not contain such
-    /// empty fields.
+    /// Omits null fields, as Docker does. This is used for swarm objects, whose JSON the client
+    /// builds. That JSON contains null for each empty field, so that templates can use every field.
     Drop,
 }
 

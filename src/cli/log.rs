@@ -102,8 +102,8 @@ impl LineAssembler {
     }
 }
 
-/// Collects log lines, but keeps only the last ones, as requested with `--tail`. All new lines are
-/// kept.
+/// Keeps the last lines of a log, as requested with `--tail`. Lines from the time `new_from` or
+/// later are always kept.
 #[derive(Debug)]
 pub(crate) struct Tail<T> {
     most: usize,

@@ -1,5 +1,5 @@
 //! The commands `login` and `logout`. They store the credentials in the same file as Docker, so
-//! that a login with one program also counts for the other.
+//! Skep and Docker share their logins.
 
 use std::io::{self, IsTerminal};
 
@@ -40,8 +40,8 @@ pub(crate) struct LogoutFlags {
     server: String,
 }
 
-/// Checks the credentials with the registry and stores them. The daemon does the check, because it
-/// also pulls the images, and its network settings can differ from those of this program.
+/// Checks the credentials with the registry and stores them. The daemon does the check, because the
+/// daemon also pulls the images and can have other network settings than the client.
 ///
 /// # Errors
 /// If the registry refuses the credentials, or if they cannot be stored.

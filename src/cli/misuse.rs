@@ -20,8 +20,9 @@ pub(crate) fn allow_hyphen_values(command: Command) -> Command {
     command.mut_subcommands(allow_hyphen_values)
 }
 
-/// Returns the exit code for an error in the command line. For `run` and `exec`, this is 125, as in
-/// Docker. The usual code 2 could also come from the program in the container.
+/// Returns the exit code for an error in the command line. For `run` and `exec`, the code is 125,
+/// as in Docker. The usual code 2 could be confused with an exit code of the program in the
+/// container.
 pub(crate) fn exit(tree: &Command, words: &[OsString]) -> Exit {
     let path = path(tree, words);
     if ["run", "exec"].iter().any(|name| path.ends_with(&format!(" {name}"))) { Exit::NOT_STARTED } else { Exit::Usage }

@@ -1,5 +1,5 @@
-//! Decides whether the version of a service that a command has asked for can still run, and explains
-//! why not. This file does no I/O.
+//! Decides whether the service version that a command requested can still run. If it cannot,
+//! explains why. This file does no I/O.
 
 use anyhow::anyhow;
 use skep_proto::model::ServiceSpec;
@@ -29,8 +29,8 @@ pub(crate) fn failed_task(name: &str, failure: &pb::SlotProgress) -> String {
     format!("task {task}{at}{} did not keep running: {}", failure.node_name, failure.error)
 }
 
-/// Returns the error that ends the wait for this version of a service, if its update was rolled
-/// back, was paused or has ended with failures, or if the service was removed.
+/// Returns an error if the wait for this service version must end. The reasons are: the update was
+/// rolled back, was paused or ended with failures, or the service was removed.
 pub(crate) fn error(progress: &pb::ServiceProgress, asked: &pb::Service) -> Option<anyhow::Error> {
     let name = service::name(asked);
     if progress.removed {
@@ -73,7 +73,7 @@ fn rolls_back(service: &pb::Service) -> bool {
     config.is_some_and(|config| config.failure_action() == pb::FailureAction::Rollback)
 }
 
-/// Checks that a newer version of the service still contains the change that has led to `asked`.
+/// Checks that a newer version of the service still contains the change that `asked` introduced.
 ///
 /// # Errors
 /// If another user has overwritten this change.
@@ -114,7 +114,7 @@ mod tests {
 
     /// Weakness O22.
     #[test]
-    fn completed_rollback_has_exit_code_3_only_for_the_versions_that_it_has_undone() {
+    fn only_rolled_back_versions_get_exit_code_3() {
         let done = rolled_back(pb::UpdateState::RollbackCompleted);
         let exits = [2, 3, 4, 5].map(|version| ending(&done, version).map(|(exit, _)| exit));
         assert_eq!(exits, [None, Some(Exit::RolledBack), Some(Exit::RolledBack), None]);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_fails_if_the_asked_for_version_does_not_run() {
+    fn wait_fails_if_the_requested_version_does_not_run() {
         let failure = Some(pb::SlotProgress::default());
         let plain = |update: pb::UpdateState| pb::ServiceProgress {
             spec_version: 4,

@@ -69,7 +69,7 @@ struct Pruned {
     space_reclaimed: u64,
 }
 
-/// A removed name of an image, or a removed image. The other field is empty.
+/// A removed image name, or a removed image. Only one of the two fields is set.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct RemovedImage {

@@ -32,8 +32,8 @@ use crate::exit::Exit;
 const RETRIES_MAX: u32 = 60;
 /// Delay between two of these attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Time limit of a wait without `--timeout`. The wait needs some limit, because an [`Instant`]
-/// cannot represent an infinite time.
+/// Timeout of a wait without `--timeout`. It stands for "forever", which an [`Instant`] cannot
+/// represent.
 const ENDLESS: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
 /// Flags of a command that waits.
@@ -200,8 +200,8 @@ async fn follow(daemon: &Daemon, id: &str, wait: &mut ServiceWait) -> anyhow::Re
         };
         let error = match watch_once(daemon, id, false, &mut take).await {
             Ok(true) => return Ok(()),
-            // The daemon ends a watch when the service has converged. But this was an older version
-            // of the service, so a new watch is necessary.
+            // The daemon ended the watch because an older version of the service converged. Start a
+            // new watch for the requested version.
             Ok(false) => Status::unavailable("the daemon ended the watch of the service"),
             Err(WatchError::Daemon(status)) => status,
             Err(WatchError::Local(error)) => return Err(error),

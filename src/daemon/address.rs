@@ -47,10 +47,9 @@ fn parse(text: &str, port: u16) -> Option<SocketAddr> {
     text.parse().ok().or_else(ip)
 }
 
-/// Returns the address that this node gives to the other nodes. If the user asked for an address
-/// (`IP|INTERFACE[:PORT]`), the function returns this address. Otherwise, it returns the listen
-/// address or the only address of the machine. It chooses an IPv6 address only on a machine without
-/// IPv4.
+/// Returns the address that this node advertises to the other nodes. The first choice is `asked`
+/// (`IP|INTERFACE[:PORT]`), then the listen address, then the only address of the machine. An IPv6
+/// address is chosen automatically only on a machine without IPv4.
 ///
 /// # Errors
 /// If `asked` is neither an IP address nor an interface that has an IP address. If the node does
@@ -154,15 +153,15 @@ pub(crate) fn host(advertise: &str) -> String {
     advertise.parse().map_or_else(|_| advertise.to_owned(), |address: SocketAddr| address.ip().to_string())
 }
 
-/// Returns the address at which the agent on a manager node connects to the manager of the same
-/// node. This address is on the machine itself, so the connection does not depend on the network. A
-/// manager that listens on all addresses also listens on 127.0.0.1.
+/// Returns the address at which the agent of a manager node connects to its local manager. The
+/// connection stays on the machine, so it does not depend on the network. A manager that listens on
+/// all addresses also listens on 127.0.0.1.
 pub(crate) fn local_agent_address(listen: SocketAddr) -> SocketAddr {
     if listen.ip().is_unspecified() { SocketAddr::from(([127, 0, 0, 1], listen.port())) } else { listen }
 }
 
-/// Returns the local IP address from which this machine would connect to `remote`, which is
-/// `HOST:PORT`. Sends no packet, because the kernel knows this address.
+/// Returns the source address that this machine would use to connect to `remote` (`HOST:PORT`).
+/// Only asks the kernel, and sends no packet.
 ///
 /// # Errors
 /// If the host is unknown, or there is no route to it.
@@ -237,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn error_message_contains_all_usable_addresses_if_the_machine_has_several() {
+    fn error_for_several_usable_addresses_lists_them_all() {
         let two = [candidate("eth0", "10.0.0.5"), candidate("eth1", "10.0.1.5")];
         let error = advertise("", any(), &two).unwrap_err().to_string();
         assert!(error.contains("10.0.0.5 on eth0") && error.contains("--advertise-addr"), "{error}");
@@ -271,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn agent_on_a_manager_node_connects_to_the_manager_on_the_same_machine() {
+    fn agent_of_a_manager_node_connects_to_the_local_manager() {
         assert_eq!(local_agent_address(any()).to_string(), "127.0.0.1:2377");
         assert_eq!(local_agent_address(listen("[::]:99").unwrap()).to_string(), "127.0.0.1:99");
         assert_eq!(local_agent_address(listen("0.0.0.0").unwrap()).to_string(), "127.0.0.1:2377");
@@ -319,14 +318,14 @@ mod tests {
     }
 
     #[test]
-    fn address_on_which_the_node_does_not_listen_is_not_advertised() {
+    fn node_advertises_only_an_address_that_it_listens_on() {
         let both = [candidate("eth0", "10.0.0.5"), candidate("eth0", "fd96::14"), candidate("eth1", "10.0.1.5")];
         for (asked, on) in [("fd96::14", "0.0.0.0"), ("10.0.1.5", "10.0.0.5"), ("10.0.0.5", "fd96::14")] {
             let error = advertise(asked, listen(on).unwrap(), &both).unwrap_err().to_string();
             assert!(error.contains("--listen-addr"), "{error}");
         }
-        // An address that the machine does not have is accepted. It can belong to a router in front
-        // of the machine.
+        // An address that does not belong to this machine is accepted, because it can belong to a
+        // NAT router.
         assert_eq!(
             advertise("198.51.100.7", listen("10.0.0.5").unwrap(), &both).unwrap().to_string(),
             "198.51.100.7:2377"

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn second_daemon_cannot_use_a_data_directory_until_the_first_daemon_ends() {
+    fn data_directory_stays_locked_until_its_daemon_ends() {
         let dir = tempfile::tempdir().unwrap();
         let first = lock(dir.path()).unwrap();
         assert!(lock(dir.path()).unwrap_err().to_string().contains("another skep daemon"));

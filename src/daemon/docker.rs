@@ -66,8 +66,9 @@ pub(crate) struct DockerServer {
     _tasks: Vec<AbortOnDropHandle<()>>,
 }
 
-/// Returns the Docker API for users who connect to a task, and the sender that provides it. The
-/// agent starts before the API exists, so its first guests wait.
+/// Returns the Docker API for users who connect to a task through a tunnel. The agent starts before
+/// the real API exists. So these connections wait until the caller passes the real API to the
+/// returned sender.
 pub(super) fn guest_api() -> (watch::Sender<Option<DockerApi>>, GuestApi) {
     let (sender, receiver) = watch::channel(None::<DockerApi>);
     let api = GuestApi(Arc::new(move |stream, task, user| {
@@ -99,8 +100,8 @@ impl DockerOptions {
     pub(crate) async fn listen(&self, run_dir: &Path) -> anyhow::Result<DockerListeners> {
         let unix = match self.socket(run_dir) {
             Some(path) => {
-                // In the run directory, no other daemon can use this file, because this daemon has
-                // locked the directory.
+                // A socket in the run directory needs no check, because this daemon has locked that
+                // directory.
                 if !path.starts_with(run_dir) {
                     check_is_unused(&path)?;
                 }
@@ -240,8 +241,8 @@ async fn serve_tcp(listener: TcpListener, acceptor: TlsAcceptor, api: DockerApi)
 #[derive(Debug)]
 pub(crate) struct SwarmInfo {
     membership: Arc<Membership>,
-    /// The last known state. The Docker API gets this state while the current state changes, for
-    /// example during a join.
+    /// The last known state. The Docker API gets this copy while an operation such as a join is in
+    /// progress.
     last: parking_lot::Mutex<SwarmStatus>,
 }
 

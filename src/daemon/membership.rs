@@ -60,13 +60,13 @@ const NOT_IN_A_SWARM: &str = "this node is not a swarm manager: it is not part o
 const NOT_A_MANAGER: &str = "this node is not a swarm manager: worker nodes can't be used to view or modify cluster state; \
                              run this command on a manager node";
 
-/// Pause before the first retry to start the node in its swarm. Each further pause is twice as long
-/// as the one before. The pause can be short, because a failed retry only reads a few files and
-/// writes one line to the log.
+/// Initial backoff before the daemon retries to start the node in its swarm. The backoff doubles
+/// with each retry. It can be short, because a failed retry only reads a few files and logs one
+/// line.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 
-/// Maximum pause between two retries. It is short, because a user who has freed disk space does not
-/// want to wait.
+/// Maximum backoff. It is short, so that the node starts soon after the user has fixed the cause,
+/// such as a full disk.
 const RETRY_MAX: Duration = Duration::from_secs(15);
 
 /// Settings of the daemon that are needed to run the node in a swarm.
@@ -128,8 +128,8 @@ struct Active {
     identity: Identity,
     agent: Agent,
     manager: Option<Manager>,
-    /// Latest epoch of the cluster that this node knows. It can be newer than the epoch of all
-    /// managers with which the agent has had a session.
+    /// Latest epoch of the cluster that this node knows. The agent may not have had a session in
+    /// this epoch yet.
     known_epoch: ClusterEpoch,
     /// Whether the node has received addresses of managers in the epoch `known_epoch`.
     has_new_managers: bool,
@@ -295,7 +295,7 @@ impl Membership {
         self.start_autolock_task(state);
     }
 
-    /// Lets the cluster API and the events use the manager of this state, if it has one.
+    /// Connects the cluster API and the swarm events to the running manager, if there is one.
     fn update_gate(&self, state: &State) {
         let manager = if let State::Active(active) = state { active.manager.as_ref() } else { None };
         self.config.events.follow(manager.map(Manager::store));
@@ -324,6 +324,6 @@ impl Membership {
     }
 }
 
-/// Time limit for a clean stop of the daemon. When this time is over, the process ends even if the
-/// stop is not complete. No data is lost, because the next start handles this like a crash.
+/// Timeout for a clean stop of the daemon. After it, the process exits anyway. No data is lost,
+/// because the next start recovers as after a crash.
 pub(crate) const STOP_TIME_MAX: Duration = Duration::from_secs(15);

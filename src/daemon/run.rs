@@ -73,17 +73,15 @@ const NFT_TABLE: &str = "skep";
 /// # Errors
 /// If the daemon cannot start, or if its local socket closes.
 pub(crate) fn main(options: &DaemonOptions) -> anyhow::Result<Exit> {
-    // Close inherited file descriptors first. Later, this process has file descriptors of its own,
-    // which must stay open.
+    // Close inherited file descriptors first, before this process opens any of its own.
     skep_runtime::shim::sys::close_inherited(first_unneeded_descriptor());
     skep_runtime::shim::sys::close_on_exec();
     if !nix::unistd::geteuid().is_root() {
         bail!("run a node: namespaces and cgroups need root; run it as root, or with sudo");
     }
     if options.background {
-        // Leave the session of the terminal, so that the node continues when the terminal closes.
-        // This fails only for a process that already leads a group, and such a process has left the
-        // terminal before.
+        // Detach from the terminal's session, so that the node survives when the terminal closes.
+        // `setsid` fails only for a process group leader, and such a process has already detached.
         let _ = nix::unistd::setsid();
     }
     telemetry::install(options.log_format);
@@ -291,9 +289,8 @@ pub(crate) fn purge_node(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -
     })
 }
 
-/// Opens a unix socket that only root may use. First removes a socket file that remained after a
-/// crash. In the run directory, no other daemon can use this file, because this daemon has locked
-/// the directory.
+/// Opens a unix socket that only root may use. First removes a stale socket file from a crash. This
+/// is safe in the run directory, because this daemon has locked that directory.
 pub(super) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
     if path.as_os_str().len() > SOCKET_PATH_MAX {
         bail!(
@@ -317,9 +314,8 @@ fn remove_socket(path: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Returns the result of an `accept` call. If the call failed, waits for a moment first, because
-/// the next call would probably fail immediately, too. An example is a process that has too many
-/// open files.
+/// Returns the result of an `accept` call. After an error such as "too many open files", sleeps
+/// briefly first, because an immediate retry would fail too.
 pub(super) async fn delay_after_error<T>(accepted: std::io::Result<T>) -> std::io::Result<T> {
     if let Err(error) = &accepted {
         tracing::warn!(%error, "accept failed; trying again");

@@ -1,8 +1,9 @@
 //! Publishes the changes of services, nodes, configs, secrets and networks as events, for
 //! `skep events` and `docker events`.
 //!
-//! Each manager compares its own copy of the state with a summary of what it has seen before. So
-//! several quick changes of one object can become one event, and an election interrupts no client.
+//! Each manager compares its own copy of the state with a summary of what it has seen before. So an
+//! election does not interrupt the events. But several quick changes of one object can be merged
+//! into one event.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,8 +2,8 @@
 //! new user sees the load balancing.
 //!
 //! The image contains only this binary. So the server must not need any other file, library or
-//! process. It is the first process of its pid namespace, where the kernel has no default actions
-//! for signals. So it handles SIGTERM itself.
+//! process. The server runs as PID 1 of its namespace, and the kernel applies no default signal
+//! actions to PID 1. So the server handles SIGTERM itself.
 
 mod page;
 mod run;

@@ -1,6 +1,6 @@
 //! Builds the page, as text for `curl` and as HTML for a browser.
 
-/// Values on the page. The agent passes them to the container, except the number of requests.
+/// Values on the page. The server counts the requests, and gets the other values from the agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PageValues {
     /// Name of the task, for example `hello.2.x1y2`.
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hello_page_shows_the_task_and_slot_and_node_and_number_of_requests() {
+    fn hello_page_shows_all_its_values() {
         let values = PageValues { task: "hello.2.<x>".into(), slot: "2".into(), node: "one".into(), requests: 7 };
         for part in ["hello.2.<x>", "slot:     2", "node:     one", "requests: 7"] {
             assert!(text(&values).contains(part), "{part}");

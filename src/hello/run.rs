@@ -36,8 +36,7 @@ const CONNECTIONS_MAX: u32 = 256;
 /// is for clients that have connected and send nothing.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Time after which a client that sends no request loses its connection, so that a waiting client
-/// can be served instead.
+/// Idle timeout of a connection. Closing idle connections makes room for waiting clients.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Serves on port 80 until SIGTERM or SIGINT.
@@ -117,8 +116,8 @@ impl Server {
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(IDLE_TIME_MAX)
-            // Some clients, such as `nc` at the end of its input, close their sending side and
-            // still expect the answer.
+            // Some clients, such as `nc` at EOF, half-close the connection and still expect the
+            // answer.
             .half_close(true)
             .serve_connection(TokioIo::new(stream), service);
         let mut connection = std::pin::pin!(connection);
@@ -175,8 +174,8 @@ mod tests {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let client = tokio::spawn(ask(listener.local_addr().unwrap()));
         let (stream, _) = listener.accept().await.unwrap();
-        // Wait until the request and the end of the stream have arrived. The server must find both
-        // at its first read.
+        // Wait until the request and the EOF have arrived. The server must see both in its first
+        // read.
         stream.readable().await.unwrap();
         while !stream.ready(tokio::io::Interest::READABLE).await.unwrap().is_read_closed() {
             tokio::task::yield_now().await;

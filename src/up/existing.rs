@@ -43,8 +43,8 @@ impl ExistingNode {
     }
 }
 
-/// Returns the reason why `down` does nothing on a node that `up` did not create. Returns `None` if
-/// there is no node.
+/// If the machine has a node that `up` did not create, returns the message with which `down`
+/// refuses to remove it. Returns `None` if there is no node.
 pub(super) fn refusal(data_dir: &Path, run_dir: &Path) -> Option<anyhow::Error> {
     if !has_files(data_dir) && !has_files(run_dir) {
         return None;

@@ -296,8 +296,8 @@ async fn join(manager: &Daemon, node: &UpNode, daemon: &Daemon, role: pb::NodeRo
     Ok(())
 }
 
-/// Waits until tasks can be placed on every node. Then the scheduler spreads them over all nodes,
-/// and each address answers.
+/// Waits until every node accepts tasks. Only then does the scheduler spread the tasks over all
+/// nodes, so that the service answers at each node's address.
 async fn wait_for_nodes(plan: &UpPlan, manager: &Daemon) -> anyhow::Result<()> {
     let deadline = Instant::now() + READY_TIME_MAX;
     loop {
@@ -345,8 +345,8 @@ async fn remove_node(node: &UpNode, existing: ExistingNode) -> anyhow::Result<()
     if let Ok(daemon) = Daemon::connect(&node.host()).await {
         let is_member = is_member(&daemon).await;
         let left = daemon.local().swarm_leave(pb::SwarmLeaveRequest { force: true }).await;
-        // Stop the daemon even if it cannot leave the swarm, unless the daemon belongs to the user.
-        // The remaining files are removed below.
+        // A failed leave is an error only if the daemon belongs to the user. Otherwise, the code
+        // below stops the daemon and removes its files anyway.
         if existing.daemon {
             return if is_member? { left.map(drop).map_err(Into::into) } else { Ok(()) };
         }

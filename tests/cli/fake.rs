@@ -28,9 +28,9 @@ use crate::docker::{self, DockerAnswer};
 pub(crate) struct DaemonState {
     /// Services by name.
     pub(crate) services: BTreeMap<String, pb::Service>,
-    /// Number of updates to reject as outdated before one is accepted.
+    /// Number of updates to reject as stale before an update is accepted.
     pub(crate) stale_updates: u32,
-    /// Number of watches that fail before one works.
+    /// Number of watches that fail before a watch succeeds.
     pub(crate) broken_watches: u32,
     /// Messages of each watch. After the last one, the watch stays open without messages.
     pub(crate) progress: Vec<pb::ServiceProgress>,

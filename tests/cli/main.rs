@@ -200,7 +200,7 @@ fn load_command_reports_a_missing_archive_file() {
 }
 
 #[test]
-fn log_lines_from_standard_error_are_printed_to_standard_error() {
+fn stderr_lines_of_a_task_are_printed_to_stderr() {
     let task = vec![0; 16];
     let source = pb::LogSource {
         task: task.clone(),

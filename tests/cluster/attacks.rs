@@ -26,9 +26,8 @@ use crate::support::{Machine, SKEP, SOON, TestNetwork, can_run, wait_for};
 /// Duration of an attack after it has reached its full strength.
 const ATTACK: Duration = Duration::from_secs(8);
 
-/// Maximum amount of additional memory that a manager may use during an attack. Requests that are
-/// being read need at most 32 MB. In addition, there are about ten thousand open calls, which also
-/// need memory.
+/// Maximum additional memory that a manager may use during an attack. Partly read requests need at
+/// most 32 MB. The rest is for about ten thousand in-flight calls.
 const GROWTH_MAX: u64 = 64 << 20;
 
 /// Limit on open files of each daemon. It is low, so that a few thousand connections are enough to
@@ -318,7 +317,7 @@ fn silent_clients_of_the_local_socket_do_not_block_other_clients() {
 }
 
 #[test]
-fn limit_on_open_files_in_containers_does_not_depend_on_the_shell_that_starts_the_daemon() {
+fn containers_do_not_inherit_a_low_open_file_limit_from_the_shell() {
     if !can_run() {
         return;
     }

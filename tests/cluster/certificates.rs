@@ -173,8 +173,8 @@ fn manager_with_an_old_root_certificate_cannot_force_a_new_cluster() {
     };
     all[2].start();
     assert_left_behind(&all[2]);
-    // After a second replacement, there is no certificate chain from the current root certificate
-    // to the one that the third manager trusts.
+    // The third manager misses two root replacements. After that, no certificate chain leads from
+    // the current root to the root that it trusts.
     all[2].kill();
     all[0].skep(&["swarm", "ca", "--rotate"]).ok();
     all[2].start();

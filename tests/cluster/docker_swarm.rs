@@ -30,8 +30,8 @@ configs:
   motd: {file: ./motd}
 "#;
 
-/// Runs the `docker` command of `tests/docker/prepare`, or else the one in the `PATH`. The
-/// arguments are separated by spaces.
+/// Runs `docker` with these space-separated arguments. Uses the binary that `tests/docker/prepare`
+/// has installed, or else the one in `PATH`.
 fn docker(machine: &Machine, arguments: &str) -> CommandResult {
     let prepared = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/docker/usr/bin/docker");
     let mut command = Command::new("timeout");
@@ -43,7 +43,8 @@ fn docker(machine: &Machine, arguments: &str) -> CommandResult {
     CommandResult { code: output.status.code().unwrap_or(-1), out: text(&output.stdout), err: text(&output.stderr) }
 }
 
-/// Repeats a command that fails if the managers have written the object at the same time.
+/// Runs a `docker` command, and retries it after a conflict with a concurrent write by the
+/// managers.
 fn docker_update(machine: &Machine, arguments: &str) -> String {
     let is_final = |result: &CommandResult| !result.err.contains("update out of sequence");
     wait_for(arguments, SOON, || Some(docker(machine, arguments)).filter(is_final)).ok()
@@ -78,7 +79,7 @@ fn docker_command_creates_and_changes_a_swarm() {
 }
 
 #[test]
-fn docker_command_deploys_a_stack_and_replaces_tasks_only_after_a_change() {
+fn docker_stack_deploy_replaces_tasks_only_after_a_change() {
     if !can_run() {
         return;
     }

@@ -154,8 +154,8 @@ fn tasks_and_logs_continue_after_the_leader_is_killed() {
     let killed = Instant::now();
     swarm.machines[leader].kill();
     let at = &swarm.machines[follower];
-    // If there is no leader, a change waits for the next leader. A change that was already on its
-    // way to the old leader may fail.
+    // Without a leader, a change waits for the next leader. But an in-flight change to the old
+    // leader may fail.
     let mut tries = 0;
     wait_for("a change to be made", SOON, || {
         tries += 1;
@@ -185,7 +185,7 @@ fn tasks_and_logs_continue_after_the_leader_is_killed() {
 }
 
 #[test]
-fn error_message_contains_the_missing_managers_if_there_is_no_quorum() {
+fn no_quorum_error_names_the_missing_managers() {
     if !can_run() {
         return;
     }
@@ -218,8 +218,8 @@ fn error_message_contains_the_missing_managers_if_there_is_no_quorum() {
     assert!(swarm.machines[3].container_pids().contains(&before[0]), "the first task was not touched");
 }
 
-/// A machine that does not answer can be detected only by its silence. Managers, agents and waiting
-/// clients must all detect it.
+/// A silent machine closes no connections, so only timeouts can detect its failure. Managers,
+/// agents and waiting clients must all detect it.
 #[test]
 fn silent_leader_is_replaced_and_tasks_do_not_move() {
     if !can_run() {

@@ -1,6 +1,6 @@
 //! Tests joins that are interrupted at any step, by a killed daemon or a loss of power. After the
-//! next start, the daemon must finish or undo the join. The list of nodes must not contain an
-//! unused node.
+//! next start, the daemon must finish or undo the join. No orphaned node may remain in the node
+//! list.
 
 use std::fs;
 use std::path::Path;

@@ -74,7 +74,7 @@ fn backup_example_of_the_documentation_works() {
 }
 
 #[test]
-fn tasks_get_different_cdi_devices_and_a_higher_priority_takes_one_away() {
+fn task_with_a_higher_priority_preempts_a_task_to_get_its_cdi_device() {
     if !can_run() {
         return;
     }

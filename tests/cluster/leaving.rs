@@ -61,7 +61,7 @@ fn skep_down_keeps_a_daemon_that_skep_up_did_not_start() {
 }
 
 #[test]
-fn restore_is_refused_without_force_while_the_old_managers_run() {
+fn restore_needs_force_while_the_old_managers_run() {
     if !can_run() {
         return;
     }

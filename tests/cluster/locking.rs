@@ -16,8 +16,8 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-/// Returns the machine's files that contain one of these secrets. Images and containers are not
-/// searched, because one image contains this binary, and so the text of `CLEAR`.
+/// Returns the machine's files that contain one of these secrets. Skips images and containers,
+/// because one image contains the `skep` binary, which itself contains the text of `CLEAR`.
 fn files_with(machine: &Machine, secrets: &[&[u8]]) -> Vec<PathBuf> {
     let all = ["agent", "certificates", "manager"].iter().flat_map(|dir| files(&machine.data_dir().join(dir)));
     let own =
@@ -142,7 +142,7 @@ fn all_logs(machines: &[&Machine]) -> Vec<String> {
 }
 
 #[test]
-fn manager_that_missed_a_key_rotation_can_be_unlocked_with_the_old_unlock_key() {
+fn old_unlock_key_unlocks_a_manager_that_missed_the_rotation() {
     if !can_run() {
         return;
     }
@@ -228,7 +228,7 @@ pub(crate) fn wait_for_new_tls_key(machine: &Machine) {
 }
 
 #[test]
-fn interrupted_start_of_autolock_continues_after_a_restart() {
+fn enabling_autolock_resumes_after_a_crash() {
     if !can_run() {
         return;
     }
@@ -267,7 +267,7 @@ fn interrupted_start_of_autolock_continues_after_a_restart() {
 }
 
 #[test]
-fn interrupted_removal_of_autolock_continues_after_a_restart() {
+fn disabling_autolock_resumes_after_a_crash() {
     if !can_run() {
         return;
     }
@@ -286,8 +286,8 @@ fn interrupted_removal_of_autolock_continues_after_a_restart() {
     machine.skep(&["swarm", "update", "--autolock=false"]).ok();
     wait_until_clear(&machine);
     let clear = paths.clone().map(|path| fs::read(path).ok());
-    // When autolock is turned off, the files are decrypted in reverse order. Each round restores
-    // the files as they are after a kill in the middle, with `written` decrypted files.
+    // When autolock is turned off, the files are decrypted in reverse order. Each round simulates a
+    // crash after `written` files were decrypted.
     for written in [1, 2] {
         machine.kill();
         for (place, path) in paths.iter().enumerate().rev() {

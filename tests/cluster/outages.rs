@@ -1,6 +1,6 @@
 //! Tests outages that users of other orchestrators have reported. Each test reproduces one outage
-//! and shows that a swarm of Skep survives it. `docs/outages.md` lists all outages, also those that
-//! other tests cover.
+//! and shows that Skep survives it. `docs/outages.md` lists all outages, including those that other
+//! tests cover.
 
 mod disks;
 mod joins;

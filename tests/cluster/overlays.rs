@@ -21,7 +21,7 @@ fn in_task(machine: &Machine, service: &str, script: &str) -> String {
     machine.skep(&["exec", container.trim(), "sh", "-c", script]).out
 }
 
-/// Waits until connections from `client` to a name have reached exactly these nodes.
+/// Connects from `client` to a name repeatedly, until exactly these nodes have answered.
 fn expect_answers(client: &Machine, name: &str, nodes: &[&str]) {
     let script = format!("for i in $(seq 12); do nc -w 1 {name} 80 </dev/null | head -n 1; done");
     wait_for(&format!("{name} to lead to {nodes:?}"), SOON, || {
@@ -38,7 +38,7 @@ fn resolve(machine: &Machine, service: &str, name: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn services_on_different_nodes_reach_each_other_by_name_and_through_published_ports() {
+fn services_are_reachable_across_nodes_by_name_and_published_port() {
     if !can_run() {
         return;
     }
@@ -80,7 +80,8 @@ fn services_on_different_nodes_reach_each_other_by_name_and_through_published_po
     expect_answers(third, "web", &["m1"]);
     wait_for("one address for tasks.web", SOON, || (resolve(third, "client", "tasks.web").len() == 1).then_some(()));
 
-    // Without a leader, a new daemon continues with the networks that the old one has stored.
+    // Even without a leader, a restarted daemon restores the networks that the previous daemon has
+    // stored.
     swarm.machines[0].kill();
     swarm.machines[2].stop();
     swarm.machines[2].start();

@@ -66,8 +66,8 @@ fn forced_new_cluster_keeps_all_running_containers() {
     let fifth = network.machine();
     join_as_manager(&fifth, &all[2]).ok();
     wait_for_status(&all[2], "m5 Ready Reachable");
-    // Start both old managers at once, because together they could elect a leader for the old
-    // state.
+    // Start both old managers at once. This is the dangerous case, because together they could
+    // elect a leader for the old state.
     all[0].start();
     all[1].start();
     for number in 1..=2 {

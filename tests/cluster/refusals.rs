@@ -30,7 +30,7 @@ fn invalid_service_options_are_refused_with_one_sentence() {
     ];
     for (arguments, code) in cases {
         let result = machine.skep(arguments);
-        // The client reports errors that it can detect itself as wrong usage, which is exit code 2.
+        // If the client itself detects the error, it exits with code 2 (wrong usage).
         assert!(result.code == code || result.code == 2, "{arguments:?}: {result:?}");
         let seen = result.code;
         result.refused(seen);
@@ -39,7 +39,7 @@ fn invalid_service_options_are_refused_with_one_sentence() {
 }
 
 #[test]
-fn error_message_contains_the_port_that_another_process_uses() {
+fn error_names_the_port_that_is_in_use() {
     if !can_run() {
         return;
     }
@@ -59,7 +59,7 @@ fn error_message_contains_the_port_that_another_process_uses() {
 }
 
 #[test]
-fn error_message_contains_the_command_that_is_missing_in_the_image() {
+fn error_names_the_command_that_the_image_lacks() {
     if !can_run() {
         return;
     }

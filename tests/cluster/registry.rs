@@ -154,7 +154,7 @@ fn node_pulls_a_private_image_with_the_login_of_its_service() {
 }
 
 #[test]
-fn failed_pull_to_a_full_disk_removes_its_files() {
+fn pull_to_a_full_disk_leaves_no_files() {
     if !can_run_registry() {
         return;
     }
@@ -177,7 +177,8 @@ fn failed_pull_to_a_full_disk_removes_its_files() {
     pull().ok();
 }
 
-/// Each node pulls the images that it does not have. For the other images, it needs no registry.
+/// Each node pulls only the images that it lacks. An image that the node already has needs no
+/// registry.
 #[test]
 fn nodes_pull_the_images_of_their_tasks() {
     if !can_run_registry() {

@@ -24,7 +24,7 @@ fn wait_until_back(machine: &Machine, at: &Machine, managers: usize) {
 }
 
 #[test]
-fn manager_that_missed_its_demotion_and_promotion_works_as_a_manager_again() {
+fn manager_rejoins_after_it_missed_its_demotion_and_promotion() {
     if !can_run() {
         return;
     }
@@ -95,7 +95,7 @@ fn old_managers_join_a_forced_new_cluster_at_another_address() {
 }
 
 #[test]
-fn interrupted_join_of_a_manager_is_finished_when_its_daemon_starts_again() {
+fn manager_with_an_empty_log_finishes_its_join_after_a_restart() {
     if !can_run() {
         return;
     }

@@ -31,7 +31,7 @@ fn failed_update_is_rolled_back_with_exit_code_3() {
     )
     .ok();
     assert!(service(&machine, "rollback web").refused(1).contains("does not have a previous spec"));
-    // The monitor time is long, so that the failure counts however late the node reports it.
+    // Use a long monitor time, so that the failure counts even if the node reports it late.
     let sentence = service(&machine, "update --update-monitor 1h --args false web").refused(3);
     assert!(sentence.contains("rolled back to version 1") && sentence.contains("non-zero exit (1)"), "{sentence}");
     assert_eq!(state(), "rollback_completed");
@@ -70,7 +70,7 @@ fn twelve_simultaneous_updates_are_all_applied() {
 
 /// Weakness O18.
 #[test]
-fn service_grows_if_its_tasks_report_a_high_number() {
+fn service_scales_up_if_a_custom_metric_exceeds_its_target() {
     if !can_run() {
         return;
     }

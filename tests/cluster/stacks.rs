@@ -11,8 +11,8 @@ fn machine(network: &TestNetwork) -> Machine {
     machine
 }
 
-/// Runs `stack deploy` or `stack plan` for an example. A second file shortens the monitor time. The
-/// health checks of the examples find a failure without it.
+/// Runs `stack deploy` or `stack plan` for an example. A second Compose file shortens the monitor
+/// time. This is safe, because the health checks of the examples detect failures anyway.
 fn stack(machine: &Machine, (verb, example): (&str, &str), services: [&str; 2], variables: &str) -> CommandResult {
     let file = format!("{}/deploy/examples/{example}/compose.yaml", env!("CARGO_MANIFEST_DIR"));
     let env_file = machine.scratch("variables.env");
@@ -27,7 +27,7 @@ fn stack(machine: &Machine, (verb, example): (&str, &str), services: [&str; 2], 
 }
 
 #[test]
-fn shop_starts_after_its_database_and_is_removed_completely() {
+fn shop_example_starts_in_dependency_order_and_is_removed_completely() {
     if !can_run() {
         return;
     }

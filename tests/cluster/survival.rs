@@ -42,7 +42,7 @@ fn containers_survive_a_kill_of_the_daemon() {
 }
 
 #[test]
-fn restarted_daemon_reports_a_program_that_ended_without_the_daemon() {
+fn exit_during_daemon_downtime_is_reported_after_the_restart() {
     if !can_run() {
         return;
     }

@@ -20,7 +20,7 @@ fn wait_for_state(machine: &Machine, service: &str, state: &str) -> String {
 }
 
 #[test]
-fn task_on_another_node_gets_its_secrets_and_can_be_entered_from_the_manager() {
+fn remote_task_gets_its_secrets_and_accepts_exec_from_the_manager() {
     if !can_run() {
         return;
     }
@@ -52,7 +52,7 @@ fn task_on_another_node_gets_its_secrets_and_can_be_entered_from_the_manager() {
 
 /// Swarm rule 11.
 #[test]
-fn task_runs_only_while_it_is_healthy_also_after_a_restart_of_the_daemon() {
+fn health_check_controls_the_task_state_across_a_daemon_restart() {
     if !can_run() {
         return;
     }
@@ -85,7 +85,7 @@ fn task_runs_only_while_it_is_healthy_also_after_a_restart_of_the_daemon() {
     machine.kill();
     fs::remove_file(shared.join("healthy")).unwrap();
     machine.start();
-    // The list fails until the restarted manager leads.
+    // The list command fails until the restarted manager is the leader again.
     wait_for("a leader", SOON, || (machine.skep(&["service", "ls"]).code == 0).then_some(()));
     let failed = wait_for_state(&machine, "db", "Failed");
     assert!(failed.contains("unhealthy container") && failed.contains("/shared/healthy"), "{failed}");

@@ -68,7 +68,7 @@ fn update_to_a_crashing_program_is_paused() {
 }
 
 #[test]
-fn start_first_update_becomes_stop_first_if_both_tasks_need_the_same_port() {
+fn start_first_update_falls_back_to_stop_first_on_a_port_conflict() {
     if !can_run() {
         return;
     }
@@ -104,7 +104,7 @@ fn running_task_is_updated_although_another_task_has_no_node() {
 
 /// Swarm rule 48.
 #[test]
-fn node_chooses_the_number_of_a_host_port_if_the_user_does_not_specify_it() {
+fn node_chooses_a_host_port_if_the_user_gives_none() {
     if !can_run() {
         return;
     }
@@ -130,7 +130,7 @@ fn node_chooses_the_number_of_a_host_port_if_the_user_does_not_specify_it() {
 }
 
 #[test]
-fn restart_after_a_loss_of_power_does_not_count_as_a_restart_attempt() {
+fn power_loss_does_not_use_up_a_restart_attempt() {
     if !can_run() {
         return;
     }

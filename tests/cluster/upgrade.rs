@@ -46,8 +46,8 @@ fn write_until(machine: &Machine, prefix: &str, done: &AtomicBool) -> Vec<String
     written
 }
 
-/// Replaces one daemon. The swarm must accept a change while the daemon is down, so it has a quorum
-/// at every moment. Then waits until the replaced manager votes again.
+/// Replaces the daemon of one manager. Checks that the swarm accepts a change while this daemon is
+/// down, which proves that the quorum holds. Then waits until the manager votes again.
 fn replace_manager(swarm: &mut Swarm, index: usize, is_old: bool, step: &str) {
     swarm.machines[index].stop();
     let other = (index + 1) % 3;

@@ -1,5 +1,5 @@
-//! Tests those rules for dependencies that can be checked without network access or other tools.
-//! `deny.toml` has all rules and explains the exceptions.
+//! Tests the dependency rules that need no network access and no other tools. `deny.toml` has all
+//! rules and explains the exceptions.
 
 use std::fs;
 

@@ -1,6 +1,6 @@
-//! Tests project rules that no lint can check: what files without I/O must not contain, which
-//! crates may use each other, and which words must not appear. The code contains the reason for
-//! each rule. CONTRIBUTING.md explains the rules.
+//! Tests project rules that no lint can check: which files may do I/O, which crates may use each
+//! other, and which words are forbidden. Each rule has its reason in the code. CONTRIBUTING.md
+//! explains the rules.
 #![expect(clippy::unwrap_used, reason = "a test that cannot read its own source tree has failed")]
 
 mod dependencies;
@@ -83,7 +83,7 @@ fn report(problems: &[String]) {
 }
 
 #[test]
-fn source_files_do_not_perform_io_unless_their_name_allows_it() {
+fn only_files_with_allowed_names_do_io() {
     let mut problems = Vec::new();
     for name in CRATES {
         let crate_root = root().join(name).join("src");
@@ -99,7 +99,7 @@ fn source_files_do_not_perform_io_unless_their_name_allows_it() {
 }
 
 #[test]
-fn crates_do_not_use_forbidden_crates() {
+fn crates_have_no_forbidden_dependencies() {
     let forbidden = [
         (
             "image-reference",

@@ -289,7 +289,7 @@ impl SimAgent {
     }
 
     pub(crate) fn handle_timer(&mut self, ctx: &mut SimContext) -> Vec<Observation> {
-        // An earlier timer may have replaced this one.
+        // Ignore this timer if it is stale. A timer with an earlier deadline may have replaced it.
         let Some(daemon) = self.daemon.as_mut().filter(|daemon| daemon.timer_at <= ctx.now) else { return Vec::new() };
         daemon.timer_at = Micros::MAX;
         self.run_machine(ctx, NodeMachine::tick)
@@ -356,8 +356,8 @@ impl SimAgent {
         self.run_machine(ctx, NodeMachine::leave)
     }
 
-    /// Kills the agent, or cuts the power of the whole machine. An unfinished step may still start
-    /// its task. Returns the tasks for which this has happened.
+    /// Kills the agent, or cuts the power of the whole machine. An in-flight step may still start
+    /// its task. Returns the tasks that were started in this way.
     pub(crate) fn crash(&mut self, ctx: &mut SimContext, is_power_cut: bool) -> Vec<Observation> {
         let Some(daemon) = self.daemon.take() else { return Vec::new() };
         ctx.log(format_args!("agent {} {}", self.index, if is_power_cut { "loses its power" } else { "is killed" }));

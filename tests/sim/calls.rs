@@ -127,9 +127,8 @@ impl Simulation {
         }
     }
 
-    /// Reads from every manager right after a change. A former leader that does not know its
-    /// successor yet must not return old data. Random reads almost never happen at the right time
-    /// to test this.
+    /// Reads from every manager right after a change. This tests that a deposed leader does not
+    /// return stale data. Random reads almost never hit this short window.
     fn read_from_all_managers(&mut self) {
         for manager in 0..self.managers.len() {
             let number = self.user.next_read(self.ctx.now);

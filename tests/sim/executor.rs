@@ -1,7 +1,7 @@
 //! The simulated containers of a machine. They survive a restart of the agent, but not a power cut.
 //!
-//! The simulated executor does everything that the product's executor is allowed to do. A step can
-//! fail or take long. If the agent dies during a step, the step may or may not be carried out.
+//! The simulated executor shows every behaviour that the real executor may show. A step can fail or
+//! take long. If the agent dies during a step, the step may or may not be carried out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -276,8 +276,8 @@ impl FakeExecutor {
         started
     }
 
-    /// Ends all programs because the machine has lost its power. The next agent finds all
-    /// containers or none.
+    /// Ends all programs because the machine has lost its power. After the reboot, the agent finds
+    /// either all containers or none.
     pub(crate) fn power_cut(&mut self, ctx: &mut SimContext) {
         self.awaited.clear();
         self.steps.clear();

@@ -24,8 +24,9 @@ pub(crate) fn make_job(rng: &mut SimRng, spec: &mut ServiceSpec) {
         spec.job.time_limit = rng.chance(400).then(|| Duration::from_secs(rng.between(2, 20)));
         return;
     }
-    // The cluster must be calm for some time at the end, so runs must not replace each other often.
-    // The periods are not whole seconds, because the final checks come once a second.
+    // The cluster must stay converged for some time at the end, so runs must not replace each other
+    // often. The periods are not whole seconds, so that they do not stay in step with the final
+    // checks, which run once a second.
     let (concurrency, cron) = match rng.below(3) {
         0 => (ConcurrencyPolicy::Replace, "@every 28700ms"),
         1 if !spec.task.is_single_writer() && spec.mode != Mode::GlobalJob => {

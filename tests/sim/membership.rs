@@ -1,6 +1,6 @@
-//! Promotion, demotion and replacement of managers, as the product's daemon does it. A node with
-//! the role manager starts a manager, which asks to join the Raft group. A node with the role
-//! worker ends its manager.
+//! Promotes, demotes and replaces managers, like the product's daemon. A node with the role manager
+//! starts a manager process, which asks to join the Raft group. A node with the role worker ends
+//! its manager process.
 
 use skep_manager::feature::check_peer;
 use skep_manager::membership::record::raft_membership;
@@ -69,8 +69,8 @@ impl Simulation {
         (retired.disk, retired.is_retired) = (None, true);
     }
 
-    /// Deletes the data of a manager, if the group can lose it. The node then joins the group again
-    /// as a new member.
+    /// Deletes the data of a manager, if the group tolerates this loss. The node then rejoins the
+    /// group as a new member.
     pub(crate) fn lose_disk(&mut self, manager: usize) {
         if self.tolerates_disk_loss() {
             self.replace_manager(manager);
@@ -98,8 +98,9 @@ impl Simulation {
         agent.into_iter().for_each(|agent| self.ctx.schedule_in(SECOND, SimEvent::ApplyRole(agent)));
     }
 
-    /// Returns whether the group can lose the data of one manager now. At most one manager may lose
-    /// its data at a time. Otherwise the last copies of acknowledged entries could be lost.
+    /// Returns whether the group tolerates the loss of one manager's data now. At most one manager
+    /// may lose its data at a time. Otherwise the last copies of acknowledged entries could be
+    /// lost.
     fn tolerates_disk_loss(&self) -> bool {
         let managers = self.managers.iter().filter(|manager| !manager.is_retired).count();
         let leader = self.leader().and_then(|(leader, _)| self.managers[leader].daemon.as_ref());
@@ -118,8 +119,8 @@ impl Simulation {
         open.into_iter().any(|call| matches!(call.request, ApiRequest::Role(_, NodeRole::Worker)))
     }
 
-    /// Returns whether the group contains a voter whose data is lost and that is not replaced yet.
-    /// A group of three cannot lose another voter at this time.
+    /// Returns whether a voter has lost its data and is not replaced yet. During this time, a group
+    /// of three cannot tolerate the loss of another voter.
     pub(super) fn is_replacing_voter(&self) -> bool {
         let groups = self.managers.iter().filter_map(|manager| Some(manager.daemon.as_ref()?.raft.group()));
         let is_gone = |id: u64| manager_index(id).is_some_and(|index| self.managers[index].is_retired);
@@ -167,8 +168,8 @@ impl Simulation {
         }
     }
 
-    /// Handles the question of a manager whether it was removed from the group. A follower passes
-    /// the question on to the leader, which answers it after a read barrier.
+    /// Handles a query in which a manager asks whether it was removed from the group. A follower
+    /// forwards the query to the leader, which answers after a read barrier.
     pub(super) fn handle_membership_query(&mut self, receiver: usize, manager: usize, incarnation: u32) {
         let is_connected = |one, other| !self.ctx.net.is_cut_between(one, other, self.ctx.now);
         if receiver == manager
@@ -200,8 +201,8 @@ impl Simulation {
         self.replace_manager(manager);
     }
 
-    /// Lets a manager that is not a member ask a random manager to join, and repeats this until it
-    /// is a member.
+    /// Sends a join request from a non-member to a random manager. Retries until the sender is a
+    /// member.
     pub(super) fn request_join(&mut self, manager: usize) {
         let own = &self.managers[manager];
         if own.is_retired || own.daemon.is_none() || own.is_member() {
@@ -240,8 +241,8 @@ impl Simulation {
         let (group, state) = (daemon.raft.group(), daemon.store.read());
         let mut wanted = Vec::new();
         for node in state.nodes().filter(|node| node.spec.role == NodeRole::Manager) {
-            // Two kinds of nodes have the role manager but no manager: nodes that have left and are
-            // not removed yet, and nodes that were added but never joined.
+            // Two kinds of nodes have the role manager but no manager process: nodes that have left
+            // and are not removed yet, and nodes that were added but never joined.
             let machine = self.agents.iter().find(|agent| agent.node == node.id);
             let has_no_machine = machine.is_none() && self.manager_of(node.id).is_none() && node.manager.is_none();
             if machine.is_some_and(|agent| agent.has_left) || has_no_machine {

@@ -97,8 +97,8 @@ impl Simulation {
         }
     }
 
-    /// A leader's loop may write only in the term of its plan. In a later term, another leader may
-    /// have changed the state.
+    /// A leader's loop may write only in the term in which it made its plan. In a later term, the
+    /// plan is stale, because another leader may have changed the state.
     fn invariant_loops_write_only_in_their_own_term(
         &self,
         index: usize,

@@ -2,8 +2,8 @@
 //! disk in memory. In each round, it takes all waiting inputs, drives the member once, and returns
 //! messages and results.
 //!
-//! The time that the disk needs passes before the round. So inputs that arrive during this time
-//! belong to the same round. A crash can interrupt any write of a round.
+//! The disk latency is simulated as a delay before the round. So inputs that arrive during this
+//! delay join the same round. A crash can interrupt any write of a round.
 
 use skep_manager::group::{ChangeError, Group, Leadership, MemberChange};
 use skep_manager::raft::testing::{CrashPoint, MemoryDisk, MemoryMember, RaftPacket, StopReason};
@@ -36,7 +36,7 @@ pub(crate) enum RaftInput {
     Change(MemberChange, TermId),
 }
 
-/// A proposal without a result.
+/// A proposal that still waits for its result.
 #[derive(Debug)]
 struct PendingProposal {
     owner: ProposalOwner,

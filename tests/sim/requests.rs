@@ -221,7 +221,8 @@ pub(crate) fn change(request: &ApiRequest, state: &State, group: &Group, now: Mo
             let service = state.service(*id).filter(|service| !service.removing).ok_or(refused)?;
             let is_paused = service.update_status.as_ref().is_some_and(|it| it.state == UpdateState::Paused);
             let change = match steering {
-                // A second pause writes nothing, so it has no version that a read could check.
+                // A second pause writes nothing, so there is no new version that later reads could
+                // be checked against.
                 Steering::Pause if is_paused => return Err(ApiAnswer::Failed),
                 Steering::Pause => rollout::pause(state, service, now),
                 Steering::Resume => rollout::resume(service, now),
@@ -244,8 +245,8 @@ pub(crate) fn change(request: &ApiRequest, state: &State, group: &Group, now: Mo
         ApiRequest::AddNode(id) => Ok(Change::PutNode(Box::new(new_node(*id)))),
         ApiRequest::RemoveNode(id) => {
             let node = state.node(*id).ok_or(refused)?;
-            // The user forces the removal only if the node is not down. For a node that is down,
-            // force would confirm that the machine is off, and this user does not know that.
+            // Use force only if the node is not down. For a node that is down, force confirms that
+            // the machine is switched off, and the simulated user cannot know that.
             check_removal(state, node, node.status.state != NodeState::Down).map_err(|_| ApiAnswer::Failed)?;
             Ok(Change::RemoveNode { node: *id, if_version: node.meta.version })
         }

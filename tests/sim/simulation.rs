@@ -247,8 +247,8 @@ impl Simulation {
         daemons.filter(|daemon| daemon.raft.applied() == self.newest_applied).map(|daemon| &daemon.store).next()
     }
 
-    /// Wakes the loops of a manager that has applied entries, and checks the invariants. Most of
-    /// them are checked only if no other manager has applied these entries before.
+    /// Wakes the loops of a manager that has applied entries, and checks the invariants. Most
+    /// invariants are checked only for the first manager that applies an entry.
     pub(super) fn check_applied_entries(&mut self, manager: usize) {
         let changes = self.managers[manager].wake_loops(&mut self.ctx);
         let version = self.managers[manager].version;

@@ -19,8 +19,8 @@ use super::time::{MS, Micros, SECOND};
 /// The newest feature level that the old version supports.
 pub(super) const OLD: FeatureLevel = FeatureLevel(NEWEST.0 - 1);
 
-/// Maximum time until a manager notices that another manager has ended while the link between them
-/// was cut.
+/// Maximum time until a manager notices the end of another manager's process if the link between
+/// them is cut.
 const NOTICE_MAX: Micros = 5 * SECOND;
 
 /// Maximum time until the operator upgrades a manager that is too old.
@@ -100,9 +100,8 @@ impl Simulation {
     }
 
     /// The leader must not raise the feature level while a member runs the old version, because
-    /// this member would stop. A member may still be too old if the operator has installed the old
-    /// version after the leader's decision, or so shortly before this decision that the leader did
-    /// not know it yet.
+    /// this member would stop. There is one tolerated race: the operator downgrades a member after
+    /// the leader's decision, or too shortly before it for the leader to notice.
     fn invariant_level_rises_after_all_members_are_upgraded(&self, manager: usize) -> Verdict {
         let own = &self.managers[manager];
         let was_old = |raised_at: Micros| own.installed_at + NOTICE_MAX < raised_at;

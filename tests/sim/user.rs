@@ -110,8 +110,9 @@ impl User {
         self.count
     }
 
-    /// Returns the calls that have an answer or may have had an effect. A call that no manager has
-    /// proposed must have no effect. Many such calls would make the search for an order very slow.
+    /// Returns the calls that have an answer or may have had an effect. Omits unanswered calls that
+    /// no manager has proposed. They cannot have had an effect, and they would slow down the
+    /// linearizability check.
     pub(crate) fn calls_to_check(&self) -> BTreeMap<u64, ApiCall> {
         let counts = |(number, call): &(&u64, &ApiCall)| call.ended.is_some() || self.proposed.contains(number);
         self.calls.iter().filter(counts).map(|(number, call)| (*number, call.clone())).collect()

@@ -1,7 +1,8 @@
 //! Shared test code for the loops of `manager` and `agent`. It polls a loop step by step, and fails
-//! the test if the loop never waits. There are two such errors. A loop that asks for the next poll
-//! immediately, without end, is detected by a limit on the number of polls. A loop that never
-//! returns from a poll blocks its runtime and all timeouts, so another thread detects it.
+//! the test if the loop spins. A loop can spin in two ways:
+//! - It wakes itself after every poll. A limit on the number of polls detects this.
+//! - It never returns from a poll. This blocks its runtime and all timeouts, so another thread
+//!   detects it.
 #![expect(clippy::disallowed_methods, reason = "driver: starts the thread under test")]
 
 use std::any::Any;

@@ -89,8 +89,8 @@ fn target() -> PathBuf {
 }
 
 /// Returns the path of the binary with the container tests of the runtime. Builds the binary if
-/// necessary. The command names the whole workspace, because a build of a single crate would use
-/// other features and compile everything again.
+/// necessary. The build selects the whole workspace, because a single crate would get other
+/// features and recompile everything.
 pub(crate) fn container_tests() -> PathBuf {
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut build = Command::new(cargo);

@@ -1,10 +1,11 @@
 //! Tests the product in a virtual machine that has cgroup v2 but not v1. Current distributions have
 //! only v2, but the machines of developers and of CI may still have v1.
 //!
-//! An emulator boots the kernel of a distribution. `prepare` downloads both. [`archive`] creates
-//! the first root filesystem: busybox, the kernel modules ([`modules`]), the program under test,
-//! and a shell script with tests (`guest/`). The machine prints a line for each test and switches
-//! itself off. [`machine`] reads these lines, and kills the emulator after a time limit.
+//! An emulator boots the kernel of a distribution. `prepare` downloads the emulator and the kernel.
+//! [`archive`] creates the first root filesystem: busybox, the kernel modules ([`modules`]), the
+//! program under test, and a shell script with tests (`guest/`). The machine prints a line for each
+//! test and switches itself off. [`machine`] reads these lines, and kills the emulator after a time
+//! limit.
 //!
 //! These tests cannot measure speed, because emulated processors are five to ten times slower.
 
@@ -18,8 +19,8 @@ use std::path::Path;
 use files::VmFiles;
 use machine::{Guest, Transcript};
 
-/// Tests that need working cgroup controllers. If the output contains their results, they were not
-/// skipped.
+/// Tests that need working cgroup controllers. Their results must appear in the output, which
+/// proves that they were not skipped.
 const CGROUP_TESTS: [&str; 6] = [
     "program_is_killed_if_it_exceeds_the_memory_limit",
     "program_cannot_fork_if_the_process_limit_is_reached",

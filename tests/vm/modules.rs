@@ -1,6 +1,6 @@
-//! Chooses the kernel modules for the virtual machine, and the order in which they are loaded. An
-//! installed kernel has a list of all dependencies between its modules. This kernel is only
-//! unpacked, so this code reads the dependencies from each module.
+//! Chooses the kernel modules for the virtual machine, and the order in which they are loaded. The
+//! kernel is only unpacked and not installed, so it has no `modules.dep`. This code therefore reads
+//! the dependencies from each module.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -16,7 +16,8 @@ impl Converter<'_> {
         let text = |key| service.get(key).text();
         let texts = |key| service.get(key).texts();
         let flag = |key| service.get(key).flag();
-        // The loader has left only those env files here that it has reported as missing.
+        // Mark these keys as read. They are present only if a file is missing, and the loader has
+        // already reported that.
         service.get("env_file");
         service.get("label_file");
         Ok(pb::ContainerSpec {
@@ -59,8 +60,8 @@ impl Converter<'_> {
         })
     }
 
-    /// Returns the image. Without the key `image`, it has the name that `docker compose build`
-    /// gives it.
+    /// Returns the image name. If the service has only `build`, returns the name that `docker
+    /// compose build` gives the image.
     fn image(&mut self, service: &Fields<'_>) -> Result<String> {
         let (image, build) = (service.get("image"), service.get("build"));
         if image.is_set() {
@@ -68,7 +69,8 @@ impl Converter<'_> {
             return image.text();
         }
         if !build.is_set() {
-            // A misspelled "image" is more helpful to know than a missing one.
+            // If a key looks like a misspelled "image", report that key. This helps the user more
+            // than "has no image".
             let keys = service.own.entries()?;
             let similar =
                 keys.iter().find(|(key, _)| *key != "image" && super::text::similar(key, &["image"]).is_some());
@@ -83,7 +85,7 @@ impl Converter<'_> {
     }
 }
 
-/// Returns the entrypoint. One empty word removes the entrypoint of the image.
+/// Returns the entrypoint. An empty value becomes `[""]`, which clears the entrypoint of the image.
 fn entrypoint(field: Field<'_>) -> Result<Vec<String>> {
     let words = field.words()?;
     Ok(if words.is_empty() && !field.is_null() { vec![String::new()] } else { words })
@@ -93,8 +95,8 @@ fn environment(field: Field<'_>) -> Result<Vec<String>> {
     Ok(field.pairs()?.into_iter().map(|(name, value)| format!("{name}={value}")).collect())
 }
 
-/// Protects double braces that are not placeholders of a swarm. Many programs have their own
-/// templates in variables, and `docker compose` passes them on.
+/// Escapes `{{` unless the text is a valid swarm template. Many programs take their own templates
+/// in environment variables, and `docker compose` passes such values unchanged.
 fn escape_braces(text: &str) -> String {
     if pieces(text).is_ok() { text.to_owned() } else { text.replace("{{", "{{\"{{\"}}") }
 }
@@ -135,7 +137,8 @@ fn health(field: Field<'_>) -> Result<Option<pb::HealthCheck>> {
     Ok(if is_disabled { Some(disabled) } else { unless_default(check) })
 }
 
-/// Returns `None` for a message without content, as the managers store it.
+/// Returns `None` if the message has only default values. The managers store such a message as
+/// `None`, too.
 pub(super) fn unless_default<T: Default + PartialEq>(message: T) -> Option<T> {
     (message != T::default()).then_some(message)
 }

@@ -38,8 +38,8 @@ impl Converter<'_> {
         Ok(all)
     }
 
-    /// Lets each service end whose completion another service waits for. By default, a swarm would
-    /// restart it forever.
+    /// Restarts a service only on failure if another service waits for its completion. With the
+    /// default restart policy, the awaited service would be restarted forever.
     pub(super) fn end_awaited_services(
         &mut self,
         fields: &[Fields<'_>],
@@ -65,7 +65,7 @@ impl Converter<'_> {
     }
 }
 
-/// Refuses services that wait for each other.
+/// Refuses cyclic dependencies between services.
 pub(super) fn check_cycles(fields: &[Fields<'_>], services: &[pb::StackService]) -> Result<()> {
     let Some(cycle) = find_cycle(services) else { return Ok(()) };
     let keys: Vec<&str> = cycle.iter().map(|position| fields[*position].own.key).collect();

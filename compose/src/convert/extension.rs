@@ -1,5 +1,5 @@
-//! Converts `x-skep`, which holds the settings of a service that only Skep has. Other programs
-//! ignore this key, so the file stays valid for them.
+//! Converts the key `x-skep`, which holds the Skep-specific settings of a service. Other Compose
+//! tools ignore this key, so they still accept the file.
 
 use skep_proto::model::Cron;
 use skep_proto::model::autoscale::{QUIET_DEFAULT, parse_millis};

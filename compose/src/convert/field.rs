@@ -17,7 +17,7 @@ pub(crate) struct Field<'a> {
     value: &'a Value,
 }
 
-/// A mapping with fixed keys. It records the keys that were asked for.
+/// A mapping with a fixed set of keys. It records which keys were read.
 #[derive(Debug)]
 pub(crate) struct Fields<'a> {
     pub(crate) own: Field<'a>,
@@ -32,8 +32,8 @@ impl<'a> Fields<'a> {
         self.map.and_then(|map| map.get(key)).map_or(missing, |node| Field::new(key, node))
     }
 
-    /// Refuses the first key that was not asked for. Keys that begin with `x-` belong to other
-    /// programs, except `x-skep`.
+    /// Refuses the first key that was never read. Skips keys that begin with `x-`, because they
+    /// belong to other programs. `x-skep` is not skipped.
     pub(crate) fn finish(&self) -> Result<()> {
         let known = self.known.borrow();
         let is_unknown = |key: &str| !known.contains(&key) && (!key.starts_with("x-") || key == "x-skep");
@@ -54,7 +54,7 @@ impl<'a> Field<'a> {
         Self { key, place: &node.place, value: &node.value }
     }
 
-    /// Returns an error. The problem continues a sentence that begins with the key.
+    /// Returns an error whose message is the key followed by `problem`.
     pub(crate) fn error(self, problem: impl Display) -> ComposeError {
         self.place.error(format!("{:?} {problem}", self.key))
     }
@@ -86,7 +86,7 @@ impl<'a> Field<'a> {
         matches!(self.value, Value::Null)
     }
 
-    /// Returns this field if it is set, and otherwise the other one.
+    /// Returns this field if it is set, and otherwise `other`.
     pub(crate) fn or(self, other: Self) -> Self {
         if self.is_set() { self } else { other }
     }
@@ -138,7 +138,8 @@ impl<'a> Field<'a> {
         self.texts()
     }
 
-    /// Returns a mapping of texts, or a list of `NAME=value` as such a mapping.
+    /// Returns names and their values. The file can give them as a mapping or as a list of
+    /// `NAME=value`.
     pub(crate) fn pairs(self) -> Result<BTreeMap<String, String>> {
         if let Value::List(_) = self.value {
             let pair = |text: &String| {
@@ -159,7 +160,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// Returns a value of the model, whose error explains the problem.
+    /// Parses the text as a type of the cluster model. The error of that type becomes the message.
     pub(crate) fn model<T: FromStr<Err: Display>>(self) -> Result<T> {
         self.required_text()?.parse().map_err(|error| self.place.error(format!("failed to {error}")))
     }

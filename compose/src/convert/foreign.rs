@@ -1,6 +1,7 @@
-//! The keys of a service that a swarm cannot honour.
+//! The keys of a service that a swarm does not support.
 //!
-//! A key causes a notice if the service works as intended without it. Otherwise, it is refused.
+//! If the service still works as intended without the key, the user gets a notice. Otherwise, the
+//! key is refused.
 
 use super::field::Fields;
 use super::stack::Converter;
@@ -20,7 +21,7 @@ const WITHOUT_EFFECT: [(&str, &str); 10] = [
     ("credential_spec", "it is for Windows"),
 ];
 
-/// Keys that are refused, with the way out.
+/// Keys that are refused, each with advice for the user.
 const REFUSED: [(&str, &str); 10] = [
     ("provider", "run the provider yourself, and pass its address in \"environment\""),
     ("models", "run the model server as a service, and pass its address in \"environment\""),
@@ -50,8 +51,8 @@ impl Converter<'_> {
         if socket.flag()? {
             return Err(socket.error("is not possible in a stack; mount the socket of the node in \"volumes\""));
         }
-        // The next keys can only ask for something that is always true. All ports of a task are
-        // open on its networks, and all tasks use the user namespace of their node.
+        // The next keys only ask for what a swarm does anyway. All ports of a task are open on its
+        // networks, and all tasks use the user namespace of their node.
         service.get("expose").texts()?;
         service.get("userns_mode").choice(&[("host", ())])?;
         service.get("isolation").choice(&[("default", ())])?;

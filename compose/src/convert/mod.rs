@@ -1,11 +1,12 @@
 //! Converts the merged tree of a project to the messages of the cluster's API.
 //!
-//! [`stack`] converts the whole project, and calls one file for each group of keys. All of them
-//! read the tree through [`field`], which checks the types and refuses keys that nobody has read.
-//! [`foreign`] lists the keys that a swarm cannot honour.
+//! [`stack`] converts the whole project. Each group of keys has its own file. All files read the
+//! tree through [`field`], which checks the types and refuses keys that were never read.
+//! [`foreign`] lists the keys that a swarm does not support.
 //!
-//! Names and labels are those of `docker stack deploy`, so both programs see the same stacks. Rules
-//! that hold for every service, such as the names of capabilities, are checked by the managers.
+//! Names and labels are the same as with `docker stack deploy`, so Docker and Skep see the same
+//! stacks. This module does not check the rules that apply to every service, such as valid
+//! capability names. The managers check them.
 
 mod container;
 mod dependencies;

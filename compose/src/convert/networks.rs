@@ -6,10 +6,10 @@ use super::field::{Field, Fields};
 use super::stack::Converter;
 use crate::remark::Result;
 
-/// The networks that each node has for itself.
+/// The built-in networks that are local to each node.
 pub(super) const NODE_NETWORKS: [&str; 3] = ["host", "none", "bridge"];
 
-/// Settings of a connection that have no effect, with the reason.
+/// Keys of a network attachment that have no effect, each with the reason.
 const WITHOUT_EFFECT: [(&str, &str); 7] = [
     ("ipv4_address", "each new task gets a new address; use the name of the service"),
     ("ipv6_address", "each new task gets a new address; use the name of the service"),
@@ -24,7 +24,7 @@ impl Converter<'_> {
     pub(super) fn networks(&mut self, service: &Fields<'_>) -> Result<Vec<pb::NetworkAttachment>> {
         let (mode, networks) = (service.get("network_mode"), service.get("networks"));
         let (container_name, entries) = (service.get("container_name"), networks.entries()?);
-        // Compose's DNS also answers the name and the host name of a container.
+        // Compose also resolves the container name and the hostname, so both become aliases.
         let mut names = vec![service.own.key.to_owned(), container_name.text()?, service.get("hostname").text()?];
         names.retain(|name| !name.is_empty() && !name.contains("{{"));
         if let Some(network) = node_network(mode)? {
@@ -52,7 +52,7 @@ impl Converter<'_> {
         Ok(attachments.into_iter().map(|(_, attachment)| attachment).collect())
     }
 
-    /// Gives each linked service the names under which other services link to it.
+    /// Converts each `SERVICE:ALIAS` in `links` to a network alias of the linked service.
     pub(super) fn add_link_aliases(&self, fields: &[Fields<'_>], services: &mut [pb::StackService]) -> Result<()> {
         for service in fields {
             for link in service.get("links").texts()? {

@@ -1,5 +1,5 @@
-//! Converts the top-level networks, volumes, secrets and configs. A stack creates only those that a
-//! service uses.
+//! Converts the top-level networks, volumes, secrets and configs. A stack creates such an object
+//! only if a service uses it.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::networks::NODE_NETWORKS;
 use super::stack::Converter;
 use crate::remark::{Place, Remarks, Result};
 
-/// The options of a network that an overlay network honours.
+/// The network options that overlay networks support.
 const NETWORK_OPTIONS: [&str; 2] = ["encrypted", "com.docker.network.driver.mtu"];
 
 /// The top-level definitions of a project.
@@ -26,7 +26,7 @@ pub(super) struct Declarations {
 
 #[derive(Debug)]
 struct Declaration {
-    /// The object. An external one has no content.
+    /// The spec of the object. An external object has no content.
     spec: pb::ObjectSpec,
     place: Place,
     /// Remarks that matter only if a service uses the object.
@@ -182,7 +182,8 @@ impl Converter<'_> {
         })
     }
 
-    /// Returns the content of a secret or config. Its data is empty if its source is missing.
+    /// Returns the content of a secret or config. The data is empty if the source file or variable
+    /// is missing.
     fn file_content(&mut self, fields: &Fields<'_>, bytes_max: usize) -> Result<pb::FileContent> {
         if let Some(driver) = ["driver", "driver_opts"].map(|key| fields.get(key)).iter().find(|field| field.is_set()) {
             return Err(driver

@@ -8,15 +8,15 @@ use skep_proto::pb;
 use super::field::Field;
 use crate::remark::{Remarks, Result};
 
-/// Maximum number of ports of a service, as in the managers. It is checked here too, so that a few
-/// lines with ranges cannot fill the memory.
+/// Maximum number of ports of a service. The managers have the same limit. This crate checks it
+/// too, because a few large port ranges could otherwise fill the memory.
 const PORTS_MAX: usize = 1_024;
 
 pub(super) fn ports(field: Field<'_>, remarks: &mut Remarks) -> Result<Vec<pb::PortConfig>> {
     let mut all = Vec::new();
     for item in field.items()? {
         for port in entry(item, remarks)? {
-            // Files often name a port once for IPv4 and once for IPv6.
+            // Skip duplicates. Files often list a port twice: for IPv4 and for IPv6.
             if !all.contains(&port) {
                 all.push(port);
             }

@@ -1,4 +1,5 @@
-//! Converts limits and reservations. Most of them have one key in the service and one in `deploy`.
+//! Converts limits and reservations. Most of them can be set in two places: directly in the
+//! service, or under `deploy`.
 
 use skep_proto::pb;
 
@@ -48,7 +49,8 @@ impl Converter<'_> {
         [resources, limits, reservations].iter().try_for_each(Fields::finish)
     }
 
-    /// Returns the first of two keys with the same meaning that is set.
+    /// Chooses between two keys with the same meaning. Returns `first` if it is set, and otherwise
+    /// `second`.
     pub(super) fn prefer<'f>(&mut self, first: Field<'f>, second: Field<'f>) -> Field<'f> {
         if first.is_set() && (!first.is_text() || first.text() != second.text()) {
             self.no_effect(second, &format!("{:?} in {} replaces it", first.key, first.place));

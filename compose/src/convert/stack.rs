@@ -12,7 +12,7 @@ use super::{dependencies, extension, ports, text};
 use crate::load::{Machine, Project};
 use crate::remark::{ComposeError, Place, Remarks, Result};
 
-/// A project as the managers need it.
+/// A project, converted to the messages that the managers accept.
 #[derive(Clone, Debug)]
 pub struct Stack {
     /// The services, and the networks, secrets and configs that are not external.
@@ -27,7 +27,7 @@ impl Project {
     /// Converts the project. The files of secrets and configs are read from `machine`.
     ///
     /// # Errors
-    /// If a key is unknown, has an invalid value, or cannot be honoured.
+    /// If a key is unknown, has an invalid value, or is not supported.
     pub fn stack(&self, machine: &dyn Machine) -> std::result::Result<Stack, ComposeError> {
         let mut converter = Converter {
             project: self,
@@ -130,7 +130,7 @@ impl<'a> Converter<'a> {
         Ok(pb::StackService { spec: Some(spec), dependencies })
     }
 
-    /// Returns the name in the cluster for a key of the file.
+    /// Returns the cluster-wide name of the object that has this key in the Compose file.
     pub(super) fn scoped(&self, key: &str) -> String {
         format!("{}_{key}", self.project.name)
     }
@@ -140,7 +140,7 @@ impl<'a> Converter<'a> {
         self.scoped(key).replace('.', "-")
     }
 
-    /// Returns the name in the cluster of a service that a field names.
+    /// Returns the cluster-wide name of the service to which a field refers.
     pub(super) fn known_service(&self, key: &str, field: Field<'_>) -> Result<String> {
         if self.service_keys.contains(key) {
             return Ok(self.service_name(key));

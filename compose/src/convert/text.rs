@@ -1,6 +1,6 @@
-//! Reads the small grammars in values: durations, sizes and commands.
+//! Parses durations, sizes and command lines.
 
-/// Returns a decimal number times `unit`, rounded down.
+/// Parses a decimal number and multiplies it by `unit`. Rounds down.
 pub(super) fn scaled(text: &str, unit: u64) -> Option<u64> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let digits = format!("{whole}{fraction}");

@@ -6,7 +6,8 @@ use crate::yaml::Budget;
 
 /// Reads one file of variables.
 pub(super) struct EnvFileReader<'a> {
-    /// The variables that values can use. They have priority over earlier lines of the file.
+    /// Variables from outside the file, for use in values. They override the variables that earlier
+    /// lines of the file define.
     pub(super) outer: &'a Variables,
     /// Whether quotes, `#` and `$` in values are ordinary characters.
     pub(super) is_raw: bool,
@@ -15,7 +16,7 @@ pub(super) struct EnvFileReader<'a> {
 }
 
 impl EnvFileReader<'_> {
-    /// Adds the variables of a file to `found`. A name without a value gets its outer value.
+    /// Adds the variables of a file to `found`. A name without a value gets its value from `outer`.
     pub(super) fn read(&mut self, text: &str, file: &Place, found: &mut Variables) -> Result<()> {
         let mut lines = text.lines().zip(1..);
         while let Some((line, number)) = lines.next() {
@@ -48,8 +49,8 @@ impl EnvFileReader<'_> {
     }
 }
 
-/// Returns a value without its quotes and its comment, and with `$$` for each literal `$`. A value
-/// in quotes can continue in the next lines. Returns `None` if a quote is not closed.
+/// Removes the quotes and the comment from a value, and escapes each literal `$` as `$$`. A quoted
+/// value can span several lines. Returns `None` if a quote is not closed.
 fn template<'a>(value: &'a str, next_lines: &mut impl Iterator<Item = &'a str>) -> Option<String> {
     let mut letters = value.trim_start().chars();
     let Some(quote) = letters.next().filter(|first| matches!(first, '"' | '\'')) else {

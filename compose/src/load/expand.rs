@@ -1,6 +1,6 @@
 //! Replaces the short syntax of a file by the long syntax, and makes its paths absolute.
 //!
-//! A value of a wrong type stays as it is. The conversion refuses it later.
+//! A value of the wrong type is left unchanged here. The conversion refuses it later.
 
 use super::path::absolute;
 use crate::remark::{Place, Result};
@@ -56,7 +56,7 @@ impl Expander<'_> {
         binds.try_for_each(|bind| self.path(bind.get_mut("source")))
     }
 
-    /// Expands each item of a list that is a text.
+    /// Expands each text item of a list. Other items stay unchanged.
     fn items(&self, service: &mut Node, key: &str, expand: fn(&str, &Place) -> Result<Node>) -> Result<()> {
         let Some(Node { value: Value::List(items), .. }) = service.get_mut(key) else { return Ok(()) };
         for item in items {

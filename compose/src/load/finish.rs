@@ -32,8 +32,9 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// Moves the content of env files and label files into the services. A variable without a value
-    /// gets the value that it has for the project, or it is removed.
+    /// Copies the content of env files and label files into the services. A variable without a
+    /// value takes its value from the project's variables. If the project has no such variable, it
+    /// is removed.
     pub(super) fn read_service_files(&mut self, document: &mut Node, variables: &Variables) -> Result<()> {
         if self.options.keeps_variables {
             return Ok(());
@@ -60,7 +61,8 @@ impl Loader<'_> {
                     all.append(own.map_mut().unwrap_or(&mut Map::new()));
                 }
                 service.insert(key, Node::new(&files.place, Value::Map(all)));
-                // The printed project must not look complete if a file is missing.
+                // Keep the key if a file is missing, so that the printed project does not look
+                // complete.
                 if self.remarks.missing.len() > missing_before {
                     service.insert(files_key, files);
                 }

@@ -1,11 +1,11 @@
-//! Replaces variables in texts: `$NAME`, `${NAME}`, and `${NAME:-default}` with its relatives.
+//! Replaces variables in texts: `$NAME`, `${NAME}`, `${NAME:-default}` and similar forms.
 
 use std::collections::BTreeMap;
 
 use crate::remark::{Place, Remarks, Result};
 use crate::yaml::{Budget, Node, Value};
 
-/// Maximum number of `${` within each other. A text with more is refused.
+/// Maximum nesting depth of `${`. A text with deeper nesting is refused.
 const NESTING_MAX: usize = 16;
 
 /// Variables by name.
@@ -13,7 +13,7 @@ pub(super) type Variables = BTreeMap<String, String>;
 
 /// Replaces variables by their values.
 pub(super) struct Interpolator<'a> {
-    /// The first set that contains a variable decides its value.
+    /// Sets of variables, highest priority first.
     pub(super) variables: &'a [&'a Variables],
     pub(super) remarks: &'a mut Remarks,
     pub(super) budget: &'a mut Budget,
@@ -100,7 +100,7 @@ fn name_length(text: &str) -> usize {
     text.bytes().take_while(|byte| byte.is_ascii_alphanumeric() || *byte == b'_').count()
 }
 
-/// Returns the position of the `}` that belongs to a `{` before the text.
+/// Returns the position of the matching `}`. The text begins after the opening `{`.
 fn closing_brace(text: &str) -> Option<usize> {
     let mut open = 1_usize;
     text.bytes().position(|byte| {

@@ -6,8 +6,8 @@ use crate::yaml::{MergeTag, Node, Value};
 
 /// Merges `later` into `earlier`. `key` is the key of both nodes.
 ///
-/// The tags stay in the result. So a `!reset` in a service that extends another one also applies to
-/// the earlier files. [`remove_resets`] removes these nodes at the end.
+/// The result keeps the tags. So if a service uses both `extends` and `!reset`, the reset also
+/// applies to the earlier files. [`remove_resets`] removes the tagged nodes at the end.
 pub(super) fn merge(earlier: &mut Node, later: Node, key: &str) {
     let is_replaced = later.tag != MergeTag::Merge || earlier.tag == MergeTag::Reset;
     if is_replaced || (key == "logging" && has_other_driver(earlier, &later)) {
@@ -31,7 +31,8 @@ pub(super) fn merge(earlier: &mut Node, later: Node, key: &str) {
     }
 }
 
-/// Returns whether the later file chooses another log driver. The earlier options do not fit it.
+/// Returns whether the later file chooses another log driver. The options of the earlier driver are
+/// then not valid.
 fn has_other_driver(earlier: &Node, later: &Node) -> bool {
     let (before, after) = (earlier.text_of("driver"), later.text_of("driver"));
     !before.is_empty() && !after.is_empty() && before != after
@@ -49,7 +50,8 @@ fn append(items: &mut Vec<Node>, more: Vec<Node>, key: &str) {
     }
 }
 
-/// Returns the text that must be unique in a list, or `None` if the item is always appended.
+/// Returns the text by which duplicates in a list are detected. Returns `None` if the item is
+/// always appended.
 fn identity(item: &Node, key: &str) -> Option<String> {
     let or = |key, default| Some(item.text_of(key)).filter(|text| !text.is_empty()).unwrap_or(default);
     match (item.text(), key) {

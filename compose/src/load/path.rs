@@ -1,4 +1,4 @@
-//! Computes with paths as texts, without a look at the file system.
+//! Handles paths as plain text, without access to the file system.
 
 /// Returns `path` as an absolute path without `.` and `..`. A relative path starts at `folder`.
 pub(super) fn absolute(folder: &str, path: &str) -> String {

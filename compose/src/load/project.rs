@@ -19,8 +19,8 @@ pub const STANDARD_INPUT: &str = "-";
 /// Maximum length of a chain of `extends` or `include`. A longer chain is refused.
 const CHAIN_MAX: usize = 32;
 
-/// Each file counts as at least this many bytes of the budget. So a project has at most a few
-/// thousand files, even if small files include each other many times.
+/// Minimum number of bytes that each file costs in the memory budget. This limits a project to a
+/// few thousand files, even if small files include each other many times.
 const FILE_BYTES_MIN: usize = 16 << 10;
 
 /// The files of the machine on which the user runs the command.
@@ -41,19 +41,20 @@ pub trait Machine {
 /// The choices of the user.
 #[derive(Clone, Debug, Default)]
 pub struct LoadOptions {
-    /// The name of the stack. Without it, the key `name` or the folder of the first file decides.
+    /// The name of the stack. The default is the key `name`, or else the folder name of the first
+    /// file.
     pub name: Option<String>,
     /// The Compose files. Later files override earlier ones.
     pub files: Vec<String>,
-    /// The files with variables. If there is none, `.env` beside the first file is read.
+    /// The env files. If the list is empty, `.env` in the folder of the first Compose file is read.
     pub env_files: Vec<String>,
-    /// The active profiles. If there is none, the variable `COMPOSE_PROFILES` decides.
+    /// The active profiles. If the list is empty, the variable `COMPOSE_PROFILES` selects them.
     pub profiles: Vec<String>,
     /// The absolute path of the working directory.
     pub working_directory: String,
-    /// The environment of the command. It has priority over the files with variables.
+    /// The environment of the command. It overrides the env files.
     pub environment: BTreeMap<String, String>,
-    /// Whether variables stay in the values. Such a project can be printed, but not converted.
+    /// Whether interpolation is skipped. The project can then be printed, but not converted.
     pub keeps_variables: bool,
 }
 
@@ -125,8 +126,8 @@ impl Loader<'_> {
         Ok(Project { name, document, variables, folder, keeps_variables, remarks })
     }
 
-    /// Returns the variables of the env files, or else of `.env` in the folder. `outer` has
-    /// priority over them.
+    /// Returns the variables from the env files. Without env files, reads `.env` in `folder`. The
+    /// variables in `outer` override those from the files.
     fn variables(&mut self, env_files: &[String], folder: &str, outer: &Variables) -> Result<Variables> {
         let (mut found, default) = (Variables::new(), [absolute(folder, ".env")]);
         for path in if env_files.is_empty() { &default } else { env_files } {
@@ -139,7 +140,8 @@ impl Loader<'_> {
                 Err(error) if !env_files.is_empty() => {
                     self.remarks.miss(&place, format!("the file cannot be read: {error}"))
                 }
-                // Python's virtual environments are often in a folder with this name.
+                // `.env` is optional. It can also be a folder, because Python's virtual
+                // environments often have this name.
                 Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory) => {}
                 Err(error) => return Err(place.error(error.to_string())),
             }
@@ -190,7 +192,8 @@ impl Loader<'_> {
             let place = document.place.clone();
             let map =
                 document.map_mut().ok_or_else(|| place.error("a Compose file must be a mapping with \"services\""))?;
-            // These extensions hold anchors, or data of other programs with their own use of `$`.
+            // Drop other `x-` keys before interpolation. They hold YAML anchors, or data of other
+            // programs in which `$` has another meaning.
             map.retain(|key, _| !key.starts_with("x-") || key == "x-skep");
             if !keeps_variables {
                 Interpolator { variables: &[variables], remarks: &mut self.remarks, budget: &mut self.budget }
@@ -202,7 +205,7 @@ impl Loader<'_> {
     }
 
     /// Returns the text of a file without a byte order mark, and with Unix line ends. The outer
-    /// error refuses the project. The caller decides about the inner error.
+    /// error is fatal. The inner error is a read error, which the caller may tolerate.
     pub(super) fn text(&mut self, path: &str) -> Result<io::Result<String>> {
         let (place, bytes) = (self.place(path), self.machine.read(path));
         self.budget.spend(bytes.as_ref().map_or(0, Vec::len).max(FILE_BYTES_MIN), &place)?;
@@ -231,7 +234,7 @@ impl Loader<'_> {
                 }
             }
             project.map_mut().into_iter().for_each(|rest| rest.retain(|key, _| key != "name" && key != "version"));
-            // The conversion refuses the remaining keys, with their lines.
+            // Keep the remaining keys, so that the conversion refuses them and reports their lines.
             merge(document, project, "");
         }
         Ok(())
@@ -324,7 +327,8 @@ impl Loader<'_> {
     }
 }
 
-/// Returns the file and the name of the service that `extends` names. The file can be empty.
+/// Returns the file and the service to which `extends` refers. The file name is empty for a service
+/// in the same file.
 fn extended_service(extends: Field<'_>) -> Result<(String, String)> {
     if extends.is_text() {
         return Ok((String::new(), extends.text()?));
@@ -351,7 +355,7 @@ fn import(document: &mut Node, section: &str, added: Node) -> Result<()> {
     Ok(())
 }
 
-/// Returns the name of a project for which the user has given none.
+/// Returns the default name of a project.
 fn default_name(document: &Node, folder: &str) -> String {
     let from_folder = folder.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
     let from_folder = from_folder.replace(|letter: char| !letter.is_ascii_alphanumeric() && !"-_".contains(letter), "");

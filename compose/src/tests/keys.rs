@@ -7,7 +7,7 @@ use skep_proto::pb::service_spec::Mode;
 use super::*;
 
 #[test]
-fn names_and_labels_are_those_of_docker() {
+fn names_and_labels_are_the_same_as_in_docker() {
     let stack = stack(&(web("volumes: ['data:/data']\nlabels: [a=1]\ndeploy: {labels: {b: 2}}") + "volumes: {data: }"));
     let (service, container) = (stack.service("web"), stack.container("web"));
     assert_eq!(service.labels.keys().collect::<Vec<_>>(), ["b", IMAGE_LABEL, NAMESPACE_LABEL]);
@@ -20,7 +20,7 @@ fn names_and_labels_are_those_of_docker() {
 }
 
 #[test]
-fn keys_of_a_single_machine_are_mapped() {
+fn single_machine_keys_are_converted_to_swarm_settings() {
     let keys = "restart: on-failure:3\ncontainer_name: shop-web\nmem_limit: 1g\ncpu_quota: 50000\nscale: 2\ngpus: [{count: 2}]\n\
                 devices: ['/dev/a:r']\npid: host\nsecurity_opt: ['no-new-privileges:true']\nentrypoint: ''\n\
                 extra_hosts: {a: ['::1']}\ntmpfs: /run:size=1k,exec\nulimits: {nofile: 5}\npost_start: [{command: a b}]\n\
@@ -57,7 +57,7 @@ fn ports_are_read_in_short_and_long_syntax() {
 }
 
 #[test]
-fn secrets_and_configs_come_from_files_variables_and_texts() {
+fn secrets_and_configs_come_from_files_or_variables_or_inline_text() {
     let text = web("secrets: [a, {source: b, target: /b, mode: 0440}, {source: c, mode: '440'}]\nconfigs: [d]")
         + "secrets:\n  a: {file: a.txt}\n  b: {environment: TAG, name: own}\n  c: {external: true}\n\
            configs:\n  d: {content: v$TAG}\n";
@@ -82,7 +82,7 @@ fn keys_without_an_effect_cause_notices() {
 }
 
 #[test]
-fn service_whose_completion_is_awaited_is_not_restarted_after_success() {
+fn awaited_service_is_not_restarted_after_success() {
     let stack =
         stack(&(web("depends_on: {init: {condition: service_completed_successfully}}") + "  init: {image: i}\n"));
     let condition = |key| stack.task(key).restart.as_ref().unwrap().condition();
@@ -95,7 +95,7 @@ fn service_whose_completion_is_awaited_is_not_restarted_after_success() {
 }
 
 #[test]
-fn extension_offers_schedules_and_placement_rules() {
+fn x_skep_key_sets_schedules_and_placement_rules() {
     let keys = "deploy: {mode: replicated-job}\nx-skep:\n  job: {schedule: '@daily', timezone: Asia/Tokyo}\n  \
                 placement: {anti_affinity: ['web:soft'], volume_move: after=1s}";
     let stack = stack(&web(keys));

@@ -37,7 +37,7 @@ fn missing_input_is_listed_and_the_rest_is_converted() {
 }
 
 #[test]
-fn env_files_have_quotes_comments_and_lower_priority_than_the_service() {
+fn env_files_are_parsed_and_the_service_overrides_their_values() {
     let lines =
         "\u{feff}# note\r\nexport A=1 # note\r\nB='$A #'\nC=\"$A\\n\\$A\"\nD=\"two\nlines\"\nE=file\nTAG\nUNSET\n";
     let text =
@@ -50,7 +50,7 @@ fn env_files_have_quotes_comments_and_lower_priority_than_the_service() {
 }
 
 #[test]
-fn own_keys_and_earlier_anchors_win_over_merge_keys() {
+fn yaml_merge_prefers_own_keys_and_then_the_first_anchor() {
     let text = "x-a: &a {image: a, user: a}\nx-b: &b {image: b, user: b, hostname: b}\n\
                 services:\n  web:\n    user: own\n    <<: [*a, *b]\n";
     let stack = stack(&format!("\u{feff}{}", text.replace('\n', "\r\n")));
@@ -93,7 +93,7 @@ fn extended_and_included_files_use_their_own_folders() {
 }
 
 #[test]
-fn service_with_a_profile_needs_that_profile() {
+fn service_is_skipped_unless_its_profile_is_active() {
     let text = web("depends_on: {tool: {required: false}}") + "  tool: {image: t, profiles: [debug]}\n";
     let files = [("compose.yaml", &*text)];
     let count = |profile: &str| {

@@ -1,4 +1,4 @@
-//! Tests that wrong files are refused with the line and a way out.
+//! Tests that the error for an invalid file names the line and says how to fix it.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn refusal(files: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn wrong_key_of_a_service_is_refused_with_its_line() {
+fn error_for_a_wrong_service_key_names_the_line() {
     let cases = [
         ("enviroment: {}", 4, "\"web\" has no key \"enviroment\"; write \"environment\""),
         ("deploy:\n  replica: 2", 5, "\"deploy\" has no key \"replica\"; write \"replicas\""),
@@ -41,7 +41,7 @@ fn wrong_key_of_a_service_is_refused_with_its_line() {
 }
 
 #[test]
-fn cycles_are_refused_with_their_members() {
+fn error_for_a_cycle_lists_its_members() {
     let waiting = "services:\n  a: {image: a, depends_on: [b]}\n  b: {image: b, links: [a]}\n";
     assert!(refusal(&[("compose.yaml", waiting)]).contains(":2: \"depends_on\" has a cycle: a -> b -> a"));
     let extending = "services:\n  a: {extends: b}\n  b: {extends: a}\n";

@@ -1,8 +1,9 @@
 //! YAML documents as trees in which each node knows its file and line.
 //!
 //! [`tree`] defines the nodes, [`parse`] reads them and [`write`] prints them. Only [`parse`] uses
-//! the YAML library, and it uses only the library's events. Scalars stay texts, because the key
-//! decides their type: `0440` is an octal number as a mode, and a text as a variable.
+//! the YAML library, and it uses only the library's events. Scalars are stored as text, because
+//! their type depends on the key. For example, `0440` is an octal number in a file mode, but a text
+//! in a variable.
 
 mod parse;
 mod tree;

@@ -7,8 +7,8 @@ use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 use super::tree::{Budget, Map, MergeTag, Node, Value};
 use crate::remark::{Place, Result};
 
-/// Maximum number of levels of a tree. Compose files have eight. The functions on trees are
-/// recursive, so a deeper file is refused.
+/// Maximum depth of a tree. Real Compose files need eight levels. A deeper file is refused, because
+/// the functions on trees are recursive.
 const DEPTH_MAX: usize = 48;
 
 /// Returns the documents of a file, without the empty ones.
@@ -116,7 +116,8 @@ fn scalar(text: String, is_plain: bool) -> Value {
     if is_null { Value::Null } else { Value::Text { text, is_plain } }
 }
 
-/// Adds the entries that a merge key names. The first mapping with a key decides its value.
+/// Adds the entries that a merge key (`<<`) names. If several mappings have the same key, the first
+/// mapping wins.
 fn inherit(node: Node, inherited: &mut Map) -> Result<()> {
     match node.value {
         Value::Map(mut map) => {

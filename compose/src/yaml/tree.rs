@@ -11,7 +11,7 @@ const PROJECT_BYTES_MAX: usize = 64 << 20;
 /// The entries of a mapping.
 pub(crate) type Map = BTreeMap<String, Node>;
 
-/// A value with its place. The place of a mapping's value is the line of its key.
+/// A value with its file and line. A value in a mapping has the line of its key.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub(crate) place: Place,
@@ -22,7 +22,7 @@ pub(crate) struct Node {
 #[derive(Clone, Debug)]
 pub(crate) enum Value {
     Null,
-    /// A scalar. `is_plain`: it has no quotes, so other programs may read it as a number.
+    /// A scalar. `is_plain` means that it has no quotes, so other programs may read it as a number.
     Text {
         text: String,
         is_plain: bool,
@@ -133,7 +133,7 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    /// Counts more bytes. Fails if the project becomes too large.
+    /// Adds `bytes` to the used memory. Fails if the project becomes too large.
     pub(crate) fn spend(&mut self, bytes: usize, place: &Place) -> Result<()> {
         self.used = self.used.saturating_add(bytes);
         if self.used > PROJECT_BYTES_MAX {

@@ -3,10 +3,9 @@
 //! The header contains the format version, the parameters of the key derivation and a check value
 //! of the key. The check value distinguishes a wrong key from a damaged file.
 //!
-//! Each frame is encrypted with AES-256-GCM. No other file uses the same key. The nonce is the
-//! number of the frame, and the header is authenticated with each frame. The last frame contains a
-//! mark that it is the last. So the reader detects every changed, missing, repeated or reordered
-//! frame.
+//! Each frame is encrypted with AES-256-GCM. Each file has its own key. The nonce is the number of
+//! the frame, and the header is authenticated with each frame. A flag marks the last frame. So the
+//! reader detects every changed, missing, repeated or reordered frame.
 
 use std::io::{ErrorKind, Read, Write};
 
@@ -20,12 +19,13 @@ const MAGIC: &[u8; 8] = b"skepbkup";
 /// Format version of new files. Files with an older version can still be read.
 const VERSION: u32 = 1;
 
-/// Length of the header in bytes. The header contains the magic bytes, the version and a CRC of
-/// both. Then follow the number of hash rounds, the salt, the check value, and a CRC of all bytes
-/// before.
+/// Length of the header in bytes. The header begins with the magic bytes, the version and a CRC of
+/// both. The rest is the number of hash rounds, the salt, the check value, and a CRC of all
+/// previous bytes.
 const HEADER_LEN: usize = 72;
 
-/// Maximum size of a frame in bytes. Each frame contains one part of the backup, which is smaller.
+/// Maximum size of a frame in bytes. A frame contains one part of the backup, and every part is
+/// smaller than this limit.
 const FRAME_LEN_MAX: usize = 80 << 20;
 
 /// Maximum number of hash rounds that a header may request. With more rounds, a damaged or forged

@@ -14,9 +14,8 @@ use zeroize::Zeroizing;
 /// Length of a salt in bytes.
 pub(super) const SALT_LEN: usize = 32;
 
-/// Number of hash rounds that turn a passphrase into a key. Each attempt to guess a passphrase
-/// takes a third of a second, because of these rounds. *Source*: OWASP's recommendation for PBKDF2
-/// with SHA-256.
+/// Number of hash rounds that turn a passphrase into a key. With this many rounds, each guess costs
+/// an attacker a third of a second. *Source*: OWASP's recommendation for PBKDF2 with SHA-256.
 const ROUNDS: u32 = 600_000;
 
 /// Number of hash rounds for a generated key. Few rounds are enough, because nobody can guess its
@@ -52,8 +51,8 @@ pub(super) struct DerivedKey {
 }
 
 impl Secret {
-    /// Creates a secret from a text. A user may copy a generated key by hand, so letter case,
-    /// separators and similar letters do not matter in such a key.
+    /// Creates a secret from a text. Users may copy a generated key by hand. So for a generated
+    /// key, letter case and separators are ignored, and lookalike characters count as equal.
     pub(super) fn new(text: &str) -> Self {
         let text = text.trim();
         let lower = text.to_ascii_lowercase();

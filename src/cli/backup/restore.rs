@@ -77,8 +77,8 @@ pub(crate) async fn run(daemon: &Daemon, flags: &RestoreFlags) -> anyhow::Result
     Ok(Exit::Done)
 }
 
-/// Reads the file to its end and sends its parts. Returns without an error if the daemon stops
-/// receiving, because the answer of the daemon then contains the error.
+/// Reads the file to its end and sends its parts. If the daemon stops receiving, returns `Ok`,
+/// because the daemon's answer then contains the error.
 fn send(
     mut reader: FrameReader<BufReader<File>>,
     out: &mpsc::Sender<pb::SwarmRestoreRequest>,

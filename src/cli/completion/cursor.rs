@@ -9,8 +9,8 @@ use skep_proto::model::ObjectKind;
 pub(super) struct Completions {
     /// Commands, flags, or fixed values of a flag.
     pub(super) words: Vec<String>,
-    /// Kind of objects whose names are also possible. The caller must get these names from the
-    /// daemon.
+    /// If set, the names of objects of this kind are also possible. The caller must get these names
+    /// from the daemon.
     pub(super) names: Option<LookupKind>,
     /// Whether the word at the cursor can be the name of a file.
     pub(super) is_file: bool,
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn completion_offers_the_kind_of_names_that_a_command_needs() {
+    fn completion_looks_up_the_right_kind_of_object_for_each_command() {
         let cases = [
             ("service ps ", Some(LookupKind::Services)),
             ("service ps a b ", Some(LookupKind::Services)),

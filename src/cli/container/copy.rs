@@ -94,7 +94,7 @@ impl PathStat {
 /// Copies files between a container and this machine.
 ///
 /// # Errors
-/// If a file cannot be read or written, or if not exactly one argument names a container.
+/// If a file cannot be read or written, or if both arguments or neither of them name a container.
 pub(super) async fn run(client: &DockerClient, flags: &CopyFlags) -> anyhow::Result<Exit> {
     let (bytes, destination) = match (Place::read(&flags.source), Place::read(&flags.destination)) {
         (Place::Container(container, path), Place::Local(local)) => {

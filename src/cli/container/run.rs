@@ -112,11 +112,12 @@ struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    /// Returns the settings for an existing container: both outputs are connected, and standard
-    /// input if the user wants it and the container has one.
+    /// Returns the settings for an existing container. Standard output and standard error are
+    /// always connected. Standard input is connected if the user asks for it and the container
+    /// keeps it open.
     ///
     /// # Errors
-    /// If the container has a terminal, and standard input is not a terminal.
+    /// If input goes to a container with a TTY, but the user's standard input is not a terminal.
     fn with_output(
         client: &'a DockerClient,
         container: &'a Container,
@@ -190,8 +191,8 @@ impl Session<'_> {
     /// Connects with the container, starts it, and waits for its exit code. `condition` is the
     /// Docker API's name for the event that ends the wait: `next-exit` or `removed`.
     async fn start(&self, condition: &str) -> anyhow::Result<Exit> {
-        // Register the handlers first, because signals that arrive before the container starts must
-        // reach it, too.
+        // Register the signal handlers first. A signal that arrives before the container starts
+        // must also be forwarded to the container.
         let mut signals = Signals::register()?;
         let stream = self.client.attach(self.attach_request()).await?;
         let wait = ApiRequest::post("/containers/{}/wait", self.id).with("condition", condition);
@@ -312,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exit_code_depends_on_the_reason_why_the_container_did_not_start() {
+    fn exit_code_shows_why_the_container_did_not_start() {
         let cases = [
             (r#"exec: "nosuch": executable file not found in $PATH"#, 127),
             ("exec: /x: no such file or directory", 127),

@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn stopped_container_uses_nothing() {
+    fn stopped_container_shows_zero_usage() {
         let sample: Sample = serde_json::from_str(r#"{"id": "a", "memory_stats": {}, "networks": null}"#).unwrap();
         assert_eq!((sample.cpu_percent(), sample.memory()), (0.0, 0));
     }

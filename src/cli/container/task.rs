@@ -9,8 +9,8 @@ use crate::cli::docker::error::status;
 use crate::cli::docker::tunnel::TaskTunnel;
 use crate::cli::docker::{ApiRequest, DockerClient};
 
-/// Returns a tunnel if the command names a task instead of a container of this machine. The command
-/// then has the id of the task's container in place of that name.
+/// Returns a tunnel if the command names a task instead of a container of this machine. In that
+/// case, also replaces the task's name in `action` by the id of the task's container.
 ///
 /// # Errors
 /// If the service exists but has no such task, or if the managers do not answer.
@@ -31,10 +31,12 @@ pub(super) async fn redirect(
     }
     match client.call(ApiRequest::get("/containers/{}/json", name)).await {
         Err(error) if status(&error) == Some(StatusCode::NOT_FOUND) => {}
-        // Other errors are reported by the command itself.
+        // The name is a local container, or the call has failed. The command itself reports such a
+        // failure.
         _ => return Ok(None),
     }
-    // Members of the group `docker` cannot use the main socket, so they can only mean a container.
+    // Members of the group `docker` cannot open the main socket. For them, treat the name as a
+    // container name.
     let Ok(daemon) = Daemon::connect(&client.main_socket().display().to_string()).await else { return Ok(None) };
     let Some(tunnel) = TaskTunnel::find(daemon.tunnels(), name, purpose).await? else { return Ok(None) };
     let length = name.len();

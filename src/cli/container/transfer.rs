@@ -38,8 +38,7 @@ impl SentArchive {
 }
 
 /// Returns a request body that contains an archive. `pack` writes the archive on another thread. If
-/// `pack` fails, the request fails, too. Otherwise, the daemon would treat the incomplete archive
-/// as complete.
+/// `pack` fails, the request fails too, so that the daemon does not accept a truncated archive.
 pub(super) fn archive_body(
     pack: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
 ) -> (Body, SentArchive) {
@@ -162,7 +161,7 @@ pub(crate) async fn save(answer: Response<Incoming>, path: Option<&Path>) -> any
     Ok(size)
 }
 
-/// A file that gets its name only when it is complete.
+/// A file that is written under a temporary name, and renamed when it is complete.
 struct OutputFile {
     file: File,
     /// The temporary path and the final path. `None` for a device or pipe, which is written

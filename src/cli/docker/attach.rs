@@ -1,4 +1,4 @@
-//! Connects the terminal of this program with a program in a container.
+//! Connects the user's terminal with a program in a container.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -18,8 +18,8 @@ pub(crate) use super::terminal::size as terminal_size;
 /// Keys that detach from a container, unless the user chooses other keys.
 const DETACH_KEYS: &str = "ctrl-p,ctrl-q";
 
-/// Maximum number of attempts to set the first size of the terminal in the container. An attempt
-/// fails if this terminal does not exist yet.
+/// Maximum number of attempts to set the initial size of the container's terminal. An attempt fails
+/// if that terminal does not exist yet.
 const RESIZE_TRIES_MAX: u32 = 10;
 /// Time between two attempts to set the size of the terminal.
 const RESIZE_INTERVAL: Duration = Duration::from_millis(20);
@@ -37,8 +37,8 @@ pub(crate) struct AttachSettings {
     pub(crate) resize_path: Option<&'static str>,
     /// Id for `resize_path`.
     pub(crate) id: String,
-    /// Container to which this program forwards its signals. If it is `None`, a signal ends this
-    /// program.
+    /// Container to which the client forwards its signals. If it is `None`, a signal ends the
+    /// client.
     pub(crate) signal_target: Option<String>,
     /// Names of the keys that detach from the container. An empty text means the default keys.
     pub(crate) detach_keys: String,
@@ -57,7 +57,7 @@ pub(crate) enum AttachEnd {
 /// detaches.
 ///
 /// # Errors
-/// If the connection breaks, or if a signal ends this program.
+/// If the connection breaks, or if a signal ends the client.
 pub(crate) async fn attach(
     client: &DockerClient,
     stream: ProgramStream,
@@ -77,8 +77,8 @@ pub(crate) async fn attach(
     Ok(if has_terminal && typed.are_detach_keys() { AttachEnd::Detached } else { AttachEnd::Closed })
 }
 
-/// Sends standard input to the program. When standard input ends, closes only this direction of the
-/// connection, because the program can still write output.
+/// Sends standard input to the program. At EOF, closes only the write half of the connection,
+/// because the program can still send output.
 async fn forward_input(mut writer: impl AsyncWrite + Unpin, has_input: bool, typed: &mut LastKeys) -> Infallible {
     if has_input {
         let (mut stdin, mut chunk) = (tokio::io::stdin(), vec![0; INPUT_BYTES]);
@@ -96,7 +96,7 @@ async fn forward_input(mut writer: impl AsyncWrite + Unpin, has_input: bool, typ
     pending().await
 }
 
-/// Gives the terminal in the container the size of the terminal of this program.
+/// Keeps the container's terminal at the same size as the user's terminal.
 async fn follow_size(client: &DockerClient, settings: &AttachSettings) -> Infallible {
     let changes = signal(SignalKind::window_change());
     let (Some(path), Ok(mut changes)) = (settings.resize_path, changes) else { return pending().await };
@@ -118,9 +118,9 @@ async fn follow_size(client: &DockerClient, settings: &AttachSettings) -> Infall
     }
 }
 
-/// The last keys that the user has pressed. The daemon detaches when it reads the detach keys. This
-/// program must recognize them, too, because otherwise it could not distinguish a detached program
-/// from a program that has ended.
+/// The last keys that the user has pressed. The daemon closes the connection when it reads the
+/// detach keys. The client must recognize these keys too. Otherwise, a detach would look like the
+/// end of the program.
 #[derive(Debug)]
 struct LastKeys {
     detach: Vec<u8>,

@@ -21,8 +21,8 @@ use super::tunnel::TaskTunnel;
 /// the daemon.
 const SOCKET: &str = "docker.sock";
 
-/// Maximum size of a JSON document from the daemon, in bytes. A longer one is an error. The list of
-/// ten thousand containers has about 20 MB.
+/// Maximum size of a JSON document from the daemon, in bytes. A longer document is an error. For
+/// comparison, a list of ten thousand containers has about 20 MB.
 const DOCUMENT_BYTES_MAX: usize = 256 << 20;
 
 /// A client of the Docker API. Each call opens its own connection.
@@ -111,7 +111,7 @@ impl DockerClient {
         Ok(JsonLines::new(self.send(request).await?.into_body()))
     }
 
-    /// Sends a call that turns its connection into a stream between this client and a program.
+    /// Sends a call that upgrades its connection to a raw stream to a program in a container.
     ///
     /// # Errors
     /// Same as [`DockerClient::send`].

@@ -6,9 +6,9 @@
 //! of a pull or push. [`output`] separates the two output streams of a program. [`attach`] connects
 //! the terminal with a program in a container, with the help of [`terminal`] and [`signals`].
 //!
-//! *Invariants*: Each call has its own connection, because a call can turn its connection into a
-//! stream between this client and a program. When the command ends, it restores the settings of the
-//! terminal. Only SIGKILL prevents this.
+//! *Invariants*: Each call has its own connection, because some calls upgrade the connection to a
+//! raw stream. When a command ends, it restores the settings of the terminal. Only SIGKILL prevents
+//! this.
 //!
 //! *Why not the types of the crate `skep_docker`?* They contain all fields that any client can send
 //! or read. A command needs only a few fields. So each command has its own small types.

@@ -89,7 +89,7 @@ impl ApiRequest {
         self
     }
 
-    /// Asks the server to turn the connection into a stream between this client and a program.
+    /// Asks the server to upgrade the connection to a raw stream to a program in a container.
     pub(super) fn upgrade(mut self) -> Self {
         self.headers.extend([(CONNECTION, "Upgrade".to_owned()), (UPGRADE, "tcp".to_owned())]);
         self

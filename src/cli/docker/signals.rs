@@ -1,4 +1,4 @@
-//! Signals that this program gets while it is connected with a program in a container.
+//! Handles the signals that the client receives while it is attached to a program in a container.
 
 use anyhow::Context;
 use futures_util::future::select_all;
@@ -8,10 +8,10 @@ use super::{ApiRequest, DockerClient};
 use crate::cli::error::CommandError;
 use crate::exit::Exit;
 
-/// Signals that end this program if it does not handle them, with their names and numbers.
+/// Names and numbers of the signals that would end the client by default.
 const SIGNALS: [(&str, u8); 6] = [("HUP", 1), ("INT", 2), ("QUIT", 3), ("USR1", 10), ("USR2", 12), ("TERM", 15)];
 
-/// Number of INT and TERM signals after which this program ends, even if the program in the
+/// Number of INT and TERM signals after which the client exits, even if the program in the
 /// container continues to run.
 const INTERRUPTS_MAX: u32 = 3;
 
@@ -21,7 +21,7 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// Registers the handlers. After this call, the signals no longer end this program.
+    /// Registers the handlers. After this call, the signals no longer end the client.
     ///
     /// # Errors
     /// If the system refuses a handler.
@@ -43,8 +43,8 @@ impl Signals {
         select_all(waits).await.0
     }
 
-    /// Forwards all signals to a container. Without a container, the first signal ends this
-    /// program. Returns the error with which the program must end.
+    /// Forwards all signals to a container. Without a container, the first signal ends the client.
+    /// Returns the error with which the client must exit.
     pub(super) async fn forward(&mut self, client: &DockerClient, container: Option<&str>) -> anyhow::Error {
         let mut interrupts = 0;
         loop {
@@ -62,8 +62,8 @@ impl Signals {
     }
 }
 
-/// Returns the error for the case that a signal ends this program. The exit code is 128 plus the
-/// number of the signal, as in shells.
+/// Returns the error for a client that was ended by a signal. The exit code is 128 plus the number
+/// of the signal, as in shells.
 fn ended_by(number: u8) -> anyhow::Error {
     CommandError { exit: Exit::Program(128 + number), message: String::new() }.into()
 }

@@ -1,16 +1,17 @@
-//! The terminal of this program while it is connected with a program in a container.
+//! Controls the user's terminal while it is attached to a program in a container.
 
 use std::io::{self, IsTerminal};
 
 use anyhow::Context;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
-/// While this value exists, the terminal passes each key on immediately, without echo. So the
-/// terminal in the container decides what the keys mean.
+/// Keeps the terminal in raw mode while this value exists: each key is passed on immediately,
+/// without echo. So the terminal in the container interprets the keys.
 pub(super) struct RawTerminal(Termios);
 
 impl RawTerminal {
-    /// Changes the terminal on standard input. Returns `None` if standard input is no terminal.
+    /// Switches the terminal on standard input to raw mode. Returns `None` if standard input is not
+    /// a terminal.
     ///
     /// # Errors
     /// If the settings of the terminal cannot be changed.

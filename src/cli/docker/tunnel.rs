@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 pub(crate) struct TaskTunnel {
     managers: TunnelsClient<Channel>,
     task: TaskId,
-    /// The command, for the log of the managers.
+    /// Name of the command, such as `exec`. The managers write it to their log.
     purpose: &'static str,
     /// Set when a connection has ended before the node had sent everything.
     broken: Arc<OnceLock<()>>,
@@ -57,13 +57,13 @@ impl TaskTunnel {
         let inbound = self.managers.clone().open_tunnel(parts).await?.into_inner();
         let (near, mut far) = UnixStream::pair().context("create a socket")?;
         let broken = Arc::clone(&self.broken);
-        // The socket closes only after the flag is set, so its reader finds the flag.
+        // `broken` is set before the socket closes. So a reader that sees EOF also sees the flag.
         tokio::spawn(async move { relay(&mut far, out, inbound).await.inspect_err(|_| *broken.get_or_init(|| ())) });
         Ok(near)
     }
 
-    /// Checks that no connection has broken. For the user of a stream, a broken connection looks
-    /// like the normal end of the output.
+    /// Checks that no connection has broken. This check is needed because the reader of a stream
+    /// sees a broken connection as a normal EOF.
     ///
     /// # Errors
     /// If a connection has broken.

@@ -48,7 +48,7 @@ impl PortRemoval {
         })
     }
 
-    /// Returns the message for the case that no published port matches. If the user probably
+    /// Returns the message for a removal that matches no published port. If the user probably
     /// confused two port numbers, the message suggests the correct value.
     pub(crate) fn not_found_message(&self, there: &[PortConfig]) -> String {
         let meant = there

@@ -66,7 +66,7 @@ pub(crate) enum FormatError {
         /// Text from the user.
         text: String,
     },
-    /// The command does not have the filter that the user gave.
+    /// The command does not support this filter.
     #[error("filter by {name:?}: the filters of this command are {known}")]
     UnknownFilter {
         /// Name of the filter that the user gave.
@@ -120,7 +120,7 @@ pub(crate) enum SyntaxProblem {
         /// Names of all functions, separated by commas.
         known: String,
     },
-    /// A variable is not declared before this place, or it is declared only in another block.
+    /// A variable is undeclared or out of scope.
     #[error("variable {0} is not defined")]
     UnknownVariable(String),
     /// A control structure has no `{{end}}`.

@@ -135,8 +135,8 @@ fn short_pattern(pattern: &str) -> &str {
     short.strip_prefix("library/").filter(|_| short.len() != pattern.len()).unwrap_or(short)
 }
 
-/// Splits an image reference into name and tag. A colon before a slash does not begin a tag, but
-/// the port of the registry.
+/// Splits an image reference into name and tag. A colon before a slash begins the port of the
+/// registry, not a tag.
 fn split_reference(reference: &str) -> (&str, &str) {
     match reference.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => (name, tag),

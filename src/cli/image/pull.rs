@@ -15,8 +15,7 @@ use crate::cli::output::{print, progress_output};
 use crate::exit::Exit;
 
 /// Maximum number of layers that get their own lines on a terminal. More lines would scroll the
-/// header off the screen. So if an image has more layers, the display shows only the number of
-/// completed layers, and not their lines.
+/// header off the screen. For a larger image, the display only counts the completed layers.
 const LAYER_LINES_MAX: usize = 20;
 
 /// Number of characters between the brackets of a progress bar. With this width, a line fits on a

@@ -14,8 +14,8 @@ use tonic::{Response, Status};
 
 use crate::cli::error::usage;
 
-/// Size of a chunk in bytes. A chunk is so large that the overhead of its message does not matter,
-/// and smaller than the maximum size of a message.
+/// Size of a chunk in bytes. It is large enough to make the overhead per message negligible, and
+/// stays below the maximum message size.
 const CHUNK_BYTES: usize = 256 * 1024;
 /// Maximum number of chunks that are read but not yet sent. The reader waits if there are more.
 const AHEAD_MAX: usize = 4;
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn daemon_does_not_treat_an_archive_with_a_read_error_as_complete() {
+    async fn upload_is_not_completed_after_a_read_error() {
         let call = async |upload: Upload| {
             chunk_sizes(upload).await;
             panic!("the daemon saw an end");

@@ -35,8 +35,8 @@ const COLUMNS: [Column; 7] = [
     Column { header: "CLOCK", field: "ClockSkew" },
 ];
 
-/// Minimum difference between a node's clock and the leader's clock for which the CLOCK column is
-/// shown, in milliseconds.
+/// The CLOCK column is shown if a node's clock differs from the leader's clock by at least this
+/// many milliseconds.
 const CLOCK_OFF_MS: u64 = 1_000;
 
 /// Lists nodes.
@@ -75,7 +75,7 @@ fn fits(node: &pb::Node, filters: &Filters) -> bool {
     let engine = node.description.clone().unwrap_or_default();
     filters.fits(&meta_id(node.meta.as_ref()), hostname(node), &engine.engine_labels)
         && filters.is_exact("role", role_word(node.role))
-        // Every node in the list was accepted, so no node has another membership.
+        // All listed nodes have the membership `accepted`.
         && filters.is_exact("membership", "accepted")
         && filters.has_labels("node.label", &spec.labels)
 }

@@ -49,8 +49,8 @@ pub(super) async fn run(daemon: &Daemon, flags: &RoleFlags, role: pb::NodeRole) 
     Ok(Exit::Done)
 }
 
-/// Warns if the swarm has two managers after a change. The change was already successful, so it is
-/// not an error if the managers do not answer now.
+/// Warns if the swarm has exactly two managers after a role change. The change has already
+/// succeeded, so a failure to list the nodes is ignored.
 ///
 /// # Errors
 /// If the warning cannot be written.
@@ -94,15 +94,15 @@ async fn change_and_wait(
 
 /// Changes the desired role. Returns the node's id and its previous desired role.
 ///
-/// If the leader stops during the change, for example because it demotes itself, its answer is
-/// lost. So the next attempt reads the node again, and finds out whether the change was made.
+/// The leader's answer is lost if the leader stops during the change, for example because it
+/// demotes itself. So each retry reads the node again, to find out whether the change was made.
 async fn change(daemon: &Daemon, word: &str, role: pb::NodeRole) -> anyhow::Result<(String, pb::NodeRole)> {
     let (mut tries, mut lost, mut before, mut asked) = (1, 0, None, None);
     loop {
         let node = match (get(daemon, word).await, asked.take()) {
             (Ok(entry), _) => entry.node.unwrap_or_default(),
-            // The called manager has demoted itself. So its answer to the first attempt was lost,
-            // and it refuses the second one.
+            // The manager that we call has demoted itself. Its answer to the first attempt was
+            // lost, and as a worker it refuses the retry.
             (Err(error), Some(asked)) if role == pb::NodeRole::Worker && is_not_a_manager_error(&error) => {
                 return Ok(asked);
             }
@@ -144,8 +144,8 @@ pub(super) async fn wait_for_role(
         match daemon.control().get_node(pb::RefRequest { r#ref: id.to_owned() }).await {
             Ok(entry) if is_settled(entry.get_ref(), role) => return Ok(()),
             Ok(_) => tries = 0,
-            // A manager that has demoted itself can no longer answer. This means that the change is
-            // complete.
+            // A manager that has demoted itself refuses the call. So this error shows that the
+            // demotion is complete.
             Err(status) if role == pb::NodeRole::Worker && is_not_a_manager(&status) => return Ok(()),
             Err(status) => retry_after_delay(&mut tries, status).await?,
         }
@@ -173,8 +173,8 @@ fn is_not_a_manager_error(error: &anyhow::Error) -> bool {
     error.downcast_ref::<Status>().is_some_and(is_not_a_manager)
 }
 
-/// Returns whether the request failed because the daemon is not a manager. If the daemon does not
-/// know yet that it was demoted, it forwards the request to the leader, which returns this error.
+/// Returns whether the request failed because the daemon is not a manager. The leader can return
+/// this error too, if a daemon forwards a request before it learns of its own demotion.
 fn is_not_a_manager(status: &Status) -> bool {
     Reason::of(status) == Some(Reason::NotAManager)
 }

@@ -26,7 +26,8 @@ pub(crate) struct ObjectUpdateFlags {
     file: Option<PathBuf>,
 }
 
-/// Stores a new version and prints it as `NAME@VERSION`. Then waits for the services that roll.
+/// Stores a new version and prints it as `NAME@VERSION`. Then waits for the rolling updates that
+/// the new version causes.
 ///
 /// # Errors
 /// If the content cannot be read, if the managers refuse it, or if a service does not converge.

@@ -36,8 +36,8 @@ pub(super) struct AutoscaleSettings {
 struct MetricArg(Option<MetricTarget>);
 
 impl AutoscaleSettings {
-    /// Writes the values of the given flags into the spec. Moves the number of replicas into the
-    /// bounds, unless the user has given this number too.
+    /// Writes the values of the given flags into the spec. Clamps the number of replicas to the
+    /// minimum and maximum, unless the user has also given `--replicas`.
     ///
     /// # Errors
     /// If the service has no maximum number of replicas afterwards.

@@ -134,8 +134,8 @@ async fn remove(daemon: &Daemon, flags: &ServiceRemoveFlags) -> anyhow::Result<E
     Ok(Exit::Done)
 }
 
-/// Removes a service and returns it. The caller uses the id of the service to wait for its tasks,
-/// because another service may get the same name.
+/// Removes a service and returns it. The caller waits for its tasks by service id, because a new
+/// service may reuse the name.
 async fn remove_one(daemon: &Daemon, word: &str) -> anyhow::Result<pb::Service> {
     let found = get(daemon, word).await?;
     daemon.control().remove_service(pb::RefRequest { r#ref: id(&found) }).await?;

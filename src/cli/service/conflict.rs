@@ -39,8 +39,8 @@ pub(super) fn conflicting_field(before: &ServiceSpec, mine: &ServiceSpec, theirs
     all.into_iter().find(is_contested).map(|path| path.rsplit('/').next().unwrap_or_default().to_owned())
 }
 
-/// Returns the name of a field that `mine` has changed and that has another value in `current`. A
-/// later forced update does not count, because it replaces the tasks too.
+/// Returns the name of a field that `mine` changed, but that has a different value in `current`.
+/// Ignores a later `--force`, because that update also replaces the tasks.
 pub(crate) fn overwritten_field(before: &ServiceSpec, mine: &ServiceSpec, current: &ServiceSpec) -> Option<String> {
     let current = fields(current);
     let is_lost =
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn change_is_overwritten_only_if_its_own_field_has_another_value() {
+    fn change_counts_as_overwritten_only_if_the_same_field_differs() {
         let (before, mine) = (spec(|_| {}), env("V=1"));
         let with_more = spec(|spec| spec.task.container.env.extend(["V=1".into(), "W=1".into()]));
         assert_eq!(overwritten_field(&before, &mine, &with_more), None);

@@ -95,9 +95,8 @@ impl ListEdits {
         Ok(())
     }
 
-    /// Adds and drops capabilities. If the spec drops a capability and the user adds it, this only
-    /// cancels the drop. If the spec adds a capability and the user drops it, this only cancels the
-    /// addition.
+    /// Adds and drops capabilities. An add and a drop cancel each other: adding a dropped
+    /// capability only removes it from the dropped list, and the reverse.
     fn edit_capabilities(&self, spec: &mut ServiceSpec) {
         let container = &mut spec.task.container;
         let added: Vec<String> = self.cap_add.iter().map(|text| capability(text)).collect();

@@ -18,9 +18,9 @@ use crate::exit::Exit;
 /// the daemon itself waits some seconds for a leader. After the last attempt, the user gets the
 /// daemon's error.
 const RETRIES_MAX: u32 = 10;
-/// With `--tail`, lines are held back until the manager reports that all existing lines were sent.
-/// Managers of older versions do not report this. So the lines are also printed if nothing arrives
-/// for this time.
+/// Idle timeout for lines that `--tail` holds back. Normally they are printed when the manager
+/// reports that it has sent all existing lines. Older managers do not report this, so the lines are
+/// also printed after this timeout.
 const HOLD_MAX: Duration = Duration::from_secs(10);
 /// Delay between two attempts to restart a stream.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -69,8 +69,8 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceLogsFlags) -> anyhow::Re
     while let Err(error) = printer.read(daemon, request.clone(), is_resumed).await {
         let code = error.downcast_ref::<Status>().map(Status::code);
         if is_resumed && code == Some(Code::NotFound) {
-            // During the interruption, some of the services or tasks were removed. The command
-            // continues with the others.
+            // Some of the services or tasks were removed during the interruption. Continue with
+            // those that still exist.
             request.refs = existing(daemon, &request.refs).await?;
             if request.refs.is_empty() {
                 break;

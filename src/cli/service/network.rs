@@ -73,7 +73,7 @@ pub(super) struct ServiceNetworkEdits {
 #[derive(Debug, Default)]
 pub(super) struct ResolvedNetworkEdits {
     added: Vec<NetworkAttachment>,
-    /// The user's word and the id of each network.
+    /// For each network to remove: the name that the user gave, and the id.
     removed: Vec<(String, String)>,
     mode: EndpointModeFlag,
 }

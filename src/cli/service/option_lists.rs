@@ -190,8 +190,8 @@ impl Missing {
     }
 }
 
-/// Adds elements. An element takes the place of the one with the same key, so that a repeated
-/// command does not change the spec.
+/// Adds elements. A new element replaces an existing element with the same key, so the command is
+/// idempotent.
 fn put<T>(list: &mut Vec<T>, added: Vec<T>, key_of: impl Fn(&T) -> String) {
     for item in added {
         match list.iter_mut().find(|other| key_of(other) == key_of(&item)) {
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn added_element_replaces_the_one_with_the_same_target_or_name() {
+    fn added_element_replaces_an_element_with_the_same_target_or_name() {
         let mut spec = ContainerSpec::default();
         let (mount, secret) = (texts(&["src=a,dst=/a", "src=b,dst=/b"]), texts(&["src=old,target=key", "other"]));
         let lists = OptionLists { mount, secret, ulimit: texts(&["nofile=5"]), ..OptionLists::default() };

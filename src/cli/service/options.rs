@@ -1,6 +1,6 @@
-//! The flags for those options of a container that `service create` and `service update` have in
-//! common. If the user omits a flag, its value in the spec does not change. The flags for lists are
-//! in [`option_lists`](super::option_lists).
+//! The container flags that `service create` and `service update` share. If the user omits a flag,
+//! its value in the spec does not change. The flags for lists are in
+//! [`option_lists`](super::option_lists).
 
 use std::fs;
 use std::time::Duration;
@@ -158,7 +158,8 @@ impl ContainerOptionFlags {
             _ if health.test == HealthTest::None => health.test = HealthTest::Inherit,
             _ => {}
         }
-        // The spec has milliseconds, and zero means the default. So a shorter time is rounded up.
+        // The spec stores milliseconds, and zero means the default. So round up, to keep a time
+        // below one millisecond from becoming zero.
         let span = |nanos: Option<u64>| nanos.map(|nanos| Duration::from_millis(nanos.div_ceil(1_000_000)));
         set(&mut health.interval, span(given.interval));
         set(&mut health.timeout, span(given.timeout));

@@ -55,7 +55,7 @@ fn health(lines: &mut Vec<String>, check: &Value) {
     section(lines, "Healthcheck", shown.into_iter());
 }
 
-/// Adds one line for each field that is set. A field is a JSON pointer with its label.
+/// Adds one line for each field that is set. Each field is given as a JSON pointer and a label.
 fn fields(lines: &mut Vec<String>, part: &Value, fields: &[(&str, &str)]) {
     for (pointer, label) in fields {
         let value = part.pointer(pointer).filter(|value| !value.is_null());

@@ -1,4 +1,5 @@
-//! The `service rebalance` command. It asks the managers for the next moves until none is left.
+//! The `service rebalance` command. It asks the managers to move tasks, and repeats this until no
+//! task needs to move.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::cli::service;
 use crate::cli::wait::{WaitFlags, retry_after_delay};
 use crate::exit::Exit;
 
-/// Time between two questions whether the moves have ended.
+/// Interval between two checks whether the moves have ended.
 const POLL_EVERY: Duration = Duration::from_millis(200);
 
 /// Flags of `service rebalance`.
@@ -32,10 +33,10 @@ pub(crate) struct RebalanceFlags {
     service: String,
 }
 
-/// Moves tasks until the service is even.
+/// Moves tasks until they are evenly spread over the nodes.
 ///
 /// # Errors
-/// If the tasks of the service cannot move, if a move fails, or if the time is over.
+/// If the tasks of the service cannot move, if a move fails, or after a timeout.
 pub(super) async fn run(daemon: &Daemon, flags: &RebalanceFlags) -> anyhow::Result<Exit> {
     let found = service::get(daemon, &flags.service).await?;
     let name = service::name(&found);
@@ -74,8 +75,8 @@ async fn move_all(daemon: &Daemon, found: &pb::Service) -> anyhow::Result<()> {
     }
 }
 
-/// Calls the managers. A repeated call does no harm, because it begins no move while another one
-/// has not ended.
+/// Asks the managers for the next moves. The call is safe to retry, because it starts no move while
+/// another move is in progress.
 async fn ask(daemon: &Daemon, found: &pb::Service, dry_run: bool) -> anyhow::Result<pb::RebalanceReply> {
     let mut tries = 0;
     loop {

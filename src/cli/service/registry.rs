@@ -1,4 +1,5 @@
-//! Finds the content of a service's image, and the login with which the nodes pull it.
+//! Resolves the image name of a service to a digest, and finds the login with which the nodes pull
+//! the image.
 
 use clap::Args;
 use skep_image_reference::ImageReference;

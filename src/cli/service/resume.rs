@@ -29,9 +29,9 @@ struct Position {
 #[derive(Debug)]
 pub(super) struct PrintedLines {
     options: pb::LogOptions,
-    /// Time when the command started, in Unix milliseconds. After an interruption, a request cannot
-    /// use `--tail` and returns too many lines. So if the user gave `--tail` and a task has no
-    /// printed lines yet, its lines from before this time are left out.
+    /// Time when the command started, in Unix milliseconds. A request after an interruption cannot
+    /// use `--tail`, so it returns too many lines. If the user gave `--tail`, older lines are
+    /// dropped for tasks that have no printed lines yet.
     started_at: u64,
     newest: u64,
     positions: BTreeMap<SourceKey, Position>,
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_log_request_is_repeated_unchanged_if_no_line_has_arrived() {
+    fn log_request_is_retried_unchanged_if_no_line_has_arrived() {
         let mut shown = shown(3, &[]);
         assert_eq!(shown.resume(), shown.options);
     }

@@ -1,4 +1,5 @@
-//! The `service rollback` command, and the flags of `service update` that act on the update itself.
+//! The `service rollback` command, and the flags of `service update` that roll back, pause, resume
+//! or abort an update.
 
 use clap::Args;
 use skep_proto::pb;

@@ -214,8 +214,8 @@ impl DisplayedTask {
             && filters.is_exact("state", displayed_state(&self.entry).word)
     }
 
-    /// Returns the host-mode ports of a running task. The spec contains the numbers of some ports,
-    /// and the node has chosen the other numbers.
+    /// Returns the host-mode ports of a running task. Fixed port numbers come from the spec. The
+    /// node has chosen the other numbers.
     fn host_ports(&self, status: &pb::TaskStatus) -> Vec<PortConfig> {
         if status.state != i32::from(pb::TaskState::Running) {
             return Vec::new();
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn flag_no_trunc_shows_complete_values_and_ids() {
+    fn no_trunc_flag_shows_complete_values_and_ids() {
         let display = TaskDisplay { whole: true, ids_for_names: true, ..short() };
         let text =
             shown(vec![entry(1, 1, pb::TaskState::Failed)], &[], display, "{{.ID}} {{.Node}} {{.Image}} {{.Error}}");

@@ -85,7 +85,8 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     let stack = flags.request.files.stack(Some(&flags.stack))?;
     refuse_missing(&stack.remarks.missing)?;
     let mut request = pb::DeployStackRequest { no_rollback: flags.no_rollback, ..flags.request.of(&stack) };
-    // The plan lists all problems with their lines, before any registry is asked.
+    // Request the plan first. It reports all problems with their lines, before any registry is
+    // contacted.
     let problems = daemon.control().get_stack_plan(request.clone()).await?.into_inner().problems;
     refuse_problems(&stack, problems.iter())?;
     resolve_images(daemon, &mut request, flags.request.resolve_image).await?;
@@ -139,8 +140,8 @@ fn image(spec: Option<&pb::ServiceSpec>) -> &str {
     spec.and_then(|spec| spec.task.as_ref()?.container.as_ref()).map_or("", |container| &container.image)
 }
 
-/// Stores the current content of each image in the specs. A service without such a content keeps
-/// the one that it has, as long as the name of its image stays the same.
+/// Resolves each image name to its current digest or id, and stores the result in the specs. If an
+/// image is not resolved, the service keeps its previous digest, unless the image name has changed.
 async fn resolve_images(
     daemon: &Daemon,
     request: &mut pb::DeployStackRequest,

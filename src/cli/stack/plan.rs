@@ -8,7 +8,8 @@ use skep_proto::pb::{self, StackAction};
 use crate::cli::service::conflict::changes;
 use crate::cli::service::list::without_digest;
 
-/// Returns the sign and the verb for a plan, and the verb for a change that was made.
+/// Returns the words for an action: its sign and its verb in a plan, and its verb in the report of
+/// a deploy.
 fn words(action: StackAction) -> Option<(char, &'static str, &'static str)> {
     match action {
         StackAction::Create => Some(('+', "create", "Creating")),
@@ -48,7 +49,7 @@ pub(super) fn describe(stack: &Stack, plan: &pb::StackPlan) -> String {
         count(&[StackAction::Remove]),
         count(&[StackAction::Keep, StackAction::Orphan]),
     ));
-    // The remarks already name each secret and config without data.
+    // Skip problems of secrets and configs without data. The remarks already report them.
     let is_service = |name: &str| stack.spec.services.iter().any(|service| service.name() == name);
     let external = plan.problems.iter().filter(|problem| is_service(&problem.subject));
     let mut missing: Vec<String> = stack.remarks.missing.iter().map(|remark| format!("  {remark}")).collect();
@@ -127,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plan_shows_only_the_changed_values_with_the_old_ones_first() {
+    fn plan_shows_the_old_and_new_values_of_changed_fields() {
         let spec = |image: &str, variable: &str| {
             let env = vec!["SAME=1".to_owned(), variable.to_owned()];
             let container = Some(pb::ContainerSpec { image: image.to_owned(), env, ..Default::default() });

@@ -11,13 +11,14 @@ const SERVICES_SHOWN_MAX: usize = 20;
 pub(super) enum Verdict {
     Waiting,
     Done,
-    /// The revision has not worked, and the stack is not as it was before.
+    /// The revision has failed, and the stack was not restored to its previous state.
     Failed(String),
-    /// The revision has not worked, and the stack runs as it did before.
+    /// The revision has failed, and the stack was rolled back.
     RolledBack(String),
 }
 
-/// Judges the revision with this number. 0 stands for a stack without a history.
+/// Returns the state of the wait for the revision with this number. The number is 0 if the stack
+/// has no history.
 pub(super) fn verdict(progress: &pb::StackProgress, number: u64) -> Verdict {
     let revisions = progress.stack.as_ref().map_or(&[][..], |stack| &stack.revisions);
     let is_removed =
@@ -47,7 +48,7 @@ pub(super) fn verdict(progress: &pb::StackProgress, number: u64) -> Verdict {
     }
 }
 
-/// Judges the services, including those that the revision has not changed.
+/// Returns the state of the wait from the progress of all services, including unchanged services.
 fn services_verdict(services: &[pb::StackServiceProgress]) -> Verdict {
     let mut verdict = Verdict::Done;
     for service in services.iter().filter(|service| !has_converged(service)) {
@@ -115,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_succeeds_only_if_its_own_revision_runs() {
+    fn wait_succeeds_only_if_the_requested_revision_runs() {
         use StackState::{Completed, Deploying, Failed, Replaced, RolledBack};
         let failed = |text: &str| Verdict::Failed(text.to_owned());
         let cases: [(&[StackState], bool, Verdict); 10] = [

@@ -1,4 +1,5 @@
-//! Waits for the managers to finish a change of a stack. They continue if the wait ends early.
+//! Waits for the managers to finish a change of a stack. If the wait ends early, the managers still
+//! finish the change.
 
 use anyhow::bail;
 use skep_proto::pb;

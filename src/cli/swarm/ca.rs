@@ -170,8 +170,8 @@ fn line(progress: &pb::RotationProgress) -> String {
         line +=
             &format!("; waiting for {names}{more} (down): start it, or give it up with `{}`", abandon_command(first));
     }
-    // Nodes that are up get their new certificates automatically. But if only a few nodes are left,
-    // name them, because one of them may be stuck.
+    // Nodes that are up get their new certificates automatically. If only a few are left, list them
+    // anyway, because one of them may be stuck.
     if down.is_empty() && (1..=NAMES_MAX).contains(&waiting.len()) {
         let names: Vec<&str> = waiting.iter().map(|wait| wait.name.as_str()).collect();
         line += &format!("; waiting for {}", names.join(", "));

@@ -67,8 +67,8 @@ pub(super) async fn unlock_key(daemon: &Daemon, flags: &UnlockKeyFlags) -> anyho
     if flags.rotate { wait_for_managers(daemon, flags.quiet).await } else { Ok(()) }
 }
 
-/// Waits until every manager that is up has applied the new autolock setting or unlock key. Then
-/// warns about managers that are down.
+/// Waits until all running managers have applied the new autolock setting or unlock key. Then warns
+/// about managers that are down.
 ///
 /// # Errors
 /// If a manager that is up takes too long.

@@ -20,9 +20,9 @@ use crate::daemon::disk::{self, SwarmFile};
 /// leader, which must accept the new manager.
 const MANAGER_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Interval at which a manager checks whether its certificate expires soon. A certificate expires
-/// soon if a tenth of its lifetime is left. This is at least six minutes, so a check every minute
-/// is enough.
+/// Interval at which a manager checks whether its certificate expires soon. "Soon" means that a
+/// tenth of the lifetime is left. That tenth is at least six minutes, so one check per minute is
+/// enough.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Membership {
@@ -144,9 +144,8 @@ impl Membership {
     }
 
     /// Returns the settings of this node as a manager, and the latest epoch that the node knows.
-    /// The node must join the managers of this epoch. So the function fails until the node has
-    /// received the addresses of such managers, or until its agent has had a session with one of
-    /// them.
+    /// The node must join the managers of this epoch. So the function fails while the node knows no
+    /// such manager, either by address or from a session of its agent.
     async fn manager_settings(
         &self,
         swarm: SwarmFile,
@@ -165,7 +164,8 @@ impl Membership {
             _ => bail!("become a manager: this node has just left the swarm"),
         };
         let listen = listen_address(&swarm)?;
-        // Remove the node's own address, which the agent of a former manager has in its list.
+        // If this node was a manager before, its agent still lists the node's own address. Remove
+        // it.
         let own = address::local_agent_address(listen).to_string();
         known.retain(|manager| *manager != own);
         let managers = if known.is_empty() { swarm.managers.clone() } else { known };

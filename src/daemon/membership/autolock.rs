@@ -2,11 +2,12 @@
 //! restart.
 //!
 //! The keys are the node's TLS key, the key of the Raft log, and the key of the agent's task list.
-//! The vault (`skep_agent::vault`) contains the key that encrypts them. A manager compares its
-//! files with the cluster's setting at each change of the cluster object. So a start, a change of
-//! leader and a long absence need no special code. A locked node runs neither the manager nor the
-//! agent, because it cannot authenticate without its TLS key. The containers continue to run. Their
-//! shims write the logs and the exit codes to files.
+//! The vault (`skep_agent::vault`) contains the key that encrypts them. Whenever the cluster object
+//! changes, a manager reconciles its key files with the autolock setting. So a start, a change of
+//! leader and a long absence need no special code.
+//!
+//! A locked node runs neither the manager nor the agent, because it cannot authenticate without its
+//! TLS key. The containers continue to run. Their shims write the logs and the exit codes to files.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,8 +69,8 @@ enum KeyChange {
 }
 
 /// Returns whether the keys on disk must be encrypted or decrypted. `applied` is the version of the
-/// autolock setting that was applied last. An older setting changes nothing, because it comes from
-/// log entries that are applied again after a restart.
+/// autolock setting that was applied last. An older version is stale and changes nothing. Stale
+/// versions appear when the log is replayed after a restart.
 fn key_change(lock: &Autolock, applied: u64) -> KeyChange {
     match &lock.key {
         _ if lock.version < applied => KeyChange::Keep,
@@ -217,8 +218,8 @@ impl Membership {
 }
 
 impl Membership {
-    /// Unlocks a vault that is still locked although this manager runs. This happens if an earlier
-    /// daemon ended before it had encrypted any key. The cluster state contains the unlock key.
+    /// Unlocks the vault with the unlock key from the cluster state. A running manager can have a
+    /// locked vault if the previous daemon ended before it had encrypted any key.
     fn open_vault(&self, lock: &Autolock) -> anyhow::Result<()> {
         let Some(asked) = self.vault.required_key() else { return Ok(()) };
         match lock.find(asked) {
@@ -248,7 +249,7 @@ mod tests {
             (&off_again, 2, KeyChange::Unseal),
             (&off_again, 0, KeyChange::Unseal),
             (&off_again, 3, KeyChange::Keep),
-            // These settings come from log entries that are applied again after a restart.
+            // Stale settings, as they appear when the log is replayed after a restart.
             (&off, 2, KeyChange::Keep),
             (&on, 2, KeyChange::Keep),
             (&on, 3, KeyChange::Keep),

@@ -28,9 +28,9 @@ impl Membership {
     /// Joins the swarm that issued the token.
     ///
     /// # Errors
-    /// If the machine is already part of a swarm, or if the managers refuse it. The machine does
-    /// not join the swarm then. Also if no manager opens a session with the new node in time. In
-    /// this case, the node continues to try.
+    /// If the machine is already part of a swarm, or if the managers refuse it. The machine has
+    /// then not joined. Also fails if no manager opens a session with the new node in time. The
+    /// node then keeps trying.
     pub(crate) async fn join(
         self: &Arc<Self>,
         addresses: NodeAddresses,
@@ -105,9 +105,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Returns the options for a join with the user's token at the given manager. If the token is
-    /// invalid and the machine is already part of a swarm, the error mentions only the second
-    /// problem.
+    /// Returns the options for a join with the user's token at the given manager. If the machine is
+    /// already part of a swarm, that error takes priority over an invalid token.
     ///
     /// # Errors
     /// If the token is invalid.

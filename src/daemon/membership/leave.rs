@@ -86,8 +86,8 @@ impl Membership {
     }
 
     /// Cancels a running attempt to become a manager. No other attempt begins until the caller
-    /// drops the returned lock. Without this lock, an attempt could use the port and write files
-    /// after the node has joined another swarm.
+    /// drops the returned lock. Without this lock, a stale attempt could bind the port and write
+    /// files after the node has joined another swarm.
     pub(super) async fn cancel_manager_join(&self) -> MutexGuard<'_, ()> {
         if let State::Active(active) = &*self.state.lock().await
             && active.manager.is_none()
@@ -98,8 +98,8 @@ impl Membership {
     }
 
     /// Returns whether this manager was demoted. If so, first waits until it has become a worker.
-    /// `node demote` returns as soon as the other managers no longer count the vote of this
-    /// manager. The manager learns about its demotion a moment later.
+    /// The wait is needed because `node demote` returns once the vote is removed, and the demoted
+    /// manager learns of this a moment later.
     async fn wait_for_demotion(&self) -> bool {
         let asking = match &*self.state.lock().await {
             State::Active(active) => active.manager.as_ref().map(Manager::must_leave),
@@ -161,8 +161,8 @@ impl Membership {
     }
 
     /// Removes the containers and the secrets of all tasks, and the networks of the swarm. Keeps
-    /// the containers of users. If users have no containers, also removes the network and the
-    /// cgroups for containers.
+    /// containers that users have created directly. If there are none, also removes the network and
+    /// the cgroups for containers.
     async fn remove_tasks(&self) -> anyhow::Result<()> {
         let MembershipConfig { containers, runtime, .. } = &self.config;
         for info in runtime.list().iter().filter(|info| task_id(info).is_some()) {

@@ -86,9 +86,9 @@ impl Membership {
         Ok(if swarm.manager { address.to_string() } else { address.ip().to_string() })
     }
 
-    /// Returns the address at which the other nodes reach this manager. This is the advertised
-    /// address if there is one, or else the listen address. If the manager listens on all
-    /// addresses, it is the address from which this machine reaches `manager`.
+    /// Returns the address at which the other nodes reach this manager. The first choice is the
+    /// advertised address, then the listen address. If that is a wildcard address, returns the
+    /// source address of the route to `manager`.
     pub(super) fn advertised_for(&self, addresses: &NodeAddresses, manager: &str) -> anyhow::Result<String> {
         if !addresses.advertise.is_empty() {
             let ip =
@@ -105,8 +105,8 @@ impl Membership {
     }
 }
 
-/// Returns the known addresses of managers. The addresses from the command line come first. An
-/// address that is given at each start is stored only once.
+/// Returns the known addresses of managers, without duplicates. The addresses from the command line
+/// come first.
 pub(super) fn merge_managers(named: &[String], swarm: &SwarmFile) -> Vec<String> {
     let before = swarm.managers.iter().filter(|manager| !named.contains(manager));
     named.iter().chain(before).take(STORED_MANAGERS_MAX).cloned().collect()
@@ -130,8 +130,8 @@ pub(super) fn node_identity(identity: &Identity) -> NodeIdentity {
 }
 
 /// Returns the identity that the manager uses from now on. If its certificate is about to expire,
-/// the manager issues itself a new one. This is necessary if all managers were switched off for
-/// months. Otherwise, each of them would wait for another manager with a valid certificate.
+/// the manager issues a new certificate for itself. Otherwise, managers that were all switched off
+/// for months would deadlock: each would wait for a manager with a valid certificate.
 ///
 /// # Errors
 /// If the new certificate cannot be issued, stored or used.
@@ -204,7 +204,7 @@ pub(super) enum Vote {
     Kept,
 }
 
-/// Warning for a user whose manager has left although its vote still counts.
+/// Warning for the user if this manager has left, but the other managers still count its vote.
 pub(super) const QUORUM_LOST_WARNING: &str = "the managers that remain cannot decide anything without this one, so nothing can be \
                                                changed in the swarm; its tasks continue to run; start the managers that \
                                                are down again and remove this node there (skep node rm --force), or run \
@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_message_for_a_refused_leave_contains_the_number_of_remaining_managers() {
+    fn leave_refusal_names_the_number_of_remaining_managers() {
         let group = |count| {
             let member = |id| MemberView { id, is_voter: true, matched: 0, is_reachable: true, newest_level: None };
             Group { members: (1..=count).map(member).collect(), ..Group::default() }

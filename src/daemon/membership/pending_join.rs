@@ -1,13 +1,15 @@
 //! Stores an unfinished join, so that the next start can finish it after a crash.
 //!
-//! The daemon writes two files before the first request to a manager. It removes them after it has
-//! written `swarm.json`. `DATA/join.json` contains the addresses, and the secret by which the
-//! managers recognize this join attempt. The secret is useless after the join. `RUN/join-token`
-//! contains the join token, which may give access to the whole swarm. So this file is in the run
-//! directory, which is in memory and not on a disk. If both files exist, the next daemon can always
-//! finish the join. With `join.json` alone, it can finish the join only if a manager has already
-//! received the join request. Otherwise, the managers refuse the join, and the daemon removes its
-//! files.
+//! The daemon writes two files before the first request to a manager, and removes them after it has
+//! written `swarm.json`:
+//! - `DATA/join.json` contains the addresses, and a secret by which the managers recognize this
+//!   join attempt. The secret is useless after the join.
+//! - `RUN/join-token` contains the join token, which may give access to the whole swarm. So this
+//!   file is in the run directory, which is in memory.
+//!
+//! If both files exist, the next daemon can always finish the join. With only `join.json`, it
+//! succeeds if a manager has already received the join request. Otherwise, the managers refuse the
+//! join, and the daemon removes its files.
 
 use std::fs::{self, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -122,7 +124,8 @@ impl JoinStore {
 
     /// Removes both files, because the join is finished or has failed.
     pub(super) fn forget(&self) -> anyhow::Result<()> {
-        // `join.json` must be removed first: a token without this file is never used.
+        // Remove `join.json` first. If the daemon crashes after this step, the remaining token is
+        // never used.
         remove(&self.file)?;
         wipe_if_present(&self.token).with_context(|| format!("wipe {}", self.token.display()))?;
         remove(&self.token)
@@ -274,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_data_of_an_unfinished_join_can_be_read_without_the_token() {
+    fn unfinished_join_can_be_read_without_the_token_file() {
         let (data, run) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let store = JoinStore::new(data.path(), run.path());
         assert!(store.read().unwrap().is_none());

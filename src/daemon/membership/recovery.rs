@@ -22,8 +22,8 @@ use crate::daemon::address::{self, NodeAddresses};
 use crate::daemon::disk::{self, SwarmFile};
 use crate::daemon::run::candidates;
 
-/// Time after which it is certain whether the swarm has a leader. The leader may have failed only a
-/// moment ago, so this is a few election timeouts.
+/// Time to wait before the swarm's leader status can be trusted. A leader that has just failed is
+/// noticed only after a few election timeouts.
 const LEADER_LOSS_TIME: Duration = Duration::from_secs(5);
 
 /// Time that the reachable managers get to elect a leader. If they have not elected one after this
@@ -77,7 +77,8 @@ impl Membership {
         if let Some(manager) = &active.manager
             && manager.has_trust_mismatch().await
         {
-            // The swarm still works, and a second copy of it would cause conflicts.
+            // This manager trusts an outdated root certificate, but the swarm itself still works. A
+            // second copy of the swarm would cause conflicts.
             bail!("force a new cluster: {LEFT_BEHIND}");
         }
         active.autolock_task = None;
@@ -100,8 +101,8 @@ impl Membership {
             active.swarm = swarm;
             self.store_swarm_file(&active.swarm);
         }
-        // Start the manager in any case: as the only one if the change succeeded, or else as
-        // before.
+        // Restart the manager in both cases: as the only manager if the change succeeded, and
+        // otherwise with its old state.
         let opened = self.open_manager(&active.swarm, &active.identity).await;
         let advertise = active.swarm.advertise.clone();
         let mut lost_managers = Vec::new();
@@ -163,9 +164,8 @@ impl Membership {
         }
     }
 
-    /// Checks the quorum like [`check_quorum`], but for a manager that has archived its state and
-    /// has not joined again. It archived the state because it learned of a later epoch, or because
-    /// it was removed from the managers.
+    /// Like [`check_quorum`], but for a manager that has archived its state and has not rejoined
+    /// yet. A manager archives its state when it learns of a later epoch or of its own removal.
     ///
     /// # Errors
     /// If the node has no archived state.
@@ -188,9 +188,9 @@ impl Membership {
         })
     }
 
-    /// Stops a manager that is no longer part of the swarm's managers, and archives its state. The
-    /// node then joins the managers again like any node that must become one. Returns whether this
-    /// succeeded, or `true` if there is no such manager.
+    /// Stops this node's manager after it has lost its membership, and archives its state. If the
+    /// node still has the role manager, it then rejoins as a new manager. Returns `false` on
+    /// failure, and `true` on success or if no manager runs.
     pub(super) async fn retire_manager(&self, reason: RetiredReason) -> bool {
         let mut state = self.state.lock().await;
         let State::Active(active) = &mut *state else { return true };
@@ -202,7 +202,7 @@ impl Membership {
         });
         let has_state = manager.store().epoch().is_some();
         manager.shutdown().await;
-        // The node is a worker until it has joined the managers again, also after a restart.
+        // Until the node has rejoined the managers, it runs as a worker, even after a restart.
         active.swarm = worker_settings(&active.swarm);
         let cleared = match reason {
             RetiredReason::NewerEpoch { epoch, managers } => {
@@ -219,8 +219,8 @@ impl Membership {
                     "this node was removed from the managers while it was away; it archives its state and joins them \
                      again if it must be one"
                 );
-                // The state of an unfinished join must not replace the state that was archived
-                // earlier.
+                // A manager with an unfinished join has no real state. Do not let its files replace
+                // an earlier archive.
                 if has_state { self.archive_state(active).await } else { self.remove_state().await }
             }
         };

@@ -64,7 +64,7 @@ async fn report(pull: RunningPull, replies: &mpsc::Sender<Result<pb::PullImageRe
     let _ = replies.send(message.map_err(|error| registry_status(&error))).await;
 }
 
-/// Returns the content to which an image name refers now.
+/// Resolves an image name to its current digest or id.
 pub(crate) async fn resolve(registries: &Registries, request: pb::ResolveImageRequest) -> pb::ResolveImageReply {
     let credentials = request.credentials.map(credentials);
     let pinned = registries.pin(&request.reference, credentials.as_ref(), !request.local_only).await;

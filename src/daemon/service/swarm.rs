@@ -92,8 +92,8 @@ pub(crate) async fn join(
 ) -> Result<pb::SwarmJoinReply, Status> {
     let listen = address::listen(&request.listen_addr).map_err(|e| membership_status(&e))?;
     let advertise = match request.advertise_addr.as_str() {
-        // For an empty address, the manager uses the source address of the connection. This address
-        // is right more often than a guess by this node.
+        // Leave the address empty, so that the manager uses the source address of the connection.
+        // That is more reliable than a guess by this node.
         "" => String::new(),
         asked => candidates()
             .and_then(|all| address::advertise(asked, listen, &all))

@@ -112,12 +112,12 @@ const RENEW: &str = "/skep.v1.Ca/Renew";
 /// Number of unfinished requests on each connection.
 const UNFINISHED: usize = 1_000;
 
-/// Maximum number of connections that [`unfinished_requests`] keeps open. Together, they have more
-/// unfinished requests at each manager than the manager reads at the same time.
+/// Maximum number of connections that [`unfinished_requests`] keeps open. This is enough to exceed
+/// each manager's limit on the requests that it reads concurrently.
 const CONNECTIONS: usize = 18;
 
-/// Sends requests without their body. The attack has its full strength when complete requests of
-/// this node also have to wait at every manager.
+/// Sends request headers without a body. The attack is at full strength when every manager also
+/// delays the complete requests of this node.
 pub(super) async fn unfinished_requests(target: Target, identity: &Identity) {
     let config = tls::client_config(&identity.certificate, &identity.key, &identity.root).unwrap();
     let (mut held, mut waiting) = (VecDeque::new(), 0);

@@ -83,7 +83,7 @@ pub(super) async fn unfinished_joins(target: Target) {
     }
 }
 
-/// Returns a message with a declared length of 4 MB that lacks its last byte and never ends.
+/// Returns a request body that announces 4 MB, but never sends its last byte.
 fn unfinished(rest: Bytes) -> impl hyper::body::Body<Data = Bytes, Error = Infallible> + Send + Unpin {
     let length: u32 = (4 << 20) - 5;
     let head = Bytes::from([&[0], &length.to_be_bytes()[..]].concat());
@@ -120,8 +120,8 @@ pub(super) async fn refused_calls(target: Target, wrong_token: String) {
             }
         }
     };
-    // Half of the clients keep their connection, and the managers delay all calls after the first
-    // ones. The others open a new connection before this happens.
+    // The managers throttle a connection after its first few calls. Half of the clients keep their
+    // connection anyway. The other half reconnect before they are throttled.
     let all = target.managers.iter().flat_map(|manager| (0..8).map(|number| (*manager, number % 2 == 0)));
     let each = all.map(async |one| {
         loop {

@@ -117,9 +117,9 @@ fn service_that_filled_the_disk_can_be_removed() {
     wait_for("room for new services", SOON, || (create("after", "true").code == 0).then_some(()));
 }
 
-/// A worker's disk becomes full. In other orchestrators, it still gets tasks, and none of them can
-/// start. Here, it must get no more tasks. Tasks that cannot start run on another node. Running
-/// tasks continue, and the worker gets tasks again when its disk has space.
+/// A worker's disk becomes full. In other orchestrators, the worker still gets tasks, and none of
+/// them can start. Here, the worker must get no more tasks, and tasks that cannot start must move
+/// to another node. Running tasks continue. The worker gets tasks again when its disk has space.
 #[test]
 fn worker_with_a_full_disk_gets_no_tasks() {
     if !can_run() {
@@ -187,8 +187,9 @@ fn hanging_disk_of_the_leader_causes_an_election() {
     });
 }
 
-/// A manager starts with an old copy of its log, without entries that it had acknowledged. In other
-/// orchestrators, it crashes at each start. Here, the leader must send the missing entries.
+/// A manager starts with an old copy of its log, which lacks entries that the manager had
+/// acknowledged. In other orchestrators, the manager crashes at each start. Here, the leader must
+/// send the missing entries.
 #[test]
 fn manager_with_an_old_log_gets_the_missing_entries() {
     if !can_run() {

@@ -110,8 +110,8 @@ fn node_of_another_cluster_is_refused() {
         &late,
         &["is not in the cluster of this token"],
     );
-    // This address belongs to the manager of the other cluster. The join must notice that the new
-    // machine does not have this address.
+    // The new machine advertises an address that belongs to the manager of the other cluster. The
+    // join must detect this.
     let result = try_join(&late, &token(&ours, "manager"), &ours_at, &["--advertise-addr", &theirs.address]);
     assert_unchanged(result, &late, &["10.99.0.12:2377", "--advertise-addr"]);
     assert_eq!((statuses(&ours), statuses(&theirs)), (vec!["m1 Ready Leader".into()], vec!["m2 Ready Leader".into()]));

@@ -139,7 +139,7 @@ impl Drop for Client {
 /// A service is updated while clients use it. In other orchestrators, some requests reach a task
 /// that has already ended.
 #[test]
-fn update_of_a_service_does_not_lose_requests_of_clients() {
+fn service_update_loses_no_client_requests() {
     if !can_run() {
         return;
     }

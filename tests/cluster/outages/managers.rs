@@ -70,8 +70,9 @@ fn leader_can_be_demoted_during_a_promotion() {
     }
 }
 
-/// Two of five managers leave by force, including the leader, and a third one dies. In other
-/// orchestrators, the managers that left still count, and two of five are no majority.
+/// Two of five managers leave by force, including the leader. Then a third manager dies. In other
+/// orchestrators, the managers that left still count for the quorum, so the remaining two have no
+/// majority.
 #[test]
 fn managers_do_not_count_for_the_quorum_after_they_have_left() {
     if !can_run() {

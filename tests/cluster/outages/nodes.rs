@@ -56,7 +56,7 @@ fn replaced_tasks_are_stopped_when_their_node_returns() {
 }
 
 /// Machines are created and destroyed all the time. In other orchestrators, dead nodes remain in
-/// every list, and one dead node is enough to prevent all log output.
+/// every list, and a single dead node blocks all log output.
 #[test]
 fn tasks_of_removed_nodes_disappear_from_all_lists() {
     if !can_run() {

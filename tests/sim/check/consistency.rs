@@ -1,10 +1,9 @@
 //! Checks the answers of the control API, and whether all managers have the same state.
 //!
 //! A history of calls is linearizable if the calls could have taken effect one after the other,
-//! each at some time between its start and its answer. The search for such an order is the
-//! algorithm of Wing and Gong with Lowe's cache of visited states. It checks each object
-//! separately. This is sufficient, because a history is linearizable if the history of each object
-//! is.
+//! each between its start and its answer. The search for such an order uses the algorithm of Wing
+//! and Gong, with Lowe's cache of visited states. Each object is checked separately. This is
+//! sufficient, because linearizable histories of all objects form a linearizable history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +23,7 @@ const CALLS_MAX: usize = 64 * WORDS;
 const WORDS: usize = 16;
 
 /// Maximum number of states that the search visits. At this limit, the history is accepted without
-/// a complete check. This needs many proposed calls without an answer.
+/// a complete check. Only histories with many unanswered proposals reach the limit.
 const STATES_MAX: usize = 20_000;
 
 /// A set of calls that have taken effect, with one bit for each call.
@@ -79,11 +78,13 @@ fn operations(id: StoredId, calls: &BTreeMap<u64, ApiCall>) -> Vec<Operation<'_>
     operations
 }
 
-/// Returns the call as an operation on this object, or `None` if it gives no information about it.
+/// Returns the call as an operation on this object, or `None` if the call says nothing about the
+/// object.
 fn operation(id: StoredId, call: &ApiCall) -> Option<Operation<'_>> {
     let (ended, known) = match &call.ended {
         None if matches!(call.request, ApiRequest::Read) => return None,
-        // Such a request changes no spec by itself, and each open call would double the search.
+        // Skip `Steer` requests. They change no spec directly, and each unanswered call would
+        // double the search space.
         None | Some((_, ApiAnswer::Done)) if matches!(call.request, ApiRequest::Steer(..)) => return None,
         None => (Micros::MAX, KnownResult::Unknown),
         Some((_, ApiAnswer::Failed)) => return None,
@@ -121,9 +122,9 @@ fn apply_request(request: &ApiRequest, before: &Option<StoredSpec>) -> Option<Op
     }
 }
 
-/// Searches for a valid order of the operations. A state of the search consists of the calls that
-/// have taken effect and the spec after them. Calls that change nothing take effect as early as
-/// possible, because every valid order remains valid if such a call takes effect earlier.
+/// Searches for a valid order of the operations. A search state consists of the calls that have
+/// taken effect, and the resulting spec. Calls that change nothing are applied as early as
+/// possible. This loses no solution, because moving such a call earlier keeps an order valid.
 fn is_linearizable(operations: &[Operation<'_>], first: Option<StoredSpec>) -> bool {
     let answered: Vec<usize> = (0..operations.len()).filter(|index| operations[*index].ended != Micros::MAX).collect();
     let mut values = vec![first];
@@ -136,8 +137,8 @@ fn is_linearizable(operations: &[Operation<'_>], first: Option<StoredSpec>) -> b
         if !seen.insert((applied, value)) {
             continue;
         }
-        // The search continues with the last call on the stack. So the calls with the earliest
-        // answers are pushed last, and unanswered calls first.
+        // The search pops calls from the end of the stack, and should try the earliest answers
+        // first. So unanswered calls are pushed first, and the earliest answers last.
         let mut open = next_calls(operations, &applied);
         open.sort_by_key(|index| std::cmp::Reverse(operations[*index].ended));
         for index in open {
@@ -153,8 +154,8 @@ fn is_linearizable(operations: &[Operation<'_>], first: Option<StoredSpec>) -> b
     false
 }
 
-/// Returns the calls that can take effect next. A call can do so if it started before the first
-/// answer to any remaining call.
+/// Returns the calls that can take effect next: those that started before any remaining call was
+/// answered.
 fn next_calls(operations: &[Operation<'_>], applied: &CallSet) -> Vec<usize> {
     let open = || (0..operations.len()).filter(|index| !contains(applied, *index));
     let bound = open().map(|index| operations[index].ended).min().unwrap_or(Micros::MAX);
@@ -194,8 +195,8 @@ impl InvariantChecker {
     }
 }
 
-/// A read must return every change that was acknowledged, or returned by another read, before the
-/// read began.
+/// A read must not be stale. It must see every change that was acknowledged before it began, and
+/// every change that an earlier read has returned.
 pub(crate) fn invariant_reads_see_acknowledged_writes(
     state: &State,
     minimum: &MinVersions,
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn read_that_misses_an_earlier_acknowledged_change_is_detected() {
+    fn stale_read_is_detected() {
         assert!(holds([label(1, Some(2), "a"), read(3, 4, "a")]));
         assert!(!holds([label(1, Some(2), "a"), label(3, Some(4), "b"), read(5, 6, "a")]), "the read returns old data");
         assert!(holds([label(1, Some(2), "a"), label(3, Some(6), "b"), read(4, 5, "a"), read(4, 5, "b")]));
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn change_to_the_current_value_can_take_effect_after_a_concurrent_change() {
+    fn write_of_the_same_value_can_be_ordered_after_a_concurrent_write() {
         let earlier = [label(1, Some(2), "a"), read(3, 4, "a")];
         let concurrent = [label(5, Some(9), "a"), label(5, Some(6), "b"), read(7, 8, "b"), read(10, 11, "a")];
         assert!(holds(earlier.into_iter().chain(concurrent)));

@@ -8,10 +8,9 @@ use super::super::executor::Phase;
 use super::super::time::{Micros, SECOND};
 use super::{InvariantChecker, Verdict, violated};
 
-/// Maximum time between the start of a task and the moment when the agent has written this to its
-/// disk. After a power cut in this time, the agent may start the task again. The agent delays the
-/// write, see its `write_schedule.rs`. The write can also be slow, fail and be repeated, or wait
-/// for a frozen machine.
+/// Maximum time until the agent has recorded the start of a task on its disk. After a power cut
+/// within this time, the agent may start the task again. The agent delays the write on purpose (see
+/// its `write_schedule.rs`). The write can also be slow, be retried, or wait for a frozen machine.
 const WRITE_DELAY_MAX: Micros = 15 * SECOND;
 
 /// Where and when a task was started.
@@ -19,8 +18,8 @@ const WRITE_DELAY_MAX: Micros = 15 * SECOND;
 pub(crate) struct TaskStart {
     node: NodeId,
     at: Micros,
-    /// The machine lost its power so soon after the start that the agent may not have written it to
-    /// its disk.
+    /// The machine lost power right after the start, so the agent may not have recorded the start
+    /// on its disk.
     is_forgotten: bool,
 }
 

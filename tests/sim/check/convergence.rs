@@ -105,8 +105,8 @@ fn invariant_services_match_their_specs(state: &State) -> Verdict {
     Ok(())
 }
 
-/// An update with a deadline must complete or pause. Otherwise the user would wait forever. Only a
-/// slot that needs an operator may keep it open.
+/// An update with a deadline must complete or pause. Otherwise the user would wait forever. The
+/// only exception is an update that `min_available` blocks, which needs an operator.
 fn invariant_update_ends(service: &Service, statuses: &[(Slot, SlotStatus)]) -> Verdict {
     let is_open = service.update_status.as_ref().is_some_and(|it| it.replaces && it.state == UpdateState::Updating);
     let has_short_deadline = service.rollout().deadline < skep_proto::model::rollout::DEADLINE_DEFAULT;
@@ -142,8 +142,8 @@ fn slot_status(state: &State, service: &Service, tasks: &[&Task]) -> SlotStatus 
         [] => match newest_task(tasks) {
             Some(last) if is_finished(service, last) => SlotStatus::Finished,
             None => SlotStatus::Empty,
-            // The slot of a node keeps its history while the node needs no task. A numbered slot
-            // that is not needed must disappear.
+            // A slot of a global service keeps its history while its node needs no task. An
+            // unneeded slot of a replicated service must disappear.
             Some(last) if last.status.state.is_terminal() && matches!(last.slot, Slot::Node(_)) => SlotStatus::Empty,
             Some(_) => SlotStatus::Unfinished,
         },
@@ -156,8 +156,8 @@ fn slot_status(state: &State, service: &Service, tasks: &[&Task]) -> SlotStatus 
             SlotStatus::Finished
         }
         [_] => SlotStatus::Outdated,
-        // The old task runs until the new one has found a node. On a drained node, this happens if
-        // `min_available` forbids to stop the old task first.
+        // The old task runs until the new task has a node. On a drained node, this happens if
+        // `min_available` does not allow the old task to stop first.
         [old, new] if is_running(old) && new.status.state == TaskState::Pending && !has_room(state, service, new) => {
             SlotStatus::Waiting
         }
@@ -172,7 +172,7 @@ fn runs_on_available_node(state: &State, task: &Task) -> bool {
 }
 
 /// Returns whether `min_available` keeps a single writer on its drained node. A single writer must
-/// stop before its successor starts, and `min_available` can forbid to stop it.
+/// stop before its successor starts, but `min_available` may not allow this stop.
 fn is_kept_by_minimum(state: &State, service: &Service, task: &Task) -> bool {
     let Mode::Replicated { replicas } = service.spec.mode else { return false };
     let node = task.node.and_then(|node| state.node(node));
@@ -341,9 +341,8 @@ fn invariant_history_is_limited(state: &State) -> Verdict {
             };
             let kept =
                 tasks.len() - tasks.iter().filter(|task| task.desired == DesiredState::Remove).filter(off).count();
-            // The last task of a finished slot stays as its record, whatever the limit is. The task
-            // to which a slot would return after a failed update also stays, until the update is
-            // completed.
+            // One task can stay beyond the limit. It is either the last task of a finished slot, or
+            // the task to which the slot would return if the unfinished update fails.
             let is_open = service.update_status.as_ref().is_some_and(|status| status.state != UpdateState::Completed);
             let record = usize::from(is_open || newest_task(&tasks).is_some_and(|last| !last.desired.is_live()));
             if kept > limit.max(live + record) {

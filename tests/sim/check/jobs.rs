@@ -65,8 +65,8 @@ impl SeenRun {
     }
 }
 
-/// Work must not be repeated without need. Only a task that the managers have already given up may
-/// succeed while its replacement is being created.
+/// A slot that has succeeded must not get another task, because that would repeat the work. The
+/// exception is a task that succeeds after the managers have asked it to stop.
 fn invariant_successful_slot_gets_no_further_task(seen: &SeenRun, task: &Task) -> Verdict {
     if !seen.tasks.contains(&task.id) && seen.settled.contains(&task.slot) {
         return violated("successful_slot_gets_no_further_task", format!("task {} in {:?}", task.id, task.slot));
@@ -98,7 +98,7 @@ fn invariant_run_reports_only_what_its_tasks_did(service: &Service, run: &JobRun
     Ok(())
 }
 
-/// A run must not start early, and a new leader must not start it again.
+/// A scheduled run must not start early, and a new leader must not start the same run again.
 fn invariant_scheduled_time_starts_one_run(before: &JobStatus, after: &JobStatus, run: &JobRun) -> Verdict {
     let was_due = before.next_run_at.is_some_and(|due| due <= run.started_at);
     if !was_due || after.next_run_at <= Some(run.started_at) {
@@ -107,8 +107,8 @@ fn invariant_scheduled_time_starts_one_run(before: &JobStatus, after: &JobStatus
     Ok(())
 }
 
-/// In a calm cluster, each run that has not ended uses all the tasks that it may have, and other
-/// runs have none. Otherwise a job would hang, or run without being counted.
+/// After the faults have ended, each active run must have as many tasks as it is allowed, and other
+/// runs must have none. Otherwise a job would hang, or run without being counted.
 pub(super) fn invariant_jobs_make_progress(state: &State, service: &Service, status: &JobStatus) -> Verdict {
     let fail = |why: String| violated("jobs_make_progress", format!("{}: {why}; {status:?}", service.id));
     for task in state.tasks_of(service.id).filter(|task| task.desired.is_live()) {

@@ -22,9 +22,9 @@ impl InvariantChecker {
         violated("feature_level_never_falls", format!("it was {before} and is {now}"))
     }
 
-    /// An old manager must apply neither the log entry that raises the feature level above its
-    /// version nor any later entry. It could not apply them in the same way as the new managers.
-    /// This also holds if an operator installs the old version after the level was raised.
+    /// An old manager must stop before the log entry that raises the feature level above its
+    /// version. From this entry on, it would apply entries differently than the new managers. The
+    /// same holds if an operator installs the old version after the raise.
     pub(crate) fn invariant_old_managers_stop_before_the_new_level(
         &self,
         version: FeatureLevel,

@@ -15,8 +15,9 @@ fn living(state: &State) -> impl Iterator<Item = &Task> {
     state.tasks().filter(|task| task.holds_resources())
 }
 
-/// Two owners of one address would get each other's packets. An address that is taken without an
-/// owner would be lost forever. A task without an address could not start.
+/// Each address in use must belong to exactly one live task. Two owners would get each other's
+/// packets. An allocated address without an owner would leak. A task without an address could not
+/// start.
 pub(super) fn invariant_address_belongs_to_one_living_task(state: &State) -> Verdict {
     const NAME: &str = "address_belongs_to_one_living_task";
     let mut owners = BTreeMap::new();
@@ -41,9 +42,9 @@ pub(super) fn invariant_address_belongs_to_one_living_task(state: &State) -> Ver
     }
 }
 
-/// When all changes have arrived, `tasks.NAME` must answer with exactly the ready tasks on every
-/// node of the network. Other nodes must not know the name. The changes of a service whose tasks keep
-/// ending never stop, so such services and their nodes are left out.
+/// After convergence, `tasks.NAME` must resolve to exactly the ready tasks on every node of the
+/// network. Other nodes must not know the name. A service whose tasks keep ending never converges,
+/// so the check skips such services and their nodes.
 pub(super) fn invariant_names_answer_only_with_ready_tasks(agent: &SimAgent, state: &State) -> Verdict {
     let Some(daemon) = &agent.daemon else { return Ok(()) };
     for (network, service) in NETWORKS.into_iter().flat_map(|id| state.services().map(move |service| (id, service))) {

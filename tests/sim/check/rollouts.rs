@@ -44,8 +44,8 @@ impl RolloutChecker {
         invariant_paused_update_replaces_no_task(state, &before, service, replaced)
     }
 
-    /// A user who rolls back must get exactly the spec that the service had. Only the autoscaler's
-    /// number of replicas stays.
+    /// A rollback must restore exactly the earlier spec. The only exception is the number of
+    /// replicas of an autoscaled service.
     fn invariant_rollback_restores_an_earlier_spec(&self, service: &Service) -> Verdict {
         let Some((old, _)) = service.history.restores.and_then(|to| self.specs.get(&(service.id, to))) else {
             return Ok(());
@@ -57,8 +57,8 @@ impl RolloutChecker {
         violated("rollback_restores_an_earlier_spec", format!("{} has another spec than {old:?}", service.id))
     }
 
-    /// The managers must not change a spec on their own unless the user has asked for it. If they
-    /// rolled back a rollback, two bad specs could alternate forever.
+    /// The managers may roll back automatically only if the failure action is `rollback`. They must
+    /// never roll back a rollback, because two bad specs could then alternate forever.
     fn invariant_only_a_failed_update_that_asks_for_it_is_rolled_back(&self, service: &Service) -> Verdict {
         let automatic = service.rollback().filter(|rollback| rollback.cause.is_some());
         match automatic.and_then(|rollback| self.specs.get(&(service.id, rollback.from))) {
@@ -90,8 +90,8 @@ fn invariant_autoscaler_changes_only_the_replicas_within_their_bounds(before: &S
     violated("autoscaler_changes_only_the_replicas_within_their_bounds", format!("{old:?} became {new:?}"))
 }
 
-/// After a pause is stored, the update must not take another slot, even if the orchestrator has
-/// planned this before the pause.
+/// After a pause is stored, the update must not start to replace another task. This holds even if
+/// the orchestrator planned the replacement before the pause.
 fn invariant_paused_update_replaces_no_task(
     state: &State,
     before: &Service,
@@ -102,7 +102,8 @@ fn invariant_paused_update_replaces_no_task(
     if !is_paused || before.update_status != service.update_status {
         return Ok(());
     }
-    // The new task of a slot that was already being updated is older than the pause.
+    // Count only tasks that this log entry has written. A slot whose update began before the pause
+    // already has its new task.
     let is_new =
         |task: &Task| task.is_live() && task.spec_version == service.spec_version && task.meta.version == state.index();
     let is_updated = |old: &&&Task| !is_current(state, service, old) && state.slot(service.id, old.slot).any(is_new);

@@ -24,7 +24,8 @@ pub(crate) struct SeenTask {
 }
 
 impl SeenTask {
-    /// Returns whether the managers have asked the task to stop since then, while it was running.
+    /// Returns whether the task was running when it was last seen, and the managers have asked it
+    /// to stop since then.
     fn was_stopped(self, now: &Task) -> bool {
         let is_asked = self.desired.is_live() && now.desired == DesiredState::Shutdown;
         let has_failed = !matches!(now.status.state, TaskState::Running | TaskState::Shutdown);
@@ -122,9 +123,9 @@ impl InvariantChecker {
         Ok(ends && is_reported_by_node(task))
     }
 
-    /// Returns whether the task may run although its slot has another task. This is allowed if the
-    /// update starts new tasks first, if the node of the other task is unavailable, or if this task
-    /// replaces such an additional task.
+    /// Returns whether the task may run although its slot has another task. There are three cases:
+    /// the update is start-first, the node of the other task is unavailable, or this task replaces
+    /// a task that was allowed as an extra.
     fn may_be_extra(&self, state: &State, task: &Task) -> bool {
         let recent = |at: Option<&Micros>| at.is_some_and(|at| self.now - at <= PLAN_AGE_MAX);
         let starts_first = recent(self.start_first_at.get(&task.service));

@@ -12,7 +12,8 @@ use super::{InvariantChecker, Verdict, violated};
 /// The slots of a service that an update has stopped.
 #[derive(Debug, Default)]
 pub(super) struct StoppedSlots {
-    /// The slots that have not run since, with the node and the revision of the stopped task.
+    /// The slots that have not run since the update stopped them, each with the node and the
+    /// revision of the stopped task.
     down: BTreeMap<Slot, (NodeId, Arc<Revision>)>,
     /// Other slots that have started to run the newest spec while the slots in `down` did not run.
     gained: BTreeSet<Slot>,
@@ -40,14 +41,15 @@ impl InvariantChecker {
     /// A new spec may contain a program that crashes. So an update must not stop more running tasks
     /// than it may replace at once. By default, this is one task.
     ///
-    /// The update may stop the next task when a new task has run for the monitor time, even if that
-    /// task ends later. So this is checked only when the update stops a task, and a slot counts
-    /// from the stop of its old task to the start of its new one. These slots do not count:
+    /// The update may stop the next task once a new task has run for the monitor time, even if that
+    /// new task ends later. So the check runs only when the update stops a task. A slot counts as
+    /// down from the stop of its old task to the start of its new task. A slot does not count in
+    /// these cases:
     /// - A new task has failed, and the user has asked the update to go on.
     /// - The old task could not have stayed on its node.
-    /// - No node has room for the new task, because another slot has taken the room. That slot did
-    ///   not run before, so the service has as many running tasks as without the update. If the
-    ///   update waited for room, it could wait forever.
+    /// - No node has room for the new task, because another slot has taken the room. That other
+    ///   slot did not run before, so the number of running tasks has not dropped. If the update
+    ///   waited for room, it could wait forever.
     pub(super) fn invariant_update_respects_its_parallelism(
         &mut self,
         state: &State,

@@ -295,8 +295,8 @@ impl SimManager {
         if let Some(daemon) = &mut self.daemon {
             daemon.term = None;
             daemon.store.clear_leader_state();
-            // A loop may notice the end of the term before the rest of the manager, or the loop may
-            // be wrong. If it was wrong, this check starts the loops again.
+            // A loop has ended the term, but the manager may in fact still be the leader. In that
+            // case, this check restarts the loops.
             ctx.schedule_in(LEADERSHIP_CHECK_DELAY, SimEvent::LeadershipChanged(self.index, self.incarnation));
         }
     }

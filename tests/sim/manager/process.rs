@@ -152,9 +152,9 @@ impl SimManager {
         Some(daemon.raft.take_results())
     }
 
-    /// Adds an input for the Raft thread and schedules a round. If `without_write` is set, the
-    /// input needs no write, and no round is scheduled. The function then returns true if the
-    /// caller must run a round now.
+    /// Adds an input for the Raft thread, and schedules a round for it. With `without_write`, the
+    /// input needs no disk write, so nothing is scheduled. Returns true if the caller must then run
+    /// a round immediately.
     pub(crate) fn send_to_raft(&mut self, ctx: &mut SimContext, input: RaftInput, without_write: bool) -> bool {
         let Some(daemon) = &mut self.daemon else { return false };
         daemon.raft.add_input(input);
@@ -226,8 +226,8 @@ impl SimManager {
         self.daemon.as_ref().map(|daemon| daemon.raft.leadership())
     }
 
-    /// Returns whether the Raft member knows a new leadership that the rest of the manager does not
-    /// know yet.
+    /// Returns whether the Raft member has seen a leadership change that the rest of the manager
+    /// has not handled yet.
     pub(crate) fn has_new_leadership(&self) -> bool {
         self.daemon.as_ref().is_some_and(|daemon| daemon.raft.leadership() != daemon.known_leadership)
     }
@@ -323,8 +323,8 @@ impl SimManager {
 
 impl ManagerDaemon {
     /// Tells the Raft thread the newest feature level that another manager supports, according to
-    /// its open streams. If a manager was restarted, the stream of its earlier process can still be
-    /// open. The lower level then counts, as in the product.
+    /// its open streams. After a restart of that manager, a stale stream of its old process can
+    /// still be open. The lower level then counts, as in the product.
     pub(crate) fn update_newest_level(&mut self, sender: usize) {
         let levels = self.streams.range((sender, 0)..=(sender, u32::MAX)).map(|(_, level)| *level);
         let newest = levels.min();

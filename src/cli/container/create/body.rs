@@ -119,8 +119,8 @@ pub(crate) struct Isolation {
     pub(crate) ulimits: Vec<Ulimit>,
 }
 
-/// Limits that `update` can change. Zero and null mean that a new container does not have the
-/// limit, or that `update` does not change it.
+/// Limits that `update` can change. For a new container, zero and null mean "no limit". For
+/// `update`, they mean "no change".
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Resources {
@@ -206,7 +206,7 @@ pub(crate) struct TmpfsOptions {
     pub(crate) mode: u32,
 }
 
-/// An address and a port of the machine that lead to a port of the container.
+/// A host address and port that are forwarded to a port of the container.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct PortBinding {
@@ -214,7 +214,7 @@ pub(crate) struct PortBinding {
     pub(crate) host_port: String,
 }
 
-/// Defines when the daemon starts an ended container again.
+/// Defines when the daemon restarts a container that has exited.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct RestartPolicy {

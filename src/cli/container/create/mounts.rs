@@ -7,8 +7,7 @@ use crate::cli::error::usage;
 use crate::cli::format::units::parse_size;
 
 /// Makes the source path in a value of `--volume` absolute. The client must do this, because the
-/// daemon does not know the current directory of the client. If the source is the name of a volume,
-/// it does not change.
+/// daemon does not know the current directory of the client. A volume name stays unchanged.
 pub(super) fn absolute_source(text: &str, current_dir: &Path) -> String {
     let (source, rest) = text.split_once(':').unwrap_or((text, ""));
     let is_relative = [".", ".."].contains(&source) || source.starts_with("./") || source.starts_with("../");

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use super::body::{NoFields, PortBinding, TextSet};
 use crate::cli::error::usage;
 
-/// The exposed ports of a container, and the ports of the machine that lead to them.
+/// The exposed ports of a container, and the host ports on which they are published.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct PublishedPorts {
     pub(super) exposed: TextSet,

@@ -36,7 +36,8 @@ fn is_unset(value: &Value) -> bool {
     }
 }
 
-/// Returns whether a name belongs to a field of the API, and not to a map such as labels.
+/// Returns whether a JSON key is a field name of the API, and not a user's key in a map such as the
+/// labels.
 fn is_field(name: &str) -> bool {
     name.starts_with(|letter: char| letter.is_ascii_uppercase())
 }

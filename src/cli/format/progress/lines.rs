@@ -66,7 +66,7 @@ pub(crate) enum WaitPhase {
     Working,
     /// An update is being rolled back. The text is the reason, or empty.
     RollingBack(String),
-    /// All tasks run. The command still watches them for this time.
+    /// All tasks run. Contains the remaining time for which the command monitors them.
     Verifying(Duration),
     /// A task failed while the command watched it. The replacement of the task is starting.
     TaskFailed,

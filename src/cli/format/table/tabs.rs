@@ -8,8 +8,8 @@ const PADDING: usize = 3;
 
 /// Aligns lines of cells. The last cell of a line is not padded and does not widen its column.
 ///
-/// If a line has fewer cells than the line before it, some columns end at this line. If a later
-/// line has these columns again, their widths are computed again.
+/// If a line has fewer cells than the previous line, the extra columns end there. If these columns
+/// appear again in a later line, they get new widths.
 pub(crate) fn align(lines: &[Vec<String>]) -> String {
     align_with(lines, MIN_WIDTH, PADDING)
 }

@@ -14,8 +14,8 @@ pub(crate) struct Row {
     /// An object with Docker's field names. All rows of a listing have the same fields. An empty
     /// field is `""` or `null`.
     pub(crate) fields: Value,
-    /// The lookups by name. For example, `{{.Label "key"}}` returns the value of `key` in the
-    /// object `Label`. `{{json .}}` does not contain them.
+    /// Maps in which a template can look up keys. For example, `{{.Label "key"}}` returns the value
+    /// of `key` in the map `Label`. `{{json .}}` does not print these maps.
     pub(crate) lookups: BTreeMap<&'static str, Value>,
 }
 

@@ -14,8 +14,7 @@ type EvalResult<T> = Result<T, LocatedProblem<ValueProblem>>;
 type SharedValue<'v> = Cow<'v, Value>;
 
 /// Maximum length of the output for one row, in bytes. An object in `inspect` has only a few
-/// kilobytes. A template with a longer output than this probably has nested loops by mistake, and
-/// fails.
+/// kilobytes. Longer output probably comes from nested loops by mistake, so the template fails.
 const MAX_OUTPUT: usize = 64 << 20;
 
 /// Maximum number of nodes and elements that are evaluated for one row. This many steps take about
@@ -272,7 +271,7 @@ impl<'v> Evaluator<'v> {
         }
     }
 
-    /// Returns the lookup with this name. The row has lookups, but the objects in the row have
+    /// Returns the lookup with this name. Only the row itself has lookups; its nested objects have
     /// none.
     fn lookup(&self, value: &SharedValue<'v>, name: &str) -> Option<SharedValue<'v>> {
         if self.is_row(value) { self.row.lookups.get(name).map(Cow::Borrowed) } else { None }

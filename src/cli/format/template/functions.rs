@@ -14,9 +14,8 @@ pub(super) const NAMES: [&str; 23] = [
     "printf", "println", "slice", "split", "title", "truncate", "upper",
 ];
 
-/// Maximum width or length that a template can request, in characters. It is wider than any
-/// terminal. A larger number is probably a typing error. The template then fails instead of using
-/// much memory.
+/// Maximum width or length that a template can request, in characters. No terminal is this wide, so
+/// a larger number is probably a typing error. Such a template fails instead of using much memory.
 pub(crate) const MAX_WIDTH: usize = 10_000;
 
 type CallArguments<'a, 'v> = &'a [Cow<'v, Value>];

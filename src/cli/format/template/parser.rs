@@ -30,8 +30,8 @@ pub(super) fn parse(lexemes: &[Lexeme], length: usize) -> ParseResult<Vec<Templa
     }
 }
 
-/// The place where a list of nodes has ended: the end of the source, `{{end}}` or `{{else`. After
-/// `{{else`, the parser has not read `}}` yet, because the word `if` can come before `}}`.
+/// The token that ended a list of nodes: the end of the source, `{{end}}` or `{{else`. After
+/// `{{else`, the closing `}}` is still unread, because `if` can come before it.
 enum Stop {
     Source,
     End,

@@ -194,7 +194,7 @@ fn error_message_for_a_missing_field_contains_the_existing_fields() {
     );
     let error = Template::parse("{{.nope}}").unwrap().render(&Row::new(json!({"lower": 1}))).unwrap_err();
     assert!(matches!(error, FormatError::Evaluate { problem: ValueProblem::NoField { .. }, .. }), "{error}");
-    // The row has lookups, but the objects in the row have none.
+    // Only the row itself has lookups; its nested objects have none.
     assert!(chain("{{with .Spec}}{{.Label \"foo\"}}{{end}}").contains("can't evaluate field Label"));
 }
 

@@ -29,8 +29,8 @@ pub(super) fn verbose(value: &Value) -> String {
     }
 }
 
-/// Like Go, prints a float with as few digits as possible. Numbers below 0.0001 and numbers from
-/// one million have an exponent.
+/// Like Go, prints a float with as few digits as possible. Uses an exponent for numbers below
+/// 0.0001, and for one million or more.
 fn number_text(number: &Number) -> String {
     let float = number.as_f64().unwrap_or_default();
     let plain = !number.is_f64() || float == 0.0 || (1e-4..1e6).contains(&float.abs());

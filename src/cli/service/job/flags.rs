@@ -54,8 +54,8 @@ fn parse_limit(text: &str) -> Result<BackoffLimit, &'static str> {
 }
 
 impl JobFlags {
-    /// Returns the mode of a new replicated job. As in Docker, each of the two numbers is the
-    /// default of the other one.
+    /// Returns the mode of a new replicated job. As in Docker, `--replicas` and `--max-concurrent`
+    /// default to each other.
     pub(crate) fn replicated_job(&self, replicas: Option<u32>) -> Mode {
         let total_completions = replicas.or(self.max_concurrent).unwrap_or(1);
         Mode::ReplicatedJob { max_concurrent: total_completions, total_completions }

@@ -54,7 +54,8 @@ const COLUMNS: [Column; 8] = [
 /// Starts a run, prints its number and waits for its end.
 ///
 /// # Errors
-/// If the service is not a job, if no run may start now, or if the run does not become complete.
+/// If the service is not a job, if no run may start now, or if the run does not complete
+/// successfully.
 pub(in super::super) async fn start(daemon: &Daemon, flags: &JobRunFlags) -> anyhow::Result<Exit> {
     let found = service::get(daemon, &flags.service).await?;
     let iteration =

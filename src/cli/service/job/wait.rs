@@ -28,8 +28,8 @@ pub(super) fn schedule(service: &pb::Service) -> Option<Schedule> {
     service.spec.as_ref()?.job.as_ref()?.schedule.clone()?.try_into().ok()
 }
 
-/// Waits for the run that the creation or update of a job has started. A job with a schedule starts
-/// no run, so the command only prints the time of the next one.
+/// Waits for the run that starts when a job is created or updated. A scheduled job does not start a
+/// run at that moment, so the command only prints the time of its next run.
 ///
 /// # Errors
 /// Same as [`wait_for_run`].
@@ -46,7 +46,7 @@ pub(crate) async fn after_change(
             }
             None
         }
-        // The reply to a creation has no status. A new job has exactly one run.
+        // The reply to `service create` has no job status. A new job has only run number 1.
         (None, None) => Some(1),
         (None, Some(job)) => {
             job.runs.iter().find(|run| run.spec_version == service.spec_version).map(|run| run.iteration)
@@ -61,8 +61,8 @@ pub(crate) async fn after_change(
 /// Waits until the run with this number has ended.
 ///
 /// # Errors
-/// If the run does not become complete, if the wait exceeds the deadline, or if the daemon stops
-/// answering.
+/// If the run does not complete successfully, if the wait exceeds the deadline, or if the daemon
+/// stops answering.
 pub(super) async fn wait_for_run(
     daemon: &Daemon,
     (service, iteration): (&pb::Service, u64),
@@ -95,7 +95,8 @@ impl RunWait<'_> {
                 tries = 0;
                 self.update(progress)
             };
-            // A job with a schedule has always converged, so the watch must not end at this point.
+            // A scheduled job always counts as converged, so the watch must continue after
+            // convergence.
             let error = match watch_once(daemon, &id, true, &mut take).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => Status::unavailable("the daemon ended the watch of the service"),
