@@ -43,10 +43,10 @@ impl Drop for TempPath {
     }
 }
 
-/// Removes files on a separate thread, because the removal of a directory with 100,000 files can
-/// take minutes. The queue stays short, because it contains only one path for each removed layer or
-/// container. When this value is dropped, the thread removes all queued files and then ends. If the
-/// process ends before that, the remaining files must be removed when the process starts again.
+/// Removes files on a separate thread, because removing a directory with 100,000 files can take
+/// minutes. The queue stays short, because it contains only one path for each removed layer or
+/// container. When this value is dropped, the thread empties the queue and then ends. If the
+/// process exits first, the caller must remove the remaining files at its next start.
 #[derive(Debug)]
 pub struct BackgroundRemover {
     queue: Sender<Vec<TempPath>>,

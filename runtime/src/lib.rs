@@ -15,8 +15,8 @@
 //!   shim writes the output of the program to log files ([`logs`]), and its exit code to another
 //!   file.
 //!
-//! The complete state of each container is in files. So after a restart, the daemon can read from
-//! these files which containers have ended while it was not running.
+//! The complete state of each container is in files. So a restarted daemon can find out which
+//! containers ended while the daemon was down.
 
 pub mod cgroup;
 pub mod container;

@@ -150,8 +150,8 @@ async fn sequence(runtime: &Arc<Runtime>, count: usize, rest: Duration) {
 }
 
 /// Runs containers with Skep, crun and runc in turn. The order changes in each round, because it
-/// affects the caches and so the results. The output also contains the 10th percentile, because on
-/// a busy machine it is the best estimate of the time without other load.
+/// affects the caches and therefore the results. Also prints the 10th percentile: on a busy
+/// machine, this is the best estimate of the time on an idle machine.
 async fn versus(runtime: &Arc<Runtime>, root: &Path, count: usize, rest: Duration) {
     let (meter, parent) = (CpuMeter::new(&name()), name());
     let others = ["crun", "runc"].map(|name| OciRuntime::new(name, root, &root.join("layer"), &parent));

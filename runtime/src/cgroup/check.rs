@@ -64,8 +64,8 @@ pub enum InvalidLimit {
     },
 }
 
-/// Returns a controller that is needed for a limit but missing in all hierarchies, for example
-/// because the kernel was booted without it.
+/// Returns a controller that a limit needs but no hierarchy has, for example because the kernel was
+/// booted without this controller.
 #[must_use]
 pub fn missing_controller(hierarchies: &[Hierarchy], resources: &Resources) -> Option<&'static str> {
     let Resources { nano_cpus, cpu_quota_us, cpu_period_us, cpu_shares, .. } = resources;
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn limit_without_its_cgroup_controller_is_detected() {
+    fn missing_controller_for_a_limit_is_detected() {
         let tree =
             |version, name: &str| Hierarchy { version, controllers: vec![name.to_owned()], mount: PathBuf::new() };
         let trees = [tree(Version::V1, "cpu"), tree(Version::V1, "blkio"), tree(Version::V2, "pids")];

@@ -1,6 +1,5 @@
-//! Returns the cgroup files with which the runtime suspends a group, reads the number of
-//! out-of-memory kills, and sets the cpuset of the parent group. The files for limits are in the
-//! module [`limits`](super::limits).
+//! Describes the cgroup files that suspend a group, count its out-of-memory kills, and set the
+//! cpuset of the parent group. The files for limits are in the module [`limits`](super::limits).
 //!
 //! The two cgroup versions have different files for most controllers.
 
@@ -24,8 +23,8 @@ pub fn oom_kills(events: &str) -> u64 {
     counter.and_then(|n| n.trim().parse().ok()).unwrap_or(0)
 }
 
-/// Returns the setting that suspends all processes of a group if `frozen` is true, and continues
-/// them if it is false.
+/// Returns the setting that suspends all processes of a group if `frozen` is true, and resumes them
+/// if it is false.
 #[must_use]
 pub fn freeze(version: Version, frozen: bool) -> Setting {
     match (version, frozen) {

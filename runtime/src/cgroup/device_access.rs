@@ -1,10 +1,10 @@
 //! Computes the device rules of containers that can use more than the standard devices.
 //!
-//! On cgroup v1, a group never allows more than the group above it. The groups of most containers
-//! inherit the rules of their parent group, which allows only the standard devices. So a container
-//! with other rules needs another parent group for the devices controller. This second parent group
-//! has no device rules. Its name is the name of the usual parent group plus the suffix `.devices`.
-//! The name contains a dot, so no container can have the same name.
+//! On cgroup v1, a group can never allow more devices than its parent. The usual parent group
+//! allows only the standard devices. So a container that needs more devices is placed below a
+//! second parent group, which has no device rules. This affects only the devices controller. The
+//! second parent has the name of the usual parent plus the suffix `.devices`. Container ids contain
+//! no dot, so the name cannot collide with the group of a container.
 
 use std::path::PathBuf;
 
@@ -72,9 +72,8 @@ pub fn all_rules(more: &[DeviceRule]) -> Vec<DeviceRule> {
     rules
 }
 
-/// Changes the path of a container's v1 group for the devices controller, so that the group is
-/// below the parent group without device rules. Changes nothing if the machine uses cgroup v2 for
-/// device rules.
+/// Moves the path of a container's v1 devices group below the second parent group, which has no
+/// device rules. Changes nothing if the machine uses cgroup v2 for device rules.
 pub fn use_own_rules(groups: &mut [Group]) {
     for group in groups.iter_mut().filter(|group| has_rule_file(group)) {
         if let Some((parent, id)) = group.dir.parent().zip(group.dir.file_name()) {
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn container_with_own_device_rules_gets_another_parent_for_its_devices_group() {
+    fn container_with_own_device_rules_uses_the_second_parent_group() {
         let mut groups = [
             group(Version::V1, "memory", "/c/memory/skep/web"),
             group(Version::V1, "devices", "/c/devices/skep/web"),
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn parent_group_of_containers_with_own_device_rules_has_no_device_rules() {
+    fn second_parent_group_has_no_device_rules() {
         let mut parents = [group(Version::V1, "cpu", "/c/cpu/a/b"), group(Version::V1, "devices", "/c/devices/a/b")];
         parents[1].settings =
             vec![Setting::required("cgroup.clone_children", 1), Setting::required("devices.deny", "a")];

@@ -100,8 +100,8 @@ pub enum DeviceControl<'a> {
 }
 
 /// Returns the mechanism that controls device access in these groups. Uses cgroup v1 if it has the
-/// devices controller, otherwise v2. Returns `None` if neither is possible. In this case no
-/// container may be created.
+/// devices controller, otherwise v2. Returns `None` if neither is possible. The caller must then
+/// refuse to create containers.
 #[must_use]
 pub fn device_control(groups: &[Group]) -> Option<DeviceControl<'_>> {
     if groups.iter().any(|g| g.version == Version::V1 && g.has("devices")) {

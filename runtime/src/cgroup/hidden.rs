@@ -1,6 +1,6 @@
 //! Finds the cgroup hierarchies that the kernel has but the mount table does not show. For example,
-//! `ip netns exec` hides all hierarchies. On a machine without an init system, perhaps no program
-//! has mounted them.
+//! `ip netns exec` hides all hierarchies, and a machine without an init system may never have
+//! mounted them.
 
 use super::{Hierarchy, Version};
 
@@ -19,11 +19,11 @@ pub struct HiddenHierarchy {
     pub options: String,
 }
 
-/// Returns the hierarchies to mount. `found` contains the hierarchies that are already mounted. If
-/// the kernel has a controller that containers need, but `found` does not contain it, this function
-/// returns all hierarchies of the machine. Otherwise, it returns an empty list. `memberships` is
-/// the text of `/proc/self/cgroup`, which names every hierarchy in use, even if it is not mounted
-/// here.
+/// Returns the hierarchies to mount: all hierarchies of the machine if a needed controller exists
+/// but is not mounted, otherwise none.
+///
+/// `found` contains the hierarchies that are already mounted. `memberships` is the text of
+/// `/proc/self/cgroup`, which lists every hierarchy in use, even if it is not mounted here.
 #[must_use]
 pub fn hidden_hierarchies(found: &[Hierarchy], memberships: &str) -> Vec<HiddenHierarchy> {
     let old: Vec<&str> = memberships.lines().filter_map(controllers).filter(|names| !names.is_empty()).collect();
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_kernel_support_for_a_controller_does_not_cause_a_mount() {
+    fn nothing_is_mounted_for_a_controller_that_the_kernel_lacks() {
         assert!(names(&[tree(Version::V2, &["cpu"])], "0::/\n").is_empty());
         assert!(names(&[tree(Version::V1, &["devices"])], "2:devices:/\n").is_empty());
     }

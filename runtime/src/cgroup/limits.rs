@@ -1,9 +1,8 @@
 //! Converts the limits of a container into settings of its groups, for both cgroup versions.
 //!
-//! For a new group, only the files of the requested limits are written. When the limits of an
-//! existing group change, the files of all limits are written, because an earlier change may have
-//! failed after it wrote some of them. *Source:* the kernel's `admin-guide/cgroup-v1` and
-//! `admin-guide/cgroup-v2.rst`.
+//! For a new group, only the requested limits are written. For an existing group, all limits are
+//! written, because a failed earlier update may have left some limits changed. *Source:* the
+//! kernel's `admin-guide/cgroup-v1` and `admin-guide/cgroup-v2.rst`.
 
 use super::{Group, Setting, Version};
 use crate::container::{BlockLimitKind, Resources};
@@ -175,9 +174,8 @@ fn memory(version: Version, resources: &Resources, read: ReadFile<'_>) -> Vec<Li
         LimitSetting::new("memory.limit_in_bytes", limit, -1),
         LimitSetting::new("memory.memsw.limit_in_bytes", total, -1).if_supported(),
     ];
-    // The kernel refuses a memory limit above the limit for memory and swap. If the new memory
-    // limit is above the current limit for memory and swap, the new limit for memory and swap must
-    // be written first.
+    // The kernel requires that the memory limit never exceeds the total limit (memory plus swap).
+    // So if the new memory limit is above the current total limit, write the total limit first.
     let current_total = read("memory.memsw.limit_in_bytes").trim().parse().unwrap_or(u64::MAX);
     if limit.unwrap_or(u64::MAX) > current_total {
         settings.reverse();
@@ -234,7 +232,7 @@ fn old_block_limits(file: &str, content: &str) -> Vec<LimitSetting> {
         _ if file.contains("weight") => "default",
         _ => "0",
     };
-    // The first line of some files has the weight for all other disks instead of a device.
+    // Some files begin with a line for the default weight. This line names no device.
     let devices = content.lines().filter_map(|line| line.split(' ').next()).filter(|device| device.contains(':'));
     devices.map(|device| LimitSetting::unlimited(file, format!("{device} {unlimited}"))).collect()
 }
@@ -269,8 +267,9 @@ fn io_weight(weight: u64) -> u64 {
     1 + weight.saturating_sub(10) * 9_999 / 990
 }
 
-/// Returns the names of the limits that have no effect on a machine with these parent groups.
-/// `exists` returns whether a group has a file and the kernel uses its value.
+/// Returns the names of the limits that have no effect on a machine with these parent groups. The
+/// callback `exists` must return true if a group has the given file and the kernel uses the value
+/// in it.
 #[must_use]
 pub fn unsupported(
     parents: &[Group],

@@ -7,21 +7,21 @@
 //! [`Group`] values. The shim creates these groups before it clones the init process.
 //!
 //! **Limits** are checked first ([`check`]) and then converted to settings ([`limits`]). A limit
-//! whose controller is missing is an error. Some limits have only a file on some kernels or in one
-//! cgroup version, for example the swappiness. Such a limit is ignored if the file is missing, as
-//! in Docker, and [`unsupported_limits`] names it.
+//! whose controller is missing is an error. The files of some limits, such as the swappiness, exist
+//! only on some kernels or in one cgroup version. If the file is missing, the limit is ignored, as
+//! in Docker, and [`unsupported_limits`] reports it.
 //!
 //! **Each controller has its own cgroup version.** Some machines use both versions: most
 //! controllers are in v1 hierarchies, and the v2 hierarchy has few controllers or none. So
 //! [`find_hierarchies`] lists every hierarchy with its controllers, and [`controllers`] and
 //! [`devices`] return the files and values for both versions.
 //!
-//! **A process must join its group quickly.** Writing a process id to `cgroup.procs` takes a lock
-//! of the whole machine. On an idle machine it also waits 7 to 12 ms for an RCU grace period. The
+//! **A process must join its group quickly.** Writing a process id to `cgroup.procs` takes a global
+//! kernel lock. On an idle machine, the write also waits 7 to 12 ms for an RCU grace period. The
 //! kernel skips this lock in two cases: when a thread moves only itself (it writes `0` to a v1
 //! `tasks` file), and when a process starts in its group (`CLONE_INTO_CGROUP`, v2 only). The
-//! container's init process has one thread, so the two cases cover every hierarchy. *Source:*
-//! `cgroup_procs_write_start` in the kernel, and cgroups(7).
+//! container's init process has only one thread, so it can use the first method on v1 and the
+//! second on v2. *Source:* `cgroup_procs_write_start` in the kernel, and cgroups(7).
 //!
 //! **Common settings are written once.** On v1, a container's group inherits the device rules and
 //! the cpuset of the parent group. This saves about twenty writes for each container. On v2, there

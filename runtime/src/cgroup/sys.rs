@@ -83,9 +83,8 @@ pub fn ensure_parent(parents: &[Group], mounts: &[PathBuf]) -> Result<(), Cgroup
     parents.iter().zip(mounts).try_for_each(|(group, mount)| ensure(group, mount))
 }
 
-/// Returns the inode number of each group's directory, or `None` if a directory is missing. The
-/// numbers show whether a directory was deleted and created again, because the new directory has
-/// another number.
+/// Returns the inode number of each group's directory, or `None` if a directory is missing. A
+/// changed number shows that a directory was deleted and created again.
 #[must_use]
 pub fn inodes(groups: &[Group]) -> Option<Vec<u64>> {
     groups.iter().map(|group| fs::metadata(&group.dir).ok().map(|dir| dir.ino())).collect()
@@ -104,10 +103,9 @@ fn ensure(group: &Group, mount: &Path) -> Result<(), CgroupError> {
     if group.version == Version::V2 {
         return enable_controllers(&group.dir, &group.settings);
     }
-    // The kernel refuses to deny devices for a group that has children. So the rules are written
-    // only if the group does not have them yet. It is not enough to check whether the group is new,
-    // because an earlier daemon may have been killed after it created the group and before it wrote
-    // the rules.
+    // Write the rules only if the group does not have them yet, because the kernel refuses to deny
+    // devices for a group with children. An existing group can also lack the rules: an earlier
+    // daemon may have been killed right after it created the group.
     if group.has("devices") {
         let path = group.dir.join(devices::LIST_FILE);
         let list = fs::read_to_string(&path).map_err(|source| CgroupError::Open { path, source })?;
@@ -122,19 +120,19 @@ fn ensure(group: &Group, mount: &Path) -> Result<(), CgroupError> {
 /// container can have the same name.
 const HOST_GROUP: &str = "skep.host";
 
-/// Maximum number of rounds that move processes out of a group. Each round finds only the processes
-/// that were forked during the previous round. If some processes are still left, the kernel does
-/// not enable the controller. A container with a limit that needs this controller then cannot be
-/// created, and the error names the file of the controller.
+/// Maximum number of rounds that move processes out of a group. Several rounds are needed because
+/// processes can fork during a round. If processes are left after the last round, the kernel does
+/// not enable the controller. Creating a container that needs this controller then fails, and the
+/// error names the file of the controller.
 const MOVES_MAX: u32 = 100;
 
-/// Enables controllers for the children of a v2 group. Except for the root group, the group must
-/// not contain processes at this time. It contains processes if the daemon runs in a container, or
-/// if the group belongs to the daemon's service unit.
+/// Enables controllers for the children of a v2 group. The kernel requires that the group contains
+/// no processes, unless it is the root group. But the group does contain processes if the daemon
+/// runs in a container, or if the group belongs to the daemon's service unit.
 ///
-/// The processes move to [`HOST_GROUP`] first. Otherwise the kernel would accept some controllers
-/// and turn the group into a threaded one, which no process can leave. *Source:* cgroups(7), the
-/// "no internal processes" rule and thread mode.
+/// So this function first moves these processes to [`HOST_GROUP`]. Otherwise the kernel would
+/// accept some controllers and turn the group into a threaded group, which no process can leave.
+/// *Source:* cgroups(7), the "no internal processes" rule and thread mode.
 fn enable_controllers(group: &Path, settings: &[Setting]) -> Result<(), CgroupError> {
     // Every group except the root has this file.
     let is_root = !group.join("cgroup.type").exists();
@@ -159,9 +157,10 @@ fn move_members(from: &Path, to: &Path) {
     }
 }
 
-/// If [`enable_controllers`] has moved the processes of a group to [`HOST_GROUP`], disables the
-/// controllers, moves the processes back, and returns true. Such a group existed before the runtime
-/// used it, so the caller must not remove it. Controllers that other groups still use stay enabled.
+/// Undoes [`enable_controllers`] if that function has moved processes to [`HOST_GROUP`]: disables
+/// the controllers and moves the processes back. Controllers that other groups still use stay
+/// enabled. Returns true in this case. The caller must then keep the group, because the runtime did
+/// not create it.
 fn disable_controllers(group: &Path, settings: &[Setting]) -> bool {
     let host_group = group.join(HOST_GROUP);
     if !host_group.exists() {
@@ -194,7 +193,7 @@ fn copy_cpuset(above: &Path, group: &Path) -> Result<(), CgroupError> {
 }
 
 /// Opens the `tasks` file of a v1 group. A thread joins the group when it writes `0` to this file.
-/// Unlike `cgroup.procs`, this file needs no lock of the whole machine.
+/// Unlike a write to `cgroup.procs`, this takes no global kernel lock.
 ///
 /// # Errors
 /// [`CgroupError::Open`].
@@ -303,9 +302,9 @@ pub fn children(parents: &[Group]) -> Vec<String> {
 }
 
 /// Removes the parent groups. If the name of the parent group is a path such as `a/b`, also removes
-/// the empty groups above it. If a parent group itself contains processes, other programs also use
-/// this group, for example the service unit of this daemon. Such a group stays, and its processes
-/// are not killed.
+/// the empty groups above it. A parent group that directly contains processes is shared with other
+/// programs, for example with the service unit of this daemon. Such a group stays, and its
+/// processes are not killed.
 ///
 /// # Errors
 /// Returns the same errors as [`remove`].
@@ -392,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn cleanup_of_the_parent_cgroup_removes_the_cgroup_for_moved_processes() {
+    fn host_group_is_removed_with_the_parent_cgroup() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("unit");
         fs::create_dir_all(dir.join(HOST_GROUP)).unwrap();

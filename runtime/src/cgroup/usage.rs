@@ -51,8 +51,8 @@ fn add_old(usage: &mut ResourceUsage, group: &Group, read: ReadFile<'_>) {
 }
 
 /// Prefixes of the cgroup v1 files that count block I/O. Each I/O scheduler has its own files. The
-/// files with the last prefix count only on machines with a limit for some disk. The first prefix
-/// whose files contain numbers is used.
+/// kernel updates the files with the last prefix only if some disk has a limit. The runtime uses
+/// the first prefix whose files contain numbers.
 const BLOCK_POLICIES: [&str; 3] = ["blkio.bfq", "blkio", "blkio.throttle"];
 
 fn add_blocks(usage: &mut ResourceUsage, policy: &str, read: ReadFile<'_>) {

@@ -66,7 +66,7 @@ pub enum RuntimeError {
         #[source]
         source: InvalidLimit,
     },
-    /// The kernel refused to limit, pause or continue the container.
+    /// The kernel refused to limit, pause or resume the container.
     #[error("{action} container {id}")]
     Control {
         /// Id of the container.
@@ -85,7 +85,7 @@ pub enum RuntimeError {
         /// The operation, for example `pause`.
         action: &'static str,
     },
-    /// The container cannot be continued, because it is not paused.
+    /// The container cannot be resumed, because it is not paused.
     #[error("unpause container {id}: it is not paused")]
     NotPaused {
         /// Id of the container.

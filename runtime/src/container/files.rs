@@ -21,8 +21,9 @@ pub fn own_lines(hostname: &str, addresses: impl Iterator<Item = IpAddr>, spec: 
     addresses.map(|address| format!("{address}\t{names}\n")).collect()
 }
 
-/// Returns the addresses of an endpoint that belong in `/etc/hosts`. Other containers cannot reach an
-/// address on the gateway network, so programs must not find it under their own name.
+/// Returns the addresses of an endpoint that belong in `/etc/hosts`. An address on the gateway
+/// network is left out: other containers cannot reach it, so the container's name must not resolve
+/// to it.
 pub fn named_addresses(endpoint: &Endpoint) -> impl Iterator<Item = IpAddr> {
     endpoint.addresses().filter(|_| endpoint.network().id != GATEWAY_NETWORK)
 }
@@ -38,8 +39,8 @@ pub fn without_addresses(text: &str, endpoint: &Endpoint) -> String {
 }
 
 /// Returns the text of `/etc/resolv.conf` for a container that uses the name server of the daemon.
-/// `machine` is the text of the machine's file. With `ndots:0`, programs ask for the name of a
-/// container before they try the search domains. *Source:* Docker.
+/// `machine` is the text of the machine's file. The option `ndots:0` makes programs look up a short
+/// name unchanged before they append the search domains. *Source:* Docker.
 #[must_use]
 pub fn resolv_conf_with_names(spec: &ContainerSpec, machine: &str) -> String {
     let spec = ContainerSpec {
@@ -81,10 +82,9 @@ fn own_names(hostname: &str, domainname: &str) -> String {
 /// the texts of two files of the machine: `/etc/resolv.conf`, and the file in which
 /// systemd-resolved lists its upstream servers.
 ///
-/// The result contains the name servers of the spec. If there are none, the result contains name
-/// servers of the machine instead. They come from the first text in `machine` that has a server
-/// which containers can reach. Search domains and options are also copied from `machine`, unless
-/// the spec has its own.
+/// The name servers, search domains and options of the spec take precedence. Each one that the spec
+/// does not set is copied from `machine`. The name servers then come from the first text that has a
+/// server which containers can reach.
 #[must_use]
 pub fn resolv_conf(spec: &ContainerSpec, machine: [&str; 2]) -> String {
     let source = machine.into_iter().find(|text| reachable(text).next().is_some());
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn container_with_names_asks_only_the_name_server_of_the_daemon() {
+    fn name_server_of_the_daemon_replaces_all_other_name_servers() {
         let machine = "nameserver 10.1.1.1\nsearch lan\n";
         let text = resolv_conf_with_names(&with_server("9.9.9.9"), machine);
         assert_eq!(text, "nameserver 127.0.0.11\nsearch lan\noptions ndots:0\n");

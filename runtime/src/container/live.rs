@@ -54,8 +54,8 @@ pub struct ExecSpec {
     pub terminal_size: TerminalSize,
     /// Whether the program has all capabilities.
     pub privileged: bool,
-    /// Keys with which a user disconnects from the terminal while the program continues. The
-    /// runtime does not use these keys.
+    /// The key sequence that detaches a user from the terminal without stopping the program. The
+    /// runtime itself does not use this value.
     pub detach_keys: String,
 }
 

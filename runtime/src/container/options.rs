@@ -70,8 +70,8 @@ pub enum MountAccess {
 }
 
 /// Whether later mounts below a mount appear both on the machine and in the container. The variants
-/// have the same names as in mount(8). The variants with and without `R` have the same effect,
-/// because the mounts below a mount always have the same propagation.
+/// have the same names as in mount(8). The prefix `R` (recursive) makes no difference, because the
+/// propagation is always set recursively.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Propagation {

@@ -122,7 +122,7 @@ pub struct ContainerSpec {
     pub resources: Resources,
     /// Ports of this machine that lead to the container.
     pub ports: Vec<PublishedPort>,
-    /// Watchdog that stops the container when the daemon no longer refreshes the watchdog.
+    /// Watchdog that stops the container if the daemon stops refreshing it.
     #[serde(rename = "lifeline")]
     pub watchdog: Option<Watchdog>,
     /// Whether the program runs in a terminal. Its standard error is then part of its standard
@@ -142,11 +142,12 @@ pub struct ContainerSpec {
     /// Whether the container has all privileges: all capabilities and devices, no system call
     /// filter, and no hidden or read-only paths.
     pub privileged: bool,
-    /// Whether the kernel prevents that programs gain privileges, for example from setuid files.
+    /// Whether programs are prevented from gaining privileges, for example through setuid files.
     pub no_new_privileges: bool,
     /// The system call filter.
     pub seccomp: SeccompProfile,
-    /// Whether the paths of `/proc` and `/sys` that Docker hides or protects are accessible.
+    /// Whether the container can access the paths in `/proc` and `/sys` that Docker normally hides
+    /// or protects.
     pub show_system_paths: bool,
     /// Devices of the machine that the container can use.
     pub devices: Vec<Device>,
@@ -166,9 +167,9 @@ pub struct ContainerSpec {
     pub oom_score_adj: i32,
     /// Where the output of the program is stored.
     pub log: LogTarget,
-    /// Directory for the writable layer and the log files. It belongs to the caller, and it stays
-    /// when the container is removed, so that another container can continue with the same files.
-    /// `None` means a temporary directory, whose content is lost if the machine crashes.
+    /// Directory for the writable layer and the log files. It belongs to the caller and survives
+    /// the removal of the container, so that another container can reuse the files. `None` means a
+    /// temporary directory, whose content is lost if the machine crashes.
     pub home: Option<PathBuf>,
 }
 
@@ -188,8 +189,8 @@ pub struct Resources {
     pub cpu_quota_us: u64,
     /// Length of a period for `cpu_quota_us` in microseconds. 0 means 100,000.
     pub cpu_period_us: u64,
-    /// Weight of the container when containers share the CPU time, because all CPUs are busy. The
-    /// normal weight is 1024.
+    /// Relative share of CPU time that the container gets when all CPUs are busy. The default is
+    /// 1024.
     pub cpu_shares: u64,
     /// CPUs that the container can use, for example `0-2,5`.
     pub cpuset_cpus: String,
@@ -211,8 +212,7 @@ pub struct Resources {
     pub oom_kill_disable: bool,
     /// Maximum number of processes and threads.
     pub pids: u64,
-    /// Weight of the container, from 10 to 1000, when containers share the disk time, because the
-    /// disk is busy.
+    /// Relative share of disk time that the container gets when the disk is busy, from 10 to 1000.
     pub block_weight: u16,
     /// Limits for individual disks.
     pub block_limits: Vec<BlockLimit>,
@@ -323,8 +323,8 @@ pub struct ContainerInfo {
     /// Process id of the container's init process in the machine's pid namespace. `None` if the
     /// container has exited.
     pub pid: Option<u32>,
-    /// Address to which the published ports lead. `None` if no bridge network gives the container a
-    /// way out.
+    /// Address to which the published ports lead. `None` if no bridge network gives the container
+    /// external access.
     pub address: Option<Ipv4Addr>,
     /// The connections to networks, oldest first.
     #[serde(default)]

@@ -21,8 +21,8 @@ const IPC: [&str; 8] = [
 /// namespaces of the container.
 ///
 /// # Errors
-/// [`OptionError::Sysctl`] if a parameter does not belong to a namespace of the container, because
-/// it would then change the whole machine.
+/// [`OptionError::Sysctl`] if a parameter does not belong to one of the container's own namespaces.
+/// Setting such a parameter would affect the whole machine.
 pub fn parameters(
     wanted: &BTreeMap<String, String>,
     namespaces: &SharedNamespaces,
@@ -37,8 +37,8 @@ pub fn parameters(
     wanted.iter().map(parameter).collect()
 }
 
-/// Returns the path of a parameter. If the first separator is a dot, dots and slashes are
-/// exchanged, so that a name can contain an interface such as `eth0.5`. *Source:* sysctl(8).
+/// Returns the path of a parameter. If the first separator is a dot, dots and slashes are swapped.
+/// The interface `eth0.5` is then written as `eth0/5` in the name. *Source:* sysctl(8).
 fn path(name: &str) -> Option<String> {
     let exchanged = |c| match c {
         '.' => '/',

@@ -1,9 +1,9 @@
 //! Removes directory trees that containers have written.
 //!
-//! A container can nest directories without a limit. A recursive removal would then use up the
-//! stack of the thread or the descriptors of the daemon. So a removal opens at most [`DEPTH_MAX`]
-//! nested directories at the same time. It moves deeper directories to the top of the tree and
-//! removes them later.
+//! A container can nest directories without a limit. A recursive removal could then overflow the
+//! stack or exhaust the daemon's file descriptors. So a removal opens at most [`DEPTH_MAX`] nested
+//! directories at the same time. It moves deeper directories to the top of the tree and removes
+//! them later.
 //!
 //! A removal never enters another mount, and never removes a mount point. Otherwise it could delete
 //! the files of a disk or a server that somebody has mounted inside the tree. The kernel protects

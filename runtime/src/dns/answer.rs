@@ -54,8 +54,9 @@ pub(super) enum Resolution {
     Ignore,
 }
 
-/// Decides how the server handles a message of a container on `networks`. The list of addresses
-/// starts at position `rotation`, because most clients use only the first address.
+/// Decides how the server handles a message from a container that is connected to `networks`. The
+/// list of addresses in the answer is rotated by `rotation`. This spreads the load, because most
+/// clients use only the first address.
 pub(super) fn resolve(
     message: &[u8],
     transport: Transport,
@@ -107,8 +108,8 @@ pub(super) fn is_answer_to(query: &[u8], message: &[u8]) -> bool {
     message.len() >= HEADER_BYTES && message[2] & IS_ANSWER != 0 && query.starts_with(&message[..2])
 }
 
-/// Returns whether an answer says that its server has failed or refuses the query. Another server
-/// may then know more.
+/// Returns whether an answer reports a server failure or a refusal. Another server may still be
+/// able to answer the query.
 pub(super) fn is_server_failure(answer: &[u8]) -> bool {
     const REFUSED: u8 = 5;
     answer.get(3).is_some_and(|flags| [ErrorCode::ServerFailure as u8, REFUSED].contains(&(flags & 0x0f)))
@@ -159,7 +160,8 @@ fn encode(query: &Packet<'_>, data: Vec<RData<'static>>, transport: Transport) -
     answer.build_bytes_vec_compressed()
 }
 
-/// Returns the maximum size of a record whose name points to the question, in bytes.
+/// Returns the maximum size of a record in bytes. Assumes that its name is compressed to a pointer
+/// to the question.
 fn record_bytes(data: &RData<'_>) -> usize {
     const FIXED: usize = 12;
     match data {
@@ -259,7 +261,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn answers_and_fragments_are_ignored_and_damaged_queries_are_refused() {
+    fn invalid_messages_are_ignored_or_refused() {
         let query = query("my_web", TYPE::A);
         assert_eq!(ask(&answer(&query, Transport::Udp, 0), Transport::Udp, 0), Resolution::Ignore);
         assert_eq!(ask(&query[..11], Transport::Udp, 0), Resolution::Ignore);
@@ -269,7 +271,7 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn changed_query_never_gives_an_oversized_or_foreign_answer(
+        fn answer_to_a_mutated_query_has_its_id_and_a_limited_size(
             changes in prop::collection::vec((0..40_usize, any::<u8>()), 0..6),
             tail in prop::collection::vec(any::<u8>(), 0..60),
         ) {

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// A name with its addresses. If several owners have the same name, it has all their addresses.
+/// A name with its addresses. If several owners register the same name, it resolves to the
+/// addresses of all of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NameRecord {
     /// The name without a final dot. Case does not matter.
@@ -57,8 +58,8 @@ impl Records {
         self.zones.remove(network);
     }
 
-    /// Returns the addresses of a lowercase name on the first network where it has any. Returns
-    /// `None` if no network knows the name.
+    /// Returns the addresses of a lowercase name, from the first network that has addresses for it.
+    /// Returns `None` if no network knows the name.
     pub(super) fn addresses(&self, networks: &[DnsNetwork], name: &str) -> Option<Vec<IpAddr>> {
         let mut found = None;
         for (network, zone) in self.zones_of(networks) {

@@ -25,12 +25,12 @@ pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The port of name servers.
 const DNS_PORT: u16 = 53;
 
-/// The port to which the sockets are really bound. It is above the ports that the kernel chooses for
-/// connections.
+/// The port to which the sockets are actually bound. It is above the kernel's range of ephemeral
+/// ports.
 const SOCKET_PORT: u16 = 61_053;
 
-/// Maximum number of UDP queries of one container that wait for an upstream server. Further queries
-/// for unknown names fail at once.
+/// Maximum number of in-flight UDP queries to upstream servers for one container. Further queries
+/// for unknown names fail immediately.
 const FORWARDED_MAX: usize = 256;
 
 /// Maximum number of TCP connections of one container. Further connections are closed at once.
@@ -39,7 +39,7 @@ const CONNECTIONS_MAX: usize = 32;
 /// Time after which the server closes a TCP connection that sends or receives nothing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Delay after an error of a socket, so that a lasting error does not keep a processor busy.
+/// Delay after a socket error, so that a persistent error does not cause a busy loop.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
 
 /// The names that one container can resolve.
@@ -136,7 +136,7 @@ impl DnsListener {
 impl Resolver {
     fn resolve(&self, query: &[u8], transport: Transport) -> Resolution {
         // Clients often send a fixed number of queries for each name. A plain counter would then
-        // always select the same addresses, so the counter is mixed.
+        // always select the same addresses, so the counter is hashed.
         static QUERIES: AtomicUsize = AtomicUsize::new(0);
         let rotation = QUERIES.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9) >> 13;
         resolve(query, transport, &self.records.read(), &self.view.read().networks, rotation)
@@ -158,7 +158,7 @@ fn open_sockets() -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
     Ok((udp, tcp))
 }
 
-/// Answers UDP queries. Errors of sending are ignored, because the client repeats its query.
+/// Answers UDP queries. Send errors are ignored, because the client repeats its query.
 async fn serve_udp(resolver: Arc<Resolver>, socket: Arc<UdpSocket>) {
     let mut forwarded = JoinSet::new();
     loop {
@@ -183,7 +183,8 @@ async fn serve_udp(resolver: Arc<Resolver>, socket: Arc<UdpSocket>) {
     }
 }
 
-/// Waits for a datagram. The buffer is allocated only then, so an idle container needs none.
+/// Waits for a datagram. The buffer is allocated only when a datagram has arrived, so an idle
+/// container needs no buffer.
 async fn receive(socket: &UdpSocket) -> io::Result<(Vec<u8>, SocketAddr)> {
     socket.peek_sender().await?;
     let mut message = Vec::with_capacity(UDP_BYTES_MAX.into());

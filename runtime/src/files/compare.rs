@@ -35,8 +35,8 @@ impl Fingerprint {
     }
 }
 
-/// Returns whether two times are equal. Ignores the nanoseconds if one of the times has none,
-/// because the archives of images often contain only seconds.
+/// Returns whether two times are equal. Ignores the nanoseconds if they are 0 in one of the times,
+/// because image archives often store only whole seconds.
 fn is_same_time(one: (i64, u64), other: (i64, u64)) -> bool {
     one.0 == other.0 && (one.1 == other.1 || one.1 == 0 || other.1 == 0)
 }

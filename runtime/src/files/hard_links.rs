@@ -1,5 +1,5 @@
-//! Remembers the files of a directory tree that have several names. So a copy of the tree can have
-//! the same hard links.
+//! Tracks the files of a directory tree that have several hard links, so that a copy of the tree
+//! can have the same links.
 
 use std::collections::BTreeMap;
 
@@ -28,8 +28,8 @@ struct KnownFile {
 }
 
 impl HardLinks {
-    /// Returns the name with which this function was first called for a file. Returns `None` on the
-    /// first call for the file. `count` is the number of names that the file has.
+    /// Returns the first name under which this file was seen, or `None` if the file is seen for the
+    /// first time. `count` is the file's number of hard links.
     pub(super) fn first_name(&mut self, file: FileNumbers, count: u128, name: &[u8]) -> Option<Vec<u8>> {
         if count < 2 {
             return None;
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_names_of_a_file_return_its_first_name() {
+    fn first_name_is_returned_for_further_hard_links() {
         let mut links = HardLinks::default();
         assert_eq!(links.first_name((1, 1), 1, b"single"), None);
         assert_eq!(links.first_name((1, 2), 3, b"a"), None);

@@ -1,7 +1,7 @@
 //! Encodes the headers of a tar archive in the format POSIX ustar. Values that do not fit into a
 //! ustar header are stored in an extended header (pax). *Source:* POSIX, "pax Interchange Format".
 //!
-//! The same file always gives the same bytes, because the digest of a layer depends on them.
+//! The encoding is deterministic, because the digest of a layer depends on these bytes.
 
 use std::io::Write;
 

@@ -6,9 +6,9 @@
 //! temporary files on the machine.
 //!
 //! **Views.** A running container is read through the root of its first process, so callers see its
-//! volumes and its filesystems in memory. Otherwise, the layers and the volumes are mounted in a
-//! mount namespace that only this process has. `export`, `diff` and `commit` do not include
-//! volumes, as in Docker.
+//! volumes and its tmpfs mounts. For a stopped container, the layers and the volumes are mounted in
+//! a private mount namespace of this process. `export`, `diff` and `commit` do not include volumes,
+//! as in Docker.
 //!
 //! **Containers are hostile.** A program can replace any file by a link while this component works
 //! with it. Therefore:

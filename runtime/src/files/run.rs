@@ -181,8 +181,8 @@ impl ContainerFiles {
     }
 }
 
-/// Returns whether a layer has something at a path. Also returns true if the layer has a link or a
-/// file where the path has a directory, because this hides the path in the base layer.
+/// Returns whether a layer has something at a path. Also returns true if a parent directory of the
+/// path is a link or a file in this layer, because that hides the path in the base layer.
 fn has(layer: BorrowedFd<'_>, path: &[u8]) -> bool {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let found = openat2(layer, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH);

@@ -102,12 +102,12 @@ pub(crate) struct Limits {
 impl Limits {
     /// The default limits.
     ///
-    /// The largest public images, for machine learning, have layers of 5 to 15 GB and about 300,000
-    /// files. So the limits for bytes and members are higher than these numbers. Compression
-    /// reduces text to 1/20 of its size, and empty disk images even to 1/1,000. Therefore the ratio
-    /// is checked only for archives that unpack to more than 1 GiB, because every node can store 1
-    /// GiB. JSON documents usually have a few KiB, and registries accept at most 4 MiB. Docker's
-    /// builder accepts at most 127 layers, overlayfs 500.
+    /// The limits for bytes and members leave room for the largest public images (for machine
+    /// learning), which have layers of 5 to 15 GB and about 300,000 files. Harmless data can have a
+    /// high compression ratio: 20 for text, and 1,000 for empty disk images. So the ratio is
+    /// checked only above 1 GiB of unpacked data, which every node can store. JSON documents
+    /// usually have a few KiB, and registries accept at most 4 MiB. Docker's builder accepts at
+    /// most 127 layers, overlayfs 500.
     pub(crate) const DEFAULT: Self = Self {
         layer_bytes: 20 << 30,
         image_bytes: 40 << 30,
@@ -131,8 +131,8 @@ pub(crate) struct Spending {
 }
 
 impl Spending {
-    /// Adds the part that one layer has used. `before` is the value before the layer was unpacked,
-    /// and `after` the value afterwards.
+    /// Adds the amount that one layer has used, which is the difference between `after` and
+    /// `before`.
     pub(crate) fn add(&mut self, before: Self, after: Self) {
         self.image_bytes += after.image_bytes.saturating_sub(before.image_bytes);
         self.members += after.members.saturating_sub(before.members);
@@ -296,9 +296,9 @@ impl fmt::Debug for MemberPath {
     }
 }
 
-/// Checks that the target of a symbolic link is not empty or too long, and has no zero byte. The
-/// link may lead anywhere: in a container, the link cannot lead out of the container's root, and
-/// programs outside of containers do not follow links of an image.
+/// Checks that the target of a symbolic link is not empty or too long, and has no zero byte. Any
+/// other target is safe: inside a container, a link cannot lead out of the container's root, and
+/// programs outside of containers do not follow the links of an image.
 pub(crate) fn check_symlink(target: &[u8]) -> Result<(), ArchiveRefusal> {
     let is_target = !target.is_empty() && target.len() < PATH_BYTES_MAX && !target.contains(&0);
     if is_target { Ok(()) } else { Err(ArchiveRefusal::BadPath) }
@@ -329,9 +329,9 @@ pub(crate) fn name_kind(name: &[u8]) -> Result<NameKind<'_>, ArchiveRefusal> {
     }
 }
 
-/// Returns whether a file gets this extended attribute from the archive. Other attributes are
-/// ignored: `trusted.*` would control overlayfs, and `security.selinux` and `security.ima` belong
-/// to the host.
+/// Returns whether this extended attribute is copied from the archive to the unpacked file. For
+/// example, `trusted.*` is not copied because it would control overlayfs, and `security.selinux`
+/// and `security.ima` belong to the host.
 pub(crate) fn keeps_xattr(name: &[u8]) -> bool {
     let user = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
     user || matches!(name, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default")

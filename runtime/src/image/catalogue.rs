@@ -31,9 +31,8 @@ pub(crate) struct Index {
     pub(crate) builtin: Option<Builtin>,
 }
 
-/// Digests of the manifests, indexes and compressed layers that registries sent. The value of a
-/// compressed layer is the digest of the unpacked layer. Manifests and indexes have the value
-/// `None`.
+/// The manifests, indexes and compressed layers that registries sent, by digest. A compressed layer
+/// maps to the digest of the unpacked layer. Manifests and indexes map to `None`.
 pub(crate) type BlobTable = BTreeMap<Digest, Option<Digest>>;
 
 /// Size of a layer.
@@ -82,7 +81,7 @@ pub(crate) struct ImageRecord {
     /// The manifests and compressed layers from a registry that belong to the image.
     #[serde(default)]
     pub(crate) blobs: BTreeSet<Digest>,
-    /// The image from which this one was made on this machine.
+    /// The parent image, if this image was created on this machine.
     #[serde(default)]
     pub(crate) parent: Option<Digest>,
     /// Time at which a user last named the image, in Unix seconds, or 0. Names from pulls and loads
@@ -98,10 +97,10 @@ pub(crate) struct Builtin {
     pub(crate) stamp: ExecutableStamp,
 }
 
-/// Identifies the executable from which the built-in image was made. The attributes of the file are
-/// enough for this, so its content need not be read. `boot` is the boot id of the machine at that
-/// time. The image must be made again after each boot: its copy of the executable is never synced
-/// to disk, so a power loss can damage it.
+/// Identifies the executable from which the built-in image was made. The file attributes are enough
+/// for this, so the content is not read. The stamp includes the boot id (`boot`), so that the image
+/// is rebuilt after each boot. This is necessary because the image's copy of the executable is
+/// never synced to disk, and a power loss can damage it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ExecutableStamp {
     pub(crate) size_bytes: u64,
@@ -116,7 +115,7 @@ pub(crate) struct ExecutableStamp {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Catalogue {
     pub(super) images: BTreeMap<Digest, CatalogueEntry>,
-    /// Images that users have removed and can no longer find, while containers still need them.
+    /// Images that users have removed but containers still need. Users can no longer find them.
     pub(super) removed: BTreeMap<Digest, CatalogueEntry>,
     names: BTreeMap<String, Digest>,
     manifests: BTreeMap<Digest, Digest>,
@@ -207,9 +206,8 @@ impl Catalogue {
                 self.removed.insert(id.clone(), entry);
             }
             self.names.retain(|_, owner| owner != id);
-            // An index of a registry can have several images, one for each platform. If another
-            // image belongs to the same index as the removed image, the digest of the index now
-            // refers to this other image.
+            // A registry index can list several images, one for each platform. If the store has
+            // another image from the same index, the digest of the index now refers to that image.
             self.manifests.retain(|_, owner| owner != id);
             for (id, entry) in &self.images {
                 for manifest in &entry.record.manifests {
@@ -273,7 +271,7 @@ impl Catalogue {
     }
 
     /// Finds an image by name. If the text contains both a tag and a digest, only the digest is
-    /// used, because the tag may now belong to another image.
+    /// used, because the tag may have moved to another image.
     fn by_name(&self, text: &str) -> Option<Digest> {
         let reference = ImageReference::parse(text).ok()?;
         match Digest::of_reference(&reference) {

@@ -39,11 +39,11 @@ pub struct ImageConfig {
     /// The health check.
     #[serde(default)]
     pub health: Option<ImageHealthCheck>,
-    /// The shell that runs commands that are given as one text, and the arguments of the shell. An
-    /// empty list means `/bin/sh -c`.
+    /// The shell and its arguments, for commands in shell form (a single string). An empty list
+    /// means `/bin/sh -c`.
     #[serde(default)]
     pub shell: Vec<String>,
-    /// Dockerfile instructions that a build runs if it begins with this image.
+    /// The `ONBUILD` instructions. A build runs them if it uses this image as its base.
     #[serde(default)]
     pub on_build: Vec<String>,
     /// Whether the command is already escaped for Windows.
@@ -120,7 +120,7 @@ pub struct Image {
     /// Names that contain a digest from a registry, for example `web@sha256:…`.
     #[serde(default)]
     pub repo_digests: Vec<String>,
-    /// Id of the image from which this one was made on this machine, or empty.
+    /// Id of the parent image if this image was created on this machine, otherwise empty.
     #[serde(default)]
     pub parent: String,
 }
@@ -255,9 +255,9 @@ impl OciConfig {
         }
     }
 
-    /// Returns the platform of the image if the image does not run on `wanted`, and otherwise
-    /// `None`. An image without a platform runs everywhere. The variant of the processor is
-    /// ignored, because an image's own configuration does not contain it reliably.
+    /// Returns the platform of the image if it does not match `wanted`, otherwise `None`. An image
+    /// without a platform matches every platform. The variant of the processor is ignored, because
+    /// image configurations do not state it reliably.
     pub(crate) fn other_platform(&self, wanted: &Platform) -> Option<Platform> {
         let or_wanted = |said: &String, wanted: &String| if said.is_empty() { wanted.clone() } else { said.clone() };
         let platform = Platform {

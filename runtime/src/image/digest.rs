@@ -63,8 +63,8 @@ impl Digest {
         hasher.finish()
     }
 
-    /// Returns the digest of `bytes`, computed with the algorithm of this digest. So the caller can
-    /// compare the two digests.
+    /// Returns the digest of `bytes`, computed with the same algorithm as `self`, so that the two
+    /// digests can be compared.
     pub(crate) fn same_kind_of(&self, bytes: &[u8]) -> Self {
         let mut hasher = Hasher::like(self);
         hasher.update(bytes);

@@ -1,6 +1,6 @@
 //! The complete configuration of an image, including the author, the comment and the history.
-//! Containers do not need these three parts. So the catalogue keeps the [`OciConfig`] in memory,
-//! but not these parts.
+//! Containers do not need these three parts, so the catalogue keeps only the smaller [`OciConfig`]
+//! in memory.
 
 use std::collections::BTreeMap;
 

@@ -47,7 +47,7 @@ pub enum ImageError {
         /// Whether the container runs.
         is_running: bool,
     },
-    /// Other images were made from this image on this machine.
+    /// The image is the parent of other images on this machine.
     #[error("remove image {image}: conflict: other images were made from it; remove them first")]
     HasChildren {
         /// Short id of the image.
@@ -75,7 +75,7 @@ pub enum ImageError {
         /// Digest of the unpacked layer.
         layer: String,
     },
-    /// An archive could not be written, because its receiver has failed.
+    /// An archive could not be written, because its receiver has failed or disconnected.
     #[error("write the archive")]
     Output {
         /// The cause.
@@ -199,8 +199,8 @@ pub enum ImageError {
     },
 }
 
-/// Returns the end of the error message for an image that a container uses. It says how `--force`
-/// helps, and is empty if `--force` does not help.
+/// Returns a hint about `--force` for the error "image is in use". The hint is empty if `--force`
+/// does not help.
 fn hint(image: &str, id: &str, is_running: bool) -> &'static str {
     match (image == id, is_running) {
         (false, _) => ", or use --force to remove only the name",

@@ -239,8 +239,8 @@ fn symlink(target: Vec<u8>) -> Result<MemberKind, ArchiveRefusal> {
     Ok(MemberKind::Symlink(target))
 }
 
-/// Converts an error about the target of a hard link. The text of `AboveRoot` is about the path of
-/// the member, so this function returns `LinkOutOfRoot` instead.
+/// Adapts a path error to the target of a hard link: `AboveRoot` becomes `LinkOutOfRoot`, because
+/// the text of `AboveRoot` describes the member's own path.
 fn link_refusal(refusal: ArchiveRefusal) -> ArchiveRefusal {
     match refusal {
         ArchiveRefusal::AboveRoot => ArchiveRefusal::LinkOutOfRoot,
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn time_before_1970_is_converted_to_negative_seconds_and_positive_nanoseconds() {
+    fn time_before_1970_has_positive_nanoseconds() {
         assert_eq!(parse_time(b"-1.25"), Ok((-2, 750_000_000)));
         assert_eq!(parse_time(b"1600000000.123456789123"), Ok((1_600_000_000, 123_456_789)));
         assert_eq!(parse_time(b"x"), Err(ArchiveRefusal::OutOfRange));

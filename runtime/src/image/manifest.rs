@@ -70,9 +70,9 @@ pub(crate) fn is_blob(path: &MemberPath) -> bool {
 }
 
 impl Descriptor {
-    /// Returns the name that the descriptor gives to the image, in short form. If the annotation is
-    /// a single word, such as `web`, it is read as a name and not as a tag, because most tools
-    /// write names like this.
+    /// Returns the image name in the descriptor's annotations, in short form. A single word, such
+    /// as `web`, could be a name or a tag. It is read as a name, because most tools use it that
+    /// way.
     ///
     /// # Errors
     /// If the name is invalid.

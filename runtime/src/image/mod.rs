@@ -16,9 +16,9 @@
 //! Invariants:
 //! - Content that is stored under a digest was checked against this digest.
 //! - Images share their layers. A layer is removed with the last image that uses it.
-//! - All content to which the index refers is complete and synced to the disk. The image
-//!   `skep/hello` is not synced, but made again after each boot. The store does not need the other
-//!   files in its directory and can remove them.
+//! - All content to which the index refers is complete and synced to the disk. The exception is the
+//!   image `skep/hello`, which is made again after each boot. Files to which the index does not
+//!   refer can be removed.
 //! - The exact tar archive of each layer can be read again: from the compressed layer, or from the
 //!   unpacked files and a skeleton (`disk/skeleton.rs`).
 //! - The layers of an image are not removed while a container needs them, even if this container is
@@ -27,9 +27,9 @@
 //!
 //! A crash cannot damage the store. The store writes new content to a temporary directory, syncs
 //! it, and moves it to its final path. Then it replaces the index with one rename. The next start
-//! removes all content to which the index does not refer. The store does not write to the disk
-//! which containers use an image. So after a restart, the caller must register the containers again
-//! before it removes images ([`ImageStore::pin`], [`ImageStore::keep_for_container`]).
+//! removes all content to which the index does not refer. The list of containers that use an image
+//! is kept only in memory. So after a restart, the caller must register the containers again before
+//! it removes images ([`ImageStore::pin`], [`ImageStore::keep_for_container`]).
 //!
 //! Archives are untrusted. `archive.rs` has the rules and limits for archives, and
 //! `disk/layer_writer.rs` cannot write outside its directory. The manifest is usually at the end of

@@ -28,7 +28,7 @@ impl std::fmt::Display for RemovedImage {
     }
 }
 
-/// The containers that use each image. The value of a container id is true if this container runs.
+/// The containers that use each image. Each container id maps to true if the container runs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ImageUsers {
     pub(crate) by_image: BTreeMap<Digest, BTreeMap<String, bool>>,
@@ -76,7 +76,7 @@ impl Catalogue {
             return Err(in_use(text.to_owned(), &id, user));
         }
         self.remove_reference(&id, &name, &mut removed);
-        // If the image must stay, this is not an error, because the name was removed.
+        // It is no error if the image itself must stay, because the requested name was removed.
         if self.references(&id).is_empty() && self.check_removal(&id, users, force).is_ok() {
             self.delete(&id, users, &mut removed);
         }
@@ -97,16 +97,18 @@ impl Catalogue {
     }
 
     /// Returns the images without a tag. If `all` is true, also returns the images with a tag. An
-    /// image without a tag is not included if other images were made from it. It is removed
-    /// together with the last of those images.
+    /// untagged image with child images is left out, because it is removed together with its last
+    /// child.
     pub(crate) fn prunable(&self, all: bool) -> Vec<Digest> {
         let is_prunable = |id: &&Digest| (all && !self.names_of(id).is_empty()) || self.is_dangling(id);
         self.images.keys().filter(is_prunable).cloned().collect()
     }
 
-    /// Returns the images that may be removed automatically. Such an image is not used by a
-    /// container, and no other image was made from it. In addition, it has no name, or it can be
-    /// pulled again by each of its names, or it is the built-in image.
+    /// Returns the images that may be removed automatically. Such an image has no containers and no
+    /// child images. It must also meet one of these conditions:
+    /// - It has no name.
+    /// - All its names can be pulled again.
+    /// - It is the built-in image.
     pub(crate) fn replaceable(&self, users: &ImageUsers) -> Vec<Digest> {
         let can_return = |(id, entry): &(&Digest, &CatalogueEntry)| {
             let pulled: BTreeSet<&str> = entry.record.repo_digests.iter().map(|name| repository(name)).collect();
@@ -165,7 +167,7 @@ impl Catalogue {
     }
 
     /// Removes one name of an image. If this was the last tag of the image in a repository, also
-    /// removes the names that consist of this repository and a digest.
+    /// removes its digest names (`repository@sha256:…`) in this repository.
     fn remove_reference(&mut self, id: &Digest, name: &str, removed: &mut Vec<RemovedImage>) {
         removed.push(RemovedImage::Untagged(name.to_owned()));
         let is_tag = !name.contains('@');
@@ -207,9 +209,9 @@ impl Catalogue {
         }
     }
 
-    /// Adds the removed layers to the result of a removal. Each layer follows an image to which it
-    /// belonged. `self` is the catalogue before the removal, and `layers` contains the removed
-    /// layers.
+    /// Adds the removed layers to the result of a removal. Each layer is listed after an image to
+    /// which it belonged. `self` is the catalogue before the removal, and `layers` contains the
+    /// removed layers.
     pub(crate) fn with_layers(&self, removed: Vec<RemovedImage>, layers: &[Digest]) -> Vec<RemovedImage> {
         let mut left: BTreeSet<&Digest> = layers.iter().collect();
         let mut result = Vec::new();
@@ -262,8 +264,8 @@ mod tests {
         Digest::of(name.as_bytes())
     }
 
-    /// Returns a catalogue with images. Each image is given as a text from which its id is
-    /// computed, its parent, and its names.
+    /// Returns a catalogue with images. Each tuple contains a text from which the image id is
+    /// computed, the parent of the image, and its names.
     fn catalogue(images: &[(&str, Option<&str>, &[&str])]) -> Catalogue {
         let mut catalogue = Catalogue::default();
         for (id, parent, references) in images {
@@ -322,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn image_in_use_can_be_removed_with_force_if_its_containers_are_stopped() {
+    fn image_of_stopped_containers_can_be_removed_with_force() {
         let images = catalogue(&[("a", None, &["web:1"])]);
         let id = digest("a").hex().to_owned();
         let (running, stopped) = (users(&[("a", "c0", false), ("a", "c1", true)]), users(&[("a", "c0", false)]));

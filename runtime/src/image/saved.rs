@@ -29,7 +29,7 @@ pub(crate) struct SavedLayout {
     pub(crate) files: Vec<(&'static str, Vec<u8>)>,
 }
 
-// The order of the fields in these types is the order in the documents of dockerd.
+// The fields of these types have the same order as in the documents of dockerd.
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -162,9 +162,8 @@ fn to_line(value: &impl Serialize) -> Vec<u8> {
 }
 
 impl Catalogue {
-    /// Finds the images to save. A name with a tag selects one image with this name. A name without
-    /// a tag selects all images of the repository, and an id selects an image, which is then saved
-    /// without a name.
+    /// Finds the images to save. A name with a tag selects one image. A name without a tag selects
+    /// all images of the repository. An id selects one image, which is saved without a name.
     ///
     /// # Errors
     /// If an image does not exist.

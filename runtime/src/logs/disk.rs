@@ -20,9 +20,9 @@ pub struct LogWriter {
 }
 
 impl LogWriter {
-    /// Opens the log in `dir`, which must exist. Writing continues in the newest file. If this file
-    /// ends with an incomplete record, for example after a power failure, writing continues in a
-    /// new file, because readers cannot find the records after an incomplete record.
+    /// Opens the log in `dir`, which must exist. Writing continues in the newest file, unless that
+    /// file ends with an incomplete record, for example after a power failure. In that case the
+    /// writer begins a new file, because readers cannot read past an incomplete record.
     #[must_use]
     pub fn open(dir: &Path, limits: FileLimits) -> Self {
         let number = file_numbers(dir).last().copied().unwrap_or(1);
@@ -129,8 +129,8 @@ impl LogReader {
     /// empty list if there are no more lines at this time.
     pub fn next_lines(&mut self) -> Vec<LogLine> {
         while self.until.is_none_or(|until| (self.number, self.at) < until) {
-            // Look for the next file before the read. If the next file already exists, the writer
-            // adds no more lines to the current file.
+            // Look for the next file before the read, to avoid a race with the writer: if the next
+            // file already exists, the current file is complete.
             let successor = file_numbers(&self.dir).into_iter().find(|n| *n > self.number);
             let (lines, used) = self.read_chunk();
             self.at += used as u64;
@@ -181,9 +181,9 @@ fn log_end(dir: &Path, numbers: &[u64]) -> (u64, u64) {
 /// long line count as one line.
 fn tail_start(dir: &Path, numbers: &[u64], query: &LogQuery, newest: (u64, u64)) -> Option<(u64, u64)> {
     let (mut start, mut missing) = (None, query.tail?);
-    // Whether this function has already read a record of standard output (first value) and of
-    // standard error (second value). If so, an earlier partial record of the same stream belongs to
-    // the same line as that record.
+    // For standard output and standard error: whether a record of this stream was already read. The
+    // files are read backwards, so a partial record that is found after that belongs to a line that
+    // was already counted.
     let mut is_continued = [false; 2];
     for number in numbers.iter().rev() {
         let mut bytes = fs::read(dir.join(codec::file_name(*number))).unwrap_or_default();
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn log_reader_without_follow_ignores_lines_that_are_written_after_its_start() {
+    fn log_reader_without_follow_ignores_new_lines() {
         let (dir, mut writer) = written(2);
         let mut reader = LogReader::open(dir.path(), LogQuery::default());
         writer.append(&record("later", 9, Stream::Stdout)).unwrap();

@@ -20,8 +20,8 @@ pub struct LogLine {
     pub stream: Stream,
     /// The text without the newline.
     pub bytes: Vec<u8>,
-    /// Whether the line does not end with this record. It continues in the next record of the same
-    /// stream, or the stream ended without a newline.
+    /// Whether this record does not end with a newline. Either the line continues in the next
+    /// record of the same stream, or the stream has ended.
     pub partial: bool,
 }
 

@@ -19,8 +19,8 @@
 //!
 //! **Receivers.** The shim can also send the lines to a syslog server or to the journal of systemd
 //! ([`net`]). The shim still writes the log files, so that users can read the log in the usual way.
-//! If a receiver is slow, the program waits for it, but only for one second. If a receiver is
-//! absent, the shim drops the lines for it.
+//! A slow receiver blocks the program for at most one second. If a receiver is absent, the shim
+//! does not send it the lines.
 //!
 //! To learn more, read [`codec`] first, then [`disk`].
 

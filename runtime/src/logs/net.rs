@@ -17,8 +17,8 @@ use rustix::net::{AddressFamily, SendFlags, SocketAddrUnix, SocketFlags, SocketT
 use super::codec::{self, Decoded};
 use super::{LogLine, ReceiverConfig, SyslogServer, journal, syslog};
 
-/// Maximum time that a program waits for a receiver that accepts no lines. After this time, the
-/// receiver counts as absent.
+/// Maximum time for which a stalled receiver can block the program. After this time, the receiver
+/// counts as absent.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Time for which all lines are dropped if the receiver is absent. After this time, the next line
@@ -39,14 +39,14 @@ pub struct LogReceiver {
     socket: Option<OwnedFd>,
     /// Whether the receiver has accepted data on this socket.
     is_proven: bool,
-    /// Number of failures, which selects the address for the next connection.
+    /// Number of failures so far. It selects the address for the next connection.
     failures: usize,
     /// Messages that the receiver has not accepted, oldest first.
     queue: VecDeque<Vec<u8>>,
     /// Number of bytes of the oldest message that were sent already.
     sent: usize,
-    /// Time at which the receiver counts as absent, unless it accepts data earlier. `None` if the
-    /// receiver is not blocked.
+    /// The receiver counts as absent if it accepts no data until this time. `None` if the receiver
+    /// is not blocked.
     deadline: Option<Instant>,
     absent_until: Option<Instant>,
 }
@@ -70,8 +70,8 @@ impl LogReceiver {
         }
     }
 
-    /// Returns whether the queue contains lines. In this case, the shim must not read more output,
-    /// so that the program waits.
+    /// Returns whether the queue contains lines. The shim must then stop reading output, which
+    /// applies backpressure to the program.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         !self.queue.is_empty()
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn log_lines_are_dropped_if_the_receiver_accepts_nothing_for_too_long() {
+    fn log_lines_for_a_stalled_receiver_are_dropped_after_a_timeout() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let _stuck = UnixDatagram::bind(&path).unwrap();

@@ -30,7 +30,8 @@ const VXLAN_BYTES: u32 = 50;
 /// The address family of IPv6, as the first byte of a message.
 pub(crate) const FAMILY_IPV6: u8 = 10;
 
-/// The end of the alias of a bridge for which Skep has switched IPv6 forwarding on.
+/// Suffix in the alias of a bridge. It records that Skep has switched IPv6 forwarding on for this
+/// bridge.
 const IPV6_MARK: &str = "; IPv6 forwarding was off";
 
 /// The desired state of a bridge.
@@ -41,7 +42,8 @@ pub(crate) struct Bridge {
     /// The subnets, IPv4 first. Unless `is_overlay` is set, each contains the address of the bridge,
     /// which is the containers' gateway.
     pub(crate) subnets: Vec<IpNet>,
-    /// Whether the machine has no address on the bridge, and takes no part in its traffic.
+    /// Whether the bridge belongs to an overlay. The machine then has no address on the bridge, and
+    /// takes no part in its traffic.
     pub(crate) is_overlay: bool,
     /// Whether the machine forwards no packets between the bridge and other interfaces.
     pub(crate) is_closed: bool,
@@ -106,13 +108,13 @@ impl Bridge {
     }
 }
 
-/// Returns the alias of a bridge. With this text, a restarted daemon finds the bridges that belong
-/// together with the default network's bridge `main`.
+/// Returns the alias of a bridge. It contains `main`, the name of the default network's bridge. A
+/// restarted daemon uses this text to find its own bridges.
 pub(crate) fn alias(main: &str, has_ipv6_mark: bool) -> String {
     format!("skep: a network beside {main}{}", if has_ipv6_mark { IPV6_MARK } else { "" })
 }
 
-/// Returns whether an interface is a bridge that was created beside the bridge `main`.
+/// Returns whether an interface is a bridge of the daemon whose default bridge is `main`.
 pub(crate) fn belongs_to(link: &Link, main: &str) -> bool {
     link.kind == "bridge" && link.alias == alias(main, has_ipv6_mark(link))
 }
@@ -150,7 +152,7 @@ pub(crate) fn next_change(
     if let Some(alias) = alias.filter(|alias| *alias != have.alias) {
         return Some(BridgeChange { action: "set the alias of", message: link::set_alias(have.index, alias) });
     }
-    // Add the addresses before switching the bridge on. So every bridge that is switched on is
+    // Add the addresses before switching the bridge on, so that a bridge that is on is always
     // complete.
     if let Some(missing) = want.addresses().find(|address| !addresses.contains(&(have.index, address.addr()))) {
         return Some(BridgeChange { action: "add the address of", message: add_any_address(have.index, missing) });
@@ -184,8 +186,9 @@ pub(crate) fn add_address(index: u32, address: Ipv4Net) -> Message {
     Message::new(RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, &header, &attributes)
 }
 
-/// Returns the request that adds an address of either family. An IPv6 address is usable at once,
-/// without the search for duplicates, because the address pool has none.
+/// Returns the request that adds an IPv4 or IPv6 address. For IPv6, duplicate address detection is
+/// off, so the address is usable at once. This is safe, because the address pool never gives out an
+/// address twice.
 pub(crate) fn add_any_address(index: u32, address: IpNet) -> Message {
     const NO_DUPLICATE_SEARCH: u8 = 2;
     let [a, b, c, d] = index.to_ne_bytes();
@@ -211,8 +214,8 @@ pub(crate) fn parse_any_address(body: &[u8]) -> Option<(u32, IpAddr)> {
     Some((number(&head[4..])?, from_octets(bytes)?))
 }
 
-/// Returns the request that adds the route to the IPv4 subnet of a bridge, in the form in which the
-/// kernel adds it together with the address.
+/// Returns the request that adds the route to the IPv4 subnet of a bridge. The route is identical
+/// to the one that the kernel adds automatically with the address.
 pub(crate) fn subnet_route(bridge: &Bridge, index: u32) -> Option<Message> {
     const BY_KERNEL: u8 = 2;
     const ON_LINK: u8 = 253;
@@ -299,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn bridge_gets_its_address_even_if_another_interface_has_the_same_address() {
+    fn bridge_gets_its_address_even_if_another_interface_has_it() {
         let up = Link { index: 4, group: GROUP, up: true, ..Link::default() };
         assert_eq!(action(Some(&up), &[(5, want().subnets[0].addr())]), Some("add the address of"));
     }

@@ -1,10 +1,10 @@
 //! Deletes stale UDP connections from the kernel's connection tracking.
 //!
 //! NAT rules apply only to the first packet of a connection. If a UDP client always uses the same
-//! source port, the kernel treats all its packets as one connection. So the client would still
-//! reach a container that no longer publishes the port. If the client sent its first packet before
-//! the port was published, it would never reach a container. So such connections are deleted. TCP
-//! connections are not deleted, because they have an end and should continue until then.
+//! source port, the kernel treats all its packets as one connection. This causes two problems. The
+//! client would still reach a container that no longer publishes the port. And a client that began
+//! before the port was published would never reach a container. So such connections are deleted.
+//! TCP connections are kept, because they end by themselves.
 
 use std::net::Ipv4Addr;
 
@@ -33,8 +33,8 @@ pub(crate) struct StaleConnections {
     /// Pairs of a published port and a backend that no longer serves this port. UDP connections
     /// through the port to this backend are stale.
     pub(crate) removed_backends: Vec<(PortKey, Backend)>,
-    /// Ports that were just published. UDP connections to such a port are stale if no container
-    /// answers them, because they began before the port was published.
+    /// Ports that were just published. A UDP connection to such a port is stale if it does not lead
+    /// to a container, which means that it began before the port was published.
     pub(crate) new_ports: Vec<PortKey>,
 }
 
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn udp_connections_to_a_container_that_no_longer_publishes_the_port_are_deleted() {
+    fn udp_connections_to_a_removed_backend_are_deleted() {
         let removed_backends = Backend { address: CONTAINER, port: 5353 };
         let stale = StaleConnections { removed_backends: vec![(DNS, removed_backends)], new_ports: vec![] };
         let is_deleted = |by, protocol| delete_if_stale(&connection(by, protocol), &stale).is_some();

@@ -21,10 +21,9 @@ fn setting_path(family: &str, interface: &str, name: &str) -> PathBuf {
     Path::new("/proc/sys/net").join(family).join("conf").join(interface).join(name)
 }
 
-/// Settings of a new network namespace of a container. They are written before the namespace has
-/// interfaces, because new interfaces inherit them. Later, each change of an interface would need a
-/// global lock of the kernel. IPv4 redirects are ignored only if both `default` and `all` forbid
-/// them.
+/// Settings for the new network namespace of a container. They are written before the namespace has
+/// interfaces, so that the interfaces inherit them. Changing each interface later would take a
+/// global kernel lock. IPv4 redirects are ignored only if both `default` and `all` forbid them.
 const NAMESPACE_SETTINGS: [(&str, &str, &str, &str); 3] = [
     ("ipv6", "default", "disable_ipv6", "1"),
     ("ipv4", "default", "accept_redirects", "0"),
@@ -51,7 +50,8 @@ pub(super) fn configure_bridge(bridge: &Bridge) -> Result<(), NetworkError> {
         set("ipv6", "disable_ipv6", "1")?;
     }
     if bridge.is_overlay {
-        // The machine answers no ARP request, even if a container has one of its addresses.
+        // The machine must answer no ARP requests here, because a container may have the same
+        // address as the machine.
         set("ipv4", "arp_ignore", "8")
     } else {
         // Programs on this machine can then reach published ports at 127.0.0.1.
@@ -74,9 +74,9 @@ pub(super) fn is_forwarding_ipv6() -> bool {
     fs::read(setting_path("ipv6", "all", "forwarding")).is_ok_and(|value| value.trim_ascii() == b"1")
 }
 
-/// Switches IPv6 forwarding on. The kernel has this setting only for the whole machine, and a
-/// forwarding machine ignores router advertisements unless `accept_ra` is 2. So the interfaces that
-/// accept them get this value first. Otherwise, the machine would lose its default route.
+/// Switches IPv6 forwarding on. The kernel has this setting only for the whole machine. A
+/// forwarding machine ignores router advertisements unless `accept_ra` is 2, and would lose its
+/// default route. So `accept_ra` is first set to 2 on all interfaces that accept advertisements.
 pub(super) fn start_forwarding_ipv6<'a>(interfaces: impl Iterator<Item = &'a str>) -> Result<(), NetworkError> {
     if is_forwarding_ipv6() {
         return Ok(());
@@ -89,7 +89,8 @@ pub(super) fn start_forwarding_ipv6<'a>(interfaces: impl Iterator<Item = &'a str
     ignore_missing(write_setting(setting_path("ipv6", "all", "forwarding"), "1"))
 }
 
-/// Switches IPv6 forwarding off. The values 1 and 2 of `accept_ra` then mean the same.
+/// Switches IPv6 forwarding off. `accept_ra` need not be restored, because without forwarding the
+/// values 1 and 2 mean the same.
 pub(super) fn stop_forwarding_ipv6() -> Result<(), NetworkError> {
     ignore_missing(write_setting(setting_path("ipv6", "all", "forwarding"), "0"))
 }

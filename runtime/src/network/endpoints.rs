@@ -78,9 +78,9 @@ impl EndpointTable {
         self.containers.iter().flat_map(|(id, endpoints)| endpoints.iter().map(move |endpoint| (id, endpoint)))
     }
 
-    /// Adds an endpoint to a container, and chooses its addresses and its interface name. The
-    /// endpoints in `later` will follow, so their interface names are not chosen. After an error,
-    /// nothing is leased.
+    /// Adds an endpoint to a container, and chooses its addresses and its interface name. `later`
+    /// contains the endpoints that will be added next. The interface names that they request are
+    /// left free. After an error, nothing is leased.
     pub(crate) fn lease(
         &mut self,
         id: &ContainerId,
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_thousand_containers_pass_through_one_small_subnet() {
+    fn small_subnet_is_reused_by_ten_thousand_containers() {
         let (mut table, spec) = (EndpointTable::default(), on("a", "10.9.0.1/24"));
         for n in 0..10_000 {
             assert!(n < 253 || table.free(&id(n - 253), "a").is_some());
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn chosen_interface_name_leaves_room_for_the_wanted_names() {
+    fn automatic_interface_names_skip_the_requested_names() {
         let mut table = EndpointTable::default();
         let named = EndpointSpec { interface: Some("eth0".into()), ..on("b", "10.2.0.1/24") };
         let specs = [on("a", "10.1.0.1/24"), named, on("c", "10.3.0.1/24")];

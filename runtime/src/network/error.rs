@@ -19,7 +19,7 @@ pub enum NetworkError {
         /// Name of the network.
         network: String,
     },
-    /// A network or an endpoint cannot work as it is described.
+    /// The spec of a network or an endpoint is invalid.
     #[error("use network {network}: {reason}")]
     Invalid {
         /// Name of the network.
@@ -27,7 +27,7 @@ pub enum NetworkError {
         /// What is wrong, and what the user can do.
         reason: String,
     },
-    /// An endpoint needs something that another endpoint has.
+    /// An endpoint conflicts with another endpoint, for example because both have the same address.
     #[error("connect to network {network}: {reason}")]
     Conflict {
         /// Name of the network.

@@ -65,9 +65,9 @@ pub(crate) fn remove(rules: &[ListedRule], bridge: &str) -> Vec<Message> {
         .collect()
 }
 
-/// Returns the request that inserts `rule` after the rule with the handle `after`, or at the
-/// beginning of the chain. The append flag is needed because the kernel would otherwise insert
-/// `rule` before the rule `after`.
+/// Returns the request that inserts `rule` after the rule with the handle `after`. If `after` is
+/// `None`, the rule becomes the first in the chain. Without the append flag, the kernel would
+/// insert `rule` before the given handle.
 fn insert(rule: &Rule, tag: &str, after: Option<u64>) -> Message {
     let attributes = Attributes::new()
         .text(NFTA_RULE_TABLE, TABLE)

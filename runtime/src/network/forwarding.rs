@@ -2,15 +2,17 @@
 //!
 //! Containers need forwarding on every interface, because answers to them can arrive at any
 //! interface. But a machine that did not forward packets before must not become a router for other
-//! machines. So `ip_forward`, the setting of the whole machine, stays off. Forwarding is switched
-//! on for each interface, and Skep's nftables table drops packets between interfaces that do not
-//! belong to Skep. Frames between two ports of another bridge are not dropped, because the machine
-//! does not route them. If `ip_forward` is already on, the operator or another program uses this
-//! machine as a router. In this case, Skep drops no packets between other interfaces.
+//! machines. So the global setting `ip_forward` stays off. Instead, Skep switches forwarding on for
+//! each interface, and its nftables table drops packets between interfaces that do not belong to
+//! Skep. Frames between two ports of another bridge are not dropped, because the machine does not
+//! route them.
 //!
-//! The names of the interfaces that forwarded packets before are stored in the alias text of the
-//! bridge. The kernel removes this text together with the bridge. So both a new daemon and the
-//! command that removes the network can restore the old settings.
+//! If `ip_forward` is already on, the operator or another program uses this machine as a router. In
+//! this case, Skep drops no packets between other interfaces.
+//!
+//! The alias text of the bridge stores which interfaces forwarded packets before. With this list, a
+//! restarted daemon or the command that removes the network can restore the old settings. The
+//! kernel removes the text together with the bridge.
 
 use std::collections::BTreeSet;
 

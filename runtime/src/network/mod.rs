@@ -10,7 +10,8 @@
 //! **Kernel objects.** This component creates and removes these objects in the network namespace of
 //! the daemon:
 //! - one bridge for each network, except for macvlan and ipvlan, and the interface pairs on it,
-//! - one nftables table each for IPv4 and for frames on bridges, and one for IPv6 if a network has it,
+//! - up to three nftables tables: for IPv4, for frames on bridges, and for IPv6 if a network uses
+//!   it,
 //! - two rules for each bridge in the FORWARD chain of the machine's own firewall,
 //! - one or two bound sockets for each published port, for IPv4 and IPv6,
 //! - the `forwarding` setting of each interface, if the machine is not already a router (see
@@ -41,8 +42,9 @@
 //!   container cannot reach 127.0.0.1 of the machine, although `route_localnet` would allow it.
 //! - A container can send packets and frames only with its own addresses. The machine accepts no
 //!   routes, redirects or IPv6 addresses from a container.
-//! - The machine forwards packets between other interfaces only if it did so before, or if the
-//!   operator switches forwarding on. Frames within other bridges are always allowed.
+//! - The machine forwards packets between non-Skep interfaces only if it did so before Skep
+//!   started, or if the operator switches forwarding on. Frames within other bridges are always
+//!   allowed.
 //!
 //! **Crash and restart.** The network continues to work without the daemon. A new daemon calls
 //! [`Network::restore_endpoints`] for each container that it finds, then [`Network::publish_at`].
@@ -61,9 +63,9 @@
 //! reserved, but the rules still work.
 //!
 //! **Addresses.** A port answers on all addresses of the machine, or only on one. Two containers
-//! can have the same port number on different addresses. Most containers have no IPv6 address, and the
-//! kernel cannot translate between the two families. So the daemon itself accepts the IPv6
-//! connections and copies their data (`run/relay.rs`). They end with the daemon.
+//! can have the same port number on different addresses. Most containers have no IPv6 address, and
+//! the kernel cannot translate between IPv4 and IPv6. So the daemon itself accepts the IPv6
+//! connections and copies their data (`run/relay.rs`). These connections end when the daemon stops.
 //!
 //! **Firewalls that drop by default.** With `bridge-nf-call-iptables`, even frames between two
 //! ports of the bridge pass the machine's FORWARD chain. If this chain drops packets, no other

@@ -1,8 +1,8 @@
 //! Computes the nftables table that gives a port on a loopback address a second number.
 //!
-//! The name server of a container uses it. A socket on 127.0.0.11:53 would prevent the container
-//! from listening on port 53 of all its addresses. The rules change the port in each packet, so the
-//! container's namespace needs no connection tracking:
+//! The name server of a container uses this table, because a real socket on 127.0.0.11:53 would
+//! prevent the container from listening on 0.0.0.0:53. The rules change the port in each packet, so
+//! the container's namespace needs no connection tracking:
 //! ```text
 //! table ip skep-alias {
 //!   chain output { hook output: ip daddr 127.0.0.11 th dport 53    th dport set 61053

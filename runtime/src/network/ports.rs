@@ -118,9 +118,9 @@ impl Ports {
         self.backends.keys().copied()
     }
 
-    /// Returns whether the container with the address `own` cannot publish the port. This is the
-    /// case if another container already publishes the port on the same address, and one of the
-    /// two containers wants the port for itself.
+    /// Returns whether the port is unavailable to the container with the address `own`. This is the
+    /// case if another container already publishes the port on the same address, and either of the
+    /// two uses it exclusively.
     pub(crate) fn is_taken(&self, port: &PublishedPort, own: Ipv4Addr) -> bool {
         if port.published == 0 {
             return false;
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn exclusive_port_does_not_keep_replicas_from_sharing_its_number_on_another_address() {
+    fn exclusive_port_does_not_block_its_number_on_other_addresses() {
         let port = |last, is_exclusive| {
             let address = Some([127, 0, 0, last].into());
             PublishedPort { published: 80, target: 80, address, is_exclusive, ..PublishedPort::default() }
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn port_that_is_published_on_one_address_ignores_packets_to_other_addresses() {
+    fn port_on_one_address_ignores_packets_to_other_addresses() {
         let (here, there) = (Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(10, 0, 0, 2));
         let bound = PortKey { address: here.into(), ..WEB };
         assert!(bound.includes(Protocol::Tcp, (here, 80)) && !bound.includes(Protocol::Tcp, (there, 80)));

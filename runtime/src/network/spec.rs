@@ -10,7 +10,7 @@ use super::NetworkError;
 /// Id and name of the network for containers that name no other network.
 pub const DEFAULT_NETWORK: &str = "bridge";
 
-/// Id and name of the network that gives containers on overlay networks their way out.
+/// Id and name of the network that gives external access to containers on overlay networks.
 pub const GATEWAY_NETWORK: &str = "gateway";
 
 /// Maximum length of an interface name in bytes. *Source:* `IFNAMSIZ` in `linux/if.h`.
@@ -35,7 +35,7 @@ pub struct NetworkSpec {
     pub ipv4: Subnet,
     /// The IPv6 addresses.
     pub ipv6: Option<Subnet>,
-    /// Whether the network gives its containers no way to the outside.
+    /// Whether the containers of the network have no external access.
     pub is_internal: bool,
     /// Maximum packet length in bytes. `None` means the length on the machine's default route,
     /// minus the VXLAN headers for an overlay network.
@@ -286,8 +286,9 @@ impl Endpoint {
     }
 }
 
-/// Returns the endpoint with the default route of a container, among the networks that `is_wanted`
-/// accepts. Of equal endpoints, the first one wins, so a new endpoint does not move the route.
+/// Returns the endpoint that has the default route of a container. Considers only the networks that
+/// `is_wanted` accepts. If several endpoints have the same priority, the first one wins, so that a
+/// new endpoint does not move the route.
 pub(crate) fn way_out(endpoints: &[Endpoint], is_wanted: impl Fn(&NetworkSpec) -> bool) -> Option<&Endpoint> {
     let usable = endpoints.iter().filter(|endpoint| endpoint.network().has_way_out() && is_wanted(endpoint.network()));
     usable.min_by_key(|endpoint| std::cmp::Reverse(endpoint.spec.gateway_priority))
@@ -331,7 +332,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn network_that_cannot_work_is_refused_with_the_reason() {
+    fn invalid_network_is_refused_with_a_reason() {
         let good = network("a", "10.1.0.1/24");
         let subnet = |ipv4| NetworkSpec { ipv4, ..good.clone() };
         good.check().unwrap();
@@ -361,7 +362,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_containers_on_overlay_networks_get_an_endpoint_on_the_gateway_network() {
+    fn only_overlay_containers_join_the_gateway_network() {
         let bridge = network("a", "10.0.0.1/24");
         let overlay = NetworkSpec { driver: NetworkDriver::Overlay, ..bridge.clone() };
         let internal = NetworkSpec { is_internal: true, ..overlay.clone() };

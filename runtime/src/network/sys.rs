@@ -61,9 +61,9 @@ pub(super) fn netlink(family: Family) -> io::Result<OwnedFd> {
 }
 
 /// Runs `work` in the network namespace `netns`. Returns a netlink socket for links and routes of
-/// this namespace, and the result of `work`. This happens in a new thread that ends afterwards. An
-/// existing thread would have to return to its old namespace. If this failed, it would run other
-/// work in the wrong namespace.
+/// this namespace, and the result of `work`. Uses a new, short-lived thread. An existing thread
+/// would have to switch back afterwards, and if that failed, it would run other work in the wrong
+/// namespace.
 pub(super) fn netlink_in<T: Send>(netns: BorrowedFd<'_>, work: impl FnOnce() -> T + Send) -> io::Result<(OwnedFd, T)> {
     std::thread::scope(|scope| {
         let enter = || {
@@ -127,9 +127,9 @@ pub(super) fn reserve(protocol: Protocol, address: SocketAddr) -> io::Result<Own
     Ok(fd)
 }
 
-/// Binds a socket that will not listen. If connections of a server that has just ended still exist,
-/// the first attempt fails, and the second one allows address reuse. After the bind, address reuse
-/// is switched off. Otherwise, a server that also allows reuse could use the same port.
+/// Binds a socket that will not listen. The first attempt fails if connections of a previous server
+/// still exist (`TIME_WAIT`). The second attempt therefore allows address reuse. After the bind,
+/// address reuse is switched off again, so that no other server can bind the same port.
 fn bind_silent(fd: OwnedFd, protocol: Protocol, address: SocketAddr) -> io::Result<OwnedFd> {
     match rustix::net::bind(&fd, &address) {
         Err(Errno::ADDRINUSE) if protocol == Protocol::Tcp => {

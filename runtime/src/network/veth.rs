@@ -21,10 +21,9 @@ use crate::image::digest::Digest;
 /// Index of the loopback interface, which is the first interface of every namespace.
 pub(crate) const LOOPBACK: u32 = 1;
 
-/// Maximum number of names that are tried for a host end. Two containers have the same first name
-/// only with a probability of 1 in 2^44. But a name can also be taken because a pair that is being
-/// removed still uses it. If all names are taken, the container gets no network, and the error is
-/// "File exists".
+/// Maximum number of names that are tried for a host end. A hash collision between two containers
+/// is very unlikely (1 in 2^44). But an old pair that is being removed may still have the name. If
+/// all names are taken, the container gets no network, and the error is "File exists".
 pub(crate) const NAME_ATTEMPTS: u8 = 8;
 
 /// Interface group of the interfaces that will be removed: "sk" in ASCII. The removal of a whole
@@ -110,8 +109,8 @@ pub(crate) fn delete(name: &str) -> Message {
 }
 
 /// Returns the request that sets the alias and the `group` of the host end, connects this end to
-/// the bridge, and switches it on. The host end gets no IPv6 address, because it would then send
-/// router and listener messages to all other containers.
+/// the bridge, and switches it on. The host end gets no IPv6 address. With an address, it would
+/// send router solicitations and multicast listener reports to all other containers.
 pub(crate) fn join_bridge(index: u32, (bridge, group): (u32, u32), alias: &str) -> Message {
     let quiet = Attributes::new().u8(IFLA_INET6_ADDR_GEN_MODE, IN6_ADDR_GEN_MODE_NONE);
     let families = Attributes::new().nest(AF_INET6, &quiet);

@@ -13,17 +13,17 @@
 //!
 //! **Mounts of users** are described by [`crate::container::Mount`]. [`targets`] checks and sorts
 //! them. Their sources are opened before `pivot_root`, because they are on the machine. Their
-//! targets are resolved afterwards, part by part and only through descriptors, so that neither a
-//! link in the image nor another container that shares a volume can lead a mount to another place.
+//! targets are resolved afterwards, one component at a time and only through descriptors. So a
+//! mount cannot be redirected by a link in the image, or by another container that shares a volume.
 //! If a user mounts something on one of our own mounts, for example `/dev/shm` or `/etc/hosts`, the
 //! new mount covers our mount. Nothing may cover `/proc`, because other programs and this runtime
 //! trust its files.
 //!
 //! **The writable layer is volatile** (overlayfs option `volatile`): the kernel does not sync it at
-//! unmount or for `fsync`. This is safe, because containers do not continue after a reboot, and
-//! their writable layers are then not needed. As a result, the removal of a container does not wait
-//! for the disk. If a container has a home directory, its writable layer is kept after a reboot. So
-//! it is mounted without this option.
+//! unmount or for `fsync`. This is safe, because the layer is not needed after a reboot. As a
+//! result, the removal of a container does not wait for the disk. The exception is a container with
+//! a home directory: its writable layer must survive a reboot, so it is mounted without this
+//! option.
 //!
 //! **Layers.** Each layer is added with its own `fsconfig` call (`lowerdir+`). Kernels before 6.5
 //! do not support this. They need one `mount` call with all layers in an option string of at most 4

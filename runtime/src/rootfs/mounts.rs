@@ -275,8 +275,8 @@ fn cgroups(groups: &[Group], is_writable: bool) -> Vec<RootStep> {
     if v1.peek().is_none() {
         return groups.iter().take(1).map(|_| mount("cgroup2", "/sys/fs/cgroup", "", restrict)).collect();
     }
-    // This mount becomes read-only after its directories were created. Until then, only the
-    // container's init process runs.
+    // This mount becomes read-only after its directories were created. The delay is safe, because
+    // only the container's init process runs until then.
     let mut steps = vec![mount("tmpfs", "/sys/fs/cgroup", "mode=755,size=64k", NO_EXEC_NO_DEV)];
     for group in v1 {
         let at = format!("/sys/fs/cgroup/{}", group.label);
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn filesystem_is_mounted_before_the_filesystems_below_it() {
+    fn outer_filesystems_are_mounted_before_inner_ones() {
         let groups = [group(Version::V1, &["cpu", "cpuacct"], "cpu,cpuacct")];
         let steps = root_steps(&RootOptions { groups: &groups, ..PLAIN });
         let at = |path: &str| position(&steps, |s| matches!(s, RootStep::Mount { at, .. } if at == path));
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn kernel_parameters_of_a_shared_network_change_only_if_the_user_requests_it() {
+    fn shared_network_gets_only_the_requested_kernel_parameters() {
         let sysctls = vec![("kernel/msgmax".to_owned(), "9".to_owned())];
         let extras = RootExtras { has_shared_network: true, sysctls, ..RootExtras::NONE };
         let steps = root_steps(&RootOptions { network_admin: true, extras: &extras, ..PLAIN });

@@ -182,9 +182,9 @@ fn make_readonly(at: &str) -> io::Result<()> {
     }
 }
 
-/// Hides a path. `null` is the path of a null device. Checks the type of the path first, because a
-/// mount of the wrong type fails slowly: the kernel creates the mount, and must then wait for all
-/// processors before it can remove the mount.
+/// Hides a path. `null` is the path of a null device. Checks first whether the path is a file or a
+/// directory, because trying the wrong kind of mount is slow: the kernel creates the mount, and
+/// must then wait for all processors before it can remove it.
 fn mask(at: &str, null: &str) -> io::Result<()> {
     match fs::symlink_metadata(at) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -210,8 +210,8 @@ pub fn enter_workdir(path: &str, may_create: bool) -> io::Result<()> {
 }
 
 /// Creates the directory of a volume if the image does not have it. If the root will be read-only,
-/// this function makes the directory a separate mount, which stays writable. It does not do this
-/// for a directory on another filesystem, because a second mount of `/proc`, for example, would
+/// also turns the directory into a separate mount, which stays writable. This second step is
+/// skipped for a directory on another filesystem. For example, a second mount of `/proc` would
 /// cover the mounts that protect `/proc`.
 ///
 /// # Errors

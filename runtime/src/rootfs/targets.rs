@@ -94,8 +94,8 @@ pub fn is_covered(mounts: &[Mount], path: &str) -> bool {
 /// the path that the user has given, and `real` is the path after links were resolved. `is_proc` is
 /// whether the source is the root of a `/proc` filesystem.
 ///
-/// Without this check, a link in the image could lead a volume to `/proc`. The program could then
-/// replace files in which the runtime and other programs trust. *Source:* CVE-2019-16884,
+/// Without this check, a link in the image could redirect a volume to `/proc`. The program could
+/// then replace files that the runtime and other programs trust. *Source:* CVE-2019-16884,
 /// CVE-2019-19921.
 #[must_use]
 pub fn refusal(target: &str, real: &str, is_proc: bool) -> Option<String> {
@@ -114,8 +114,8 @@ pub fn refusal(target: &str, real: &str, is_proc: bool) -> Option<String> {
     })
 }
 
-/// Returns the steps that protect paths in or below `real`. They are necessary again after a mount
-/// has covered the directory.
+/// Returns the steps that protect paths in or below `real`. These steps must be repeated after a
+/// mount has covered the directory.
 #[must_use]
 pub fn protection_of(real: &str) -> Vec<super::RootStep> {
     mounts::protection().into_iter().filter(|(at, _)| Path::new(at).starts_with(real)).map(|(_, step)| step).collect()

@@ -16,7 +16,7 @@ pub struct ProcessLimit {
     pub hard: Option<u64>,
 }
 
-/// Both values of a limit: the one in force, and the highest possible one.
+/// The default soft limit and hard limit.
 type Defaults = (Option<u64>, Option<u64>);
 
 const UNLIMITED: Defaults = (None, None);

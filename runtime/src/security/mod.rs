@@ -6,8 +6,8 @@
 //! finds the user of the program. [`limits`] has the limits for each process. In the container's
 //! init process, [`sys`] passes the results to the kernel.
 //!
-//! **Filters of users.** [`profile`] compiles a profile in Docker's JSON format with the same
-//! method. Such a profile may forbid calls that the init process needs for the steps above. So the
+//! **Filters of users.** [`profile`] compiles a profile in Docker's JSON format to a filter of the
+//! same kind. Such a profile may forbid calls that the init process needs for its setup. So the
 //! init process loads this filter last, and keeps `CAP_SYS_ADMIN` until then.
 //!
 //! **Order.** The init process limits the bounding set, loads the filter, changes the user, and

@@ -6,7 +6,7 @@
 //! - If a call has a rule without conditions, this rule decides, and the other rules for the call
 //!   are ignored. Otherwise, the first rule whose conditions are met decides.
 //! - Calls that are newer than all calls in the profile fail with `ENOSYS`, unless the default
-//!   action allows them. So programs use older calls instead.
+//!   action allows them. This error makes programs fall back to older calls.
 //!
 //! *Source:* Docker's documentation of seccomp profiles, and the OCI runtime specification.
 
@@ -101,7 +101,7 @@ struct ProfileArgument {
 }
 
 /// Describes what the filter does with one call. `cases` contains conditions with their results.
-/// `otherwise` is the result if the conditions of no case are met.
+/// `otherwise` is the result if no case matches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Outcome {
     cases: Vec<(Vec<ArgumentCondition>, u32)>,
@@ -255,9 +255,9 @@ fn result_code(action: &str, value: Option<u16>) -> Result<u32, InvalidProfile> 
     })
 }
 
-/// Returns the cases in which the conditions of a rule are met. Normally, there is one case, in
-/// which all conditions must be met. But if two conditions are for the same argument, each
-/// condition is a case of its own, as in Docker. Then it is enough that one condition is met.
+/// Returns the cases in which a rule matches. Normally there is one case, which requires all
+/// conditions (AND). But if two conditions are for the same argument, each condition is a case of
+/// its own (OR), as in Docker.
 fn conditions(arguments: &[ProfileArgument]) -> Result<Vec<Vec<ArgumentCondition>>, InvalidProfile> {
     let conditions: Vec<ArgumentCondition> = arguments.iter().map(condition).collect::<Result<_, _>>()?;
     let is_repeated = |c: &ArgumentCondition| conditions.iter().filter(|other| other.index == c.index).count() > 1;

@@ -199,8 +199,8 @@ fn action_code(action: FilterAction) -> Vec<FilterInstruction> {
 fn match_argument(values: &[u32], found: FilterAction, otherwise: FilterAction) -> Vec<FilterInstruction> {
     let mut program = vec![instruction(LOAD, AT_ARGUMENT)];
     for (index, value) in values.iter().enumerate() {
-        // The remaining comparisons are followed by two return instructions: first `otherwise`,
-        // then `found`. The jump skips all of them except the last.
+        // On a match, jump over the remaining comparisons and the return instruction for
+        // `otherwise`. The next instruction returns `found`.
         let skip = u8::try_from(values.len() - index).expect("the lists have at most five entries");
         program.push(branch(JUMP_EQUAL, *value, skip, 0));
     }

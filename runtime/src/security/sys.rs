@@ -60,9 +60,8 @@ pub fn limit_capabilities(keep: CapabilitySet) -> io::Result<()> {
     Ok(())
 }
 
-/// Replaces the effective and permitted sets with `set`, and clears the inheritable set. Needs only
-/// one system call. This is important, because a filter that the user wrote may already be in
-/// force, and it may forbid other system calls.
+/// Replaces the effective and permitted sets with `set`, and clears the inheritable set. Uses only
+/// one system call, because a custom filter may already be active and may forbid other calls.
 ///
 /// # Errors
 /// If the system call fails.

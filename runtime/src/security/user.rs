@@ -38,8 +38,8 @@ pub enum UnknownUser {
     },
 }
 
-/// Highest valid id. The kernel interprets the highest 32-bit number as "do not change the user",
-/// so the program would run as root. *Source:* Docker.
+/// Highest valid id. A limit is needed because the kernel interprets the highest 32-bit number as
+/// "do not change the user", so the program would run as root. *Source:* Docker.
 const NUMBER_MAX: u32 = i32::MAX.cast_unsigned();
 
 /// A line of `/etc/passwd`.

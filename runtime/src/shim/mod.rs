@@ -33,12 +33,12 @@
 //! slow clients, as in Docker. A client writes the standard input directly to the pipe or the
 //! terminal of the program.
 //!
-//! **Exec programs** (`docker exec`) need two processes. The first one is not in the container's
-//! pid namespace, so the container cannot see it. It runs the same steps as the init process, as
-//! far as they apply ([`stages::InitStage::applies_to_exec`]), so that the same restrictions are in
-//! force. After that, it creates the second process, which the container can see. The second
-//! process executes the program. The shim is the parent of both processes. So these programs
-//! continue without the daemon and end with their container.
+//! **Exec programs** (`docker exec`) need two processes. The first one, the helper, is not in the
+//! container's pid namespace, so the container cannot see it. The helper runs the relevant steps of
+//! the init process ([`stages::InitStage::applies_to_exec`]), so that it has the same restrictions.
+//! Then it creates the second process, which the container can see and which executes the program.
+//! The shim is the parent of both processes. So exec programs continue without the daemon and end
+//! with their container.
 //!
 //! **Versions.** Shims continue to run when the daemon is replaced by another version. The file
 //! `state` contains the version of the protocol ([`protocol::VERSION`]). A daemon can start, signal

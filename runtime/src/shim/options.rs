@@ -53,7 +53,7 @@ pub enum SharedNamespace {
     Own,
     /// The container is in the namespace of the machine.
     Host,
-    /// The container is in the namespace of this process.
+    /// The container shares the namespace of the given process.
     Process(ProcessId),
 }
 

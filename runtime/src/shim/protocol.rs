@@ -172,7 +172,7 @@ pub enum ShimRequest {
     Signal(i32),
     /// Connect a client to the streams of the program. The datagram carries the write end of a pipe
     /// for each selected output stream. If the standard input is selected and the program has one,
-    /// the reply carries the descriptor to which the client writes it.
+    /// the reply carries a descriptor for writing to it.
     Attach(StreamSelection),
     /// Set the size of the program's terminal.
     Resize(TerminalSize),
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn start_time_of_a_process_is_found_even_if_its_name_contains_parentheses() {
+    fn start_time_is_parsed_despite_parentheses_in_the_process_name() {
         let stat = "42 (a) b (c) S 1 42 42 0 -1 4194560 0 0 0 0 0 0 0 0 20 0 1 0 98765 0 0";
         assert_eq!(start_ticks(stat), Some(98765));
         assert_eq!(start_ticks("garbage"), None);

@@ -32,8 +32,8 @@ pub enum InitStage {
     /// link in the image cannot lead out of the container.
     MountFilesystems,
     /// Looks up user and groups in the files of the image. This comes after `pivot_root`, because
-    /// the files are in the new root. It comes before the change of user, because perhaps only root
-    /// can read the files.
+    /// the files are in the new root. It comes before the change of user, because the files may be
+    /// readable only by root.
     FindUser,
     /// Sets the standard streams. Makes the user the owner of the pipes, so that the program can
     /// open `/dev/stdout`. Also opens the terminal or `/dev/null` of the container, so this comes

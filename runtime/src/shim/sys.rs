@@ -84,10 +84,9 @@ fn clone(namespaces: i32, group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
     }
 }
 
-/// Returns the process id and the exit code of a child process that has ended, and removes this
-/// process from the kernel. The exit code is 128 plus the number of the signal that ended the
-/// process. Returns `None` if no child process has ended. Also returns `None` if the ended process
-/// is `kept`, and then does not remove it.
+/// Reaps one ended child process, and returns its id and its exit code. If a signal ended the
+/// process, the code is 128 plus the number of the signal. Returns `None` if no child has ended.
+/// The process `kept` is never reaped: if it is the ended child, the result is also `None`.
 ///
 /// This function uses libc, because the safe libraries cannot return the process id together with a
 /// real-time signal.
@@ -145,7 +144,7 @@ pub fn restore_signals() {
     }
 }
 
-/// Makes the kernel remove ended child processes immediately, so that no `wait` call is needed.
+/// Makes the kernel reap ended child processes automatically, so that no `wait` call is needed.
 pub fn ignore_child_exits() {
     set_disposition(libc::SIGCHLD, libc::SIG_IGN);
 }
@@ -169,8 +168,8 @@ pub fn reset_signals() {
 }
 
 /// Sets the disposition of a signal. Calls the kernel directly, because libc refuses to change the
-/// two signals that it uses itself. Without this direct call, a container would also ignore these
-/// two signals if the daemon ignores them.
+/// two signals that it uses internally. If the daemon ignores these two signals, a container would
+/// otherwise inherit that setting.
 fn set_disposition(number: i32, disposition: libc::sighandler_t) {
     // The kernel's `sigaction`: handler, flags, restorer and mask. Only the handler is set.
     let action: [libc::sighandler_t; 4] = [disposition, 0, 0, 0];
@@ -200,8 +199,8 @@ pub fn close_all_except(kept: &OwnedFd) {
 }
 
 /// Closes all descriptors with the number `first` or higher. A process must call this before it
-/// opens anything. Descriptors that are open at this time come from its parent, and a container
-/// could use them. *Source:* CVE-2024-21626.
+/// opens anything. The call removes descriptors that were inherited from the parent, so that they
+/// cannot leak into a container. *Source:* CVE-2024-21626.
 pub fn close_inherited(first: u32) {
     // SAFETY: nothing in this process owns one of these descriptors yet. A kernel without this
     // system call leaves them open.

@@ -1,10 +1,10 @@
 //! Implements the watchdog, which stops a container when its daemon no longer has contact with the
 //! cluster.
 //!
-//! **Purpose.** A container normally continues to run when its daemon ends. But a cluster must
-//! never run some tasks twice at the same time, for example a database that allows only one writer.
-//! If the daemon loses contact with the cluster, it stops such a container. If the daemon was
-//! killed or hangs, the shim stops the container instead, slightly later.
+//! **Purpose.** A container normally continues to run when its daemon ends. But some tasks must
+//! never run on two nodes at the same time, for example a database that allows only one writer. If
+//! the daemon loses contact with the cluster, it stops such a container. If the daemon was killed
+//! or hangs, the shim stops the container instead, slightly later.
 //!
 //! **File.** One small file in the run directory of the runtime contains the time at which the
 //! daemon last refreshed the watchdogs, and the boot id of the machine. The daemon writes this
@@ -12,8 +12,8 @@
 //!
 //! **In the shim.** The shim sets one timer and reads the file only when the timer expires. If the
 //! shim cannot read the file, it stops the container. After the shim has sent the stop signal, a
-//! later refresh does not cancel the stop. If the shim notices the end of the time limit late, it
-//! makes the grace period shorter.
+//! later refresh does not cancel the stop. If the shim notices the timeout late, it shortens the
+//! grace period.
 //!
 //! **Why a file and not a message to each shim?** One write refreshes all watchdogs, a shim that
 //! hangs does not delay the daemon, and the next daemon can read the time of the last refresh.

@@ -99,7 +99,7 @@ fn container_with_a_suspended_shim_can_be_removed() {
 }
 
 /// Simulates a daemon that was killed after it started a shim and before the shim wrote its state
-/// file. The test starts another program with the process name of a shim instead of a real shim.
+/// file. Instead of a real shim, the test starts another program with the same process name.
 fn next_daemon_kills_a_shim_without_state_file() {
     with_env(async |env| {
         drop(env.open().await);

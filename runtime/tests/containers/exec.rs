@@ -433,7 +433,8 @@ fn exec_works_if_the_container_has_created_cgroups() {
         }
         let exec = runtime.exec(&id("a"), command(&["sleep", "1000"]), StreamSelection::default()).await.unwrap();
         let text = std::fs::read_to_string(format!("/proc/{}/cgroup", exec.pid)).unwrap();
-        // Restore the settings of the machine before the test can fail.
+        // Restore the settings of the machine first, because a failed assertion would skip this
+        // step.
         runtime.remove(&id("a")).await.unwrap();
         for dir in changed.into_iter().rev().filter(|dir| dir.exists()) {
             std::fs::write(control(dir), format!("-{controller}")).unwrap();

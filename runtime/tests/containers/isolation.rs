@@ -249,8 +249,8 @@ fn links_in_the_image_cannot_lead_out_of_the_container() {
         std::os::unix::fs::symlink(outside.join("hosts"), layer.join("etc/hosts")).unwrap();
         std::os::unix::fs::symlink("../../../../../..", layer.join("dev")).unwrap();
         let runtime = env.open().await;
-        // Ignore whether this container can be created. The test checks that no file is created
-        // outside the container.
+        // It does not matter whether the creation succeeds. The test only checks that no file is
+        // created outside the container.
         let _ = runtime.create(id("a"), spec(&["true"])).await;
         assert!(std::fs::read_dir(&outside).unwrap().next().is_none());
     });

@@ -1,4 +1,4 @@
-//! Tests encrypted overlays. They use the kernel's WireGuard if it has one.
+//! Tests encrypted overlays. They use the kernel's WireGuard if it is available.
 
 use std::net::{IpAddr, UdpSocket};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -49,7 +49,7 @@ impl Capture {
 }
 
 #[test]
-fn no_packet_travels_in_clear_while_keys_or_devices_are_missing() {
+fn nothing_is_sent_unencrypted_while_keys_or_devices_are_missing() {
     for (address, mtu) in [(ipv4 as fn(u8) -> IpAddr, 1370), (ipv6, 1350)] {
         let Some([one, two]) = machines(address) else { return };
         let capture = Capture::start();
@@ -71,7 +71,7 @@ fn no_packet_travels_in_clear_while_keys_or_devices_are_missing() {
 }
 
 #[test]
-fn packet_in_clear_does_not_enter_an_encrypted_overlay() {
+fn unencrypted_packet_cannot_enter_an_encrypted_overlay() {
     let Some([one, two]) = machines(ipv6) else { return };
     give_key(&one, &two, ipv6);
     give_key(&two, &one, ipv6);

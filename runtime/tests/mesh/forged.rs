@@ -34,11 +34,12 @@ pub(crate) fn received(socket: &UdpSocket) -> Option<u8> {
 }
 
 #[test]
-fn only_the_root_of_a_peer_can_send_into_an_overlay() {
+fn only_the_root_user_of_a_peer_can_send_into_an_overlay() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, b) = pair(&one, &two);
     let server = b.namespace.inside(|| UdpSocket::bind("0.0.0.0:7").unwrap());
-    // Only the first sender is genuine. The others are outside, ordinary users and containers.
+    // Only the first sender is genuine. The others are an outside machine, two ordinary users and
+    // two containers.
     let senders = [
         one.namespace.inside(|| bind(601)),
         bind(600),
@@ -48,7 +49,7 @@ fn only_the_root_of_a_peer_can_send_into_an_overlay() {
         b.namespace.inside(|| bind(600)),
     ];
     let mut arrived = Vec::new();
-    // Several rounds make sure that no forged packet is still on its way.
+    // Send several rounds, so that a forged packet that passes has enough time to arrive.
     wait_for("the genuine packets", || {
         (0..).zip(&senders).for_each(|(byte, socket)| send(byte, socket, ipv4(2)));
         arrived.extend(std::iter::from_fn(|| received(&server)));
@@ -58,7 +59,7 @@ fn only_the_root_of_a_peer_can_send_into_an_overlay() {
 }
 
 #[test]
-fn genuine_packets_pass_with_every_source_port_that_the_kernel_chooses() {
+fn genuine_packets_pass_with_any_vxlan_source_port() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, _b) = pair(&one, &two);
     // Each flow gets one of 512 source ports in each direction.

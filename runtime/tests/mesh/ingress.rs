@@ -40,7 +40,7 @@ fn backend_sees_the_address_of_the_client_on_every_machine() {
         let connections = (0..6).map(|_| open(ipv4(3), 8080).unwrap()).inspect(|(_, stream)| echo(stream));
         let answers: BTreeSet<String> = connections.map(|(answer, _)| answer).collect();
         assert_eq!(Vec::from_iter(answers), ["11 sees 10.92.0.99", "12 sees 10.92.0.99"]);
-        // One source port leads to the same backend through two machines.
+        // The client uses one source port to reach the same backend through two different machines.
         publish(&[&one, &two, &three], &[&a], &IngressPort::default());
         let socket = udp_socket();
         for entry in [2, 3, 2] {
@@ -52,7 +52,7 @@ fn backend_sees_the_address_of_the_client_on_every_machine() {
 }
 
 #[test]
-fn port_answers_to_machines_and_containers_and_over_ipv6() {
+fn port_is_reachable_from_machines_containers_and_ipv6_clients() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, b) = (one.start(11), two.start(12));
     publish(&[&one, &two], &[&a], &IngressPort::default());
@@ -71,7 +71,7 @@ fn port_answers_to_machines_and_containers_and_over_ipv6() {
 }
 
 #[test]
-fn port_is_open_only_where_it_was_asked_for() {
+fn port_is_open_only_on_the_requested_machines_and_addresses() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, both) = (one.start(11), [&one, &two]);
     publish(&both, &[&a], &IngressPort { is_local_only: true, ..IngressPort::default() });
@@ -85,7 +85,8 @@ fn port_is_open_only_where_it_was_asked_for() {
     publish(&both, &[&a], &IngressPort { address: Some(ipv4(2)), ..IngressPort::default() });
     assert!(ask(ipv4(2), 8080).is_ok() && is_refused(ask(ipv4(1), 8080)));
 
-    // The ingress device leads neither from outside to a peer, nor to other ports of a peer.
+    // A peer cannot reach unpublished ports through the ingress device. An outside client cannot
+    // reach the ingress addresses at all.
     let _server = one.namespace.inside(|| TcpListener::bind("0.0.0.0:22").unwrap());
     assert!(is_refused(two.namespace.ask([247, 90, 0, 1], 22)));
     run("ip route add 247.90.0.0/15 via 10.92.0.2");
@@ -96,7 +97,7 @@ fn port_is_open_only_where_it_was_asked_for() {
 }
 
 #[test]
-fn port_of_another_program_is_taken_only_after_it_is_free() {
+fn mesh_waits_until_another_program_frees_the_port() {
     let Some([alone]) = machines(|_| LOCALHOST.into()) else { return };
     let a = alone.start(11);
     alone.namespace.inside(|| {
@@ -117,7 +118,7 @@ fn port_of_another_program_is_taken_only_after_it_is_free() {
 }
 
 #[test]
-fn udp_flow_follows_the_backends_of_a_port() {
+fn udp_flow_moves_when_the_backends_of_a_port_change() {
     let Some([one, two, three]) = machines(ipv4) else { return };
     let (a, b, socket) = (one.start(11), two.start(12), udp_socket());
     three.change(|mesh| mesh.set_port(Protocol::Tcp, 1, Some(IngressPort::default())));
@@ -129,7 +130,7 @@ fn udp_flow_follows_the_backends_of_a_port() {
 }
 
 #[test]
-fn deleted_device_routes_and_rules_are_repaired() {
+fn ingress_is_repaired_after_its_parts_are_deleted() {
     let Some([one, two]) = machines(ipv4) else { return };
     let a = one.start(11);
     publish(&[&one, &two], &[&a], &IngressPort::default());

@@ -1,5 +1,5 @@
-//! Simulates machines and their containers with network namespaces. The namespace of the test is
-//! the switch between the machines, and also a client outside.
+//! Simulates machines and their containers with network namespaces. The namespace of the test acts
+//! as the switch between the machines, and also as an outside client.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
@@ -74,8 +74,8 @@ impl Namespace {
     }
 }
 
-/// Creates machines with the numbers from 1 that know each other. `address` returns the address
-/// that a machine uses for VXLAN. Returns `None` if the test cannot create namespaces.
+/// Creates `N` machines that know each other. They are numbered from 1. `address` returns the
+/// address that a machine uses for VXLAN. Returns `None` if the test cannot create namespaces.
 pub(crate) fn machines<const N: usize>(address: fn(u8) -> IpAddr) -> Option<[Machine; N]> {
     if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
         assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "cannot create a network namespace: {error}");
@@ -90,7 +90,7 @@ pub(crate) fn machines<const N: usize>(address: fn(u8) -> IpAddr) -> Option<[Mac
     Some(all)
 }
 
-/// The number in the addresses of the client outside.
+/// The last part of the addresses of the outside client.
 pub(crate) const CLIENT: u8 = 99;
 
 pub(crate) fn ipv4(number: u8) -> IpAddr {
@@ -159,15 +159,16 @@ impl Machine {
         self.wait_until_idle();
     }
 
-    /// Waits until the kernel has the desired state. An attempt can fail, because a child process of
-    /// another test holds the closed sockets of this process until it has started its program.
+    /// Retries until the kernel has the desired state. An attempt can fail if another test has just
+    /// forked a child process: until its `exec`, the child keeps the sockets open that this process
+    /// has closed.
     pub(crate) fn wait_until_idle(&self) {
         self.namespace.inside(|| {
             wait_for("the desired state", || self.mesh.apply().inspect_err(|error| println!("{error:?}")).is_ok())
         });
     }
 
-    /// Replaces the mesh by a new one that knows nothing, as a restart of the daemon does.
+    /// Replaces the mesh with a new, empty one, as a restart of the daemon does.
     pub(crate) fn restart(&mut self) {
         self.mesh = Mesh::new(Arc::clone(&self.network), self.directory.path().join("key"));
     }
@@ -231,7 +232,7 @@ impl Container {
     }
 }
 
-/// Starts servers that answer "`name` sees CLIENT". The TCP server then returns all data.
+/// Starts servers that answer "`name` sees CLIENT". After that, the TCP server echoes all data.
 fn serve(name: u8) {
     let answer = move |client: SocketAddr| format!("{name} sees {}\n", client.ip().to_canonical());
     let (listener, socket) = (TcpListener::bind("[::]:80").unwrap(), UdpSocket::bind("[::]:80").unwrap());
@@ -268,7 +269,7 @@ pub(crate) fn is_refused(answer: io::Result<String>) -> bool {
     answer.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// Sends data in packets of the largest size, and checks that it returns.
+/// Sends data in full-size packets, and checks that the server echoes it.
 pub(crate) fn echo(mut stream: &TcpStream) {
     let (sent, mut received) = (vec![7; 20_000], vec![0; 20_000]);
     stream.write_all(&sent).unwrap();
@@ -276,7 +277,7 @@ pub(crate) fn echo(mut stream: &TcpStream) {
     assert!(sent == received);
 }
 
-/// Sends a datagram, and returns the next answer that arrives soon.
+/// Sends a datagram, and returns the next answer, unless a short timeout expires.
 pub(crate) fn ask_udp(socket: &UdpSocket, address: impl Into<IpAddr>, port: u16) -> Option<String> {
     let mut buffer = [0; 64];
     socket.set_read_timeout(Some(UDP_WAIT)).unwrap();

@@ -28,7 +28,7 @@ fn pair(one: &Machine, two: &Machine) -> (Container, Container) {
     (a, b)
 }
 
-/// Lets the virtual addresses with the last part `host` lead to the containers `backends`.
+/// Sets `backends` as the backends of the virtual addresses that end in `host`.
 fn balance(machine: &Machine, host: u8, backends: &[u8]) {
     let backends: Vec<IpAddr> = backends.iter().copied().flat_map(overlay_addresses).collect();
     let balancers = overlay_addresses(host).map(|address| Balancer { address, backends: backends.clone() });
@@ -43,7 +43,7 @@ fn examine(machine: &Machine) -> MeshReport {
 }
 
 #[test]
-fn containers_on_two_machines_reach_each_other_over_both_kinds_of_underlay() {
+fn overlay_works_over_ipv4_and_ipv6_underlays() {
     for (address, mtu) in [(ipv4 as fn(u8) -> IpAddr, 1450), (ipv6, 1430)] {
         let Some([one, two]) = machines(address) else { return };
         let (a, _b) = pair(&one, &two);
@@ -58,7 +58,7 @@ fn containers_on_two_machines_reach_each_other_over_both_kinds_of_underlay() {
 }
 
 #[test]
-fn machine_without_peers_balances_without_a_vxlan_device() {
+fn single_machine_needs_no_vxlan_device_for_load_balancing() {
     let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
     let (a, _b) = pair(&alone, &alone);
     balance(&alone, 2, &[12]);
@@ -99,7 +99,7 @@ fn udp_flow_to_a_virtual_address_moves_when_its_backend_leaves() {
 }
 
 #[test]
-fn address_that_moves_to_another_machine_is_reached_there() {
+fn address_is_reachable_after_it_moves_to_another_machine() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, b) = pair(&one, &two);
     let (_, stream) = a.namespace.inside(|| open([10, 5, 0, 12], 80)).unwrap();
@@ -134,7 +134,7 @@ fn deleted_devices_and_entries_are_repaired() {
 }
 
 #[test]
-fn new_process_keeps_the_traffic_flowing_and_removes_leftovers_when_its_state_is_complete() {
+fn restarted_mesh_removes_leftovers_without_interrupting_traffic() {
     let Some([mut one, two]) = machines(ipv4) else { return };
     let (a, b) = pair(&one, &two);
     balance(&one, 2, &[12]);
@@ -161,7 +161,7 @@ fn new_process_keeps_the_traffic_flowing_and_removes_leftovers_when_its_state_is
 }
 
 #[test]
-fn examination_finds_lost_and_shortened_packets() {
+fn examination_detects_a_dead_link_and_a_reduced_mtu() {
     let Some([one, two, three]) = machines(ipv4) else { return };
     let (a, b, c) = (one.start(11), two.start(12), three.start(13));
     announce(&[&one, &two, &three], &[&a, &b, &c]);

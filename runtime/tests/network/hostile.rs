@@ -64,8 +64,8 @@ fn router_advertisements_of_containers_are_ignored() {
     let network = network();
     let (a, b) = (Container::start(&network, "a"), Container::start(&network, "b"));
     a.netns.inside(|| send_frame(&router_advertisement()));
-    // The frame was sent before this call. So when the reply to the call arrives, the kernel has
-    // already processed the frame.
+    // The frame was sent before this TCP call. So when the reply arrives, the kernel has already
+    // processed the frame.
     assert_eq!(a.netns.inside(|| call_tcp(b.lease.address, 80)).as_deref(), Some("b"));
     let routes = "ip -6 route show default; ip -6 addr show scope global";
     assert_eq!((run(routes), b.netns.inside(|| run(routes))), (String::new(), String::new()));
@@ -206,7 +206,7 @@ fn virtual_machines_on_another_bridge_reach_each_other() {
 }
 
 #[test]
-fn machine_that_already_forwarded_packets_continues_to_forward_them() {
+fn existing_packet_forwarding_keeps_working() {
     for switch in ["ip_forward", "conf/out77/forwarding"] {
         if !enter_test_machine() {
             return;

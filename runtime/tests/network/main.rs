@@ -64,7 +64,7 @@ fn container_gets_no_new_connections_after_its_port_is_unpublished() {
 }
 
 #[test]
-fn published_port_is_closed_when_the_network_of_its_container_is_released() {
+fn releasing_a_container_closes_its_published_port() {
     if !enter_test_machine() {
         return;
     }
@@ -142,7 +142,7 @@ fn container_reaches_its_own_published_port() {
 }
 
 #[test]
-fn udp_client_always_reaches_a_container_that_currently_publishes_the_port() {
+fn udp_client_always_reaches_a_current_backend() {
     if !enter_test_machine() {
         return;
     }

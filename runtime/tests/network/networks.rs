@@ -98,7 +98,7 @@ fn networks_reach_each_other_only_through_published_ports() {
 }
 
 #[test]
-fn overlay_network_does_not_reach_the_machine_even_if_it_has_the_same_addresses() {
+fn overlay_is_isolated_from_the_machine_despite_equal_addresses() {
     if !enter_test_machine() {
         return;
     }
@@ -170,7 +170,7 @@ fn restarted_daemon_repairs_deleted_interfaces_and_removes_unknown_bridges() {
 }
 
 #[test]
-fn dual_stack_network_masquerades_ipv6_and_keeps_other_networks_out() {
+fn ipv6_network_is_masqueraded_and_isolated() {
     if !enter_test_machine() {
         return;
     }

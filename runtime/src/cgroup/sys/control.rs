@@ -15,9 +15,8 @@ use crate::cgroup::limits::{self, Limits};
 use crate::cgroup::{CgroupError, Group, Hierarchy, Version, controllers, freezer};
 use crate::container::Resources;
 
-/// Maximum number of checks whether all processes are suspended. With [`FREEZE_PAUSE`] between
-/// them, they take about two seconds. After that, the processes continue and the caller gets an
-/// error.
+/// Maximum number of checks whether all processes are suspended. With [`FREEZE_PAUSE`], the checks
+/// take about two seconds. After that, the processes are resumed and the caller gets an error.
 const FREEZE_CHECKS: u32 = 2_000;
 
 /// Pause between two checks. The kernel normally suspends a group within this time.
@@ -94,7 +93,7 @@ fn keeps_soft_limit(path: &Path) -> bool {
 ///
 /// # Errors
 /// [`CgroupError::NoFreezer`], [`CgroupError::Write`], or [`CgroupError::Freeze`] if some processes
-/// do not stop within two seconds. All processes then continue.
+/// do not stop within two seconds. All processes are then resumed.
 pub fn freeze(groups: &[Group]) -> Result<(), CgroupError> {
     let group = freezer(groups).ok_or(CgroupError::NoFreezer)?;
     let (request, path) =
@@ -112,7 +111,7 @@ pub fn freeze(groups: &[Group]) -> Result<(), CgroupError> {
     Err(CgroupError::Freeze { dir: group.dir.clone() })
 }
 
-/// Continues all processes of the container.
+/// Resumes all processes of the container.
 ///
 /// # Errors
 /// [`CgroupError::NoFreezer`] or [`CgroupError::Write`].

@@ -8,13 +8,12 @@ use std::thread;
 
 use super::{Group, REMOVE_PAUSE, REMOVE_TRIES, kill_all, members};
 
-/// Maximum number of groups in which [`end_all`] kills processes. A container can create more
-/// nested groups than this. The processes in those beyond the maximum are killed only if the kernel
-/// has the file `cgroup.kill`, because this file also affects nested groups.
+/// Maximum number of groups that [`end_all`] visits. If a container creates more nested groups,
+/// their processes are killed only on kernels with the file `cgroup.kill`, which works recursively.
 const GROUPS_MAX: usize = 10_000;
 
 /// Kills all processes in the groups and in the groups below them, and waits until they have ended.
-/// Gives up after two seconds. The remaining processes then hang in the kernel.
+/// Gives up after two seconds, because any remaining processes are stuck in the kernel.
 pub fn end_all(groups: &[Group]) {
     for _ in 0..REMOVE_TRIES {
         let mut all = groups.to_vec();

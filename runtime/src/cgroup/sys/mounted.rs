@@ -32,9 +32,9 @@ pub fn mounted() -> Result<Vec<Hierarchy>, CgroupError> {
     Ok(find_hierarchies(&read("/proc/self/mountinfo")?, &read_controllers))
 }
 
-/// If a hierarchy that containers need is hidden, this function creates a new mount namespace for
-/// this process and mounts all hierarchies there. Returns whether this was necessary. The mounts of
-/// the machine do not change, and later mounts of the machine still appear in the new namespace.
+/// Mounts all hierarchies in a new mount namespace if a hierarchy that containers need is hidden.
+/// Returns whether this was necessary. The mounts of the machine do not change, and later mounts of
+/// the machine still appear in the new namespace.
 ///
 /// The process must have a single thread, because other threads would stay in the old namespace.
 ///

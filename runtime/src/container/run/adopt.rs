@@ -102,8 +102,9 @@ fn adopt(runtime: &Arc<Runtime>, name: &str) -> Option<Arc<Container>> {
     }))
 }
 
-/// Returns the networks of an adopted container, and stores them in the network component unless the
-/// container has ended. The addresses of an ended container may already belong to another one.
+/// Returns the networks of an adopted container, and registers them with the network component. An
+/// ended container is not registered, because its addresses may already belong to another
+/// container.
 fn restore_endpoints(
     runtime: &Runtime,
     id: &ContainerId,
@@ -160,9 +161,10 @@ fn remove_leftovers(runtime: &Arc<Runtime>, name: &str) {
 /// this time, the next start of the daemon removes them.
 const KILLED_SHIM_SECONDS: i64 = 5;
 
-/// Kills a shim if its working directory is `dir` and it has not written its process id yet. Such a
-/// shim could create the cgroups again after this daemon has removed them. No other shim can start
-/// in `dir`, because this directory was already removed. Returns whether there was such a shim.
+/// Kills a shim that has not written its process id yet and whose working directory is `dir`.
+/// Returns whether there was such a shim. If it kept running, it could create the cgroups again
+/// after this daemon has removed them. No new shim can start in `dir`, because the directory was
+/// already removed.
 fn kill_unregistered_shim(dir: &fs::File) -> bool {
     let Ok(dir_metadata) = dir.metadata() else { return false };
     let works_there = |pid: &str| {
@@ -182,10 +184,10 @@ fn kill_unregistered_shim(dir: &fs::File) -> bool {
     true
 }
 
-/// Returns whether the cgroups with this name belong to a container of another daemon, which may
-/// have the same cgroup parent by mistake. To find the daemon, this function looks for the shim,
-/// which is the parent of the container's first process. The working directory of the shim is in
-/// the run directory of its daemon. A container without a shim belongs to no daemon.
+/// Returns whether the cgroups with this name belong to a container of another daemon. This can
+/// happen if two daemons use the same cgroup parent by mistake. The owner is identified by the
+/// container's shim, whose working directory is in the run directory of its daemon. The shim is the
+/// parent of the container's first process. A container without a shim belongs to no daemon.
 pub(crate) fn belongs_to_other_daemon(runtime: &Runtime, name: &str) -> bool {
     let groups = devices::possible_groups(runtime, name);
     let own_run_dir = ContainerDirs::new(&runtime.config, name).run;

@@ -74,10 +74,9 @@ impl ContainerBuilder<'_> {
         match self.make_container(&connection, &shim_config, &record, &device_access) {
             Ok((live_state, pidfd)) => Ok(self.container(record, live_state, connection, pidfd)),
             Err(e) => {
-                // The caller will remove the remains of the container. The shim must end before
-                // that, because it could create new files or cgroups. If the shim has already
-                // created the container, it waits for the end of the init process. So kill the init
-                // process first.
+                // The shim must end before the caller cleans up, because it could create new files
+                // or cgroups. A shim that has already created the container ends only after the
+                // init process. So kill the init process first.
                 if let Ok(state) = read_state(&self.dirs.run) {
                     watch::kill_process(state.init);
                 }
@@ -213,8 +212,8 @@ impl ContainerBuilder<'_> {
     }
 
     /// Waits until the shim has created the container. Attaches the network as soon as the init
-    /// process exists. If the network cannot be attached because the init process has failed, this
-    /// function returns the error from the shim, because this error describes the cause.
+    /// process exists. If the init process has failed, attaching fails too. The function then
+    /// returns the error of the shim, which describes the real cause.
     fn wait_until_created(&self, connection: &ShimConnection, record: &ContainerRecord) -> Result<(), RuntimeError> {
         let mut attached = Ok(());
         loop {

@@ -22,8 +22,8 @@ const DEVICES: &str = "/dev";
 /// *Source:* Docker.
 const OWN_DEVICES: [&str; 9] = ["console", "ptmx", "pts", "shm", "fd", "mqueue", ".lxc", ".lxd-mounts", ".udev"];
 
-/// Maximum number of devices of a container. A machine with more devices than this is unlikely, so
-/// the path is probably a mistake.
+/// Maximum number of devices of a container. Real machines have fewer devices, so a path with more
+/// is probably a mistake.
 const DEVICES_MAX: usize = 10_000;
 
 /// The devices of a container.
@@ -140,7 +140,7 @@ pub(crate) fn possible_groups(runtime: &Runtime, id: &str) -> Vec<Group> {
     [groups, others].concat()
 }
 
-/// Returns all parent groups of containers, including the one for containers with their own device
+/// Returns all parent groups, including the second parent for containers with their own device
 /// rules.
 pub(crate) fn all_parents(runtime: &Runtime) -> Vec<Group> {
     let mut parents = cgroup::parents(&runtime.hierarchies, &runtime.config.cgroup_parent);

@@ -25,8 +25,8 @@ use crate::shim::protocol::{ShimReply, ShimRequest};
 const KILL_SECONDS: u64 = 20;
 
 /// Sends a signal to the container's init process through the shim. A paused container handles the
-/// signal when it continues. After SIGKILL, the container continues immediately, because suspended
-/// processes cannot end.
+/// signal when it is resumed. After SIGKILL, this function resumes the container immediately,
+/// because suspended processes cannot end.
 pub(crate) fn signal(container: &Container, number: i32) -> Result<(), RuntimeError> {
     if container.status() == ContainerStatus::Exited {
         let (id, status) = (container.id.clone(), ContainerStatus::Exited);
@@ -56,9 +56,8 @@ fn send_signal(container: &Container, number: i32) -> Result<(), RuntimeError> {
 }
 
 /// Kills the init process. The kernel then kills all processes in its pid namespace. If the shim
-/// does not answer, this function kills the container's processes and the shim directly. The shim
-/// must also end, because the runtime waits for the end of the shim to detect the exit of the
-/// container.
+/// does not answer, this function kills the container's processes directly. It then also kills the
+/// shim, because the runtime detects the exit of a container by the exit of its shim.
 fn kill(container: &Container) {
     let Err(error) = signal(container, libc::SIGKILL) else { return };
     if let Some(init) = container.live_state.lock().init {

@@ -19,8 +19,8 @@ use crate::network::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, Network, NetworkDriver, needs_gateway, port_address,
 };
 
-/// Name of the file in the run directory with the [`Connections`] of a container, if they have
-/// changed since its creation.
+/// Name of the file in the run directory that stores the [`Connections`] of a container. The file
+/// exists only if the connections have changed since the container was created.
 const FILE: &str = "endpoints";
 
 /// The networks of a container.
@@ -28,8 +28,9 @@ const FILE: &str = "endpoints";
 #[serde(default)]
 pub(crate) struct Connections {
     pub(crate) endpoints: Vec<Endpoint>,
-    /// Whether the container uses the name server of the daemon. It continues to do so after it has
-    /// left its last network with names, because its programs may not read `resolv.conf` again.
+    /// Whether the container uses the name server of the daemon. Once true, this stays true even
+    /// after the container has left all networks with DNS names, because its programs may not read
+    /// `resolv.conf` again.
     pub(crate) has_name_server: bool,
 }
 
@@ -144,8 +145,8 @@ struct EndpointChange<'a> {
 }
 
 impl EndpointChange<'_> {
-    /// Adds endpoints. They are stored before their interfaces are created. So after a crash, the
-    /// next daemon knows their addresses, and creates the missing interfaces.
+    /// Adds endpoints. They are stored before their interfaces are created, so that after a crash
+    /// the next daemon knows their addresses and can create the missing interfaces.
     fn connect(&self, specs: Vec<EndpointSpec>) -> Result<(), RuntimeError> {
         let (id, spec) = (&self.container.id, &self.container.record.spec);
         let before = self.container.connections();
@@ -179,8 +180,8 @@ impl EndpointChange<'_> {
         Ok(())
     }
 
-    /// Removes an endpoint. Then adds or removes the endpoint on the gateway network, if the other
-    /// endpoints demand it.
+    /// Removes an endpoint. Then adds or removes the endpoint on the gateway network, depending on
+    /// whether the remaining endpoints need it.
     fn disconnect(&self, network_id: &str) -> Result<(), RuntimeError> {
         self.remove(network_id)?;
         let left = self.container.connections().endpoints;
@@ -203,7 +204,7 @@ impl EndpointChange<'_> {
         self.announce()
     }
 
-    /// Leads the published ports of a running container to its new address, if that has changed.
+    /// Redirects the published ports of a running container if its address has changed.
     fn move_ports(&self, before: &Connections, after: &Connections) -> Result<(), RuntimeError> {
         let chosen = self.container.live_state.lock().ports.clone();
         let ports = chosen.unwrap_or_else(|| self.container.record.spec.ports.clone());
@@ -236,8 +237,8 @@ impl EndpointChange<'_> {
     }
 }
 
-/// Adds the gateway network to `specs` if a container with these and the `existing` endpoints needs
-/// it.
+/// Adds the gateway network to `specs` if the container needs it. This depends on both `specs` and
+/// the `existing` endpoints.
 fn with_gateway(
     network: &Network,
     existing: &[Endpoint],
@@ -297,13 +298,13 @@ fn wire(
     Ok(runtime.backend.mesh().map_or(Ok(()), |mesh| mesh.attach(id, netns, &overlays))?)
 }
 
-/// Ends the services of [`wire`], and removes the names of the container.
+/// Stops the services that [`wire`] has started, and removes the DNS names of the container.
 pub(crate) fn unwire(runtime: &Runtime, id: &ContainerId) {
     runtime.container_names.remove(id);
     runtime.backend.mesh().into_iter().for_each(|mesh| mesh.detach(id));
 }
 
-/// Continues to serve an adopted container that has not ended.
+/// Restores the network services for an adopted container that has not ended.
 pub(crate) fn adopt(runtime: &Runtime, container: &Container) -> Result<(), RuntimeError> {
     let Some(network) = runtime.backend.network() else { return Ok(()) };
     if !container.connections().has_name_server {
@@ -313,8 +314,9 @@ pub(crate) fn adopt(runtime: &Runtime, container: &Container) -> Result<(), Runt
     EndpointChange { runtime, network, container, netns: netns.as_fd() }.announce()
 }
 
-/// Frees the names and the published ports of an ended container. Also frees its addresses unless
-/// it is only on the default network, because another container may ask for the same addresses.
+/// Frees the DNS names and the published ports of an ended container. Also frees its addresses,
+/// because another container may request the same ones. Exception: a container that is only on the
+/// default network keeps its address.
 pub(crate) fn end(runtime: &Runtime, container: &Container) -> Result<(), RuntimeError> {
     unwire(runtime, &container.id);
     if container.connections().endpoints.iter().all(|endpoint| endpoint.network().id == DEFAULT_NETWORK) {
@@ -342,7 +344,7 @@ pub(crate) fn reconcile(runtime: &Runtime) -> Result<(), RuntimeError> {
 fn namespace(container: &Container, action: &'static str) -> Result<OwnedFd, RuntimeError> {
     let ended = || RuntimeError::WrongState { id: container.id.clone(), action, status: ContainerStatus::Exited };
     let init = container.live_state.lock().init.ok_or_else(ended)?;
-    // Check the process after the namespace was opened, because a new process may have its id.
+    // Check the process after opening the namespace, because its id may have been reused.
     open_namespace(init.pid).ok().filter(|_| is_alive(init)).ok_or_else(ended)
 }
 

@@ -77,7 +77,7 @@ impl Environment {
                 shows_system_paths: spec.privileged || spec.show_system_paths,
             },
             user_groups: spec.groups.clone(),
-            // A shared pid namespace already has a first process that removes ended processes.
+            // A shared pid namespace already has an init process that reaps zombies.
             has_init: spec.init && namespaces.pid == SharedNamespace::Own,
             no_new_privileges: spec.no_new_privileges,
             filter: filter(spec, capabilities)?,

@@ -45,14 +45,13 @@ fn spread_directories(dir: &Path) {
 }
 
 /// Returns the lowest layer of every container. This layer contains the mount points that all
-/// containers need but few images have. Without this layer, the mount points would have to be
-/// created in the writable layer of each container. This takes ten times as long as the mounts
-/// themselves. Files of the image override this layer.
+/// containers need but few images have. Creating them in the writable layer of each container would
+/// take ten times as long as the mounts themselves. Files of the image override this layer.
 pub(crate) fn base_layer(data_dir: &Path) -> PathBuf {
     data_dir.join("base")
 }
 
-/// If this file exists, programs know that they run in a container. *Source:* Docker.
+/// A marker file that tells programs that they run in a container. *Source:* Docker.
 const MARK: &str = "/.dockerenv";
 
 /// Programs read the list of mounts from this file.

@@ -1,4 +1,4 @@
-//! Limits, pauses and continues containers.
+//! Limits, pauses and resumes containers.
 
 use std::sync::Arc;
 
@@ -109,7 +109,7 @@ pub(crate) fn pause(container: &Container) -> Result<(), RuntimeError> {
         container.live_state.lock().is_paused = false;
     }
     // Another thread may have killed or stopped the container before the processes were suspended.
-    // The processes must then continue, because suspended processes cannot end.
+    // The processes must then be resumed, because suspended processes cannot end.
     if frozen.is_ok() && container.live_state.lock().is_killed {
         continue_all(container)?;
         return Err(being_killed(container));
@@ -121,7 +121,7 @@ fn being_killed(container: &Container) -> RuntimeError {
     RuntimeError::WrongState { id: container.id.clone(), action: "pause", status: ContainerStatus::Exited }
 }
 
-/// Continues all processes of a paused container.
+/// Resumes all processes of a paused container.
 pub(crate) fn unpause(container: &Container) -> Result<(), RuntimeError> {
     let _lock = container.starting.lock();
     if container.status() != ContainerStatus::Running || !container.live_state.lock().is_paused {
@@ -136,8 +136,8 @@ fn continue_all(container: &Container) -> Result<(), RuntimeError> {
     Ok(())
 }
 
-/// If the container is paused, continues its processes, because suspended processes do not react to
-/// a stop signal.
+/// Resumes the container if it is paused, because suspended processes do not react to a stop
+/// signal.
 pub(crate) fn continue_if_paused(container: &Container) {
     if !container.live_state.lock().is_paused {
         return;

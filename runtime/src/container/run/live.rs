@@ -64,10 +64,10 @@ impl Runtime {
         Self::blocking(move || super::limits::pause(&container)).await
     }
 
-    /// Continues all processes of a paused container.
+    /// Resumes all processes of a paused container.
     ///
     /// # Errors
-    /// If the container is not paused, or if the kernel cannot continue the processes.
+    /// If the container is not paused, or if the kernel cannot resume the processes.
     pub async fn unpause(self: &Arc<Self>, id: &ContainerId) -> Result<(), RuntimeError> {
         let container = self.registry.get(id)?;
         Self::blocking(move || super::limits::unpause(&container)).await

@@ -16,7 +16,7 @@
 //!   and `name_files.rs` updates their files for name resolution.
 //! - `live.rs` contains the public functions for running containers. `streams.rs` connects clients
 //!   to the streams of a container, and starts exec programs in it.
-//! - `limits.rs` limits, pauses and continues containers. `usage.rs` reads their resource usage and
+//! - `limits.rs` limits, pauses and resumes containers. `usage.rs` reads their resource usage and
 //!   their processes.
 //! - `steps.rs` contains functions for callers that stop and remove a container step by step.
 //! - `log_stream.rs` sends the log of a container to a reader. `log_config.rs` checks the options

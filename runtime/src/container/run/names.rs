@@ -1,8 +1,9 @@
-//! Tells the DNS server the names of the containers, and lets it answer in their namespaces.
+//! Registers the names of containers with the DNS server, and starts a DNS listener in the network
+//! namespace of each container.
 //!
-//! A link is a name that only one container can resolve. Its records are in a private network of the
-//! DNS server, which only this container sees. They follow the target when it starts again with
-//! another address.
+//! A link (`--link`) is a name that only one container can resolve. Its records are stored in a
+//! private network of the DNS server, which only this container sees. The records are updated when
+//! the target of the link restarts with another address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::BorrowedFd;
@@ -85,7 +86,7 @@ impl ContainerNames {
         }
     }
 
-    /// Removes the names of a container, and stops answering it.
+    /// Removes the names of a container, and stops answering its queries.
     pub(crate) fn remove(&self, id: &ContainerId) {
         let listener = self.listeners.lock().remove(id);
         drop(listener);
@@ -121,8 +122,8 @@ fn link_network(id: &ContainerId) -> String {
     format!("links of {id}")
 }
 
-/// Returns what a container can resolve. A container without a way out cannot use the resolvers of
-/// the machine, because its questions would be a way out.
+/// Returns the names that a container can resolve. A container without external access must not use
+/// the machine's name servers, because it could send data out in its queries.
 fn view(id: &ContainerId, spec: &ContainerSpec, endpoints: &[Endpoint]) -> DnsView {
     let has_links = endpoints.iter().any(|endpoint| !endpoint.spec.links.is_empty());
     let links = has_links.then(|| DnsNetwork { id: link_network(id), name: "links".to_owned() });

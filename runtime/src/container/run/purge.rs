@@ -37,8 +37,9 @@ impl Runtime {
     }
 
     fn purge_machine(&self) -> Result<(), RuntimeError> {
-        // `create` registers a new container first and then takes this lock. So either this
-        // function finds the container in the registry, or `create` prepares the machine again.
+        // This lock prevents a race with `create`, which registers a new container first and then
+        // takes the lock. Either this function sees the new container, or `create` prepares the
+        // machine again.
         let mut prepared = self.prepared.lock();
         if !self.registry.is_empty() {
             return Ok(());

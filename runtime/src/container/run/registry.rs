@@ -114,10 +114,10 @@ pub(crate) struct Container {
     pub(crate) shim: Option<OwnedFd>,
     pub(crate) exit: watch::Sender<Option<Exit>>,
     pub(crate) watcher: Mutex<Option<JoinHandle<()>>>,
-    /// Lock that is held while the container is started, paused, continued or updated. If two
-    /// callers start the container at the same time, the second call waits, and then fails because
-    /// the container already runs. Without this lock, the second call would fail later and
-    /// unpublish the ports of the running container.
+    /// Lock that is held while the container is started, paused, resumed or updated. If two callers
+    /// start the container at the same time, the second call waits, and then fails because the
+    /// container already runs. Without this lock, the second call would fail later and unpublish
+    /// the ports of the running container.
     pub(crate) starting: Mutex<()>,
     /// Lock that is held while the container is removed.
     pub(crate) removal: tokio::sync::Mutex<()>,
@@ -174,7 +174,8 @@ impl Container {
         if let Some(resources) = &live_state.resources {
             spec.resources.clone_from(resources);
         }
-        // Ports need an address to which they lead. Only a bare runtime has no addresses at all.
+        // Published ports need a target address. The exception is a bare runtime (see
+        // `Runtime::open_bare`), whose containers have no addresses.
         let address = live_state.connections.port_address();
         let is_bare = spec.namespaces.network == NetworkMode::Bridge && self.record.connections.endpoints.is_empty();
         let has_ports = address.is_some() || is_bare;

@@ -39,10 +39,10 @@ pub struct Runtime {
     pub(crate) hierarchies: Vec<Hierarchy>,
     pub(crate) boot_id: String,
     pub(crate) registry: ContainerRegistry,
-    /// Inode numbers that the cgroup parent had when the runtime last prepared the machine for
-    /// containers. The numbers change if somebody deletes this cgroup and creates it again. `None`
-    /// if the machine is not prepared yet. The runtime prepares it when the first container is
-    /// created, so that a node without containers is not changed.
+    /// Inode numbers of the cgroup parent, recorded when the runtime last prepared the machine.
+    /// They are used to detect that the cgroup was deleted and created again. `None` if the machine
+    /// is not prepared yet. This happens only with the first container, so that a node without
+    /// containers is not changed.
     pub(super) prepared: Mutex<Option<Vec<u64>>>,
     /// The eBPF program with the device rules, if the machine needs it (cgroup v2). It is loaded
     /// when the first container is created.
@@ -166,10 +166,10 @@ impl Runtime {
         host_setup::base_layer(&self.config.data_dir)
     }
 
-    /// Returns the connections of this machine to its peers.
+    /// Returns the mesh, which connects this machine to its peers.
     ///
     /// # Panics
-    /// If the runtime is bare.
+    /// If the runtime was opened with [`Self::open_bare`].
     #[must_use]
     pub fn mesh(&self) -> &Mesh {
         self.backend.mesh().expect("a bare runtime has no network")
@@ -227,8 +227,8 @@ impl Runtime {
     pub async fn create(self: &Arc<Self>, id: ContainerId, spec: ContainerSpec) -> Result<ContainerInfo, RuntimeError> {
         self.registry.reserve(&id)?;
         let runtime = Arc::clone(self);
-        // This work also registers the container. So the runtime knows the container even if the
-        // caller drops this future.
+        // The blocking task also registers the container, so the runtime knows the container even
+        // if the caller drops this future.
         Self::blocking(move || runtime.set_up_and_create(&id, spec)).await
     }
 

@@ -17,9 +17,9 @@ use crate::shim::protocol::{self, DATAGRAM_MAX, ShimReply, ShimRequest, file};
 /// forever.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum time to wait for a connection, and for the reply to a SIGKILL request. A connection
-/// takes longer only if the shim hangs. If the shim does not answer a SIGKILL request, the daemon
-/// kills the processes itself.
+/// Timeout for connecting to the shim, and for the reply to a SIGKILL request. Connecting takes
+/// longer only if the shim hangs. If the shim does not answer a SIGKILL request, the daemon kills
+/// the processes itself.
 const SHORT_ANSWER_MAX: Duration = Duration::from_secs(5);
 
 /// A socket connection to a shim. Each datagram is one message.

@@ -20,8 +20,8 @@ use crate::container::{
 use crate::shim::net;
 use crate::shim::protocol::{DATAGRAM_MAX, Failure, SPEC_MAX, ShimReply, ShimRequest, VERSION};
 
-/// Exit code that is reported for a program if its container was killed and the shim could not
-/// report the real exit code: 128 plus the number of SIGKILL.
+/// Exit code of an exec program whose container was killed before the shim could report the real
+/// code: 128 plus the number of SIGKILL.
 const KILLED: i32 = 137;
 
 /// The pipes for the streams of a program.
@@ -72,8 +72,8 @@ pub(crate) fn attach(container: &Container, streams: StreamSelection) -> Result<
     Ok(pipes.near)
 }
 
-/// Opens the write end of a pipe again. All clients get the same write end from the shim, but each
-/// client must be able to choose between blocking and non-blocking writes.
+/// Reopens the write end of a pipe, so that the client gets its own blocking mode. Otherwise all
+/// clients would share the mode, because they get the same write end from the shim.
 fn reopen(pipe: OwnedFd) -> OwnedFd {
     // Without the non-blocking mode, this call would wait if the program has closed its end.
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
@@ -196,8 +196,8 @@ fn shim_error(container: &Container, source: io::Error) -> RuntimeError {
     RuntimeError::Shim { id: container.id.clone(), source }
 }
 
-/// Returns the error for a failed request. If the shim has ended, the request failed because the
-/// container has ended, and the returned error says so.
+/// Returns the error for a failed request. If the shim has exited, the error says that the
+/// container has ended, because this is the real cause.
 fn ended_or(container: &Container, action: &'static str, error: RuntimeError) -> RuntimeError {
     let ended = container.shim.as_ref().is_none_or(|shim| {
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };

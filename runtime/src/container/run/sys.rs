@@ -25,8 +25,8 @@ pub(crate) fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     Ok(registered?)
 }
 
-/// Returns the path at which a program from another mount namespace is visible in this mount
-/// namespace. Fails if there is another file at this path.
+/// Takes the path of a program in another mount namespace, and returns its path in this mount
+/// namespace. Fails if that path leads to a different file here.
 fn local_path(program: &Path) -> io::Result<PathBuf> {
     let path = program.canonicalize()?;
     let (here, there) = (path.metadata()?, program.metadata()?);

@@ -31,8 +31,8 @@ const COMMANDS_BYTES_MAX: usize = 8 << 20;
 const COMMAND_BYTES_MAX: usize = 128 << 10;
 
 impl Runtime {
-    /// Returns the CPU time and the number of CPUs of this machine. With many CPUs, this takes
-    /// longer than reading the usage of a container, so one value should be used for several
+    /// Returns the CPU time and the number of CPUs of this machine. With many CPUs, this call is
+    /// slower than reading the usage of a container, so callers should reuse the result for several
     /// containers.
     #[must_use]
     pub fn machine_cpu() -> MachineCpu {

@@ -19,8 +19,8 @@ use crate::shim::protocol::ProcessId;
 /// Exit code of a container whose shim was killed: 128 plus the number of SIGKILL.
 const KILLED: i32 = 137;
 
-/// The reason that users see after the shim was killed. The text does not mention the shim, because
-/// users do not know it.
+/// The reason that users see after the shim was killed. The text avoids the word "shim", because
+/// users do not know this term.
 const SHIM_KILLED: &str =
     "killed from outside: the machine lost power or was restarted, or something killed the container's processes";
 
@@ -42,7 +42,7 @@ pub(crate) fn watch_shim(runtime: &Arc<Runtime>, container: &Arc<Container>) {
     *container.watcher.lock() = Some(task);
 }
 
-/// Waits until the shim has exited. This makes the pidfd of the shim readable.
+/// Waits until the shim has exited. Its pidfd then becomes readable.
 async fn wait_for(shim: OwnedFd) {
     match sys::watch_readable(shim) {
         Ok(watched) => drop(watched.readable().await),

@@ -66,7 +66,7 @@ async fn server_answers_on_port_53_although_the_container_uses_this_port_itself(
 }
 
 #[tokio::test]
-async fn dead_or_slow_upstream_server_delays_no_known_name_and_forged_answers_are_dropped() {
+async fn server_tolerates_dead_or_slow_upstream_servers_and_forged_answers() {
     let namespace = new_namespace();
     let (dead, slow) = ("127.0.0.2".parse().unwrap(), "127.0.0.3".parse().unwrap());
     let _listener = serve(&namespace, Upstreams::Servers(vec![DNS_ADDRESS.into(), dead, slow]));

@@ -23,7 +23,7 @@ const SERVERS_MAX: usize = 3;
 /// the answer of the third server.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time for the last server, which no other server can replace.
+/// Timeout for the last server. It is longer, because there is no other server left to ask.
 const LAST_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the answer of the first server that works, or else an answer that reports the failure.
@@ -35,7 +35,7 @@ pub(super) async fn forward(
 ) -> Vec<u8> {
     let (mut servers, namespace) = match upstreams {
         Upstreams::Machine => (machine_servers().await, None),
-        // A query to the server's own address would be forwarded again and again.
+        // Skip the server's own address, because forwarding to it would cause an endless loop.
         Upstreams::Servers(servers) => (servers.into_iter().filter(|ip| *ip != DNS_ADDRESS).collect(), Some(container)),
         Upstreams::None => (Vec::new(), None),
     };
@@ -99,7 +99,8 @@ async fn open_socket(
     }
 }
 
-/// Runs `work` in a network namespace. It uses a new thread, so that no other work can run there.
+/// Runs `work` in a network namespace. Uses a new thread, so that no other code runs in this
+/// namespace by accident.
 pub(super) fn in_namespace<T: Send>(
     namespace: BorrowedFd<'_>,
     work: impl FnOnce() -> io::Result<T> + Send,
@@ -113,7 +114,7 @@ pub(super) fn in_namespace<T: Send>(
     })
 }
 
-/// Reads one message from a TCP connection, where its length comes first.
+/// Reads one length-prefixed message from a TCP connection.
 pub(super) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut message = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut message).await?;

@@ -41,9 +41,9 @@ impl FoundFile {
     }
 }
 
-/// Sets an extended attribute. If the filesystem does not support the attribute, skips it. But if
-/// the attribute contains the capabilities of a program, returns an error, because the program
-/// would fail later without them.
+/// Sets an extended attribute. An attribute that the filesystem does not support is skipped. The
+/// exception is file capabilities: they cause an error, because the program would fail later
+/// without them.
 fn set_xattr(path: &str, name: &[u8], value: &[u8]) -> rustix::io::Result<()> {
     match rustix::fs::setxattr(path, name, value, XattrFlags::empty()) {
         Err(Errno::OPNOTSUPP) if name != b"security.capability" => Ok(()),

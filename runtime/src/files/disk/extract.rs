@@ -49,8 +49,8 @@ const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CL
 const CREATE_FILE: OFlags =
     OFlags::WRONLY.union(OFlags::CREATE).union(OFlags::EXCL).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Mode of a new directory that has no member of its own in the archive, but appears in the path of
-/// another member. *Source:* Docker.
+/// Mode of an implied directory: it appears in the path of a member, but is not itself a member of
+/// the archive. *Source:* Docker.
 const IMPLIED_DIRECTORY_MODE: u32 = 0o755;
 
 /// Unpacks an archive, which may be compressed, into the directory `target`. If `owner` is set, all
@@ -171,8 +171,8 @@ impl Extractor<'_> {
         finish_file(place, file_type, &attributes).map_err(failed)
     }
 
-    /// Removes the existing file or directory at this place. If both the existing and the new one
-    /// are directories, removes nothing and returns true. The new content is then added to the
+    /// Removes the existing file or directory at this place. If a directory would replace a
+    /// directory, removes nothing and returns true. The caller then merges the new content into the
     /// existing directory.
     fn make_room(&self, place: Place<'_>, path: &MemberPath, is_dir: bool) -> Result<bool, FilesError> {
         let existing = match FoundFile::open(place.dir, place.name) {

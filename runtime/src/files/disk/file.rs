@@ -1,9 +1,9 @@
 //! Operations on a file of a container through an open descriptor.
 //!
-//! A running container can replace a file at any moment. So every operation uses the descriptor of
-//! the file that was examined, and never its path again. The descriptor has no access to the
-//! content (`O_PATH`), because opening a device can already have an effect: for example, a watchdog
-//! device restarts the machine. Only regular files and directories are opened for reading.
+//! A running container can replace a file at any moment. So each path is opened only once, and all
+//! later operations use the descriptor. The descriptor has no access to the content (`O_PATH`),
+//! because just opening a device can have an effect: for example, a watchdog device restarts the
+//! machine. Only regular files and directories are opened for reading.
 
 use std::fs::File;
 use std::io;
@@ -17,7 +17,7 @@ use crate::image::archive::keeps_xattr;
 
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Maximum number of attempts to read a value that grows at the same time.
+/// Maximum number of attempts to read a value that keeps growing while it is read.
 const TRIES_MAX: usize = 10;
 
 /// A file with its attributes.

@@ -49,7 +49,7 @@ fn open(root: BorrowedFd<'_>, path: &str, more: OFlags) -> Result<FoundFile, Fil
     })
 }
 
-/// Returns the path to which a symbolic link leads in the end. Do not open a file with the returned
+/// Returns the final target of a chain of symbolic links. Do not open a file with the returned
 /// path, because a program in the container can change the links at any time. The path is only
 /// information for users.
 pub(crate) fn link_target(root: BorrowedFd<'_>, path: &str) -> String {

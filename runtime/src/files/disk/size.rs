@@ -12,7 +12,7 @@ const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::
 /// Maximum number of nested directories. One descriptor is open for each of them.
 const DEPTH_MAX: usize = 512;
 
-/// Number of bits after the binary point in the sum of the sizes.
+/// Number of fractional bits in the fixed-point sum of the sizes.
 const FRACTION_BITS: u32 = 32;
 
 /// Returns the size in bytes of all files below a directory. A file with several names counts once.
@@ -24,7 +24,7 @@ const FRACTION_BITS: u32 = 32;
 pub fn size_bytes(dir: &Path) -> io::Result<u64> {
     let start = rustix::fs::open(dir, DIRECTORY, Mode::empty())?;
     let mut open = vec![Dir::new(start)?];
-    // A file with three names adds a third of its size for each name. So the loop need not remember
+    // A file with N hard links adds 1/N of its size for each link. So the loop need not remember
     // which files it has already counted.
     let mut sum: u128 = 0;
     while let Some(current) = open.last_mut() {

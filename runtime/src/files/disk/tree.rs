@@ -70,8 +70,8 @@ pub(crate) fn add_content(
     Ok(())
 }
 
-/// Decides which directories are copied without their content if a directory above them is copied:
-/// `/dev`, and the filesystems of the kernel, for example `/proc`. Docker does the same.
+/// Recognises system directories: `/dev`, and kernel filesystems such as `/proc`. When a directory
+/// above them is copied, they are copied without their content, as in Docker.
 pub(crate) struct SystemMounts {
     /// Device number of the directory that is copied.
     outside: u64,

@@ -28,9 +28,9 @@ const CHANGES_BYTES_MAX: usize = 256 << 20;
 struct UpperFile {
     path: Vec<u8>,
     file: FoundFile,
-    /// How the file differs from the image. `None` if it does not differ. The writable layer
-    /// contains such a file if a program opened the file for writing but wrote nothing, or created
-    /// a hard link to it.
+    /// How the file differs from the image. `None` if it does not differ. An unchanged file is in
+    /// the writable layer if a program opened it for writing but wrote nothing, or created a hard
+    /// link to it.
     change: Option<ChangeKind>,
     /// Whether the content that the image has in this directory is hidden.
     is_opaque: bool,
@@ -42,8 +42,8 @@ struct UpperReader<'a> {
     /// The root filesystem of the image.
     image: BorrowedFd<'a>,
     mount_points: &'a MountPoints,
-    /// Directories that are returned only if something in them is returned: directories without a
-    /// change, and those that the engine has created for mount points.
+    /// Directories that are held back until a file inside them is returned. These are unchanged
+    /// directories, and directories that the engine has created for mount points.
     waiting: Vec<(usize, UpperFile)>,
 }
 
@@ -52,9 +52,9 @@ impl<'a> UpperReader<'a> {
         Ok(Self { walk: Walk::new(upper)?, image, mount_points, waiting: Vec::new() })
     }
 
-    /// Returns the next file. Directories above this file come first if they were not returned
-    /// before. Returns an empty list at the end of the layer. Skips files for which `is_wanted`
-    /// returns false. `is_wanted` is not called for directories.
+    /// Returns the next file, preceded by its parent directories that were not returned yet.
+    /// Returns an empty list at the end of the layer. Skips files for which `is_wanted` returns
+    /// false. `is_wanted` is not called for directories.
     fn next(&mut self, is_wanted: impl Fn(&UpperFile) -> bool) -> Result<Vec<UpperFile>, FilesError> {
         while let Some(file) = self.walk.next()? {
             let depth = self.walk.depth();
@@ -104,8 +104,9 @@ impl<'a> UpperReader<'a> {
         }
     }
 
-    /// Opens the file that the image has at a path. Does not follow links of the image. If the
-    /// container has replaced a link with a directory, the files in this directory are new.
+    /// Opens the file that the image has at a path. Does not follow links in the image: if the
+    /// container has replaced a link with a directory, the files in this directory must count as
+    /// new.
     fn in_image(&self, path: &[u8]) -> Option<FoundFile> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH;
@@ -217,9 +218,9 @@ fn add_to_layer(tar: &mut TarWriter<'_>, found: &UpperFile) -> Result<(), FilesE
     if found.is_opaque { tar.add_header(&marker([&found.path[..], b"/.wh..wh..opq"].concat())) } else { Ok(()) }
 }
 
-/// Returns whether the writable layer has only a reference to the image in place of the whole file
-/// or directory. Overlayfs creates such references if certain options are on, and some
-/// distributions turn them on.
+/// Returns whether a file or directory of the writable layer is only a reference to the image, and
+/// not a full copy. Overlayfs creates such references if certain options are on, as they are by
+/// default in some distributions.
 fn is_reference(file: &FoundFile) -> bool {
     let attribute: &[u8] = match file.kind() {
         FileType::Directory => b"trusted.overlay.redirect",

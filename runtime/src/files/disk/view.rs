@@ -87,8 +87,8 @@ impl RootView {
             Ok((dir, (stat.st_dev, stat.st_ino)))
         };
         let found = open_dir(&format!("/proc/{pid}/root")).and_then(|(root, identity)| {
-            // If the container has ended, its process id may now belong to a process outside of
-            // containers.
+            // If the container has ended, its process id may have been reused by a process of the
+            // machine. So refuse the machine's own root.
             if identity == open_dir("/")?.1 { Err(Errno::SRCH) } else { Ok(root) }
         });
         found.map(Self::Running).map_err(failed("find the container's process"))
@@ -119,8 +119,8 @@ fn lock_home(home: &Path) -> Result<File, FilesError> {
 /// Creates the directories of the writable layer if the container was never started. Returns
 /// whether the layer is durable.
 fn prepare_home(upper: &Path, work: &Path) -> io::Result<bool> {
-    // Create the directory `work` last, as the runtime does. So if `work` exists, `upper` exists
-    // and has the right mode.
+    // Create the directory `work` last, as the runtime does. So the existence of `work` proves that
+    // `upper` exists and has the right mode.
     if !work.exists() {
         fs::create_dir_all(upper)?;
         // This mode becomes the mode of the container's root directory, so it must not depend on
@@ -130,7 +130,7 @@ fn prepare_home(upper: &Path, work: &Path) -> io::Result<bool> {
     }
     match remove_tree(&work.join(VOLATILE_MARK)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-        // The last mount of the layer was volatile. The files of the layer are complete, because
+        // The last mount of the layer was volatile (not synced to disk). No data was lost, because
         // the machine has not restarted since then.
         removed => removed.map(|()| false),
     }

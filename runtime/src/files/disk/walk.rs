@@ -19,9 +19,8 @@ const NAMES_BYTES_MAX: usize = 128 << 20;
 /// Memory in bytes that a name needs in addition to its characters.
 const NAME_OVERHEAD: usize = 40;
 
-/// A walk through a directory tree. [`Self::next`] returns the next file or directory. After a
-/// directory, [`Self::enter`] must be called if the walk should continue with the content of this
-/// directory.
+/// A walk through a directory tree. [`Self::next`] returns the next file or directory. To descend
+/// into a returned directory, call [`Self::enter`].
 #[derive(Debug)]
 pub(crate) struct Walk {
     /// The open directories, outermost first.

@@ -55,9 +55,9 @@ pub(crate) struct BuiltinContents {
 }
 
 /// Writes the layer of `skep/hello` and its skeleton to a temporary directory. The kernel copies
-/// the executable. If the filesystem supports it, the copy uses the same disk blocks as the
-/// executable. The digest of the layer is equal to the digest of a tar archive with the same files.
-/// The same executable always gives the same image.
+/// the executable, and shares the disk blocks if the filesystem supports this. The digest of the
+/// layer is that of a tar archive with the same files. The same executable always gives the same
+/// image.
 ///
 /// # Errors
 /// If the executable cannot be read, or if the disk is full.

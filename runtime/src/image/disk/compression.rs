@@ -42,9 +42,9 @@ impl Compression {
     pub(crate) const MAGIC_BYTES: u64 = 10;
 
     /// Detects the compression by its magic number (RFC 1952, RFC 8878, the xz file format, bzip2).
-    /// A zstd stream may start with a skippable frame. A bzip2 stream starts with only three
+    /// A zstd stream may start with a skippable frame. The magic number of bzip2 is only three
     /// letters, which could also be the start of a file name in a tar archive. So for bzip2, the
-    /// magic number of the first block or of the end marker is checked, too.
+    /// function also checks the magic number of the first block or of the end marker.
     pub(crate) fn detect(start: &[u8]) -> Self {
         match start {
             [0x1f, 0x8b, ..] => Self::Gzip,
@@ -111,8 +111,8 @@ impl<R: BufRead> ZstdFrames<R> {
     }
 }
 
-/// Converts an error of the decoder. If the cause is an error of this crate's own readers, such as
-/// an exceeded limit or an early end, this cause is returned instead.
+/// Converts an error of the decoder. If the error was caused by one of this crate's readers (for
+/// example, an exceeded limit or an unexpected EOF), returns that original error.
 fn decode_error(error: &(dyn Error + 'static)) -> io::Error {
     let mut cause = Some(error);
     while let Some(error) = cause {

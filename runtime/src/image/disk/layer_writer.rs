@@ -1,10 +1,10 @@
 //! Writes the files of a layer into one directory. A malicious layer cannot write outside this
 //! directory.
 //!
-//! The writer opens each directory through its parent directory, with a path of only one name, and
-//! never follows a link. If a path leads through a symbolic link of the layer, `resolve_links`
-//! follows it within the layer's root, as a program in the container would. If two members have the
-//! same path, the second one replaces the first.
+//! The writer opens a path one component at a time, relative to the parent directory, and never
+//! lets the kernel follow a link. If a path leads through a symbolic link of the layer,
+//! `resolve_links` follows it within the layer's root, as a program in the container would. If two
+//! members have the same path, the second one replaces the first.
 //!
 //! The writer sets owner, mode and times of directories at the end. Otherwise, new files would
 //! change the times of their directory, and they would inherit the directory's group or its default
@@ -49,7 +49,8 @@ pub(crate) struct LayerWriter {
     pub(crate) file_bytes: u64,
     /// Path of the last written file. It contains no symbolic links.
     pub(crate) last_file: MemberPath,
-    /// Directory for files that later members replace. If it is `None`, these files are removed.
+    /// Directory to which a file is moved when a later member replaces it. If this is `None`,
+    /// replaced files are removed.
     replaced_dir: Option<PathBuf>,
     /// The files that were moved to `replaced_dir`, each with its old path and its new name. The
     /// caller removes the elements that it has read.

@@ -1,9 +1,9 @@
 //! Writes the writable layer of a container as the tar archive of an image layer.
 //!
-//! A program in the container may change the files at the same time. So the packer opens each
-//! directory through its parent directory, with a path of only one name, and never follows a link.
-//! It never opens devices or pipes. It always writes as many bytes as the header of the file says.
-//! Files that disappear in the meantime are left out.
+//! A program in the container may change the files at the same time. So the packer opens a path one
+//! component at a time, and never follows a link. It never opens devices or pipes. For each file,
+//! it writes exactly the size in the tar header, even if the file grows or shrinks. Files that
+//! disappear in the meantime are left out.
 
 use std::collections::BTreeMap;
 use std::ffi::CStr;
@@ -66,7 +66,7 @@ impl From<Errno> for PackError {
 
 struct Packer<W: Write> {
     tar: Builder<W>,
-    /// The first path of each file that has several names.
+    /// The first path of each file that has several hard links.
     links: BTreeMap<(u64, u64), Vec<u8>>,
     /// Path of the current file. After an error, it is the path of the refused file.
     path: Vec<u8>,
@@ -123,8 +123,7 @@ impl<W: Write> Packer<W> {
             FileType::CharacterDevice => self.add_node(&stat, EntryType::Char),
             FileType::BlockDevice => self.add_node(&stat, EntryType::Block),
             FileType::Fifo => self.add_node(&stat, EntryType::Fifo),
-            // A socket is useless without the program that has opened it, and tar has no type for
-            // it.
+            // Skip sockets. They are useless without their program, and tar has no type for them.
             _ => Ok(()),
         }
     }
@@ -238,8 +237,8 @@ fn open_regular_file(dir: BorrowedFd<'_>, name: &[u8]) -> Result<Option<OwnedFd>
     Ok(Some(rustix::fs::openat(CWD, path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?))
 }
 
-/// Returns the extended attributes that belong into the archive, and whether the file is an opaque
-/// directory, which hides the content of the same directory in lower layers.
+/// Returns two results: the extended attributes to store in the archive, and whether the file is an
+/// opaque directory. An opaque directory hides the content of the same directory in lower layers.
 fn attributes(fd: BorrowedFd<'_>) -> Result<(Records, bool), PackError> {
     let names = match read_growing(|buffer| rustix::fs::flistxattr(fd, buffer)) {
         Err(Errno::OPNOTSUPP) => Vec::new(),

@@ -1,9 +1,9 @@
 //! Rebuilds the tar archive of a layer from the unpacked files.
 //!
-//! The digest of the archive is part of the image, so a push or a save needs exactly the same
-//! archive again. Its *skeleton* contains everything except the content of the files: the headers,
-//! the padding, and references to the unpacked files. It is compressed and has about 100 bytes for
-//! each member. A second copy of the whole archive would need as much space as the files.
+//! The digest of the archive is part of the image, so a push or a save must reproduce the archive
+//! exactly. Keeping a copy of the archive would double the disk space. Instead, the store keeps a
+//! *skeleton*: the headers, the padding, and references to the unpacked files. The skeleton is
+//! compressed and has about 100 bytes for each member.
 //!
 //! If a later member of an archive replaces an earlier one, the earlier file is kept beside the
 //! skeleton. Almost no archive has such members.
@@ -163,8 +163,8 @@ pub(crate) struct RebuiltArchive {
     records: RecordReader,
     layer: PathBuf,
     skeleton: PathBuf,
-    /// The replaced files by their old path. Each file has two numbers: the position of its record,
-    /// and the number that is its new name.
+    /// The replaced files by their old path. Each entry contains the position of the file's record
+    /// in the skeleton, and the file's new name (a number).
     replaced: BTreeMap<Vec<u8>, Vec<(u64, u64)>>,
     /// The rest of the current file.
     file: Option<Take<File>>,
@@ -196,9 +196,9 @@ impl RebuiltArchive {
         Ok(rustix::fs::open(place, flags, Mode::empty())?.into())
     }
 
-    /// Returns the new path of a file if a later member has replaced the file itself or a directory
-    /// above it. If several later members did this, the first of them has moved the file. Returns
-    /// `None` if the file was not moved.
+    /// Returns the path to which a file was moved, or `None` if it was not moved. A file is moved
+    /// when a later member replaces the file itself or a directory above it. Only the first such
+    /// member counts.
     fn place(&self, path: &[u8]) -> Option<PathBuf> {
         if self.replaced.is_empty() {
             return None;

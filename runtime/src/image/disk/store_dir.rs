@@ -63,8 +63,8 @@ impl StoreDir {
         Ok(dir)
     }
 
-    /// Removes the temporary files of an earlier process in the background. New temporary files
-    /// have higher numbers in their names, so they are not removed.
+    /// Removes the temporary files of an earlier process in the background. New temporary files are
+    /// not affected, because their names have higher numbers.
     fn remove_old_temp_files(&self) -> Result<(), ImageError> {
         let path = self.root.join("tmp");
         let listed = fs::read_dir(&path).map_err(|error| ImageError::disk("list", &path, error))?;
@@ -206,8 +206,8 @@ impl StoreDir {
     /// If a file operation fails.
     pub(crate) fn discard_layer(&self, layer: &Digest) -> Result<TempPath, ImageError> {
         let trash = self.move_to_temp(&self.layers().join(layer.hex()))?;
-        // Ignore an error: layers from registries have no skeleton, and other skeletons are removed
-        // when the store is opened again.
+        // Ignore an error. Layers from registries have no skeleton, and a skeleton that is left
+        // behind is removed when the store is next opened.
         drop(fs::rename(self.skeleton(layer), trash.path.join("skeleton")));
         Ok(trash)
     }
@@ -271,8 +271,8 @@ impl StoreDir {
         Ok(())
     }
 
-    /// Moves a layer from its final path back to `unpacked`, because a change has failed. Does
-    /// nothing if the change failed before it moved the layer to its final path.
+    /// Rolls back [`Self::place_layer`] after a failed change: moves the layer back to `unpacked`.
+    /// Does nothing if the layer was not placed yet.
     pub(crate) fn take_back_layer(&self, layer: &Digest, unpacked: &TempPath) {
         drop(fs::rename(self.layers().join(layer.hex()), unpacked.layer_dir()));
         drop(fs::rename(self.skeleton(layer), unpacked.skeleton_dir()));

@@ -143,8 +143,8 @@ fn write_member(
     }
 }
 
-/// Writes a member that is not a whiteout. The skeleton gets a reference to the written file, and
-/// to each file that the member replaced.
+/// Writes a member that is not a whiteout. Records the written file in the skeleton, and also each
+/// file that the member has replaced.
 fn add_member(
     writer: &mut LayerWriter,
     member: TarMember,

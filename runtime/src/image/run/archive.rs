@@ -75,8 +75,8 @@ impl ImageStore {
         self.lease(layer).ok_or_else(|| ImageError::NoLayer { layer: layer.to_string() })
     }
 
-    /// Returns the size of a layer's archive. Reads the whole archive if an older version of Skep
-    /// has stored the layer without this size.
+    /// Returns the size of a layer's archive. Older versions of Skep did not store this size. For
+    /// their layers, the function reads the whole archive.
     fn archive_bytes(&self, catalogue: &Catalogue, layer: &Digest) -> Result<u64, ImageError> {
         match catalogue.size(layer).tar_bytes {
             0 => check_archive(layer, self.layer_archive(catalogue, layer)?),
@@ -131,8 +131,8 @@ pub(super) fn check_archive(layer: &Digest, archive: LayerArchive) -> Result<u64
     }
 }
 
-/// A reader that stores the error of its input. After a failed copy, the caller can then see
-/// whether the reader or the writer has failed.
+/// A reader that remembers read errors. After a failed copy, this tells the caller whether the
+/// reader or the writer has failed.
 struct SourceReader<R> {
     input: R,
     failed: Option<io::Error>,

@@ -1,5 +1,5 @@
-//! Reads a saved image in one pass. Keeps everything that a manifest could name: JSON documents in
-//! memory, and layers unpacked on disk.
+//! Reads a saved image in one pass. The manifest may come last, so everything that it could refer
+//! to is kept: JSON documents in memory, and layers unpacked on disk.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read};
@@ -66,8 +66,8 @@ impl<'a> ArchiveContents<'a> {
         let raw = CountingReader::new(input, false);
         let compressed = (compression != Compression::None).then(|| raw.counter());
         let decoded = compression.decompress(BufReader::with_capacity(BUFFER_BYTES, raw));
-        // The limit for the unpacked layers of an image is also the limit for the decompressed
-        // archive, because the layers in the archive are at most as large as the unpacked layers.
+        // The size limit for all unpacked layers also applies to the decompressed outer archive.
+        // This is enough, because a layer in the archive is never larger than its unpacked form.
         let bytes_max = budget.limits.image_bytes;
         let guard = LimitedReader { input: decoded, bytes_max, compressed, limits: budget.limits.clone(), count: 0 };
         let json_bytes_left = budget.limits.json_total_bytes;

@@ -29,9 +29,8 @@ impl ImageStore {
         let made = builtin::build(&self.inner.builtin_executable, &temp)?;
         let new_image = NewImage::new(&made.document, Some(builtin::NAME.to_owned()));
         let diff_id = new_image.oci_config.rootfs.diff_ids[0].clone();
-        // If the old layer was made before the last boot, replace it, because a power loss may have
-        // damaged it. A layer that was made after the last boot must stay, because containers may
-        // use it.
+        // Replace a layer from before the last boot, because a power loss may have damaged it. Keep
+        // a layer from this boot, because containers may use it.
         let replaces = catalogue.builtin.as_ref().is_some_and(|old| old.stamp.boot != made.stamp.boot);
         let staged = StagedLayer { diff_id, size: made.size, temp, replaces };
         let current = Builtin { image: new_image.id.clone(), stamp: made.stamp };

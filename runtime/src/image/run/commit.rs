@@ -196,9 +196,9 @@ impl ImageStore {
         }
     }
 
-    /// Writes the index and replaces the catalogue. The lock `state` is not held during the slow
-    /// write, so a container can pin an image in the meantime. Therefore the pins are checked after
-    /// the write.
+    /// Writes the index and replaces the catalogue. Checks the pins after the write, because the
+    /// lock `state` is not held during the slow write, and a container can pin an image in the
+    /// meantime.
     fn publish(&self, before: &Catalogue, after: Catalogue) -> Result<(), ImageError> {
         let prepared = self.inner.dir.prepare_index(&after.index())?;
         {

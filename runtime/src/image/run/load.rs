@@ -18,8 +18,8 @@ use crate::image::error::{ImageError, printable};
 use crate::image::manifest::{Blob, ManifestEntry, SavedImage};
 use crate::image::oci::{Descriptor, OciIndex, OciManifest, Platform};
 
-/// Maximum number of manifests and indexes that are read from one archive. No image has so many
-/// platforms. Without a limit, nested indexes could multiply the work at each level.
+/// Maximum number of manifests and indexes that are read from one archive. Real images have far
+/// fewer platforms. Without a limit, nested indexes could multiply the work at each level.
 const DESCRIPTORS_MAX: usize = 1_000;
 
 /// Maximum depth of nested indexes. Real archives have only one index below `index.json`. The limit

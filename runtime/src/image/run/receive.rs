@@ -52,9 +52,9 @@ pub struct IncomingLayer {
 }
 
 impl ImageStore {
-    /// Begins to receive an image. `documents` begins with the document that the registry returned
-    /// for the name of the image, and ends with the manifest of the image. If the registry returned
-    /// the manifest itself, `documents` contains the manifest and nothing else.
+    /// Begins to receive an image. The first element of `documents` is the registry's response for
+    /// the image name, which is an index or the manifest. The last element is the manifest. So
+    /// without an index, there is only one element.
     ///
     /// # Errors
     /// If the documents contradict each other, or if the image has too many layers.
@@ -220,8 +220,8 @@ impl<R: Read> CopyingReader<R> {
     /// SHA-256.
     ///
     /// # Errors
-    /// If the copy could not be written, or if the input was longer than the layer. In both cases,
-    /// the reader has already returned a less precise error.
+    /// If the copy could not be written, or if the input was longer than the layer. This error is
+    /// more precise than the one that `read` has already returned for the same problem.
     fn finish(self, path: &Path) -> Result<Option<Digest>, ImageError> {
         if let Some(error) = self.write_error {
             return Err(ImageError::disk("write", path, error));

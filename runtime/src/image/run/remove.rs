@@ -26,13 +26,13 @@ pub struct RemovedImages {
     pub freed_bytes: u64,
 }
 
-/// Defines when unused images are removed automatically. Each value is a part of the disk space, in
-/// percent.
+/// Defines when unused images are removed automatically. Both values are percentages of the disk
+/// space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskWatermarks {
-    /// The removal begins when more than this part of the disk is in use.
+    /// The removal begins when the disk usage exceeds this percentage.
     pub high_percent: u8,
-    /// The removal ends when at most this part of the disk is in use.
+    /// The removal ends when the disk usage has fallen to this percentage.
     pub low_percent: u8,
 }
 
@@ -73,9 +73,9 @@ impl ImageStore {
     /// Removes a name of an image. If this was the last name, also removes the image and all layers
     /// that no other image uses. If `reference` is an id, removes the image with all its names.
     ///
-    /// `force` has two effects. An image with several names can be removed by its id. And an image
-    /// can be removed although stopped containers use it, but not while running containers use it.
-    /// The stopped containers can still be started.
+    /// `force` allows two things: removing an image with several names by its id, and removing an
+    /// image that stopped containers use. These containers can still be started. An image that a
+    /// running container uses is never removed.
     ///
     /// # Errors
     /// If the image does not exist or is still needed.
@@ -99,17 +99,16 @@ impl ImageStore {
         })
     }
 
-    /// If the disk is almost full, removes unused images until enough space is free. Begins with
-    /// the image that was unused for the longest time. Images that have a name but cannot be pulled
-    /// again are not removed.
+    /// If the disk is almost full, removes unused images until enough space is free, least recently
+    /// used first. Keeps named images that cannot be pulled again.
     ///
     /// # Errors
     /// If the disk fails.
     pub fn collect_garbage(&self, watermarks: DiskWatermarks) -> Result<RemovedImages, ImageError> {
         let (used, total) = self.inner.dir.space()?;
         let share = |percent: u8| total / 100 * u64::from(percent);
-        // Do nothing while the files of an earlier removal are still being deleted, because not all
-        // of their space is free yet.
+        // Wait until the files of an earlier removal are deleted, because the disk usage still
+        // includes them.
         if used <= share(watermarks.high_percent) || self.inner.dir.is_removing() {
             return Ok(RemovedImages::default());
         }
@@ -136,8 +135,7 @@ impl ImageStore {
         })
     }
 
-    /// Returns the images that may be removed automatically. The image that was unused for the
-    /// longest time comes first.
+    /// Returns the images that may be removed automatically, least recently used first.
     fn garbage(&self, catalogue: &Catalogue, users: &ImageUsers, recent_use: Duration) -> Vec<Digest> {
         let oldest_recent = SystemTime::now().checked_sub(recent_use).unwrap_or(SystemTime::UNIX_EPOCH);
         let images = catalogue.replaceable(users).into_iter().map(|id| (self.inner.dir.last_use(&id), id));

@@ -19,8 +19,8 @@ use crate::image::disk::unpack::BUFFER_BYTES;
 use crate::image::error::ImageError;
 use crate::image::oci::{Document, OciManifest, new_manifest};
 
-/// Value for an unknown operating system in the header of a gzip file. With this value, every
-/// machine creates the same file. *Source:* RFC 1952.
+/// The code for "unknown operating system" in a gzip header. It is used so that every machine
+/// creates the same file. *Source:* RFC 1952.
 const UNKNOWN_SYSTEM: u8 = 255;
 
 /// An image that is being sent to a registry. Its content is not removed while this value exists.
@@ -105,9 +105,9 @@ impl ImageStore {
         Ok(OutgoingImage { store: self.clone(), id, config, manifest, index, layers, leases: leases.into() })
     }
 
-    /// Returns a stored manifest of the image, or `None` if a compressed layer is missing for each
-    /// manifest. If there are several complete manifests, prefers a manifest that belongs to
-    /// `repository`.
+    /// Returns a stored manifest of the image for which the store has all compressed layers. If
+    /// there are several, prefers a manifest that belongs to `repository`. Returns `None` if there
+    /// is none.
     fn stored_manifest(&self, catalogue: &Catalogue, id: &Digest, repository: &str) -> Option<(Document, OciManifest)> {
         let record = &catalogue.entry(id)?.record;
         let dir = &self.inner.dir;
@@ -226,7 +226,7 @@ impl OutgoingImage {
         self.manifest.clone().unwrap_or_else(new)
     }
 
-    /// Stores the manifest after a successful push to the repository of `name`. So the next push
+    /// Stores the manifest after a successful push to the repository of `name`. The next push then
     /// sends the same manifest, and users can find the image by the digest of the manifest.
     ///
     /// # Errors

@@ -99,7 +99,7 @@ impl ImageStore {
             (id, Arc::clone(&state.catalogue), fresh)
         };
         self.inner.dir.touch_config(&id);
-        // The image was pinned before this check, so that it cannot be removed after the check.
+        // Check the image only after pinning it, so that it cannot be removed after the check.
         let image = self.checked_image(&catalogue, &id);
         image.inspect_err(|_| self.undo_pin(user, &id, fresh))
     }
@@ -195,8 +195,8 @@ pub(super) struct ContentLease {
 impl ImageStore {
     /// Takes a lease on a layer. Returns `None` if the layer is not in the store.
     pub(super) fn lease(&self, layer: &Digest) -> Option<ContentLease> {
-        // Wait until a running change to the store has ended. This change may have checked the
-        // leases already. It would then remove the layer despite the new lease.
+        // Wait for a change of the store that is in progress. If that change has already checked
+        // the leases, it would remove the layer despite the new lease.
         let _writer = self.inner.writer.lock();
         let mut state = self.inner.state.lock();
         let whole = state.catalogue.layers.contains_key(layer) && self.inner.dir.has_layer(layer);

@@ -1,7 +1,8 @@
 //! Stores values that several owners may set for the same key.
 //!
-//! An address can move from one owner to another, and the two owners are updated in any order. The
-//! newest claim counts. So the removal of the old claim does not remove the new one.
+//! An address can move from one owner to another, and the two owners are updated in any order. So
+//! each owner has its own claim on a key, and the newest claim wins. Removing the old claim does
+//! not affect the new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_that_moves_to_another_owner_survives_the_removal_by_the_old_owner() {
+    fn old_owner_cannot_remove_the_claim_of_the_new_owner() {
         let mut claims = Claims::default();
         claims.set("old", [(1, 'a'), (2, 'b')].into());
         claims.set("new", [(1, 'c')].into());

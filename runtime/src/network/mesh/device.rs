@@ -25,7 +25,7 @@ const IFLA_VXLAN_PORT: u16 = 15;
 const IFLA_VXLAN_LOCAL6: u16 = 17;
 const IFLA_BRPORT_LEARNING: u16 = 8;
 
-/// The way that the packets of a device take to the peers.
+/// Describes how the packets of a device are sent to the peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Transport {
     /// Source address of the packets. If it is unspecified, the kernel chooses one.
@@ -82,7 +82,8 @@ impl DeviceSpec {
             .u8(IFLA_VXLAN_PROXY, u8::from(matches!(self.role, DeviceRole::Port { .. })))
     }
 
-    /// Returns whether the device has all properties that only a new device can get.
+    /// Returns whether the device matches this spec in all properties that cannot be changed after
+    /// its creation.
     pub(super) fn is_met_by(&self, device: &KernelDevice) -> bool {
         // The kernel omits some attributes if they are zero.
         let has = |(kind, wanted): (u16, &[u8])| match attribute(&device.settings, kind) {
@@ -128,8 +129,9 @@ pub(super) fn place(index: u32, mtu: u32, bridge: u32) -> Message {
     Message::new(RTM_NEWLINK, 0, &link::header(index, false), &list)
 }
 
-/// Returns the request that keeps the bridge from learning addresses at this port. A late frame of
-/// a removed container would otherwise hide a local container with the same address.
+/// Returns the request that turns off address learning on this bridge port. Otherwise, a delayed
+/// frame from a removed remote container could divert the traffic of a local container with the
+/// same address.
 pub(super) fn without_learning(index: u32) -> Message {
     let port = Attributes::new().u8(IFLA_BRPORT_LEARNING, 0);
     let info = Attributes::new().text(IFLA_INFO_SLAVE_KIND, "bridge").nest(IFLA_INFO_SLAVE_DATA, &port);

@@ -34,7 +34,8 @@ pub(super) enum EntryKey {
     Neighbour(IpAddr),
 }
 
-/// The content of an entry. The variants belong to the variants of [`EntryKey`], in the same order.
+/// The content of an entry. Each variant belongs to the variant of [`EntryKey`] at the same
+/// position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EntryValue {
     Peer(IpAddr),

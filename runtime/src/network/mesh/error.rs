@@ -42,7 +42,7 @@ pub enum MeshError {
         #[source]
         source: io::Error,
     },
-    /// A device must wait for another part, which has failed.
+    /// A device cannot be set up, because a part on which it depends has failed.
     #[error("connect this machine to the others, because {missing} is not in place")]
     Dependency {
         /// Description of the other part.

@@ -1,7 +1,7 @@
 //! Reads and deletes the UDP flows in the kernel's connection tracking.
 //!
-//! A UDP client with a fixed source port keeps its backend as long as it sends. So its flow must be
-//! deleted when this backend leaves. *Source:* `linux/netfilter/nfnetlink_conntrack.h`.
+//! A UDP client with a fixed source port keeps its backend as long as it sends packets. So its flow
+//! must be deleted when this backend is removed. *Source:* `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::net::SocketAddr;
 

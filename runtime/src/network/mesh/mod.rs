@@ -5,30 +5,33 @@
 //! store values. [`Mesh::apply`] sends the differences to the kernel. The cost of a change depends
 //! on its size, and not on the size of the whole state.
 //!
-//! **Overlays.** An overlay is a bridge of the parent component with one more port, a VXLAN device.
-//! The device neither learns nor floods. It has one forwarding entry for each remote container, and
-//! answers ARP and neighbour discovery from its own entries. A machine without peers has no VXLAN
-//! device and no open port.
+//! **Overlays.** An overlay is a bridge (created by the parent module `network`) with one more
+//! port, a VXLAN device. The device neither learns addresses nor floods frames. It has one
+//! forwarding entry for each remote container, and answers ARP and neighbour discovery from its own
+//! entries. A machine without peers has no VXLAN device and no open port.
 //!
 //! **Virtual addresses** are rules in the network namespace of each client container
 //! (`tables/balancer.rs`). So the server sees the real client, and the bridge sees only real
-//! addresses. Rules on the machine would need source NAT, because answers do not pass its IP layer.
+//! addresses. If the rules were in the machine's namespace, they would need source NAT, because
+//! answers go directly over the bridge and bypass the machine's IP layer.
 //!
-//! **Ingress** (`tables/ingress.rs`). A peer with backends of its own chooses one of them. Any
-//! other peer chooses a peer with backends, and forwards the packet over the ingress device without
-//! source NAT. The receiving peer stores the sender in the conntrack zone of the connection, and
-//! routes the answers back to it. So the backend sees the address of the client.
+//! **Ingress** (`tables/ingress.rs`). When a connection arrives, a peer with local backends chooses
+//! one of them. A peer without local backends chooses another peer that has some, and forwards the
+//! packet over the ingress device without source NAT. The receiving peer stores the sender in the
+//! conntrack zone of the connection, and routes the answers back to that sender. So the backend
+//! sees the address of the client.
 //!
-//! **Encryption.** The devices of encrypted overlays send their packets through one WireGuard tunnel
-//! (`run/tunnel.rs`), between link-local IPv6 addresses. The kernel binds such a device to the tunnel
-//! in both directions, and removes it together with the tunnel. So no firewall rule is needed to
-//! keep packets from leaving or arriving in clear. IPsec would depend on such rules.
+//! **Encryption.** The devices of encrypted overlays send their packets through one WireGuard
+//! tunnel (`run/tunnel.rs`), between link-local IPv6 addresses. The kernel binds such a device to
+//! the tunnel in both directions, and removes it together with the tunnel. So unencrypted packets
+//! can neither leave nor arrive, even without firewall rules. IPsec would depend on such rules.
 //!
 //! **Invariants**
-//! - VXLAN packets are accepted only from the kernel of a peer (`tables/guard.rs`). The guard exists
-//!   before the first device.
+//! - VXLAN packets are accepted only from the kernel of a peer, and not from its users or
+//!   containers. The guard table (`tables/guard.rs`) checks this, and is created before the first
+//!   device.
 //! - Packets from the ingress device reach only published ports, and never a third peer.
-//! - A port gets rules only while this process has reserved it. So the mesh never takes the
+//! - A port has rules only while this process holds its reservation. So the mesh never takes the
 //!   connections of another program.
 //! - A change of a table is one atomic batch.
 //!
@@ -37,10 +40,10 @@
 //! belong to the sockets of this process, so other programs cannot change or flush them. On older
 //! kernels, the thread compares a table when the kernel's change counter has increased.
 //!
-//! **Restart.** The objects in the kernel work without this process. The relay for IPv6 clients and
-//! the tunnel of `run/user_tunnel.rs` end with it. A new process changes nothing until
-//! [`Mesh::set_complete`]. Then it replaces each table atomically, keeps the devices and entries
-//! that are correct, and removes the others.
+//! **Restart.** The objects in the kernel keep working without this process. Only the relay for
+//! IPv6 clients and the user-space tunnel (`run/user_tunnel.rs`) stop. A new process changes
+//! nothing until [`Mesh::set_complete`]. Then it replaces each table atomically, keeps the devices
+//! and entries that are correct, and removes the others.
 //!
 //! To learn more, read `model.rs` for the values, then `run/mesh.rs` for the calls.
 

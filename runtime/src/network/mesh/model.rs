@@ -21,8 +21,9 @@ pub(super) const SOURCE_PORTS: Range<u16> = 512..1024;
 /// any other. So it does not overlap the networks of the operator.
 pub(super) const INGRESS_NETWORK: (Ipv4Addr, u8) = (Ipv4Addr::new(247, 90, 0, 0), 15);
 
-/// Next hop of all answers to other peers, and its hardware address. No peer has these addresses:
-/// a rule replaces the hardware address when the answer leaves.
+/// Next hop of all answers to other peers, and its hardware address. Both are placeholders that no
+/// peer has. When an answer leaves, a rule replaces the hardware address with that of the real
+/// peer.
 pub(super) const ANSWER_HOP: (Ipv4Addr, Hardware) = (Ipv4Addr::new(247, 91, 0, 1), [2, 0x5b, 0, 1, 0, 1]);
 
 /// Packet mark of answers to other peers, and its mask. The low 16 bits are the peer's number.
@@ -96,7 +97,7 @@ pub struct OverlayEndpoint {
     pub peer: u16,
 }
 
-/// A virtual address, which spreads new connections over its backends.
+/// A virtual address, which distributes new connections over its backends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Balancer {
     /// The virtual address.

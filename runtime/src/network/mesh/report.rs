@@ -6,7 +6,8 @@ use std::time::SystemTime;
 /// The state of the mesh on this machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MeshReport {
-    /// Whether the desired state is known. If not, the mesh leaves the kernel as it is.
+    /// Whether the whole desired state has been set. Until then, the mesh changes nothing in the
+    /// kernel.
     pub is_complete: bool,
     /// The devices, tables and ports that should exist.
     pub parts: Vec<MeshPart>,

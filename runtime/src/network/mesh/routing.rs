@@ -57,8 +57,8 @@ pub(super) fn parse_address(body: &[u8]) -> Option<(u32, IpAddr)> {
     Some((number(&head[4..])?, address_from(address)?))
 }
 
-/// Returns the request for the route to the Internet in the family of `like`. It asks for an
-/// address that is reserved for documentation (RFC 5737, RFC 3849).
+/// Returns the request for the route to the Internet, in the same address family as `like`. It asks
+/// for an address that is reserved for documentation (RFC 5737, RFC 3849).
 pub(super) fn default_route(like: IpAddr) -> Message {
     let (target, bits) = match like {
         IpAddr::V4(_) => (IpAddr::from([192, 0, 2, 1]), 32),
@@ -110,8 +110,9 @@ pub(super) fn delete_rules(name: &str) -> [Message; 2] {
     rules(RTM_DELRULE, 0, name)
 }
 
-/// Arriving packets have the mark of their connection too, so that the reverse path filter accepts
-/// them. The first rule keeps them on the normal routes.
+/// Returns the requests for the two routing rules. The second rule sends marked packets to
+/// [`ANSWER_TABLE`]. But packets that arrive from the ingress device are marked too, so that the
+/// reverse path filter accepts them. So the first rule keeps those packets in the main table.
 fn rules(kind: u16, flags: u16, name: &str) -> [Message; 2] {
     let arriving = Attributes::new().text(FRA_IIFNAME, name).u32(FRA_TABLE, RT_TABLE_MAIN.into());
     let marked = Attributes::new().u32(FRA_FWMARK, ANSWER_MARK.0).u32(FRA_FWMASK, ANSWER_MARK.1);

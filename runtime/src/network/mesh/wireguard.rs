@@ -82,7 +82,8 @@ impl WireguardDevice {
         })
     }
 
-    /// Returns the request that adds or changes a peer. The peer may use only its own address.
+    /// Returns the request that adds or changes a peer. The peer may send only from its own tunnel
+    /// address.
     pub(super) fn set_peer(self, number: u16, peer: TunnelPeer) -> Message {
         let allowed = Attributes::new().bytes(WGALLOWEDIP_A_FAMILY, &AF_INET6.to_ne_bytes());
         let allowed = allowed.bytes(WGALLOWEDIP_A_IPADDR, &tunnel_address(number).octets());

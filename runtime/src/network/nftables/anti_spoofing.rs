@@ -14,9 +14,10 @@
 //! }
 //! ```
 //!
-//! On a network that isolates its containers, the chain also drops frames that are not for the
-//! machine. The kernel's flag for isolated ports would be simpler. But with
-//! `bridge-nf-call-iptables`, it also drops connections to a published port on the same bridge.
+//! On a network that isolates its containers, the chain also drops frames that are not addressed to
+//! the machine. The kernel's flag for isolated ports would be simpler. But with
+//! `bridge-nf-call-iptables`, that flag also blocks connections to a published port on the same
+//! bridge.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -100,7 +101,7 @@ impl PortAddress {
     pub(crate) fn of(index: u32, endpoint: &Endpoint) -> Vec<Self> {
         let element = |set, address: &[u8]| Self(set, [&index.to_ne_bytes(), address].concat());
         let addresses = [OwnSet::Ipv4, OwnSet::Ipv6].into_iter().zip(endpoint.addresses());
-        // Each part of a key is filled up to whole words.
+        // Each part of a key is padded to a multiple of four bytes.
         let hardware = element(OwnSet::Hardware, &[&endpoint.mac[..], &[0; 2]].concat());
         addresses.map(|(set, address)| element(set, &octets(address))).chain([hardware]).collect()
     }
@@ -125,9 +126,9 @@ enum ForbiddenFrame {
     Claim(IpNet),
     /// The frame is for another container.
     ForContainer,
-    /// An IPv4 packet is for several receivers.
+    /// An IPv4 broadcast or multicast packet.
     Broadcast,
-    /// An IPv6 packet is for several receivers, and is not needed to find the gateway.
+    /// An IPv6 multicast packet that is not needed to find the gateway.
     Multicast,
 }
 
@@ -160,7 +161,8 @@ impl PortRule {
 }
 
 /// Returns the interface group of the ports of a bridge: a hash of its name (FNV-1a). The two
-/// highest bits keep it apart from the small numbers that people choose.
+/// highest bits are fixed, so that it cannot collide with the small group numbers that
+/// administrators choose.
 pub(crate) fn group(bridge: &str) -> u32 {
     let hash = bridge.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     (hash & 0x3fff_ffff) | 0x4000_0000

@@ -90,7 +90,7 @@ fn diff_base(base: &BTreeMap<String, Chain>, have: &Snapshot) -> Vec<Change> {
 }
 
 /// Returns the changes for these chains. Chains with a hook come last, because they jump to the
-/// others.
+/// chains without a hook.
 pub(crate) fn diff_chains(chains: &BTreeMap<String, Chain>, have: &Snapshot) -> Vec<Change> {
     let (hooked, plain): (Vec<_>, Vec<_>) = chains.iter().partition(|(_, chain)| chain.hook.is_some());
     plain.into_iter().chain(hooked).flat_map(|(name, want)| diff_chain(name, want, have.chains.get(name))).collect()
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn new_container_behind_a_published_port_changes_one_firewall_rule() {
+    fn adding_a_backend_changes_one_firewall_rule() {
         let mut ports = Ports::default();
         publish(&mut ports, 2, &[80, 81]);
         let mut have = Snapshot::default();
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn unpublished_port_is_removed_from_the_port_map_before_its_chain_is_deleted() {
+    fn port_leaves_the_map_before_its_chain_is_deleted() {
         let mut ports = Ports::default();
         publish(&mut ports, 2, &[80]);
         let mut have = Snapshot::default();

@@ -41,8 +41,8 @@
 //! the expected content, and the code need not decode the expressions of the rule.
 //!
 //! **IPv6** has its own table with the same chains for the networks, but without published ports.
-//! These lead to IPv4 addresses, and the kernel cannot translate between the two families. So the
-//! relay (`run/relay.rs`) serves the IPv6 addresses of the machine.
+//! Published ports lead to IPv4 addresses, and the kernel cannot translate from IPv6 to IPv4. So
+//! the relay (`run/relay.rs`) serves the IPv6 addresses of the machine.
 
 pub(crate) mod anti_spoofing;
 pub(crate) mod change;

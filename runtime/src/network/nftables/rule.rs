@@ -71,9 +71,10 @@ pub(crate) enum Rule {
     /// bridge. Such a source address is forged, because it belongs to this machine, its loopback
     /// interface or another network.
     GuardSource { bridge: String },
-    /// Accepts packets to 127.0.0.0/8 without changing their destination. This rule is only for
-    /// packets from other machines. They must not reach a port that is published on 127.0.0.1, even
-    /// if another program has switched on `route_localnet` for all interfaces.
+    /// Accepts packets to 127.0.0.0/8 without translating their destination, so that they reach no
+    /// published port. This rule applies only to packets from other machines. It protects ports
+    /// that are published on 127.0.0.1, even if another program has switched on `route_localnet`
+    /// for all interfaces.
     IgnoreLoopback,
     /// Sends packets that are addressed to this machine to the chain of their destination address
     /// and port.
@@ -102,8 +103,8 @@ pub(crate) enum Rule {
     AcceptPublished { bridge: String },
     /// Accepts replies to containers.
     AcceptKnown { bridge: String },
-    /// Drops packets to containers, unless an earlier rule has accepted them. So another machine
-    /// with a route to this network can reach only published ports.
+    /// Drops packets to containers, unless an earlier rule has accepted them. As a result, another
+    /// machine can reach only published ports, even if it has a route to this network.
     DropTo { bridge: String },
     /// Accepts packets that stay within a bridge. With `bridge-nf-call-iptables`, the kernel checks
     /// the frames between two ports of a bridge with the chain for forwarded packets, too.
@@ -120,7 +121,8 @@ pub(crate) enum Rule {
     /// Drops all packets from a bridge.
     DropFrom { bridge: String },
     /// Excludes the packets on a bridge from connection tracking, and so from all address
-    /// translation. Overlay networks can have the same addresses as networks of the machine.
+    /// translation. This is needed because an overlay network can use the same addresses as a
+    /// network of the machine.
     DoNotTrack { bridge: String },
     /// Drops forbidden frames from the ports of a bridge.
     Port(PortRule),

@@ -69,8 +69,9 @@ pub(crate) fn ipv6(bridges: &[Bridge], foreign_bridges: Option<&BTreeSet<String>
 }
 
 /// Returns the chains of one address family that separate and masquerade the networks. A forwarded
-/// packet first passes the chain `from-` of its source, which can only drop it. The chain `to-` of
-/// its destination then decides. So no network can accept a packet for another one.
+/// packet first passes the `from-` chain of its source bridge, which can drop but not accept it.
+/// Then the `to-` chain of its destination bridge decides. So only the destination network can
+/// accept a packet.
 fn for_bridges(bridges: &[Bridge], is_ipv6: bool, foreign: Option<&ForeignTraffic>) -> BTreeMap<String, Chain> {
     let mut chains = BTreeMap::new();
     let (mut guard, mut input, mut masquerade) = (Vec::new(), Vec::new(), Vec::new());

@@ -47,8 +47,8 @@ pub(super) struct Bridges {
     others: Vec<Link>,
     /// Interfaces that forwarded packets before this component switched forwarding on.
     before: Option<BTreeSet<String>>,
-    /// Whether the machine forwarded no IPv6 packets before a network needed this. `None` while no
-    /// network needs it.
+    /// Whether IPv6 forwarding was off before a network needed it. `None` while no network needs
+    /// it.
     was_ipv6_off: Option<bool>,
 }
 
@@ -199,8 +199,8 @@ impl Bridges {
     }
 
     /// Returns the allowed traffic between interfaces that do not belong to Skep, or `None` if the
-    /// machine is a router. Also stores the names of the interfaces that forwarded packets before
-    /// in the alias of the default network's bridge.
+    /// machine is a router. Also records the original forwarding settings in the alias of the
+    /// default network's bridge.
     pub(super) fn foreign_traffic(&mut self) -> Result<Option<ForeignTraffic>, NetworkError> {
         let whole = disk::is_forwarding("all");
         self.before =
@@ -223,8 +223,8 @@ impl Bridges {
 
     /// Returns the interfaces that forwarded packets before Skep switched forwarding on. Uses the
     /// names in the alias of a Skep bridge, if there is one. Otherwise, reads the current settings
-    /// of the interfaces. If `default` has forwarding on, Skep has switched it on earlier, so the
-    /// settings no longer show the original state and the result is empty.
+    /// of the interfaces. If forwarding is on for `default`, the result is empty: Skep has already
+    /// changed the settings, so the original state is lost.
     fn find_forwarding_links(&self) -> BTreeSet<String> {
         let stored = self.others.iter().find_map(forwarding::from_alias);
         stored.unwrap_or_else(|| {

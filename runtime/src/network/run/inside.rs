@@ -15,9 +15,9 @@ use super::super::{Endpoint, NetworkError, NetworkSpec, Subnet, bridge, disk, li
 use super::links::failed;
 use crate::container::ContainerId;
 
-/// A macvlan or ipvlan interface cannot use its addresses while the interface of the container's
-/// last run has them. The kernel removes that interface in the background. After this number of
-/// attempts, the caller gets the error "address already in use".
+/// Maximum number of attempts to set up a macvlan or ipvlan interface. The interface from the
+/// container's previous run may still hold the addresses, because the kernel removes it in the
+/// background. After the last attempt, the caller gets the error "address already in use".
 const ATTEMPTS: u32 = 200;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(25);
 

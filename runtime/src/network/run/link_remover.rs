@@ -12,8 +12,9 @@ use super::super::net::{Socket, is_missing};
 use super::super::sys::Family;
 use super::super::veth;
 
-/// Delay before an interface pair is removed. In most cases, the kernel removes the pair together
-/// with the container's namespace during this delay. That removal does not block other changes.
+/// Delay before an interface pair is removed. During this delay, the kernel usually removes the
+/// pair itself, together with the container's namespace. This is cheaper, because it does not block
+/// other changes.
 const DELAY: Duration = Duration::from_millis(250);
 
 /// Interfaces that wait for their removal.

@@ -1,4 +1,4 @@
-//! Manages the interfaces of containers from the side of the machine.
+//! Manages the machine's side of the interfaces of containers.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -62,14 +62,15 @@ impl Links {
         Ok(index)
     }
 
-    /// Stores the index of a host end. [`Self::repair`] finds only host ends that were connected.
+    /// Stores the index of a host end. This is needed because [`Self::repair`] finds only host ends
+    /// that were already connected to a bridge.
     pub(super) fn remember(&mut self, id: &ContainerId, bridge: &str, index: u32) {
         self.attached.insert((id.clone(), bridge.to_owned()), index);
     }
 
     /// Creates the macvlan or ipvlan interface of an endpoint in the container's namespace, and
-    /// returns its name. This is not the final name, because the kernel would refuse a name that an
-    /// interface of the machine has.
+    /// returns its temporary name. The final name is set later, because the kernel would refuse it
+    /// now if an interface of the machine has the same name.
     pub(super) fn make_child(
         &mut self,
         id: &ContainerId,
@@ -89,7 +90,7 @@ impl Links {
         }
     }
 
-    /// Returns the index of the machine's interface on which a macvlan or ipvlan network lies.
+    /// Returns the index of the parent interface of a macvlan or ipvlan network.
     pub(super) fn parent(&mut self, network: &str, name: &str) -> Result<u32, NetworkError> {
         self.kernel.get(name)?.map(|link| link.index).ok_or_else(|| NetworkError::Invalid {
             network: network.to_owned(),

@@ -34,7 +34,8 @@ impl NetworkConfig {
     }
 
     /// Returns the network that gives containers on overlay networks their default route and their
-    /// published ports. Its subnet has the size of the default network's and lies directly below it.
+    /// published ports. Its subnet has the same size as that of the default network, and comes
+    /// directly before it.
     #[must_use]
     pub fn gateway_network(&self) -> NetworkSpec {
         let default = self.bridge_address;
@@ -88,7 +89,8 @@ impl Network {
     /// and must be repeated after a restart of the daemon.
     ///
     /// # Errors
-    /// If the spec is invalid, or if the kernel refuses a change. Nothing of the network is left.
+    /// If the spec is invalid, or if the kernel refuses a change. No part of the network is left
+    /// behind.
     pub fn add_network(&self, spec: &NetworkSpec) -> Result<(), NetworkError> {
         let mut state = self.state.lock();
         state.add_network(spec)?;

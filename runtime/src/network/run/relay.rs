@@ -7,8 +7,8 @@
 //! relayed connections end with the daemon, and the next daemon accepts new ones. Connections over
 //! IPv4 do not need the relay, and they continue without the daemon.
 //!
-//! The sockets of all ports are in one table. The thread waits for all of them with one epoll
-//! instance. So ports can be added and removed without the thread, and a removed port is free
+//! The sockets of all ports are in one table, and the thread waits for them with one epoll
+//! instance. So other threads can add and remove ports directly, and a removed port is free
 //! immediately.
 #![expect(clippy::disallowed_methods, reason = "driver: its tasks end when the relay is dropped")]
 
@@ -39,9 +39,8 @@ use crate::container::run::sys::watch_readable;
 /// Maximum number of open connections of one port. Further connections are closed immediately.
 const CONNECTIONS_MAX: usize = 4096;
 
-/// Maximum number of UDP clients of one port. If there are more clients, the relay forgets the
-/// client that was silent for the longest time. The next datagram of this client can reach another
-/// container.
+/// Maximum number of UDP clients of one port. If there are more, the relay forgets the least
+/// recently active client. The next datagram of that client may reach a different container.
 const CLIENTS_MAX: usize = 1024;
 
 /// Time after which a UDP client is forgotten if the container sends no answer. *Source:* Docker.
@@ -214,8 +213,8 @@ fn serve_ready_ports(table: &Arc<PortTable>, buffer: &mut [u8]) -> io::Result<us
     result
 }
 
-/// Returns whether the next call can fail in the same way, for example because the daemon has too
-/// many open files. The other errors concern only one client.
+/// Returns whether an error is likely to repeat in the next call, for example because the daemon
+/// has too many open files. All other errors concern only one client.
 fn is_unexpected(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, Interrupted, WouldBlock};
     !matches!(error.kind(), ConnectionAborted | Interrupted | WouldBlock)
@@ -232,7 +231,8 @@ fn serve_port(table: &Arc<PortTable>, number: u64, buffer: &mut [u8]) -> io::Res
             let (client, permit) = (TcpStream::from_std(client)?, Arc::clone(&port.free).try_acquire_owned());
             if let (Ok(permit), Some(backend)) = (permit, port.next_backend()) {
                 tokio::spawn(async move {
-                    // An error concerns only the client and the container, and both notice it.
+                    // Ignore errors. They concern only this connection, and both of its ends notice
+                    // them.
                     let _ = relay_connection(client, backend).await;
                     drop(permit);
                 });

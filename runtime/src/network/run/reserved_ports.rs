@@ -83,8 +83,8 @@ impl ReservedPorts {
         Ok(port)
     }
 
-    /// Frees the ports in `keys` that no container publishes any more. Tells the relay the current
-    /// containers of the other ports.
+    /// Frees the ports in `keys` that no container publishes any more. For the remaining ports in
+    /// `keys`, updates the backends in the relay.
     pub(super) fn settle(&mut self, keys: &BTreeSet<PortKey>, ports: &Ports) {
         for key in keys {
             if ports.backend_count(*key) == 0 {

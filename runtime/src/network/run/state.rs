@@ -65,7 +65,7 @@ impl State {
         self.bridges.want(bridges);
     }
 
-    /// Creates a network and its rules. Costs nothing if the node already has the network.
+    /// Creates a network and its rules. The call is cheap if the node already has the network.
     pub(super) fn add_network(&mut self, spec: &NetworkSpec) -> Result<(), NetworkError> {
         if !self.endpoints.add_network(spec)? {
             return self.prepare();
@@ -79,7 +79,8 @@ impl State {
                 self.repair().and_then(|()| self.bridges.take_failure(Some(&spec.bridge())))
             }
         };
-        // Tasks come and go all the time, so the bridge of the gateway network stays.
+        // Keep the bridge of the gateway network even without endpoints, because tasks start and
+        // end often.
         self.endpoints.keep_network(&spec.id, created.is_ok() && spec.id == GATEWAY_NETWORK);
         if created.is_err() {
             // Return the original error, even if the cleanup fails, too.

@@ -109,9 +109,9 @@ impl Table {
     }
 
     /// Makes the table drop all packets between interfaces that do not belong to Skep, except for
-    /// the traffic in `allowed`. If `allowed` is `None`, the table does not drop packets between
-    /// these interfaces. `ipv6` is the same for IPv6, and contains the allowed bridges. The change
-    /// takes effect at the next repair.
+    /// the traffic in `allowed`. If `allowed` is `None`, no such packets are dropped. `ipv6` has
+    /// the same role for IPv6, and lists the allowed bridges. The change takes effect at the next
+    /// repair.
     pub(super) fn restrict_forwarding(&mut self, allowed: Option<ForeignTraffic>, ipv6: Option<BTreeSet<String>>) {
         if (&allowed, &ipv6) != (&self.foreign, &self.foreign_ipv6) {
             (self.foreign, self.foreign_ipv6) = (allowed, ipv6);

@@ -34,10 +34,9 @@ const PROC: (i64, u64) = (0x9fa0, 1);
 pub struct MountSources(Vec<Option<OwnedFd>>);
 
 impl MountSources {
-    /// Opens the sources of mounts with shared or slave propagation. If the machine later mounts
-    /// something below such a source, it also appears in the container. These sources must be
-    /// opened before all mounts become private, because later mounts do not appear in private
-    /// mounts.
+    /// Opens the sources of mounts with shared or slave propagation. Later mounts of the machine
+    /// below such a source must also appear in the container. This works only if the source is
+    /// opened before all mounts are made private.
     ///
     /// # Errors
     /// If a source cannot be opened, or if it is on a mount without the requested propagation.
@@ -72,8 +71,8 @@ impl MountSources {
         Ok(())
     }
 
-    /// Attaches all mounts in the new root. `is_protected` is whether sensitive paths are protected
-    /// again if a mount covers them.
+    /// Attaches all mounts in the new root. If `is_protected` is true and a mount covers a
+    /// sensitive path, that path is protected again.
     ///
     /// # Errors
     /// If a target is protected or cannot be created, or if a system call fails.

@@ -31,8 +31,8 @@ pub(super) fn mount_overlay(overlay: &Overlay) -> io::Result<()> {
 const VOLATILE: &str = "volatile";
 
 /// Option for a writable layer that will be mounted again. If the container has just ended, the
-/// kernel may still remove the old mount in the background. With this option, the kernel accepts
-/// the layer nevertheless.
+/// kernel may still be removing the old mount in the background. This option lets the new mount
+/// succeed during that time.
 const DURABLE: (&str, &str) = ("index", "off");
 
 fn mount_layers(overlay: &Overlay) -> io::Result<()> {

@@ -112,8 +112,8 @@ const STEPS_MAX: usize = 10_000;
 /// whether a part of it was created.
 ///
 /// The function follows links itself, one part after the other, so that it can create the missing
-/// target of a link. If the path is in a volume, another container can exchange links at the same
-/// time. So the caller must check and use only the returned descriptor, and never the path.
+/// target of a link. If the path is in a volume, another container can swap links at the same time
+/// (a race). So the caller must check and use only the returned descriptor, and never the path.
 /// *Source:* CVE-2021-30465.
 ///
 /// # Errors

@@ -2,8 +2,8 @@
 //! container.
 //!
 //! A short-lived thread mounts the layers and the volumes in a mount namespace of its own. Nothing
-//! on the machine changes. The namespace exists as long as somebody holds its descriptor, so the
-//! kernel removes the mounts even if the daemon is killed.
+//! on the machine changes. The namespace exists only while its descriptor is open, so the kernel
+//! removes the mounts even if the daemon is killed.
 #![expect(clippy::disallowed_methods, reason = "driver: makes mounts")]
 
 use std::fs::{self, File, Permissions};
@@ -42,8 +42,8 @@ pub struct MountedRoot {
 /// outer directories must come before inner directories. The field `target` of `overlay` is not
 /// used. If `overlay` has no writable layer, missing mount points are created in memory.
 ///
-/// A filesystem in memory is empty while the container does not run. So this function does not
-/// mount it, and the files of the image at the same path are visible.
+/// A tmpfs mount is skipped, because it is empty while the container does not run. The files of the
+/// image at its path are visible instead.
 ///
 /// # Errors
 /// If a source does not exist, or if a system call fails. The text names the failed step.
@@ -91,7 +91,7 @@ fn failed(step: &str, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{step}: {error}"))
 }
 
-/// Runs `work` on a new thread, because it changes the namespaces of its thread.
+/// Runs `work` on a new thread, because `work` changes the namespaces of its thread.
 fn on_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     thread::scope(|scope| scope.spawn(work).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
 }

@@ -39,7 +39,7 @@ fn system_calls_get_the_action_of_their_rule_in_the_profile() {
 }
 
 #[test]
-fn profile_that_allows_system_calls_by_default_also_allows_newer_calls() {
+fn newer_calls_are_allowed_if_the_default_action_is_allow() {
     let program = compiled(
         r#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["chmod", "fchmodat"], "action": "SCMP_ACT_ERRNO"}]}"#,
     );
@@ -78,7 +78,7 @@ fn seccomp_rules_can_depend_on_capabilities_architecture_and_kernel_version() {
 }
 
 #[test]
-fn first_seccomp_rule_whose_conditions_are_met_decides() {
+fn first_matching_seccomp_rule_decides() {
     let profile = |more: &str| {
         format!(
             r#"{{"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [
@@ -109,7 +109,7 @@ fn one_of_several_conditions_for_the_same_argument_is_sufficient() {
 
 #[cfg(target_arch = "x86_64")]
 #[test]
-fn calls_of_32_bit_programs_are_refused_if_the_profile_does_not_list_their_architecture() {
+fn profile_must_list_the_32_bit_architecture_to_allow_its_calls() {
     let rules = r#""syscalls": [{"names": ["read", "socketcall"], "action": "SCMP_ACT_ALLOW"}]"#;
     let with = |more: &str| compiled(&format!(r#"{{"defaultAction": "SCMP_ACT_ERRNO", {more} {rules}}}"#));
     let call = Call { architecture: compat::ARCHITECTURE, number: 102, arguments: [0; 6] };

@@ -25,7 +25,8 @@ use crate::shim::net;
 use crate::shim::protocol::{DATAGRAM_MAX, Failure, InitReport, ShimConfig, ShimReply};
 use crate::shim::sys::{self, Cloned};
 
-/// Name of this operation in error messages. It usually fails because of the process limit.
+/// Name of the operation in the error message for a failed clone. The usual cause is the process
+/// limit.
 pub(super) const CREATE_PROCESS: &str = "create a process in the container";
 
 /// Converts the error of a failed clone. If the process limit is reached, the new error says so.
@@ -47,7 +48,7 @@ const DESCRIPTORS_OTHER: u64 = 512;
 
 /// A request of the daemon to start an exec program.
 pub(super) struct ExecRequest {
-    /// The [`ExecSpec`] as JSON. The new process parses it. The shim does not, which saves memory.
+    /// The [`ExecSpec`] as JSON. Only the new process parses it, which saves memory in the shim.
     pub(super) spec: Vec<u8>,
     pub(super) streams: StreamSelection,
     pub(super) terminal: bool,
@@ -75,8 +76,8 @@ pub(super) struct ExecChild {
 pub(super) struct Execs {
     /// The place of an ended program becomes `None`, so that the other programs keep their indexes.
     all: Vec<Option<Exec>>,
-    /// Becomes readable when a child process of the shim has ended. The shim must remove every
-    /// ended child from the kernel. Otherwise, the container could not end.
+    /// Becomes readable when a child process of the shim has ended. The shim must reap every ended
+    /// child, because zombie processes would prevent the container from ending.
     ended: SignalFd,
     /// Ids and exit codes of ended processes that the shim cannot assign to a program yet.
     unclaimed: Vec<(u32, i32)>,
@@ -121,8 +122,9 @@ pub(super) struct Exec {
 impl Execs {
     /// Prepares the shim for exec programs.
     pub(super) fn new() -> io::Result<Self> {
-        // New processes must begin in the shim's own pid namespace. The shim has selected another
-        // one if its container shares the pid namespace of another container.
+        // New processes must begin in the shim's own pid namespace. So undo the earlier `setns`
+        // call, which the shim makes if its container shares the pid namespace of another
+        // container.
         setns(File::open("/proc/self/ns/pid")?, CloneFlags::CLONE_NEWPID)?;
         let mut signals = SigSet::empty();
         signals.add(Signal::SIGCHLD);
@@ -146,9 +148,9 @@ impl Execs {
         let (child, mut exec) = prepared.map_err(failed("create the streams of the program"))?;
         let mut cloned = sys::clone_process(cgroups.unified.as_ref().map(AsFd::as_fd));
         if cloned.as_ref().is_err_and(|e| e.raw_os_error() == Some(libc::EBUSY)) {
-            // The container has created cgroups and enabled controllers for them. The kernel then
-            // allows no process in the cgroup above them. So the program starts in the cgroup of
-            // the init process.
+            // The container has created nested cgroups and enabled controllers for them. The kernel
+            // then allows no process directly in the container's cgroup. So the program starts in
+            // the cgroup of the init process.
             let group = cgroup::nested_group(&config.groups, init).map_err(failed("open the container's cgroup"))?;
             cloned = sys::clone_process(Some(group.as_fd()));
         }
@@ -187,8 +189,8 @@ impl Execs {
         events.chain([(ExecEvent::ChildEnded, PollFd::new(&self.ended, PollFlags::IN))])
     }
 
-    /// Handles an event. `init` is the id of the container's init process, which stays in the
-    /// kernel.
+    /// Handles an event. `init` is the id of the container's init process, which this function must
+    /// not reap.
     pub(super) fn handle(&mut self, event: ExecEvent, buffer: &mut [u8], init: u32) {
         let index = match event {
             ExecEvent::ChildEnded => return self.remove_ended(buffer, init),
@@ -229,7 +231,7 @@ impl Execs {
             }
         }
         if self.all.iter().flatten().all(|exec| exec.status.is_none()) {
-            // The shim now knows the ids of all programs, so the other processes belong to no
+            // The shim now knows the ids of all programs, so the unclaimed processes belong to no
             // program.
             self.unclaimed.clear();
         }
@@ -243,8 +245,8 @@ impl Execs {
             exec.kill();
         }
         loop {
-            // Some processes may have ended before this loop. No new event reports them, so do not
-            // wait first.
+            // Reap before the first wait, because no new event reports processes that ended before
+            // this loop.
             self.remove_ended(buffer, init);
             if self.all.iter().all(Option::is_none) {
                 return;
@@ -334,8 +336,7 @@ impl Exec {
     }
 
     fn kill(&self) {
-        // Processes that have been removed from the kernel are skipped, because other processes may
-        // have their ids now.
+        // Skip processes that were already reaped, because their ids may have been reused.
         let program = self.program.filter(|_| self.exit_code.is_none());
         let pids = self.helper.into_iter().chain(program).filter_map(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
         for pid in pids {

@@ -39,7 +39,7 @@ impl ShimDefaults {
     fn new() -> Self {
         let capabilities = CapabilitySet::default();
         // If the file cannot be read, assume that this process is protected. Each container then
-        // resets the value. This does no harm if the process was not protected.
+        // resets its `oom_score_adj`, which is harmless even if the assumption is wrong.
         let is_protected = fs::read("/proc/self/oom_score_adj").map_or(true, |score| score != b"0\n");
         Self { is_protected, filter: (capabilities, filter(capabilities)) }
     }

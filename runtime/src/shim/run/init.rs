@@ -45,8 +45,8 @@ pub(super) struct Init {
     /// Files of the v1 cgroups. The init process joins a cgroup when it writes `0` to the file of
     /// this cgroup.
     pub(super) join_files: Vec<File>,
-    /// The program's ends of the pipes for its standard streams. Instead of a missing pipe, the
-    /// program gets `/dev/null`. A program in a terminal has no pipes.
+    /// The program's ends of the pipes for its standard streams. If a pipe is `None`, the program
+    /// gets `/dev/null` instead. A program in a terminal has no pipes.
     pub(super) pipes: [Option<OwnedFd>; 3],
     /// Size of the program's terminal.
     pub(super) terminal_size: TerminalSize,

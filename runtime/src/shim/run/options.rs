@@ -48,8 +48,8 @@ pub(super) fn clone_init(options: &ShimOptions, group: Option<BorrowedFd<'_>>) -
 fn join(process: ProcessId, name: &str, kind: LinkNameSpaceType) -> io::Result<()> {
     let ended = || io::Error::other("the other container has ended");
     let namespace = File::open(format!("/proc/{}/ns/{name}", process.pid)).map_err(|_| ended())?;
-    // Check the start time after the namespace was opened. So the namespace cannot belong to a
-    // newer process with the same id.
+    // Check the start time after opening the namespace, because the process id may have been
+    // reused.
     if process_id(process.pid).ok() != Some(process) {
         return Err(ended());
     }
@@ -138,8 +138,8 @@ pub(super) fn filter<'a>(config: &'a ShimConfig, defaults: &'a ShimDefaults) -> 
     }
 }
 
-/// Loads the system call filter. Two steps call this function: the last step, with `is_last`, loads
-/// a filter that a user has written. The earlier step loads the default filter.
+/// Loads the system call filter. Two steps call this function. The earlier step loads only the
+/// default filter. The last step sets `is_last`, and loads only a custom filter.
 pub(super) fn load_filter(config: &ShimConfig, defaults: &ShimDefaults, is_last: bool) -> io::Result<()> {
     match filter(config, defaults) {
         Some(program) if config.options().has_late_filter() == is_last => security::sys::load_filter(&program),
@@ -193,7 +193,7 @@ pub(super) fn lock_home(config: &ShimConfig) -> io::Result<()> {
         Err(Errno::WOULDBLOCK) => Err(io::Error::other("another container uses it")),
         other => {
             other?;
-            // Never close this descriptor, because this would end the lock.
+            // Never close this descriptor, because closing it would release the lock.
             let _ = dir.into_raw_fd();
             Ok(())
         }

@@ -134,9 +134,9 @@ impl OutputStream {
         }
     }
 
-    /// Reads the output that an ended program has left, and passes it to the clients and to
-    /// `store`. Does not wait for the clients, but enlarges their pipes if necessary. At the end,
-    /// the clients see the end of the stream.
+    /// Reads the remaining output of an ended program, and passes it to the clients and to `store`.
+    /// Does not wait for the clients, but enlarges their pipes if necessary. Afterwards, the
+    /// clients get EOF.
     pub(super) fn finish(&mut self, buffer: &mut [u8], mut store: impl FnMut(&[u8])) {
         let chunk = std::mem::take(&mut self.pending);
         self.clients.retain_mut(|client| client.write_all(&chunk));
@@ -152,9 +152,9 @@ impl OutputStream {
         self.source = None;
     }
 
-    /// Returns the maximum number of reads after the end of the program. They are enough for a full
-    /// pipe, whose size the program may have changed. Without this limit, the shim might read
-    /// forever, because another process may still write to the pipe.
+    /// Returns the maximum number of reads after the end of the program. The number is enough to
+    /// empty a full pipe, even if the program has enlarged it. Without this limit, the shim might
+    /// read forever, because another process may still write to the pipe.
     fn reads_max(&self) -> usize {
         match self.source.as_ref().map(fcntl_getpipe_size) {
             Some(Ok(size)) => size.max(PIPE_BYTES) / READ_MAX + 2,

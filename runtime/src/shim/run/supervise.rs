@@ -146,8 +146,8 @@ impl Shim {
                 }
             }
             if self.phase == Phase::Creating && self.connections.is_creator_gone() {
-                // The daemon ended while it created the container. No other daemon will adopt an
-                // incomplete container.
+                // The daemon has exited during the creation of the container. Give up, because the
+                // next daemon will not adopt an incomplete container.
                 return self.abandon();
             }
         }
@@ -323,8 +323,7 @@ impl Shim {
     /// missing file tells the daemon that the shim has failed.
     fn abandon(self) -> ExitCode {
         let _ = sys::send_signal(self.pidfd.as_fd(), libc::SIGKILL);
-        // The init process can end only after the shim has removed all exec programs from the
-        // kernel.
+        // The init process can end only after the shim has reaped all exec programs.
         while matches!(waitid(WaitId::All, WaitIdOptions::EXITED), Ok(_) | Err(Errno::INTR)) {}
         ExitCode::FAILURE
     }

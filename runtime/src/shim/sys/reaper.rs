@@ -1,6 +1,6 @@
 //! Runs the first process of a container with the option `init`. This process forwards signals to
-//! the program, and removes ended processes that have lost their parent. At the end, it exits with
-//! the exit code of the program.
+//! the program, and reaps orphaned processes. At the end, it exits with the exit code of the
+//! program.
 //!
 //! This process is a copy of the container's init process, so the image needs no executable file
 //! for it. It has the same user, capabilities and system call filter as the program. It uses only
@@ -48,7 +48,7 @@ fn enter_foreground() {
     let _ = tcsetpgrp(io::stdin(), getpid());
 }
 
-/// Forwards signals and removes ended processes until the program has ended.
+/// Forwards signals and reaps ended processes until the program has ended.
 fn run(program: pid_t) -> ! {
     for descriptor in 0..DESCRIPTORS_MAX {
         // SAFETY: this process never returns to code that uses one of its descriptors.
@@ -66,14 +66,14 @@ fn run(program: pid_t) -> ! {
             }
             // The wait was interrupted, for example because the process was stopped and continued.
             -1 => {}
-            // SAFETY: the program is a child that was not removed yet, so its process id is valid.
+            // SAFETY: the program is a child that was not reaped yet, so its process id is valid.
             signal => drop(unsafe { libc::kill(program, signal) }),
         }
     }
 }
 
-/// Removes ended child processes from the kernel. If the program has ended, returns its exit code,
-/// or 128 plus the number of the signal that ended it.
+/// Reaps ended child processes. If the program has ended, returns its exit code, or 128 plus the
+/// number of the signal that ended it.
 fn reap(program: pid_t) -> Option<c_int> {
     loop {
         let mut status = 0;

@@ -109,7 +109,7 @@ fn new_files_get_the_owner_from_the_write_options() {
 }
 
 #[test]
-fn write_option_prevents_that_a_file_replaces_a_directory() {
+fn write_option_prevents_replacing_a_directory_with_a_file() {
     needs_root!();
     let container = Container::new();
     container.put("layer1/dir/x", "").put("layer1/file", "");

@@ -133,7 +133,7 @@ fn export_contains_no_volumes_and_no_files_of_the_base_layer() {
 }
 
 #[test]
-fn size_counts_a_file_with_several_names_once() {
+fn hard_linked_file_is_counted_once_in_the_size() {
     let container = Container::new();
     assert_eq!(container.files.size_bytes().unwrap(), 0);
     container.put("home/upper/a", &"x".repeat(1000)).put("home/upper/d/b", &"x".repeat(7));

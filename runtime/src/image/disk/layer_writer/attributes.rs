@@ -32,9 +32,9 @@ pub(super) fn set_attributes(fd: BorrowedFd<'_>, attributes: &MemberAttributes) 
     Ok(timestamps(attributes).map_or(Ok(()), |times| rustix::fs::futimens(fd, &times))?)
 }
 
-/// Sets an extended attribute. If the filesystem does not support the attribute, it is skipped, as
-/// in other tools. But an unsupported capability attribute is an error, because a program without
-/// its capabilities would fail later.
+/// Sets an extended attribute. An attribute that the filesystem does not support is skipped, as in
+/// other tools. The exception is file capabilities: they cause an error, because the program would
+/// fail later without them.
 fn set_xattr(fd: BorrowedFd<'_>, name: &[u8], value: &[u8]) -> Result<(), WriteError> {
     match rustix::fs::fsetxattr(fd, name, value, XattrFlags::empty()) {
         Err(Errno::OPNOTSUPP) if name != b"security.capability" => Ok(()),
@@ -45,8 +45,8 @@ fn set_xattr(fd: BorrowedFd<'_>, name: &[u8], value: &[u8]) -> Result<(), WriteE
     }
 }
 
-/// Returns the owner if it must be set. This is not necessary for most files: new files already
-/// belong to the user of this process, and most files in images belong to root.
+/// Returns the owner, or `None` if the new file already has the right owner. `None` is the usual
+/// case, because the daemon runs as root and most files in images belong to root.
 fn owner_to_set(attributes: &MemberAttributes) -> Option<(Uid, Gid)> {
     let (uid, gid) = (Uid::from_raw(attributes.uid), Gid::from_raw(attributes.gid));
     let own = uid == rustix::process::geteuid() && gid == rustix::process::getegid();

@@ -131,7 +131,7 @@ fn last_archive_member_replaces_earlier_members_with_the_same_name() {
 /// Every root filesystem from debootstrap has devices below `/dev`. Images of name servers also
 /// have devices in their chroot directories.
 #[test]
-fn image_import_skips_devices_in_dev_but_keeps_harmless_devices_in_other_directories() {
+fn image_import_keeps_harmless_devices_only_outside_dev() {
     let Some(()) = root_or_skip("only root can create devices") else { return };
     let fixture = Fixture::new();
     let tar = Tar::new().directory("dev/", 0o755).node("dev/null", b'3', 1, 3).node("./dev/sda", b'4', 8, 0);
@@ -191,7 +191,7 @@ fn hello_image_is_created_again_after_an_upgrade() {
 }
 
 #[test]
-fn hello_layer_has_the_same_digest_as_a_tar_archive_with_the_same_files() {
+fn hello_layer_has_the_digest_of_an_equivalent_tar_archive() {
     let Some(()) = root_or_skip("hello belongs to root") else { return };
     let fixture = Fixture::new();
     let image = fixture.store.get("skep/hello").unwrap();

@@ -138,7 +138,8 @@ impl Device {
         Ok(())
     }
 
-    /// Creates or repairs the link. Returns its index, and what was wrong with it.
+    /// Creates or repairs the link. Returns its index, and a description of any damage that was
+    /// repaired.
     fn install_link(
         &mut self,
         spec: &DeviceSpec,
@@ -175,7 +176,7 @@ fn placement(spec: &DeviceSpec, socket: &mut Socket) -> io::Result<Option<(u32, 
         DeviceRole::Routed { mtu, .. } => return Ok(Some((*mtu, 0))),
         DeviceRole::Port { bridge } => socket.get(&link::get(bridge), link::parse)?,
     };
-    // The kernel refuses an MTU that does not fit into the tunnel.
+    // The kernel refuses an MTU that is too large for the tunnel.
     let tunnel = spec.transport.tunnel.map(|index| socket.get(&link::get_index(index), link::parse)).transpose()?;
     let limit =
         tunnel.flatten().map_or(u32::MAX, |link| link.mtu.saturating_sub(vxlan_overhead(spec.transport.source)));
@@ -185,7 +186,7 @@ fn placement(spec: &DeviceSpec, socket: &mut Socket) -> io::Result<Option<(u32, 
 fn create(spec: &DeviceSpec, socket: &mut Socket) -> io::Result<Link> {
     socket.request(&spec.create())?;
     let link = socket.get(&link::get(&spec.name), link::parse)?.ok_or(io::ErrorKind::NotFound)?;
-    // The request fails if the kernel has no IPv6, and is not needed then.
+    // Ignore the error. The request fails on a kernel without IPv6, where it is not needed.
     let _ = socket.request(&device::without_automatic_address(link.index));
     Ok(link)
 }
@@ -208,7 +209,8 @@ impl DeviceEntries<'_> {
         self.claims.get(&key)?.value(key, self.locate)
     }
 
-    /// Returns whether a notification contradicts the desired entries. Our own changes do not.
+    /// Returns whether a notification contradicts the desired entries. Notifications about our own
+    /// changes match these entries, so they do not count.
     fn is_suspect(&self, notices: &Notices) -> bool {
         let mut own = notices.entries.get(&self.index).into_iter().flatten();
         notices.is_incomplete || own.any(|entry| entry.value != self.wanted(entry.key))

@@ -25,8 +25,8 @@ use crate::network::Network;
 use crate::network::bridge::GROUP;
 use crate::network::net::{Socket, is_missing};
 
-/// Settings of the device. With the first one, programs on this machine reach other peers through
-/// 127.0.0.1. With the second one, the reverse path filter uses the route for answers.
+/// Kernel settings of the device. The first lets programs on this machine reach other peers through
+/// 127.0.0.1. The second makes the reverse path filter use the route for answers.
 const SETTINGS: [&str; 2] = ["route_localnet", "src_valid_mark"];
 
 /// The names of two parts in logs and reports.
@@ -38,8 +38,8 @@ const FORWARDING: &str = "ingress forwarding";
 pub(super) struct Ingress {
     pub(super) ports: IngressPorts,
     pub(super) device: Device,
-    /// Whether a port has existed. The tables stay after the last port, because its open
-    /// connections still need them.
+    /// Whether any port was ever published. The tables stay after the last port is removed, because
+    /// its open connections still need them.
     pub(super) is_used: bool,
     main: (KernelTable, TableContent),
     answers: (KernelTable, TableContent),
@@ -147,7 +147,8 @@ impl Ingress {
         }
     }
 
-    /// `before` is the earlier index of the device. Older kernels remove the chain of a device
+    /// Updates the table for answers. `before` is the earlier index of the device. If the device
+    /// has changed, the table is replaced, because older kernels remove the chain of a device
     /// together with the device.
     fn update_answers(&mut self, before: Option<u32>, pass: &mut Pass<'_>) {
         let (table, content) = &mut self.answers;
@@ -199,8 +200,8 @@ impl Ingress {
     }
 }
 
-/// Adds the address, the routes, the routing rules and the settings of the device. Returns their
-/// number, and the descriptions of the missing ones.
+/// Adds the address, the routes, the routing rules and the settings of the device. Returns the
+/// number of these objects, and descriptions of those that were missing.
 fn add_routes(socket: &mut Socket, index: u32, name: &str, local: u16) -> io::Result<(usize, Vec<&'static str>)> {
     let requests = routing::ingress_routes(index, name, local);
     let mut missing = Vec::new();
@@ -224,7 +225,7 @@ fn add_routes(socket: &mut Socket, index: u32, name: &str, local: u16) -> io::Re
 fn remove_rules(socket: &mut Socket, name: &str) -> io::Result<(usize, Vec<&'static str>)> {
     for request in routing::delete_rules(name) {
         match socket.request(&request) {
-            // The second error means that the kernel has no routing rules.
+            // `EOPNOTSUPP` means that the kernel does not support routing rules.
             Err(error) if is_missing(&error) || error.raw_os_error() == Some(libc::EOPNOTSUPP) => {}
             removed => removed?,
         }

@@ -1,7 +1,8 @@
 //! Stores the private key of this machine.
 //!
-//! The file is in the run directory. So the key survives a restart of the daemon, while the peers
-//! cannot learn a new one, and it ends with a reboot.
+//! The key is stored in a file, so that it survives a restart of the daemon: the peers may be
+//! unable to learn a new key at that time. The file is in the run directory, so a reboot deletes
+//! the key.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the file of the key")]
 
 use std::fs::{self, OpenOptions};

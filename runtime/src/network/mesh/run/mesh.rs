@@ -44,7 +44,7 @@ struct Shared {
 impl Mesh {
     /// Creates a mesh that changes nothing until [`Self::set_complete`]. `network` provides the
     /// bridges, and the forwarding between interfaces. `key_file` will contain the private key of
-    /// this machine, and should be in memory only.
+    /// this machine, and should be on a tmpfs.
     #[must_use]
     pub fn new(network: Arc<Network>, key_file: PathBuf) -> Self {
         let state = Mutex::new(MeshState::new(network, key_file));
@@ -57,13 +57,13 @@ impl Mesh {
         state
     }
 
-    /// Describes this machine.
+    /// Sets the number, the address and the port of this machine.
     pub fn set_local(&self, local: LocalPeer) {
         self.change().set_local(local);
     }
 
-    /// Sets or removes a peer. The number of this machine is ignored. A port works only between
-    /// peers that know each other.
+    /// Sets or removes a peer. A peer with this machine's own number is ignored. Ingress between
+    /// two peers works only if each of them knows the other.
     pub fn set_peer(&self, number: u16, peer: Option<Peer>) {
         self.change().set_peer(number, peer);
     }
@@ -74,8 +74,8 @@ impl Mesh {
         state.overlays.set(network_id, overlay, &state.names, &mut state.guard.1);
     }
 
-    /// Replaces the endpoints of one owner on an overlay. The caller chooses the owners. Endpoints
-    /// on this machine are ignored.
+    /// Replaces the endpoints of one owner on an overlay. `owner` is any name under which the
+    /// caller groups endpoints. Endpoints on this machine are ignored.
     pub fn set_endpoints(&self, network_id: &str, owner: &str, endpoints: Vec<OverlayEndpoint>) {
         let entries = entry::of_endpoints(&endpoints);
         let overlays = &mut self.change().overlays;
@@ -98,8 +98,9 @@ impl Mesh {
         self.change().ingress.ports.set((protocol, published), port);
     }
 
-    /// Declares that the whole desired state has been set. Before this call, the mesh leaves the
-    /// objects of an earlier process as they are. After it, the mesh removes what is not desired.
+    /// Declares that the whole desired state has been set. Before this call, the mesh does not
+    /// touch the kernel objects of an earlier process. After this call, it removes all objects that
+    /// are not in the desired state.
     pub fn set_complete(&self) {
         self.change().is_complete = true;
     }
@@ -161,8 +162,8 @@ impl Mesh {
         key.ok().map(|key| boringtun::x25519::PublicKey::from(key).to_bytes())
     }
 
-    /// Gives a container the virtual addresses of these overlays, instead of its earlier ones.
-    /// `netns` is its network namespace, which stays alive until [`Self::detach`].
+    /// Gives a container the virtual addresses of these overlays, and removes those of all other
+    /// overlays. `netns` is its network namespace, which stays alive until [`Self::detach`].
     ///
     /// # Errors
     /// If the kernel refuses the rules.
@@ -187,7 +188,7 @@ impl Mesh {
     /// Forgets a container. Does nothing if it is not attached.
     pub fn detach(&self, id: &ContainerId) {
         let client = self.0.state.lock().overlays.detach(id);
-        // The kernel can take a while to close the socket, so this happens without the lock.
+        // Close the socket without holding the lock, because closing can be slow.
         drop(client);
     }
 
@@ -201,7 +202,8 @@ impl Mesh {
         if !state.is_complete {
             return Ok(MeshReport::default());
         }
-        // The first pass creates new parts, so that the second one does not report them as missing.
+        // Run two passes. The first one creates new parts, so that the second one does not report
+        // them as missing.
         let _ = (state.update(Depth::Nothing), state.update(Depth::Everything));
         let (report, paths) = (state.report(), state.paths());
         drop(state);

@@ -1,6 +1,6 @@
 //! Applies the desired state of the mesh to the kernel.
 //!
-//! - `mesh` contains the public calls and the thread that repairs.
+//! - `mesh` contains the public calls and the repair thread.
 //! - `state` holds all parts, and updates them in the right order. One such update is a `pass`.
 //! - `underlay` finds the interface towards the peers. `notices` reads the kernel's notifications.
 //! - `table` and `device` keep one nftables table or one VXLAN device in its desired state.

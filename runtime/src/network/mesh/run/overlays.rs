@@ -44,7 +44,8 @@ pub(super) struct Client {
     stale: BTreeSet<IpAddr>,
 }
 
-/// The way to the peers for overlays with or without encryption.
+/// Describes how overlays reach the peers. There is one value for encrypted overlays and one for
+/// unencrypted overlays.
 pub(super) struct PeerRoute<'a> {
     /// The transport, `None` if there are no peers, or a description of the part that is missing.
     pub(super) transport: Result<Option<Transport>, &'static str>,
@@ -56,9 +57,9 @@ pub(super) struct PeerRoute<'a> {
 pub(super) struct Overlays {
     pub(super) by_id: BTreeMap<String, OverlayState>,
     clients: BTreeMap<ContainerId, Client>,
-    /// The containers with stale flows, in the order in which they get their turn.
+    /// The queue of containers whose stale flows must still be deleted.
     waiting: VecDeque<ContainerId>,
-    /// Whether the kernel is known to have no devices of other overlays.
+    /// Whether the devices of overlays that no longer exist have been removed from the kernel.
     is_swept: bool,
 }
 
@@ -76,7 +77,7 @@ impl Overlays {
         self.by_id.values().filter_map(|overlay| overlay.spec.as_ref())
     }
 
-    /// Sets or removes an overlay, and updates the identifiers in the content of the guard.
+    /// Sets or removes an overlay, and updates its VXLAN network identifier in the guard table.
     pub(super) fn set(&mut self, id: &str, spec: Option<Overlay>, names: &MeshNames, guard: &mut TableContent) {
         let overlay = self.entry(id);
         let old = std::mem::replace(&mut overlay.spec, spec.clone());
@@ -106,7 +107,8 @@ impl Overlays {
         self.clients.values_mut().for_each(|client| client.table.forget());
     }
 
-    /// Sets the overlays of a container. `table` is called only for a new container.
+    /// Sets the overlays of a container. The callback `table` is called only if the container is
+    /// not attached yet.
     pub(super) fn attach(
         &mut self,
         id: &ContainerId,
@@ -131,7 +133,8 @@ impl Overlays {
         self.clients.get(id)?.table.problem()
     }
 
-    /// Removes the devices of overlays that no longer exist, also those of an earlier process.
+    /// Removes the devices of overlays that no longer exist, including devices that an earlier
+    /// process has left behind.
     pub(super) fn sweep(&mut self, names: &MeshNames, socket: &mut Socket) -> Result<(), MeshError> {
         if self.is_swept {
             return Ok(());
@@ -146,7 +149,8 @@ impl Overlays {
         Ok(())
     }
 
-    /// Updates the devices. `routes` contains the way without encryption first.
+    /// Updates the devices. `routes[0]` is for unencrypted overlays, and `routes[1]` for encrypted
+    /// ones.
     pub(super) fn update_devices(
         &mut self,
         routes: &[PeerRoute<'_>; 2],
@@ -211,7 +215,7 @@ impl Overlays {
         changed
     }
 
-    /// Deletes the UDP flows to backends that have left.
+    /// Deletes the UDP flows to removed backends.
     pub(super) fn delete_stale_flows(&mut self) {
         let start = Instant::now();
         while start.elapsed() < FLOWS_TIME_MAX {

@@ -19,7 +19,7 @@ pub(super) struct PartStatus {
 }
 
 impl PartStatus {
-    /// Describes the part, unless it neither should exist nor has a problem.
+    /// Describes the part. Returns `None` for a part that should not exist and has no problem.
     pub(super) fn report(&self, name: String, network_id: Option<&str>) -> Option<MeshPart> {
         let Tally { wanted, found, .. } = self.tally;
         let (network_id, problem) = (network_id.map(str::to_owned), self.problem.clone());
@@ -27,7 +27,7 @@ impl PartStatus {
     }
 }
 
-/// The parts that a pass compares with the kernel, even without a sign of a change.
+/// Selects the parts that a pass compares with the kernel even if no change was reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Depth {
     Nothing,

@@ -26,7 +26,7 @@ enum Held {
     #[default]
     No,
     /// A bound socket that accepts no connections. It is `None` if the kernel has no sockets of
-    /// this kind, so that no other program can use the port.
+    /// this kind. In that case no other program can use the port either.
     Closed {
         _socket: Option<OwnedFd>,
     },
@@ -102,7 +102,8 @@ impl IngressPorts {
                     self.changed.insert(id);
                     pass.needs_retry = true;
                 }
-                // Other peers can have the address, or this machine can get it later.
+                // A missing address is no error: it may belong to another peer, or this machine may
+                // get it later.
                 let is_elsewhere = matches!(reserved, Err(NetworkError::NoAddress { .. }));
                 state.status.tally =
                     Tally { wanted: usize::from(!is_elsewhere), found: reserved.is_ok().into(), foreign: 0 };
@@ -168,7 +169,8 @@ impl PortState {
                         Held::Relayed(served.map_err(|source| NetworkError::Relay { source })?)
                     }
                     socket => {
-                        // A TCP socket stops listening and keeps its port. UDP sockets return an error.
+                        // After the shutdown, a TCP socket stops listening but keeps its port. For
+                        // a UDP socket, the call returns an error, which is ignored.
                         let _ = socket.as_ref().map(|socket| rustix::net::shutdown(socket, Shutdown::Read));
                         Held::Closed { _socket: socket }
                     }

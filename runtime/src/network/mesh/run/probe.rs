@@ -20,7 +20,7 @@ const SIZE_MIN: u32 = 64;
 /// because a missing answer is reported as a fault.
 const FIRST_WAIT: Duration = Duration::from_millis(1500);
 
-/// Maximum time to wait for an answer during the search between these sizes.
+/// Timeout for each answer during the search for the largest size that passes.
 const SEARCH_WAIT: Duration = Duration::from_millis(300);
 
 /// Number of times that a request is sent during one wait, because single packets can be lost.
@@ -29,7 +29,7 @@ const ATTEMPTS: u32 = 3;
 /// Size of the receive buffer, which must hold the answers of all peers.
 const BUFFER_BYTES: usize = 4 << 20;
 
-/// The range in which the size of the largest passing packet lies.
+/// The current bounds in the search for the largest packet size that passes.
 struct Search {
     target: SocketAddr,
     passed: u32,
@@ -77,7 +77,7 @@ impl EchoSocket {
         Ok(Self { fd, is_ipv4 })
     }
 
-    /// Sends a packet of each size to its target. Returns the questions that were answered.
+    /// Sends a test packet for each pair of target and size. Returns the pairs that were answered.
     fn ask(&self, mut open: BTreeSet<(SocketAddr, u32)>, wait: Duration) -> io::Result<BTreeSet<(SocketAddr, u32)>> {
         let mut answered = BTreeSet::new();
         let mut buffer = vec![0; 1 << 16];
@@ -95,8 +95,8 @@ impl EchoSocket {
         Ok(answered)
     }
 
-    /// Returns an echo request that makes a packet of `size` bytes. Only its type is not zero, so
-    /// the checksum of IPv4 is constant. For IPv6, the kernel computes the checksum.
+    /// Returns an echo request for a packet of `size` bytes. All bytes except the type are zero, so
+    /// the IPv4 checksum is a constant. For IPv6, the kernel computes the checksum.
     fn request(&self, size: u32) -> Vec<u8> {
         let (mut bytes, header) = if self.is_ipv4 { (vec![8, 0, 0xf7, 0xff], 20) } else { (vec![128, 0, 0, 0], 40) };
         bytes.resize(size.saturating_sub(header).max(8) as usize, 0);

@@ -25,7 +25,8 @@ use crate::network::Network;
 use crate::network::net::Socket;
 use crate::network::sys::Family;
 
-/// Stands for this machine until the caller has described it. It reaches no peers.
+/// Placeholder for this machine until the caller sets the real values. With it, no peer can be
+/// reached.
 const ALONE: LocalPeer = LocalPeer { number: 0, address: IpAddr::V4(Ipv4Addr::LOCALHOST), port: DEFAULT_PORT };
 
 /// Number of checks after which a failed part is tried again.
@@ -35,7 +36,7 @@ const RETRY_CHECKS: u64 = 4;
 /// notification for some changes, for example of settings.
 const DEVICE_CHECKS: u64 = 240;
 
-/// The desired state, and the knowledge about the kernel.
+/// The desired state, and the last known state of the kernel.
 #[derive(Debug)]
 pub(super) struct MeshState {
     pub(super) names: MeshNames,
@@ -48,7 +49,8 @@ pub(super) struct MeshState {
     pub(super) is_changed: bool,
     local: LocalPeer,
     peers: BTreeMap<u16, Peer>,
-    /// The peers by address. A machine that has joined again can have two numbers for a while.
+    /// The peers by address. A machine that has rejoined the cluster can have two numbers for a
+    /// while.
     addresses: BTreeSet<(IpAddr, u16)>,
     changed_peers: BTreeSet<u16>,
     /// `None` if the underlay must be read again.
@@ -122,7 +124,7 @@ impl MeshState {
         result
     }
 
-    /// Returns the properties of the underlay. Assumes usual ones if the kernel does not answer.
+    /// Returns the properties of the underlay. Uses default values if the kernel does not answer.
     pub(super) fn underlay(&self) -> Underlay {
         let read = || Socket::open(Family::Route).and_then(|mut socket| Underlay::read(&mut socket, self.local)).ok();
         self.underlay.clone().or_else(read).unwrap_or(Underlay::assumed(self.local))
@@ -164,7 +166,8 @@ impl MeshState {
         first_error.map_or(Ok(()), Err)
     }
 
-    /// Devices are removed before the guard forgets them, and created after it knows them.
+    /// Updates all parts in a safe order. The guard table is installed before devices are created,
+    /// and removed after they are deleted.
     fn update_parts(&mut self, access: &mut LinkAccess<'_>, pass: &mut Pass<'_>) {
         let underlay = self.update_underlay(access, pass);
         self.touch_changed_peers();
@@ -193,7 +196,8 @@ impl MeshState {
         }
     }
 
-    /// Returns the transport of encrypted overlays. `clear` is the transport of the others.
+    /// Updates the tunnel, and returns the transport of encrypted overlays. `clear` is the
+    /// transport of unencrypted overlays.
     fn update_tunnel(
         &mut self,
         underlay: &Underlay,

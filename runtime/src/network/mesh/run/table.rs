@@ -42,7 +42,7 @@ pub(super) struct KernelTable {
     known: Known,
     /// Whether the kernel can protect the table from other programs.
     can_own: bool,
-    /// The kernel's change counter at the last time when the table was known to be correct.
+    /// The value of the kernel's change counter when the table was last known to be correct.
     generation: u32,
     status: PartStatus,
 }
@@ -194,8 +194,8 @@ mod tests {
     use super::super::super::tables::balancer;
     use super::*;
 
-    /// Installs a table, and lets another socket try to delete it. Returns whether this succeeded,
-    /// and the number of repairs of the next two updates.
+    /// Installs a table, and tries to delete it through another socket. Returns whether the
+    /// deletion succeeded, and the number of repairs in the next two updates.
     fn delete_from_outside(can_own: bool) -> Option<(bool, usize)> {
         if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
             assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "cannot create a network namespace: {error}");

@@ -1,5 +1,5 @@
 //! Keeps the encrypted tunnel in its desired state. The tunnel is a WireGuard device of the kernel,
-//! or a TUN device with WireGuard in this process. Peers with both kinds work together.
+//! or a TUN device with WireGuard in this process. The two kinds are compatible with each other.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the settings file of the tunnel")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,7 +52,8 @@ pub(super) struct Tunnel {
     name: String,
     pub(super) key: KeyFile,
     peers: BTreeMap<u16, TunnelPeer>,
-    /// The peers that have changed since the last update, with their key at that time.
+    /// The peers that have changed since the last update, each with the key that it had before the
+    /// change.
     changed: BTreeMap<u16, Option<PublicKey>>,
     running: Option<Running>,
     /// Whether the device is known not to exist.
@@ -148,7 +149,8 @@ impl Tunnel {
         Ok(())
     }
 
-    /// Uses an existing device, or else prefers a device of the kernel.
+    /// Reuses an existing device. Otherwise creates one, preferably a WireGuard device of the
+    /// kernel.
     fn start(&mut self, spec: TunnelSpec, socket: &mut Socket) -> io::Result<Running> {
         self.is_absent = false;
         let in_kernel = match self.find(socket)? {
@@ -167,7 +169,7 @@ impl Tunnel {
                 Cipher::Kernel(generic, device)
             }
         };
-        // The device of an earlier process can have the address for another number.
+        // A device from an earlier process may still have the address for an old peer number.
         let addresses = socket.list(&routing::list_addresses(), routing::parse_address)?;
         let is_foreign = |(index, address): &(u32, _)| *index == link.index && *address != tunnel_address(spec.number);
         for (_, address) in addresses.into_iter().filter(is_foreign) {

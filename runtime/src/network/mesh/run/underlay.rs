@@ -15,14 +15,16 @@ const USUAL_MTU: u32 = 1500;
 /// The smallest MTU with which an interface can use IPv6. *Source:* RFC 8200.
 const IPV6_MTU_MIN: u32 = 1280;
 
-/// Name of the loopback interface, whose MTU says nothing about the way to other machines.
+/// Name of the loopback interface. Its MTU is ignored, because it does not apply to packets for
+/// other machines.
 const LOOPBACK: &str = "lo";
 
 /// The properties of the network between the peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Underlay {
     pub(super) local: LocalPeer,
-    /// Whether an interface has the address of `local`. If not, a router translates the address.
+    /// Whether an interface of this machine has the address of `local`. If not, the machine is
+    /// behind NAT.
     pub(super) is_own_address: bool,
     /// Name of the interface, or an empty text.
     pub(super) interface: String,

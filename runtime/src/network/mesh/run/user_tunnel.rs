@@ -26,8 +26,8 @@ use super::super::sys;
 /// Time between two runs of the protocol's timers.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Time after which an unanswered handshake is repeated. The protocol waits five seconds, but a
-/// new peer often learns our key only a moment after the first packet.
+/// Time after which an unanswered handshake is repeated. This is shorter than the protocol's five
+/// seconds, because a new peer often learns our key a moment after our first handshake.
 const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
 
 /// Maximum size of a packet in bytes.
@@ -59,7 +59,8 @@ struct PeerTable {
     key: StaticSecret,
     by_number: BTreeMap<u16, TunnelPeer>,
     by_address: BTreeMap<IpAddr, u16>,
-    /// A session is created with the first packet, so idle peers cost no time.
+    /// The sessions by peer number. A session is created only with its first packet, so idle peers
+    /// cost no CPU time.
     sessions: BTreeMap<u16, PeerSession>,
 }
 
@@ -100,7 +101,7 @@ impl UserTunnel {
         table.sessions.remove(&number);
         let old = table.by_number.remove(&number).map(|old| old.endpoint.ip());
         if let Some(old) = old.filter(|old| table.by_address.get(old) == Some(&number)) {
-            // A machine that has joined again has two numbers until the old one is removed.
+            // A machine that has rejoined the cluster has two numbers until the old one is removed.
             let other = table.by_number.iter().find(|(_, peer)| peer.endpoint.ip() == old).map(|(other, _)| *other);
             table.by_address.remove(&old);
             table.by_address.extend(other.map(|other| (old, other)));
@@ -139,10 +140,11 @@ impl Shared {
         let mut ticked = Instant::now();
         while !self.is_stopped.load(Ordering::Relaxed) {
             let mut fds = [PollFd::new(&self.tun, PollFlags::IN), PollFd::new(&self.udp, PollFlags::IN)];
-            // After an interruption, the reads below find nothing.
+            // Ignore the error. If `poll` was interrupted, the reads below just find no data.
             let _ = poll(&mut fds, Some(&timeout));
             if fds[0].revents().contains(PollFlags::ERR) {
-                // The device is deleted or switched off, and `poll` would return immediately again.
+                // The device is deleted or switched off. Sleep to avoid a busy loop, because `poll`
+                // would return immediately again.
                 std::thread::sleep(TICK);
             }
             let mut peers = self.peers.lock();
@@ -207,7 +209,7 @@ impl Shared {
                     && self.send(session.protocol.decapsulate(None, &[], output), session.endpoint)
                 {}
             }
-            // The peer can still use a session of an earlier process.
+            // The peer may still use a session with an earlier daemon, so start a new handshake.
             TunnResult::Err(_) => self.greet(session, output),
             _ => {}
         }

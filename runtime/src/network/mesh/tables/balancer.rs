@@ -11,11 +11,13 @@
 //!     ip daddr @virtual4_with_2 dnat to ip daddr . numgen random mod 2 map @backends4 }
 //! }
 //! ```
-//! The table has one rule for each number of backends in use, and no jumps. The kernel checks all
-//! jumps of a table after each new one, so a chain for each address would make each further address
-//! more expensive. The choice is random, because addresses with the same number of backends share a
-//! rule. With a shared counter, a client that calls two addresses in turn would always get the same
-//! backends.
+//! The table has one rule for each backend count that is in use, and no jumps. One chain per
+//! address would not scale, because the kernel checks all jumps of a table whenever a jump is
+//! added.
+//!
+//! The backend is chosen at random, and not with a counter. Addresses with the same backend count
+//! share a rule, and would also share its counter. A client that calls two addresses in turn would
+//! then always get the same backends.
 
 use std::net::IpAddr;
 
@@ -30,8 +32,9 @@ pub(crate) fn layout(contents: &[&TableContent]) -> TableLayout {
     let mut layout = TableLayout::default();
     layout.sets.extend([Set::Backends(IpVersion::V4), Set::Backends(IpVersion::V6)]);
     layout.sets.extend(contents.iter().flat_map(|content| content.elements.keys()));
-    // The kernel tracks connections only while a rule needs them. Without this rule, the removal of
-    // the last backend would end the translation of open connections, and skip this chain.
+    // This rule keeps connection tracking active, which the kernel does only while some rule needs
+    // it. Without this rule, removing the last backend would end the translation of open
+    // connections, and the kernel would skip this chain.
     let mut rules = vec![rule().translated().accept()];
     for set in layout.sets() {
         let Set::Virtual(version, count) = set else { continue };
@@ -47,8 +50,8 @@ pub(crate) fn layout(contents: &[&TableContent]) -> TableLayout {
     layout
 }
 
-/// Sets the backends of a virtual address, or removes the address. Returns whether UDP flows can
-/// have become stale, because a backend has left or because the address is new.
+/// Sets the backends of a virtual address, or removes the address. Returns whether UDP flows may
+/// now be stale. This is the case if a backend was removed or the address is new.
 pub(crate) fn set(content: &mut TableContent, address: IpAddr, backends: Option<&[IpAddr]>) -> bool {
     let (version, key) = (IpVersion::of(address), octets(address));
     let usable = backends.unwrap_or_default().iter().filter(|backend| IpVersion::of(**backend) == version);
@@ -78,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn thousandth_virtual_address_needs_the_same_changes_as_the_second() {
+    fn cost_of_a_new_virtual_address_does_not_grow_with_the_table() {
         let mut content = TableContent::default();
         set(&mut content, address(0), Some(&[address(1), address(2)]));
         content.take_changes();

@@ -70,7 +70,8 @@ impl TableId {
     }
 
     /// Returns the requests that change the layout from `old` to `new`, and that apply `changes`.
-    /// An object is created before its first user, and deleted after its last user.
+    /// Each object is created before anything refers to it, and deleted after the last reference is
+    /// gone.
     pub(crate) fn update(&self, old: &TableLayout, new: &TableLayout, changes: &[&ContentChanges]) -> Vec<Message> {
         let (mut deleted, mut added) = (ElementLists::new(), ElementLists::new());
         for ((set, key), (before, after)) in changes.iter().flat_map(|changes| &changes.elements) {
@@ -104,7 +105,8 @@ impl TableId {
 
     fn add_set(&self, set: Set) -> Message {
         let ((key_type, key_length), values) = set.types();
-        // Each note for the program `nft` has a type, a length and a value.
+        // These notes tell the program `nft` the byte order. Each note has a type, a length and a
+        // value.
         let host_order = (0..).zip(set.host_order()).filter(|(_, is_host)| *is_host);
         let notes: Vec<u8> =
             host_order.flat_map(|(kind, _)| [kind, 4].into_iter().chain(1_u32.to_ne_bytes())).collect();

@@ -9,7 +9,7 @@ use super::rule::MeshRule;
 /// verdicts, the value is the name of a chain.
 pub(crate) type Bytes = Vec<u8>;
 
-/// The old and the new value of something that has changed. `None` means that it does not exist.
+/// The old and the new value of a changed element or chain. `None` means that it does not exist.
 pub(super) type Step<T> = (Option<T>, Option<T>);
 
 /// The differences between two states of a [`TableContent`].
@@ -25,7 +25,8 @@ impl ContentChanges {
     }
 }
 
-/// Adds a step to the earlier steps of the same key. Forgets a key that has its first value again.
+/// Merges a step with the earlier steps of the same key. Drops the key if it is back at its
+/// original value.
 fn record<K: Ord, T: PartialEq>(steps: &mut BTreeMap<K, Step<T>>, key: K, (old, new): Step<T>) {
     let first = steps.remove(&key).map_or(old, |(first, _)| first);
     if first != new {
@@ -71,14 +72,15 @@ impl TableContent {
         record(&mut self.changes.chains, name, (old, rule));
     }
 
-    /// Returns the values of the keys that consist of `prefix` and an index from 0.
+    /// Returns a list that is stored in a map. The key of each value consists of `prefix` and an
+    /// index that starts at 0.
     pub(super) fn list(&self, set: Set, prefix: &[u8]) -> Vec<Bytes> {
         let elements = self.elements.get(&set);
         (0..).map_while(|index| elements?.get(&indexed(prefix, index)).cloned()).collect()
     }
 
-    /// Replaces the values that [`Self::list`] returns, and returns their old number. Values keep
-    /// their index if possible, so that one new or removed value changes at most two elements.
+    /// Replaces the list that [`Self::list`] returns, and returns its old length. Values keep their
+    /// index if possible, so that adding or removing one value changes at most two elements.
     pub(super) fn put_list(&mut self, set: Set, prefix: &[u8], values: Vec<Bytes>) -> u32 {
         let old = self.list(set, prefix);
         let new = keep_places(&old, values);

@@ -4,13 +4,14 @@
 //! - The source address must be the address of a peer. This stops other machines, unless the
 //!   network between the machines allows forged source addresses.
 //! - The source port must be below 1024. This stops ordinary users of a peer.
-//! - A container can use such a port, and gets the address of its machine through masquerading. So
-//!   each peer drops the VXLAN packets that its containers send to other peers.
-//! - Packets of an encrypted overlay must come out of the tunnel. The tunnel leads to no other port.
+//! - A container can use such a low port, and masquerading gives its packets the address of its
+//!   machine. So each peer drops the VXLAN packets that its own containers send to other peers.
+//! - Packets of an encrypted overlay must arrive through the tunnel. No other port can be reached
+//!   through the tunnel.
 //!
-//! The table checks only the identifiers of our devices, so other programs can use the same port.
-//! It also keeps our packets out of connection tracking. Each inner connection has its own source
-//! port and would need a second entry there.
+//! The table checks only packets with our VXLAN network identifiers, so other programs can use the
+//! same port. It also keeps our VXLAN packets out of connection tracking. Otherwise, each inner
+//! connection would need a second conntrack entry, because it has its own outer source port.
 
 use std::net::IpAddr;
 
@@ -37,7 +38,8 @@ pub(crate) fn layout(local: LocalPeer, is_own_address: bool, tunnel: &str) -> Ta
     let untracked = || vec![ours(Set::ClearVnis).untracked(), ours(Set::EncryptedVnis).untracked()];
     let from_user = || rule().load(&[SOURCE_PORT]).compare(Compare::AtLeast, &SOURCE_PORTS.end.to_be_bytes()).discard();
 
-    // A rule that uses connection tracking also makes the kernel join fragments before this table.
+    // The rule `translated` uses connection tracking. As a side effect, the kernel reassembles
+    // fragments before they reach this table.
     let mut clear = vec![from_user(), rule().translated().discard()];
     if is_own_address {
         clear.push(rule().version(version).sent_to(Compare::Different, local.address).discard());

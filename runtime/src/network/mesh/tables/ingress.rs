@@ -1,14 +1,15 @@
 //! Defines the tables for ports that answer on every peer.
 //!
-//! A connection from a client to peer 3, with the backend on peer 1, takes this way:
+//! Example: a client connects to peer 3, and the backend is on peer 1.
 //! 1. Peer 3 translates the destination to the ingress address of peer 1, and keeps the port.
-//! 2. Peer 1 finds the conntrack zone 3 for the hardware address of the sender. The zone keeps two
+//! 2. Peer 1 maps the hardware address of the sender to conntrack zone 3. The zone keeps two
 //!    connections apart if a client uses the same source port at two peers.
 //! 3. Peer 1 translates the destination to one of its backends.
-//! 4. The zone gives the answers a mark, and a routing rule sends them to the ingress device.
-//! 5. The table of this device replaces their hardware address by the address of peer 3. So one
-//!    routing rule serves all peers. The kernel checks routing rules one after the other, so a rule
-//!    for each peer would slow down every packet of the machine.
+//! 4. The answers get a mark that is derived from the zone. A routing rule sends marked packets to
+//!    the ingress device.
+//! 5. The table of this device gives the answers the hardware address of peer 3 as their
+//!    destination. So one routing rule serves all peers. A rule for each peer would slow down every
+//!    packet of the machine, because the kernel checks routing rules one after the other.
 //!
 //! Each port has a chain with one rule, so that its backends get the connections in turn.
 
@@ -40,8 +41,9 @@ const KNOWN: u32 = 0x6;
 /// Size of the headers of IPv4 and TCP in bytes.
 const HEADERS: u32 = 40;
 
-/// Maximum number of elements for one peer in the list of a port. If a peer has more backends, the
-/// shares of all peers are rounded.
+/// Maximum number of elements for one peer in the target list of a port. A peer normally has one
+/// element for each of its backends. If a peer has more backends than this, the shares of all peers
+/// are scaled down.
 const SHARES_MAX: u32 = 8;
 
 /// Returns the layout of the main table. `local` is the number of this machine.
@@ -74,14 +76,16 @@ pub(crate) fn layout(device: &str, local: u16, mtu: u32) -> TableLayout {
         from_peer().discard(),
     ];
     let forward = vec![
-        // Many networks drop the ICMP errors that report a smaller MTU.
+        // Limit the TCP segment size, because many networks drop the ICMP errors that report a
+        // smaller MTU.
         to_peer().limit_segments(u16::try_from(mtu.saturating_sub(HEADERS)).unwrap_or(u16::MAX)),
         rule().translated().accept(),
         to_peer().discard(),
         from_peer().discard(),
     ];
     let masquerade = vec![
-        // A peer drops packets with its own address as the source.
+        // Masquerade packets that go back to the peer that sent them, because a peer drops packets
+        // with its own address as the source.
         to_peer().load(&[SOURCE, DESTINATION]).within(Set::Returning).masquerade(),
         to_peer().loopback(SOURCE).masquerade(),
     ];
@@ -91,7 +95,8 @@ pub(crate) fn layout(device: &str, local: u16, mtu: u32) -> TableLayout {
         chains: [
             ("set_zone", MeshChain::hooked(PREROUTING, RAW, zone)),
             ("set_mark", MeshChain::hooked(PREROUTING, MANGLE, vec![mark(rule())])),
-            // ICMP errors for a backend belong to the original direction, and must stay here.
+            // Mark only the reply direction. ICMP errors for a backend belong to the original
+            // direction, and must stay on this machine.
             ("mark_own_answers", MeshChain::hooked(OUTPUT, REROUTE, vec![mark(rule().equal(DIRECTION, &[1]))])),
             ("prerouting", MeshChain::hooked(PREROUTING, DSTNAT, arriving)),
             ("output", MeshChain::hooked(OUTPUT, DSTNAT, dispatch.into())),
@@ -103,8 +108,9 @@ pub(crate) fn layout(device: &str, local: u16, mtu: u32) -> TableLayout {
     }
 }
 
-/// Returns the layout of the table that sends answers to the peer from which their connection came.
-/// It also clears the mark, because VXLAN would route the outer packet by this mark.
+/// Returns the layout of the table that sends each answer back to the peer that forwarded the
+/// connection. The table also clears the mark, because VXLAN would otherwise route the outer packet
+/// by this mark.
 pub(crate) fn answers_layout(device: &str) -> TableLayout {
     const EGRESS: u32 = 1;
     let addressed = rule().load(&[MARK]).map(Set::Hardware).store(DESTINATION_HARDWARE);

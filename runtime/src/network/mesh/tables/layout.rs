@@ -56,7 +56,8 @@ const IPV6: DataType = (8, 16);
 const HARDWARE: DataType = (9, 6);
 const PROTOCOL: DataType = (12, 1);
 const PORT: DataType = (13, 2);
-/// The type of marks, which `nft` can print as a number without further information.
+/// The type of packet marks. It is used for plain numbers, because `nft` can print it without
+/// further information.
 const NUMBER: DataType = (19, 4);
 /// A number of 16 bits, which `nft` prints like a port.
 const ZONE: DataType = PORT;
@@ -86,11 +87,11 @@ pub(crate) enum Set {
     Hardware,
     /// The pairs of a peer's own address and its ingress address.
     Returning,
-    /// Maps the ports on all addresses to their chains.
+    /// Maps each port that is published on all addresses to its chain.
     AnyAddress,
-    /// Maps the ports on one address to their chains.
+    /// Maps each port that is published on one address to its chain.
     OneAddress,
-    /// Maps the ports that other peers may use to their chains.
+    /// Maps each port that accepts connections from other peers to its chain.
     Served,
     /// Maps a port and an index to an address and a port.
     PortBackends,

@@ -32,7 +32,7 @@ pub(super) enum Field {
     DestinationType,
     /// A random number below the limit.
     Random(u32),
-    /// A counter that starts again at the limit.
+    /// A counter that wraps to 0 at the limit.
     Counter(u32),
 }
 
@@ -110,7 +110,7 @@ impl MeshRule {
     pub(super) fn load(mut self, fields: &[Field]) -> Self {
         let mut word = 0;
         for field in fields {
-            // Registers of 16 bytes have the numbers from 1, and their words the numbers from 8.
+            // The 16-byte registers are numbered from 1. Their 4-byte words are numbered from 8.
             self = self.load_into(if word % 4 == 0 { DATA + word / 4 } else { 8 + word }, *field);
             word += if let Field::Header(_, _, length) = field { length.div_ceil(4) } else { 1 };
         }

@@ -28,7 +28,7 @@ pub(super) struct Connections {
 
 struct Connection {
     socket: OwnedFd,
-    /// The description of an exec program, as far as the shim has received it.
+    /// The part of an exec program's spec that the shim has received so far.
     spec: Vec<u8>,
 }
 
@@ -150,8 +150,8 @@ impl Shim {
             send_with(connection, &ShimReply::Done, &input);
         }
         if has_input && self.config.stdin == StdinMode::Once {
-            // Close the shim's write end of the pipe. The program's input then ends when the client
-            // closes the other write end.
+            // Close the shim's copy of the write end, so that the program gets EOF when the client
+            // closes its copy.
             self.input = None;
         }
     }

@@ -138,7 +138,7 @@ fn skipped_images_for_other_platforms_are_reported_after_an_image_load() {
 }
 
 #[test]
-fn error_message_for_a_root_filesystem_suggests_the_import_command() {
+fn error_for_loading_a_root_filesystem_suggests_import() {
     let fixture = Fixture::new();
     let tar = Tar::new().directory("/", 0o755).link("bin/sh", "/bin/busybox").link("etc/mtab", "../../proc/mounts");
     let tar = tar.node("dev/sda", b'4', 8, 0).file("etc/motd", b"hi").link("etc/mtab", "../proc/mounts").finish();
@@ -324,7 +324,7 @@ fn damage_at_the_end_of_a_compressed_archive_is_detected() {
 }
 
 #[test]
-fn result_of_an_image_load_contains_the_names_in_the_archive_but_not_older_names() {
+fn image_load_reports_only_the_names_in_the_archive() {
     let fixture = Fixture::new();
     let a = layer("a");
     load(&fixture, &old_layout(json!(["old"]), &config(&[&a]), &[&a]).finish()).unwrap();

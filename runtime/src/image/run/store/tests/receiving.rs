@@ -123,7 +123,7 @@ fn layer_with_wrong_content_is_refused_and_its_files_are_removed() {
 /// An attacker could push an image whose configuration contains the digest of another image's
 /// layer. Without this check, a container of the attacker could read the files of that layer.
 #[test]
-fn image_is_refused_if_its_configuration_contains_the_digest_of_another_layer() {
+fn image_cannot_claim_the_layer_of_another_image() {
     let fixture = Fixture::new();
     let secret = tar(b"secret");
     fixture.pull(&remote(std::slice::from_ref(&secret)), "secret").unwrap();

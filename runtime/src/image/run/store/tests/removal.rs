@@ -97,7 +97,7 @@ fn stopped_container_can_start_after_its_image_was_removed_by_force() {
 
 /// A container can be created while its image is being removed.
 #[test]
-fn image_that_is_pinned_during_its_removal_is_not_removed() {
+fn pinning_an_image_aborts_its_concurrent_removal() {
     let fixture = Fixture::new();
     let web = image(&fixture, b"a", "web");
     let removed = fixture.store.commit(&StagedContent::default(), |catalogue| {
@@ -126,7 +126,7 @@ fn prune_removes_unused_images_and_reports_their_size() {
 }
 
 #[test]
-fn image_that_was_unused_for_the_longest_time_is_removed_first() {
+fn least_recently_used_image_is_removed_first() {
     let fixture = Fixture::new();
     let [one, two, three] =
         [b"aaa", b"bbb", b"ccc"].map(|content| fixture.import(&Tar::new().file("a", content).finish(), "").unwrap());
@@ -192,7 +192,7 @@ fn container_can_use_an_image_by_its_id_after_a_daemon_restart() {
 }
 
 #[test]
-fn older_image_loses_its_name_if_an_imported_image_has_the_same_name() {
+fn imported_image_takes_over_an_existing_name() {
     let fixture = Fixture::new();
     let old = image(&fixture, b"old", "web");
     let new = image(&fixture, b"new", "web");
