@@ -1,13 +1,12 @@
-//! Finds the moves that even out the tasks of a replicated service. The API uses them on request,
-//! and the orchestrator uses them for services that ask for automatic moves.
+//! Finds the task moves that rebalance a replicated service. The API calls this module on a user's
+//! request. The orchestrator calls it for services with automatic rebalancing.
 //!
 //! The nodes form the same tree as in the scheduler: one level for each spread preference, and then
-//! the single nodes. A task moves between two branches of one level if their numbers of tasks
-//! differ by at least two. Such a move never makes a higher level less even, so the moves come to
-//! an end.
+//! the individual nodes. A task moves between two branches of one level if their task counts differ
+//! by at least two. Such a move never unbalances a higher level, so the rebalancing terminates.
 //!
-//! A move is a new task that is created for its node and names the running task in `replaces`. The
-//! orchestrator stops the old task when the new one has run for the monitor time.
+//! A move creates a new task on the target node. The field `replaces` of the new task names the old
+//! task. The orchestrator stops the old task when the new one has run for the monitor time.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -137,8 +136,8 @@ fn shares<'a>(state: &'a State, service: &'a Service, ready_by: Moment) -> Vec<S
         }
     };
     let mut shares: Vec<Share<'a>> = state.nodes().map(|node| share(node)).collect();
-    // The scheduler would use only the nodes that violate the fewest soft rules. No task moves to
-    // another node, or away from a better one.
+    // The scheduler would use only the nodes that violate the fewest soft rules. So a task moves
+    // only to such a node, and never away from a node that violates even fewer rules.
     let best = shares.iter().filter(|share| share.room > 0).map(|share| share.misses).min().unwrap_or(0);
     shares.iter_mut().filter(|share| share.misses > best).for_each(|share| share.room = 0);
     for task in state.slots(service.id).filter_map(|(_, tasks)| movable(state, &tasks)) {
@@ -201,14 +200,16 @@ fn uneven_pair(shares: &[Share<'_>], first: usize, level: usize) -> Option<(usiz
     deeper.find_map(|(_, first, nodes)| uneven_pair(nodes, first, level + 1))
 }
 
-/// Returns the tasks of the fullest branch that can lose a task, and the node that should lose it.
+/// Finds the fullest branch that can give up a task. Returns its task count, and the node that
+/// should give up the task.
 fn fullest(shares: &[Share<'_>], first: usize, level: usize) -> Option<(u64, usize)> {
     let able = branches(shares, first, level).filter(|(.., nodes)| nodes.iter().any(|share| !share.movable.is_empty()));
     let (tasks, first, nodes) = able.min_by_key(|(tasks, ..)| Reverse(*tasks))?;
     Some((tasks, if nodes.len() == 1 { first } else { fullest(nodes, first, level + 1)?.1 }))
 }
 
-/// Returns the tasks of the emptiest branch with room, and the node that should get a task.
+/// Finds the emptiest branch with room. Returns its task count, and the node that should get a
+/// task.
 fn emptiest(shares: &[Share<'_>], first: usize, level: usize) -> Option<(u64, usize)> {
     let able = branches(shares, first, level).filter(|(.., nodes)| nodes.iter().any(|share| share.room > 0));
     let (tasks, first, nodes) = able.min_by_key(|(tasks, ..)| *tasks)?;

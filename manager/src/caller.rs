@@ -36,8 +36,8 @@ impl PeerAddress {
     }
 }
 
-/// The manager that forwarded a call. The [`Caller`] of such a call is not this manager, but the
-/// user or node that made the call.
+/// The manager that forwarded a call. The [`Caller`] of such a call is the user or node that made
+/// the call, not the forwarding manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ForwardedBy(pub NodeId);
 
@@ -132,7 +132,7 @@ impl Caller {
     }
 
     /// Returns the node that requests its next certificate. An expired certificate is accepted if
-    /// its key is the one that the state contains for this node.
+    /// its key matches the node's key in the state.
     ///
     /// # Errors
     /// If the caller is not a node of this cluster, or if the state contains another key for the
@@ -149,7 +149,7 @@ impl Caller {
     /// must also be a manager in the current state. So a demoted manager is rejected.
     ///
     /// # Errors
-    /// If the caller neither uses the local socket nor is a manager of this cluster.
+    /// Unless the caller uses the local socket or is a manager of this cluster.
     pub fn require_manager(self, state: &State) -> Result<(), CallerError> {
         if self == Self::Local {
             return Ok(());

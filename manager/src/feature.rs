@@ -9,9 +9,9 @@
 //!   the old version knows. So an operator can still go back to the old version.
 //! - Once every manager supports the next level, the leader raises the level with a log entry (see
 //!   [`crate::membership`]). All later entries may use the new features.
-//! - A manager whose version does not support the level of the cluster refuses to start. It also
-//!   stops before it applies an entry that raises the level above its newest one, or an entry with
-//!   an unknown kind of change.
+//! - A manager refuses to start if its version does not support the cluster's level. A running
+//!   manager stops before it applies an entry that sets an unsupported level or contains an unknown
+//!   kind of change.
 //! - Managers exchange their levels at the beginning of each stream, snapshot and join request.
 //!
 //! `CONTRIBUTING.md` explains how a developer adds a feature level. Workers do not use feature

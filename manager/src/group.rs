@@ -16,17 +16,18 @@ pub struct Leadership {
     pub is_leader: bool,
     /// Current Raft term.
     pub term: u64,
-    /// Raft id of the leader, which can be this member. `None` if no leader is known. If this
-    /// manager is elected, it is the leader only after it has applied all earlier log entries.
+    /// Raft id of the leader, which can be this member. `None` if no leader is known. After this
+    /// manager wins an election, its own id appears here only when it has applied all earlier log
+    /// entries.
     pub leader: Option<u64>,
     /// The last leader that this manager followed before it was elected. `None` if this manager
     /// does not lead.
     pub before: Option<Predecessor>,
 }
 
-/// The previous leader, and how long it was silent before this manager was elected. If the machine
-/// of the previous leader has failed, it had already failed during this time. So the new leader
-/// reports that node as down sooner than other silent nodes.
+/// The previous leader, and how long it was silent before this manager was elected. This silence
+/// counts towards the grace period of the previous leader's node. So the new leader marks that node
+/// as down sooner than other silent nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Predecessor {
     /// Raft id.
@@ -67,11 +68,10 @@ pub struct MemberView {
 /// messages. A follower gets messages from its leader, but perhaps from no other member.
 ///
 /// The set is empty while this manager does not know which managers answer. If there is no leader,
-/// it learns this when it requests votes from the other managers.
+/// this manager finds out when it requests votes from the other managers.
 pub type Reachability = watch::Receiver<BTreeSet<u64>>;
 
-/// A change of the members of the Raft group. If the same change is applied twice, the second time
-/// has no effect.
+/// A change of the members of the Raft group. Each change is idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberChange {
     /// Adds a learner: a member that receives the log but does not vote.
@@ -123,7 +123,7 @@ impl Group {
     }
 }
 
-/// The remaining voters would have no quorum, so a voter cannot be removed.
+/// Error: a voter cannot be removed, because the remaining voters would have no quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("keep a quorum: {}", self.explanation())]
 pub struct QuorumLoss {

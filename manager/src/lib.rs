@@ -27,7 +27,7 @@
 //! - [`status`]: the gRPC code of each error.
 //! - [`group`]: the members of the Raft group.
 //! - [`feature`]: feature levels. They let managers of two versions work together.
-//! - [`balance`]: the moves that even out the tasks of a service.
+//! - [`balance`]: the moves that rebalance the tasks of a service.
 //! - [`limits`]: limits on input from outside.
 //! - [`proof`]: proofs that a manager has the state of the cluster.
 //! - [`sys`]: the clock and random numbers, for the files that do I/O.

@@ -17,8 +17,8 @@ use std::time::Duration;
 /// Maximum number of connections whose TLS handshake is not finished. If a manager fails, thousands
 /// of agents connect to the other managers at the same time. A handshake takes a millisecond. Each
 /// connection needs at most [`HANDSHAKE_BYTES_MAX`] and a few kilobytes more, so all of them need
-/// 50 MB of memory. Above the limit, the new connection is accepted, and the oldest one of the
-/// address with the most handshakes ends.
+/// 50 MB of memory. At the limit, a new connection evicts the oldest handshake of the address that
+/// has the most handshakes.
 pub const HANDSHAKES_MAX: usize = 2_048;
 
 /// Time limit for a TLS handshake, including the wait for its first byte. A distant node on a slow
@@ -29,9 +29,9 @@ pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 /// KB, and each certificate of a chain has 1 to 2 KB.
 pub const HANDSHAKE_BYTES_MAX: usize = 16 << 10;
 
-/// Maximum number of connections without a certificate. Only a machine that joins needs such a
-/// connection, for less than a second. Above the limit, the new connection is accepted, and the
-/// oldest one of the address with the most connections ends.
+/// Maximum number of connections without a certificate. Only a joining machine needs such a
+/// connection, for less than a second. At the limit, a new connection evicts the oldest connection
+/// of the address that has the most connections.
 pub const ANONYMOUS_CONNECTIONS_MAX: usize = 256;
 
 /// Time without a request after which a connection without a certificate ends. A machine that joins
@@ -43,14 +43,14 @@ pub const ANONYMOUS_IDLE_MAX: Duration = Duration::from_secs(5);
 pub const ANONYMOUS_LIFE_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum number of connections with a certificate. A cluster has up to 5,000 nodes, and each node
-/// has one or two connections. Above the limit, the oldest connection of the node with the most
-/// connections ends.
+/// has one or two connections. At the limit, a new connection evicts the oldest connection of the
+/// node that has the most connections.
 pub const NODE_CONNECTIONS_MAX: usize = 16_384;
 
 /// Maximum number of connections of one node. A manager needs the most connections: one for Raft,
-/// eight for forwarded calls, two for its agent, and some short ones. Above the limit, the oldest
-/// connection ends. So the new connections of a node that restarts after a power cut replace its
-/// dead ones.
+/// eight for forwarded calls, two for its agent, and some short-lived ones. At the limit, a new
+/// connection evicts the oldest. So a node that restarts after a power cut is not locked out by its
+/// dead connections.
 pub const CONNECTIONS_PER_NODE_MAX: usize = 32;
 
 /// Number of file descriptors that are reserved for other parts of the daemon: files, containers
@@ -61,15 +61,17 @@ pub const FILES_RESERVED: usize = 1_024;
 // Limits on requests to the managers' port.
 
 /// Maximum number of concurrent calls on a connection with a certificate. An agent has one call for
-/// its session and one for log requests, one for each user who reads its logs, and a few others.
+/// its session and one for log requests. It also has one call for each user who reads its logs, and
+/// a few others.
 pub const STREAMS_MAX: u32 = 1_024;
 
 /// Maximum number of bytes that a node may send in one call before the manager reads them.
 pub const CALL_WINDOW: u32 = 1 << 20;
 
-/// Maximum number of unread bytes in all calls of a node's connection. The manager does not read
-/// the log lines or the tunnel of a slow user. A node has at most 64 readers of logs and
-/// [`TUNNELS_MAX`] tunnels, so these calls can never use up the window that its heartbeats need.
+/// Maximum number of unread bytes in all calls of a node's connection. If a user is slow, the
+/// manager stops reading the log lines or tunnel data for that user. A node has at most 64 log
+/// readers and [`TUNNELS_MAX`] tunnels, so these calls can never use up the window that its
+/// heartbeats need.
 pub const CONNECTION_WINDOW: u32 = 256 * CALL_WINDOW;
 
 /// Maximum number of open connections between users and tasks. A command such as `exec` needs one
@@ -109,18 +111,18 @@ pub const JOIN_BYTES_MAX: usize = 32 << 10;
 pub const WORKER_REQUESTS_MAX: usize = 1_024;
 
 /// Maximum number of requests about certificates or membership that are read from one node at the
-/// same time. Further requests of the node wait. An agent makes one request after the other, but
-/// its requests on broken connections may still be counted. Because of this limit, only 256 or more
-/// hostile nodes together can delay the other nodes.
+/// same time. Further requests of the node wait. An agent makes one request at a time, but its
+/// requests on broken connections may still be counted. With this limit, it takes at least 256
+/// hostile nodes to delay the other nodes.
 pub const WORKER_REQUESTS_PER_NODE_MAX: usize = 4;
 
 /// Maximum time until a request about certificates or membership has arrived completely.
 pub const JOIN_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum size in bytes of any other request. The gRPC library rejects larger messages by default.
-/// No change of a service needs as much: see `api::validate`. A manager that forwards a request
-/// keeps a copy until the leader's answer begins, so that it can send the request again. It keeps
-/// no copy of a longer stream of messages.
+/// Maximum size in bytes of any other request. This is the default limit of the gRPC library. Every
+/// valid change of a service is smaller: see `api::validate`. A manager that forwards a request
+/// keeps a copy until the leader's answer begins, so that it can retry. A stream of messages that
+/// exceeds this size is not copied.
 pub const REQUEST_BYTES_MAX: usize = 4 << 20;
 
 // Limits on texts in requests.
@@ -142,10 +144,10 @@ pub const MANAGERS_NAMED_MAX: usize = 64;
 /// added to each line.
 pub const LOG_MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-// Limits on the work that one node can cause for the leader. Each message of a node costs the node
-// a certain time, which the leader adds to a counter for this node. The counter decreases as time
-// passes. While it is above [`ALLOWANCE`], the leader does not read further messages of this node.
-// Other nodes are not affected.
+// Rate limits on the work that one node can cause for the leader. Each message has a cost, which is
+// a duration. The leader adds the cost to the node's counter, and the counter decreases as time
+// passes. While the counter is above [`ALLOWANCE`], the leader reads no further messages of this
+// node. Other nodes are not affected.
 
 /// Maximum value of a node's cost counter before the leader stops reading its messages. It allows
 /// 10,000 changes of tasks at once, for example ten changes of each of 1,000 tasks.
@@ -172,8 +174,8 @@ pub const ENTRY_PRICE: Duration = Duration::from_millis(500);
 pub const REFUSAL_PRICE: Duration = Duration::from_millis(100);
 
 /// Cost of connecting a container to an attachable network, or of disconnecting it. Each call
-/// writes a log entry. These calls have their own counter, and are refused above [`ALLOWANCE`]. It
-/// allows 500 calls at once, and then 50 a second.
+/// writes a log entry. These calls have their own counter, and are refused above [`ALLOWANCE`].
+/// This cost allows a burst of 500 calls, and then 50 a second.
 pub const ATTACHMENT_PRICE: Duration = Duration::from_millis(20);
 
 // Limits on objects that users store. A list of objects is a stream with one message for each

@@ -39,8 +39,8 @@ impl From<CallerError> for Status {
             | CallerError::NotAManager { .. } => Code::PermissionDenied,
         };
         match error {
-            // Programs must recognize this error. A user of a manager that was just demoted gets it
-            // until that manager knows its new role.
+            // Clients must be able to recognize this error. Users of a manager that was just
+            // demoted get it until that manager learns of its new role.
             CallerError::NotAManager { .. } => Reason::NotAManager.add_to(status(code, &error)),
             _ => status(code, &error),
         }

@@ -71,9 +71,9 @@ impl SteadyClock {
     }
 }
 
-/// A clock that never jumps. Its time is the wall-clock time of its start plus the time since then.
-/// It is for deadlines: if the wall clock is corrected by an hour, the nodes must not all count as
-/// silent for an hour.
+/// A monotonic clock for deadlines. Its time is the wall-clock time of its start plus the time
+/// since then. With the wall clock, a correction by an hour would make all nodes count as silent
+/// for an hour.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     started: Instant,

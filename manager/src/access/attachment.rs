@@ -21,7 +21,7 @@ const NAMES_BYTES_MAX: usize = 1_024;
 /// Limits how often each node changes its attachments, so that one node cannot flood the log.
 #[derive(Debug, Default)]
 pub struct AttachmentRate {
-    /// The time at which the cost counter of each node is zero again.
+    /// For each node, the time at which its recent calls no longer count against the rate limit.
     clear_at: BTreeMap<NodeId, Moment>,
 }
 
@@ -32,7 +32,8 @@ impl AttachmentRate {
     /// If the node has made too many calls.
     pub fn admit(&mut self, node: NodeId, now: Moment) -> Result<(), AccessError> {
         let clear_at = self.clear_at.entry(node).or_default();
-        // The limit keeps a clock that has jumped back from blocking the node for a long time.
+        // Without the upper bound, a backward jump of the clock would block the node for a long
+        // time.
         *clear_at = (*clear_at).clamp(now, now + ALLOWANCE);
         if clear_at.since(now) + ATTACHMENT_PRICE > ALLOWANCE {
             return Err(AccessError::TooFrequent);
@@ -73,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_that_floods_is_refused_and_other_nodes_are_not() {
+    fn rate_limit_refuses_only_the_flooding_node() {
         let (mut rate, flooder) = (AttachmentRate::default(), NodeId::new(1));
         let mut admitted = |node, ms| (0..1_000).filter(|_| rate.admit(node, Moment(ms)).is_ok()).count();
         assert_eq!(admitted(flooder, 5_000), 500);

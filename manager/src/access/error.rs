@@ -1,4 +1,4 @@
-//! Errors of the calls for the data of tasks and for tunnels.
+//! Errors of the RPCs for task data and for tunnels.
 
 use skep_proto::model::{ParseIdError, TaskId};
 
@@ -26,13 +26,13 @@ pub enum AccessError {
     /// No service or task has the name.
     #[error("find task {word:?}: there is no such task")]
     NoTask {
-        /// The word from the user.
+        /// The name or id that the user gave.
         word: String,
     },
-    /// The service exists, but has no task with a node in that place.
+    /// The service exists, but the requested slot or node has no assigned task.
     #[error("find task {word:?}: no node has a container for it; see `skep service ps {service}`")]
     NoContainer {
-        /// The word from the user.
+        /// The name or id that the user gave.
         word: String,
         /// Name of the service.
         service: String,

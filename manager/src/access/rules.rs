@@ -9,7 +9,7 @@ use skep_proto::pb;
 use super::AccessError;
 use crate::store::{ContainerFiles, State};
 
-/// A task that should run on the calling node. The value needs no lock of the state.
+/// A task that should run on the calling node. It can be used without holding the state lock.
 #[derive(Debug)]
 pub struct OwnTask {
     id: TaskId,
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn node_gets_a_secret_only_for_its_own_living_task() {
+    fn node_gets_a_secret_only_for_its_own_live_task() {
         let (mut world, task) = world();
         let own = task.node.unwrap();
         let other = (0..3).map(node_id).find(|id| *id != own && world.state.node(*id).is_some()).unwrap();

@@ -31,7 +31,7 @@ use crate::sys;
 /// new leader.
 const ACCEPT_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Delay before the next attempt to offer a tunnel to a node that does not listen.
+/// Delay before a tunnel is offered again, if the node is not listening for offers.
 const OFFER_DELAY: Duration = Duration::from_millis(100);
 
 type Replies<T> = BoxStream<'static, Result<T, Status>>;
@@ -110,7 +110,8 @@ impl AccessService {
         let key = (node, offer.id.clone());
         {
             let offered = &mut self.tunnels.lock().offered;
-            // A user who disconnects while a tunnel waits leaves its entry behind.
+            // Remove the entries of users who disconnected while their tunnel was waiting for its
+            // node.
             offered.retain(|_, tunnel| !tunnel.accepted.is_closed());
             offered.insert(key.clone(), OfferedTunnel { from_user, accepted });
         }

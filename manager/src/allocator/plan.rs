@@ -44,7 +44,8 @@ pub fn plan(state: &State, service: &Service, now: Moment) -> PortPlan {
     }
 }
 
-/// Returns the ports that the tasks of the service use now, the newest revision first.
+/// Returns the ports that the tasks of the service use now. The ports of the newest revision come
+/// first.
 fn previous(service: &Service) -> Vec<PortConfig> {
     let revisions = service.revisions.values().rev().flat_map(|revision| revision.ports.iter());
     service.ports.iter().chain(revisions).copied().collect()
@@ -91,8 +92,7 @@ impl AllocatorPass {
         self.wait = RETRY_AFTER;
     }
 
-    /// Returns the time until the next full scan, or `None` if the time that was planned before is
-    /// still valid.
+    /// Returns the time until the next full scan, or `None` to keep the current timer.
     #[must_use]
     pub fn wait(&self) -> Option<Duration> {
         (self.is_everything || self.wait < FULL_SCAN_EVERY).then_some(self.wait)

@@ -2,9 +2,9 @@
 
 use skep_proto::model::{PortConfig, Protocol, PublishMode};
 
-/// The range from which ports are chosen, the same as Docker's. It ends where the range of Linux
-/// for outgoing connections begins (`net.ipv4.ip_local_port_range`), so outgoing connections do not
-/// use published ports.
+/// The range from which ports are chosen, the same as Docker's. It ends where the ephemeral port
+/// range of Linux begins (`net.ipv4.ip_local_port_range`), so outgoing connections do not use
+/// published ports.
 pub const DYNAMIC: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
 /// All ports of the range are taken.

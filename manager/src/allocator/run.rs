@@ -43,7 +43,7 @@ async fn allocate(store: &Store) {
 }
 
 /// Plans the changed services, or all services if `changed` is `None`. Returns the time until the
-/// next full scan, or `None` if the time that was planned before is still valid.
+/// next full scan, or `None` to keep the current timer.
 async fn run_pass(store: &Store, changed: Option<ChangedObjects>) -> Result<Option<Duration>, ProposeError> {
     let mut pass = AllocatorPass::new(&store.read(), changed);
     loop {

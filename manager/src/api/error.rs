@@ -19,7 +19,7 @@ pub enum ApiError {
         action: &'static str,
         /// Name of the stack.
         name: String,
-        /// The reason, and the way out.
+        /// The reason, and the remedy.
         problem: String,
     },
     /// The caller has no permission.
@@ -46,7 +46,7 @@ pub enum ApiError {
         /// Kind and name of the object.
         what: String,
     },
-    /// The request does not fit the state of the service's update.
+    /// The request is not possible in the current state of the service's update.
     #[error(transparent)]
     Rollout(#[from] super::rollout::RolloutError),
     /// The name in the new spec differs from the name of the service.
@@ -57,13 +57,13 @@ pub enum ApiError {
         /// The requested name.
         to: String,
     },
-    /// A request that changes labels contains other data than the config or secret.
+    /// A request to change the labels of a config or secret also tries to change its data.
     #[error("update {what}: its data differs, and only updates to Labels are allowed; give the new data a new name")]
     OtherData {
         /// Kind and name of the object.
         what: String,
     },
-    /// The service cannot do this, or cannot do it now.
+    /// The requested action is not possible for this service, or not possible now.
     #[error("{action} service {name}: {reason}")]
     NotPossible {
         /// The verb for the message, for example "run".
@@ -163,8 +163,8 @@ pub enum ApiError {
     /// The standard join token in the state cannot be parsed.
     #[error("replace the join token")]
     Token(#[from] TokenError),
-    /// The request changes the Raft timing. It must be the same on all managers, so it is fixed
-    /// when the cluster is created.
+    /// The request changes the Raft timing. The timing must be the same on all managers, so it is
+    /// fixed when the cluster is created.
     #[error("change the Raft heartbeat settings: only `skep swarm init` can set them")]
     RaftTiming,
     /// The request changes the address pools or the data path port.

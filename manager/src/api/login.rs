@@ -11,8 +11,9 @@ use crate::store::Change;
 /// Maximum size of a login in bytes. The tokens of some cloud registries have a few kilobytes.
 const LOGIN_BYTES_MAX: usize = 16 << 10;
 
-/// Returns the change that stores the login for the registry of the service's image. It must
-/// follow the spec in the same transaction. Returns `None` for a missing or empty login.
+/// Returns the change that stores the login for the registry of the service's image, or `None` if
+/// the login is missing or empty. In the transaction, this change must come after the change of the
+/// spec.
 ///
 /// # Errors
 /// If the login is too large.

@@ -1,5 +1,5 @@
-//! Finds objects by a word from the user. The lookup first takes the word as a full id, then as a
-//! name, and then as a prefix of an id.
+//! Finds objects by a name or id that the user gave (`word`). The lookup tries the word first as a
+//! full id, then as a name, and then as an id prefix.
 
 use skep_proto::model::id::{prefix_range, to_text};
 use skep_proto::model::{Node, NodeId, Object, ObjectId, ObjectKind, Service, ServiceId, Task, TaskId};
@@ -24,7 +24,7 @@ pub enum LookupError {
     None {
         /// Kind of object.
         kind: &'static str,
-        /// The word from the user.
+        /// The name or id that the user gave.
         word: String,
     },
     /// Several objects match the word.
@@ -32,7 +32,7 @@ pub enum LookupError {
     Ambiguous {
         /// Kind of object.
         kind: &'static str,
-        /// The word from the user.
+        /// The name or id that the user gave.
         word: String,
         /// Some of the matching objects.
         candidates: String,

@@ -10,8 +10,8 @@
 //!   the object that the user has read. A client that watches an object always gets its newest
 //!   state. It can miss intermediate states, but never the last one.
 //! - **Crash and leader change.** An unfinished call fails with `Unavailable`. The client must read
-//!   the object to find out whether the change was committed. The API does not repeat such a call,
-//!   because only the client knows whether this does harm.
+//!   the object to find out whether the change was committed. The API does not retry the call,
+//!   because only the client knows whether a retry is safe.
 //!
 //! Files: [`validate`] checks specs, [`tokens`] creates join tokens, and [`lookup`] finds objects
 //! by name. [`service_progress`] and [`node_progress`] report whether a service or a node has

@@ -35,7 +35,7 @@ pub enum ConnectionProblem {
     /// The port cannot be published in this way.
     #[error("publish port {port}/{protocol}: {rule}")]
     Port {
-        /// The published port, or the target port if the published one has no number yet.
+        /// The published port, or the target port if no published port is assigned yet.
         port: u16,
         /// Transport protocol of the port.
         protocol: Protocol,
@@ -52,8 +52,8 @@ pub fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), ApiError> {
     resolve_with(state, spec, |word| Ok(lookup::object(state, ObjectKind::Network, word)?.id))
 }
 
-/// Does the same as [`resolve`], but `find` returns the id of each network. So a stack can use
-/// networks that do not exist yet.
+/// Like [`resolve`], but calls `find` to get the id of each network. This lets a stack use networks
+/// that do not exist yet.
 pub(super) fn resolve_with(
     state: &State,
     spec: &mut ServiceSpec,
@@ -123,7 +123,7 @@ fn broken_port_rule(state: &State, spec: &ServiceSpec, port: &PortConfig) -> Opt
 }
 
 /// Returns whether the managers or the overlay networks use the port. Encrypted networks use the
-/// port after the data path port.
+/// data path port plus one.
 fn is_used_by_swarm(state: &State, port: &PortConfig) -> bool {
     match port.protocol {
         Protocol::Tcp => {

@@ -69,8 +69,8 @@ impl<'a> NodeProgressBuilder<'a> {
         (next.is_live() && next.status.state < TaskState::Running).then_some(next)
     }
 
-    /// Adds the replacement of a task that has left the node. If no node is suitable for it, the
-    /// drained node still counts as converged, because waiting would not help.
+    /// Adds the replacement of a task that has left the node. If no node is suitable for the
+    /// replacement, the drained node still counts as converged, because waiting would not help.
     fn add_moved(&mut self, next: &Task) {
         match self.waiting(next) {
             Some(reason) => {

@@ -1,5 +1,5 @@
-//! The requests of users about an update: rollback, pause, resume and abort. Also tells users what
-//! the restart policy does next.
+//! Handles user requests that control an update: rollback, pause, resume and abort. Also tells
+//! users what the restart policy does next.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use skep_proto::pb;
 
 use crate::store::{Change, State};
 
-/// The reason why a request does not fit the state of a service.
+/// The reason why a request is not possible in the current state of a service.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RolloutError {
     /// The service was never updated, or its last update was rolled back automatically.
@@ -75,7 +75,7 @@ pub fn resume(service: &Service, now: Moment) -> Result<Change, RolloutError> {
     ))
 }
 
-/// Returns the change that ends an unfinished update, and returns to the last spec that worked.
+/// Returns the change that aborts an unfinished update and restores the last spec that worked.
 ///
 /// # Errors
 /// If no update is in progress, or if the update is a rollback.
@@ -86,8 +86,8 @@ pub fn abort(state: &State, service: &Service, now: Moment) -> Result<Change, Ro
     rollback(service, service.last_good_version())
 }
 
-/// Returns the status of the update if it must still replace or monitor tasks. Right after a change
-/// of the spec, the orchestrator has not stored a status yet.
+/// Returns the status of the update if the update must still replace or monitor tasks. This
+/// includes a spec that has just changed, for which the orchestrator has not stored a status yet.
 fn unfinished(state: &State, service: &Service, now: Moment, verb: &'static str) -> Result<UpdateStatus, RolloutError> {
     let freshness = service.freshness();
     let node_of = |task: &Task| task.node.and_then(|node| state.node(node)).map(Arc::as_ref);
@@ -111,7 +111,7 @@ fn set_status(service: &Service, status: UpdateStatus) -> Change {
 #[must_use]
 pub fn history(service: &Service) -> Vec<pb::SpecRecord> {
     let mut specs: Vec<pb::SpecRecord> = service.history.past.iter().map(|record| (&**record).into()).collect();
-    // The history leaves out a very large spec, and the specs from before an upgrade of Skep.
+    // The history does not contain very large specs, or specs from before an upgrade of Skep.
     let previous = service.spec_version - 1;
     if let Some(spec) = service.previous_spec.as_deref().filter(|_| specs.iter().all(|it| it.spec_version != previous))
     {
@@ -121,8 +121,8 @@ pub fn history(service: &Service) -> Vec<pb::SpecRecord> {
     specs
 }
 
-/// Returns what the restart policy does next with the slot of this task. Returns `None` unless the
-/// task waits for its restart delay, or is the last task after too many restarts.
+/// Returns what the restart policy does next with the slot of this task. There is a result in two
+/// cases only: the task waits for its restart delay, or its slot has reached the restart limit.
 #[must_use]
 pub fn next_step(state: &State, task: &Task, now: Moment) -> Option<String> {
     if task.desired == DesiredState::Ready && !task.status.state.is_terminal() {

@@ -163,9 +163,10 @@ impl<'a> ServiceProgressBuilder<'a> {
         self.freshness.is_current(task, || node_of(self.state, task))
     }
 
-    /// Returns the reason why a task does not run. This is its own error, the reason why it waits,
-    /// or the error of the previous task of the slot, in this order. The last one matters if a
-    /// program crashes repeatedly: its newest task is often just starting and has no error yet.
+    /// Returns the reason why a task does not run. The first of these that exists is used: the
+    /// task's own error, the reason why it waits, the error of the slot's previous task. The
+    /// previous task matters in a crash loop, where the newest task is often just starting and has
+    /// no error yet.
     fn error<'b>(&'b self, task: &'b Task, slot_tasks: &[&'b Task]) -> &'b str {
         let status = self.leader_state.status(task);
         if !status.error.is_empty() || status.state >= TaskState::Running {
@@ -217,8 +218,8 @@ fn trouble_of<'a>(state: &'a State, task: &Task) -> Option<&'a str> {
     trouble.filter(|trouble| !trouble.is_empty())
 }
 
-/// Returns whether the task's node has contact to the managers, so that they know whether the task
-/// runs.
+/// Returns whether the task's node has contact to the managers. Only then do the managers know
+/// whether the task runs.
 fn has_contact(state: &State, task: &Task) -> bool {
     node_of(state, task).is_some_and(Node::has_contact)
 }

@@ -32,8 +32,8 @@ pub fn count_single_writers(state: &State, node: NodeId) -> usize {
 ///
 /// Without force, the node must be down, and all its single-writer tasks must have stopped.
 /// Otherwise its containers could continue to run while their replacements start on other nodes.
-/// With force, the operator confirms that the machine is off. This cannot be true if the node is
-/// connected. So even with force, a connected node with single-writer tasks is not removed.
+/// With force, the operator confirms that the machine is off. But a connected node is clearly not
+/// off. So a connected node with single-writer tasks is not removed, even with force.
 ///
 /// A manager can be removed only if it is down, and only with force. The caller of this function
 /// must also check that the remaining managers keep a majority.

@@ -71,8 +71,7 @@ fn task(spec: &TaskSpec) -> Result<(), Invalid> {
 }
 
 /// Checks that a task can reach its restart limit. Only restarts within the window count for the
-/// limit. If the delays between the restarts are longer than the window in total, a task never
-/// reaches it.
+/// limit. So the limit is unreachable if the sum of the restart delays is longer than the window.
 fn restart(policy: &RestartPolicy) -> Result<(), Invalid> {
     let attempts = policy.max_attempts.unwrap_or(0);
     if attempts > RESTART_ATTEMPTS_MAX {

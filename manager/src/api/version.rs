@@ -1,4 +1,5 @@
-//! Plans a new version of a secret or config, with the updates of the services that roll.
+//! Plans a new version of a secret or config. Also plans a rolling update for each service that
+//! uses the object with `OnChange::Roll`.
 
 use std::collections::BTreeMap;
 

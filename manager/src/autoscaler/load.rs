@@ -1,8 +1,8 @@
 //! Computes how many replicas a service needs for its current load.
 //!
-//! The need is the sum of the loads of all tasks, divided by the target for one task. A slot
-//! without a measurement counts as idle if the service would grow, and as fully used if it would
-//! shrink. So tasks that start slowly or do not answer cause no further change.
+//! The needed number (the need) is the total load of all tasks, divided by the target load of one
+//! task. A slot without a measurement counts as idle if the service would grow, and as fully used
+//! if it would shrink. So tasks that start slowly or do not answer cause no further change.
 
 use skep_proto::model::autoscale::millis_text;
 use skep_proto::model::{Autoscale, TaskSpec};
@@ -21,7 +21,7 @@ pub(super) struct TaskLoad {
     pub(super) metric_millis: Option<u64>,
 }
 
-/// The number of replicas that one measurement asks for.
+/// The number of replicas that is needed according to one measurement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ReplicaNeed {
     pub(super) replicas: u32,
@@ -29,7 +29,8 @@ pub(super) struct ReplicaNeed {
     pub(super) reason: String,
 }
 
-/// Returns the need for each target of the service. A need is not limited to the bounds yet.
+/// Returns the needed number of replicas for each load target of the service. The numbers are not
+/// yet clamped to the minimum and maximum.
 pub(super) fn needs(settings: &Autoscale, task: &TaskSpec, replicas: u32, loads: &[TaskLoad]) -> Vec<ReplicaNeed> {
     let first_set = |amounts: [u64; 3]| amounts.into_iter().find(|amount| *amount > 0).unwrap_or(1);
     let values = |of: fn(&TaskLoad) -> Option<u64>| loads.iter().filter_map(of).collect::<Vec<u64>>();
@@ -56,7 +57,8 @@ pub(super) fn needs(settings: &Autoscale, task: &TaskSpec, replicas: u32, loads:
     [cpu, memory, metric].into_iter().flatten().collect()
 }
 
-/// Returns the need for one target. `describe` formats the average of the values.
+/// Returns the needed number of replicas for one load target. `describe` formats the average of the
+/// values.
 fn need(name: &str, replicas: u32, (target, values): (u128, &[u64]), describe: impl Fn(u128) -> String) -> ReplicaNeed {
     if values.is_empty() {
         return ReplicaNeed { replicas, reason: format!("{name} is not known") };

@@ -2,20 +2,23 @@
 //!
 //! - **Owns** the number of replicas of the services that have autoscale settings. The orchestrator
 //!   creates and removes the tasks.
-//! - **Input and output.** The loop works in rounds. Each round reads the answers of the agents to
-//!   the previous round, proposes new numbers, and asks again. The questions and answers pass
-//!   through the leader state of the store. Agents measure nothing unless they are asked, so a
-//!   cluster without autoscaled services has no extra work.
-//! - **Invariants.** The number of replicas stays within its bounds. It grows only after two rounds
-//!   in a row have asked for it. It shrinks only after every round of the quiet period has asked
-//!   for it. A task without a measurement never causes a change.
+//! - **Input and output.** The loop works in rounds. Each round reads the measurements that the
+//!   previous round requested from the agents, proposes new replica counts, and requests new
+//!   measurements. Requests and answers pass through the leader state of the store. Agents measure
+//!   only on request, so a cluster without autoscaled services has no extra work.
+//! - **Invariants.** The number of replicas stays within its bounds. It grows only if two rounds in
+//!   a row need more replicas. It shrinks only if every round of the quiet period needs fewer. A
+//!   task without a measurement never causes a change.
 //! - **Crash and leader change.** Measurements exist only in the memory of the leader. A new leader
 //!   keeps the number of replicas, and begins the quiet period again.
-//! - **Why does the quiet period count rounds?** A clock that jumps forward would end it early.
-//! - **Why is a new number not a new spec version?** A busy service would lose its history, and
-//!   each change would reset the restart counters and resume a paused update.
+//! - **Why is the quiet period counted in rounds, not in time?** A clock that jumps forward would
+//!   end the period early.
+//! - **Why does scaling not create a new spec version?** Frequent scaling would push the real
+//!   versions out of the history. Each new version would also reset the restart counters and resume
+//!   a paused update.
 //!
-//! **Read next**: [`load`] computes the need of one round, and [`plan`] decides when to follow it.
+//! **Read next**: [`load`] computes how many replicas one round needs, and [`plan`] decides when to
+//! scale.
 
 mod load;
 mod plan;

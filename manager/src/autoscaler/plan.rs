@@ -9,15 +9,15 @@ use skep_proto::pb;
 use super::load::{self, ReplicaNeed, TaskLoad};
 use crate::store::{Change, State, UsageAnswers};
 
-/// Time between two rounds. An agent has this time for its answer.
+/// Time between two rounds. An agent must answer within this time.
 pub const PERIOD: Duration = Duration::from_secs(3);
 
-/// Number of rounds in a row that must ask for a change. One round can be a short peak, such as the
-/// start of a program.
+/// Number of rounds in a row that must need a change before the service is scaled. A single round
+/// may only show a short peak, such as the start of a program.
 const ROUNDS_MIN: u32 = 2;
 
-/// Number of replicas that one step may always add. Otherwise a step at most doubles the replicas,
-/// so that one wrong measurement cannot fill the cluster.
+/// Number of replicas that one step may always add. Beyond this number, a step at most doubles the
+/// replicas, so that one wrong measurement cannot fill the cluster.
 const GROWTH_ALWAYS: u32 = 4;
 
 /// The memory of the autoscaler between two rounds.
@@ -28,7 +28,7 @@ pub struct Autoscaler {
     trends: BTreeMap<ServiceId, Trend>,
 }
 
-/// The latest rounds, if all of them have asked for a change in the same direction.
+/// A series of recent rounds that all need a change in the same direction.
 #[derive(Debug)]
 struct Trend {
     /// The spec version and the number of replicas during these rounds.
@@ -91,8 +91,9 @@ impl Autoscaler {
         self.trends.retain(|id, _| plan.loads.contains_key(id));
     }
 
-    /// Adds the need of this round to the trend of a service. Returns the need to follow if the
-    /// trend has lasted long enough. If the store refuses the change, the next round repeats it.
+    /// Adds the replica count that this round needs to the service's trend. Returns the count to
+    /// scale to if the trend has lasted long enough. If the store refuses the change, the next
+    /// round retries.
     fn follow(
         &mut self,
         service: &Service,

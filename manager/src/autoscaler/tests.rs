@@ -140,7 +140,7 @@ fn new_leader_waits_for_a_whole_quiet_period() {
 }
 
 #[test]
-fn target_with_the_highest_need_decides() {
+fn autoscaler_follows_the_target_that_needs_most_replicas() {
     let autoscale = Autoscale { cpu_percent: Some(50), memory_percent: Some(50), metric: None, ..settings() };
     let mut spec = ServiceSpec { autoscale: Some(autoscale), ..replicated(2) };
     (spec.task.reservations.nano_cpus, spec.task.limits.memory_bytes) = (200_000_000, 1000);

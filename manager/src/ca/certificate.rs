@@ -40,16 +40,16 @@ pub struct Root<'a> {
     pub certificate: &'a str,
     /// PEM of the root's private key.
     pub key: &'a str,
-    /// PEM of the certificates that lead from this root to an older root, which some nodes may
-    /// still trust. These certificates are added to each signed certificate. Empty unless the root
-    /// is being replaced.
+    /// PEM of the cross-signed certificates that link this root to an older root, which some nodes
+    /// may still trust. They are appended to each signed certificate. Empty unless the root is
+    /// being replaced.
     pub chain: &'a str,
     /// Lifetime of the certificates that this root signs.
     pub life: Duration,
 }
 
 impl<'a> Root<'a> {
-    /// Returns the cluster's root. While the root is being replaced, this is the new one.
+    /// Returns the cluster's root. During a root rotation, returns the new root.
     #[must_use]
     pub fn of(cluster: &'a Cluster) -> Self {
         let life = cluster.spec.certificate_life;
@@ -79,9 +79,9 @@ pub fn sign_request(root: &Root<'_>, request: &str, subject: Subject, now: Momen
     Ok(signed.pem() + root.chain)
 }
 
-/// Signs a new certificate for an existing key of a node. This needs no help from another manager,
-/// because the caller has the root's key. If the node's key was stolen, a new certificate does not
-/// help: the node then needs a new key.
+/// Signs a new certificate for an existing key of a node. The caller has the root's key, so no
+/// other manager is needed. This does not help if the node's key was stolen: the node then needs a
+/// new key.
 ///
 /// # Errors
 /// If the key or the root cannot be used.
@@ -107,8 +107,8 @@ pub fn sign_root(key: &KeyPair, now: Moment) -> Result<String, CaError> {
 }
 
 /// Signs the name and key of the new root with the old root, and returns this cross-signed
-/// certificate as PEM. Some nodes still trust only the old root. They accept a certificate that the
-/// new root signed if they also receive the cross-signed certificate.
+/// certificate as PEM. With this certificate, nodes that still trust only the old root can verify
+/// certificates of the new root.
 ///
 /// # Errors
 /// If one of the two roots cannot be used.

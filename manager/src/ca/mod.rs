@@ -12,9 +12,9 @@
 //!   the token's secret or, for a renewal, from the state. A refused request changes nothing. A
 //!   join token is compared with all stored tokens, each in constant time.
 //! - **Crash and leader change.** The module keeps no data in memory. If a manager crashes during a
-//!   join, there may be a node object without a machine. Its state is `Unknown`, and it can be
-//!   removed. A node gets its certificate only after the commit, so the state contains every
-//!   certificate.
+//!   join, a node object without a machine may remain. This node has the state `Unknown` and can be
+//!   removed. A node gets its certificate only after the commit, so the cluster state contains
+//!   every certificate.
 //! - **Rejected alternative.** In other systems, a loop signs the certificates for new node
 //!   objects. The joining machine must then poll, and a join takes a second instead of one disk
 //!   write. Signing takes less than a millisecond, so here the RPC does it directly.

@@ -18,9 +18,9 @@ const PEM_LEN_MAX: usize = 64 * 1024;
 
 /// Checks a new root certificate and its key.
 ///
-/// `certificate` must contain exactly one certificate. It must be allowed to sign other
-/// certificates, and must be valid for at least one more year. Its key must be `key`, and not the
-/// key of the current root.
+/// `certificate` must contain exactly one certificate. This certificate must be allowed to sign
+/// other certificates, and must be valid for at least one more year. `key` must be its private key,
+/// and must differ from the key of the current root.
 ///
 /// # Errors
 /// If the certificate or the key is not suitable.

@@ -3,8 +3,9 @@
 //!
 //! The order of the steps makes the rotation safe:
 //!
-//! 1. From the start, the new root signs all certificates. Each certificate comes together with the
-//!    cross-signed certificate of the new root. So nodes that trust only the old root accept it.
+//! 1. From the start, the new root signs all certificates. Each new certificate comes with the
+//!    cross-signed certificate of the new root. So nodes that trust only the old root accept the
+//!    new certificates.
 //! 2. Each node is told to trust both roots. When a node trusts both roots, it is told to renew its
 //!    certificate. The number of nodes that renew at the same time is limited.
 //! 3. When all nodes have new certificates, the old root and its join tokens are removed.
@@ -20,8 +21,8 @@ use crate::store::{LeaderState, RotationProgress, State};
 /// leader must sign a certificate and write a log entry. This takes some milliseconds.
 pub const RENEWALS_MAX: usize = 30;
 
-/// Time after which a node that still renews its certificate no longer counts towards
-/// [`RENEWALS_MAX`]. Another node can then start its renewal, and the slow node continues to try.
+/// Time after which an unfinished renewal no longer counts towards [`RENEWALS_MAX`]. Another node
+/// can then start its renewal, and the slow node continues to try.
 pub const RENEWAL_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The progress of one node in the rotation.
@@ -81,7 +82,7 @@ pub fn rotation_nodes(state: &State, leader_state: &LeaderState, goal: &Rotation
     state.nodes().map(|node| rotation_node(node)).collect()
 }
 
-/// Plans the next step. `renewing` is the field with the same name in the previous plan.
+/// Plans the next step. The caller passes the field `renewing` of the previous plan.
 #[must_use]
 pub fn plan(nodes: &[RotationNode], renewing: &BTreeMap<NodeId, Moment>, now: Moment) -> RotationPlan {
     let ready = |node: &&RotationNode| node.trusts && !node.is_certified && !node.is_down;
@@ -111,16 +112,17 @@ fn progress(nodes: &[RotationNode]) -> RotationProgress {
     }
 }
 
-/// Returns the cluster after the rotation, with the new root and without the old one. Join tokens
-/// contain the digest of a root, so the two given tokens replace the old ones, and all tokens with
-/// limits are removed. Returns `None` if no rotation is running.
+/// Returns the cluster as it is after the rotation: with the new root and without the old root.
+/// Join tokens contain the digest of the root, so all old tokens become invalid. The two given
+/// tokens replace the standard tokens, and the tokens with limits are removed. Returns `None` if no
+/// rotation is running.
 #[must_use]
 pub fn finished(cluster: &Cluster, worker_token: String, manager_token: String) -> Option<Cluster> {
     let mut after = cluster.clone();
     let next = after.rotation.take()?;
     let replaced = std::mem::replace(&mut after.root_certificate, next.certificate);
-    // An administrator can make an old root the current one again. So remove the current root from
-    // the list of past roots.
+    // An administrator can rotate back to a past root. That root must then leave the list of past
+    // roots.
     after.past_roots.retain(|root| *root != after.root_certificate && *root != replaced);
     after.past_roots.insert(0, replaced);
     after.past_roots.truncate(PAST_ROOTS_MAX);
@@ -166,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn root_rotation_waits_for_nodes_that_are_down_but_not_for_abandoned_nodes() {
+    fn root_rotation_waits_for_a_down_node_unless_it_is_abandoned() {
         let down = RotationNode { is_down: true, ..node(2) };
         let waiting = plan(&[certified(1), down], &BTreeMap::new(), NOW);
         assert_eq!((waiting.is_done, waiting.progress.waiting), (false, vec![(NodeId::new(2), true)]));
@@ -177,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn number_of_nodes_that_renew_their_certificates_at_the_same_time_is_limited() {
+    fn concurrent_certificate_renewals_are_limited() {
         let all: Vec<RotationNode> = (1..=100).map(trusting).collect();
         let first = plan(&all, &BTreeMap::new(), NOW);
         assert_eq!((first.renewing.len(), first.wake_at), (RENEWALS_MAX, Some(NOW + RENEWAL_TIME_MAX)));

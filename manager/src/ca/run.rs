@@ -99,9 +99,9 @@ impl InitialCluster {
 }
 
 /// Renews the certificate of this manager if it expires soon. The manager signs the new certificate
-/// itself. This is necessary after months without power: no manager has a valid certificate then,
-/// so they cannot renew each other's certificates. Returns `None` if the certificate does not
-/// expire soon, or if the state does not contain this manager.
+/// itself. This is necessary after months without power, when no manager has a valid certificate
+/// and so none can call another for a renewal. Returns `None` if the certificate does not expire
+/// soon, or if the state does not contain this manager.
 ///
 /// # Errors
 /// If the key or the root cannot be used.

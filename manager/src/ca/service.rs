@@ -17,9 +17,9 @@ use crate::caller::Caller;
 use crate::store::{Change, ProposeError, Refusal, Store, Transaction};
 use crate::sys;
 
-/// Maximum number of attempts to renew a certificate. An attempt fails only if another change of
-/// the node object was written first. Four failures in a row are very unlikely, and then the node
-/// tries again later.
+/// Maximum number of attempts to renew a certificate. An attempt fails only if it races with
+/// another change of the node object. Four failures in a row are very unlikely. If they happen, the
+/// node retries later.
 const RENEW_TRIES: u32 = 4;
 
 /// The Ca service.

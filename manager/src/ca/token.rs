@@ -43,9 +43,8 @@ pub fn check_token(cluster: &Cluster, token: &str, now: Moment) -> Result<Accept
     Ok(accepted)
 }
 
-/// Decreases the number of uses of a limited token by one, and returns the changed cluster. Called
-/// if the machine that joined with the token never connected. Returns `None` if the uses of this
-/// token are not counted.
+/// Gives one use back to a limited token, because the machine that joined with it never connected.
+/// Returns the changed cluster, or `None` if the uses of this token are not counted.
 #[must_use]
 pub fn return_use(cluster: &Cluster, token: &str, role: NodeRole) -> Option<Cluster> {
     let token: JoinToken = token.parse().ok()?;

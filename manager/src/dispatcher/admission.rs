@@ -15,16 +15,16 @@ pub enum StreamAdmission {
     Served(NodeId),
     /// This manager does not serve the node, but another manager may.
     Redirected,
-    /// No manager serves the node, because it was removed. The node gets this message. A manager
-    /// must confirm its leadership before it sends the message.
+    /// The node was removed, so no manager serves it. The manager must confirm its leadership and
+    /// then send this message to the node.
     Refused(NodeId, pb::EndSession),
 }
 
 /// Decides whether this manager serves a stream of this caller.
 ///
-/// A removed node gets a message about its removal, even if it was away for a long time. Otherwise
-/// its containers would run forever. Only the leader sends this message. Another manager may not
-/// know a new node yet, and would treat it like a removed one.
+/// A removed node is told about its removal, even if it was away for a long time. Otherwise its
+/// containers would run forever. Only the leader sends this message, because a follower with a
+/// stale state could mistake a new node for a removed one.
 ///
 /// # Errors
 /// If the caller is not a node of this cluster and never was one.

@@ -1,11 +1,11 @@
 //! Limits the work that one node can cause for the leader. A node that sends too much must wait.
 //! Other nodes are not affected.
 //!
-//! For each message, the leader charges some time to the node, like a price. The charged time
-//! decreases as real time passes. A healthy node never waits, because up to [`ALLOWANCE`] can be
-//! charged without effect. Above that, the session stops reading from the node's stream until
-//! enough time has passed. HTTP/2 flow control then slows the agent down. If the node opens a new
-//! session, the charged time stays the same.
+//! The rate limit is a leaky bucket. For each message, the leader charges the node a price, which
+//! is a duration. The charged time decreases as real time passes. Up to [`ALLOWANCE`] can be
+//! charged without effect, so a healthy node never waits. Above that, the session stops reading
+//! from the node's stream until enough time has passed. HTTP/2 flow control then slows the agent
+//! down. A new session does not reset the charged time.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ impl Allowance {
         self.debt.saturating_sub(ALLOWANCE)
     }
 
-    /// Returns whether all charged time has passed.
+    /// Returns whether the charged time has decreased to zero.
     #[must_use]
     pub fn is_clear(&self, now: Moment) -> bool {
         self.debt(now).is_zero()

@@ -44,7 +44,7 @@ enum TaskInstruction {
 fn instruction(task: &Task) -> TaskInstruction {
     let state = task.status.state;
     if state < TaskState::Assigned || state == TaskState::Orphaned {
-        // The managers gave up this task while its node had no contact with them. If the task still
+        // The managers marked this task as ended while its node was unreachable. If the task still
         // runs on the node, it must stop.
         return TaskInstruction::Remove;
     }
@@ -78,8 +78,8 @@ impl SentAssignments {
         pages.finish()
     }
 
-    /// Does the same as [`Self::refresh`], but checks only the tasks in `news` if possible. So a
-    /// change costs the same on a node with hundreds of tasks as on a node with a few.
+    /// Like [`Self::refresh`], but checks only the tasks in `news` if possible. So the cost of a
+    /// change does not depend on the number of tasks on the node.
     pub fn update(&mut self, node: NodeId, state: &State, news: &ChangedTasks) -> Vec<pb::Assignments> {
         let ChangedTasks::Known(changed) = news else { return self.refresh(node, state) };
         if !self.complete || state.node(node).is_none() {

@@ -11,9 +11,8 @@ use crate::store::{Change, ObservedStatus, ProposeError, Transaction};
 /// milliseconds later.
 pub const BATCH_MAX: usize = 4_096;
 
-/// Approximate maximum size of one proposal in bytes. A proposal may be larger by up to 4 MiB
-/// because of its last report. This is the maximum size of a gRPC message. A log entry can have 32
-/// MiB.
+/// Approximate maximum size of one proposal in bytes. The last report can exceed this limit by up
+/// to 4 MiB, the maximum size of a gRPC message. That is safe, because a log entry can have 32 MiB.
 pub const BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// A change that must be committed.
@@ -27,8 +26,8 @@ pub enum PendingWrite {
         reported: Vec<ObservedStatus>,
     },
     /// Task statuses that need no acknowledgement, for example of tasks that stopped on a silent
-    /// node. If a later write marks the node as ready, the statuses must be committed in an earlier
-    /// proposal or in the same one. So the order of the writes must not change.
+    /// node. These statuses must be committed no later than a following write that marks the node
+    /// as ready. So the writes must not be reordered.
     Statuses(Vec<ObservedStatus>),
     /// The status of a node. The newest status replaces earlier ones in the same proposal.
     Node {
@@ -135,8 +134,8 @@ impl Batch {
         done.into_iter().filter_map(|write| write.report_id()).collect()
     }
 
-    /// Halves the size of the next proposal. If the proposal has only one item, this item can never
-    /// be stored. So it is dropped. Otherwise it would block the reports of other nodes.
+    /// Halves the size of the next proposal. If a single item is too large, it is dropped, because
+    /// it can never be stored and would block the reports of other nodes.
     fn split(&mut self) -> ProposalOutcome {
         let writes = self.proposed_writes();
         if writes > 1 {

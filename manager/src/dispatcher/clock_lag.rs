@@ -1,18 +1,18 @@
 //! Measures how late the leader checks its nodes.
 //!
-//! On a busy machine, heartbeats can lie unread in the sockets while the deadlines of their nodes
-//! expire. The leader must not mistake its own delay for silence of the nodes. So it first reads
-//! all waiting messages (see [`super::run`]). Then it measures the silence of every node up to the
-//! time at which it began to read. A message that arrived in time therefore always counts, however
-//! long the reading takes.
+//! On a busy machine, a node's deadline can expire while its heartbeat waits unread in a socket.
+//! The leader must not mistake its own delay for silence of the node. So the leader first reads all
+//! waiting messages (see [`super::run`]). Then it measures the silence of every node up to the time
+//! at which it began to read. A message that arrived in time therefore always counts, however long
+//! the reading takes.
 
 use std::time::Duration;
 
 use skep_proto::model::Moment;
 
-/// Maximum delay of a check that may mark silent nodes as down. A longer delay means that this
-/// process was suspended or got no CPU time. Agents may then have left this manager and may be
-/// reconnecting now. So every node gets a new grace period.
+/// Maximum delay after which a check may still mark silent nodes as down. A longer delay means that
+/// this process was suspended or got no CPU time. Agents may then have dropped their connections
+/// and may be reconnecting now. So every node gets a new grace period.
 const STALL: Duration = Duration::from_millis(1_000);
 
 /// The delay of a check of the nodes.
@@ -38,7 +38,7 @@ impl ClockLag {
         Self { as_of: began, late: ended.since(due) }
     }
 
-    /// Returns whether the delay was too long to mark any silent node as down.
+    /// Returns whether the check was so late that it must not mark any node as down.
     #[must_use]
     pub fn is_too_long(self) -> bool {
         self.late > STALL

@@ -1,16 +1,16 @@
 //! Measures the difference between a node's clock and the leader's clock.
 //!
-//! Each heartbeat contains the time at which it was sent and its expected travel time. It can
-//! arrive later than expected, but never earlier. So the fastest of the last few heartbeats is the
-//! most accurate one. If the first heartbeat makes the clock look behind, the leader waits for a
-//! second one, because the first may just be late.
+//! Each heartbeat contains its send time and its expected network delay. A heartbeat can arrive
+//! later than expected, but never earlier. So the fastest of the last few heartbeats gives the most
+//! accurate result. A late heartbeat makes the node's clock appear to be behind. So the leader
+//! needs at least two heartbeats before it reports that a clock is behind.
 
 use std::collections::VecDeque;
 
 use skep_proto::model::Moment;
 
-/// Number of heartbeats that are compared: always the latest ones. They cover some seconds, so the
-/// leader notices a corrected clock after some seconds.
+/// Number of recent heartbeats that are compared. They cover a few seconds, so the leader notices a
+/// corrected clock within a few seconds.
 const SAMPLES: usize = 8;
 /// Minimum number of heartbeats before a clock can count as behind.
 const BEHIND_MIN: usize = 2;

@@ -8,9 +8,10 @@
 //! module reports the task as stopped.
 //!
 //! The orchestrator waits for this report before it starts a replacement. The report is final,
-//! because the node cannot start the task again: a start needs a confirmed heartbeat. The leader
-//! confirms no heartbeat of a node before the node is ready again, and the log contains the report
-//! before the entry that makes the node ready. So the node first gets the order to remove the task.
+//! because the node can never start the task again. To start a task, the node needs a confirmed
+//! heartbeat. The leader confirms heartbeats only after the node is marked ready again. In the log,
+//! the report comes before the entry that marks the node ready. So the node gets the order to
+//! remove the task before it gets a confirmation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +21,8 @@ use skep_proto::model::{Moment, NodeId, NodeState, Task, TaskState, TaskStatus};
 use super::heartbeat::seconds;
 use crate::store::{ObservedStatus, State};
 
-/// Time after which a task status is written again if the cluster state does not contain it yet.
+/// Delay before a task status is written again if the first write has not reached the cluster
+/// state.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// For each silent node, the time of its last message and the next time at which one of its tasks
@@ -43,8 +45,8 @@ impl FenceTimers {
         };
     }
 
-    /// Starts the timers again when the state of the node is committed as down. Until then, the
-    /// node may have got more tasks. From now on, it gets none.
+    /// Restarts the timers once the node is committed as down. The node may have received more
+    /// tasks before that commit, but it receives none afterwards.
     pub fn restart(&mut self, state: &State, node: NodeId) {
         if let Some(&heard) = self.heard.get(&node) {
             self.start(state, node, heard);
@@ -73,7 +75,7 @@ impl FenceTimers {
         let Some(&heard) = self.heard.get(&node) else { return Vec::new() };
         let is_down = state.node(node).is_some_and(|node| node.status.state == NodeState::Down);
         let (over, open): (Vec<_>, Vec<_>) = fenced_tasks(state, node).partition(|(_, fence)| heard + *fence <= now);
-        // Check again later whether the state contains the statuses that are written now.
+        // Check again later that the statuses from this call have reached the state.
         let again = (!over.is_empty()).then_some(now + RETRY_AFTER);
         match open.iter().map(|(_, fence)| heard + *fence).chain(again).min() {
             Some(next) => self.due.insert(node, next),
@@ -150,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn task_of_a_silent_node_is_reported_as_stopped_after_its_disconnect_time_limit() {
+    fn task_of_a_silent_node_counts_as_stopped_after_its_fence_time() {
         let (world, task) = world();
         let (mut fences, heard) = (FenceTimers::default(), world.now);
         fences.start(&world.state, node_id(1), heard);

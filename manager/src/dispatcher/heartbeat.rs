@@ -15,9 +15,8 @@ use super::clock_lag::ClockLag;
 /// Number of heartbeat periods without a message after which a node is marked down. So two
 /// heartbeats may be lost or late.
 const GRACE_PERIODS: u32 = 3;
-/// The leader checks for silence a little before the last silent period ends, so that there is time
-/// to commit the new node state. The check is earlier by the heartbeat period divided by this
-/// number.
+/// The leader checks for silence a little before the grace period ends, so that there is time to
+/// commit the new node state. The head start is the heartbeat period divided by this number.
 const EARLY_CHECK_DIVISOR: u32 = 10;
 /// Maximum number of heartbeats per second from all nodes together. A heartbeat and its answer take
 /// about 130 microseconds on a busy machine, so the maximum uses an eighth of a CPU core. In a
@@ -27,17 +26,17 @@ const HEARTBEATS_PER_SECOND_MAX: usize = 1_000;
 /// at most twenty times a second.
 const DEADLINE_STEP_MS: u64 = 50;
 /// Minimum time that agents get to find a new leader, even if the heartbeat period is very short.
-/// An agent notices a dead manager when a ping gets no answer in time. The time limit of the ping
-/// and the election together take at most this long.
+/// An agent notices a dead manager when a ping times out. The ping timeout and the election
+/// together fit into this time.
 const RETURN_TIME_MIN: Duration = Duration::from_millis(2_900);
 /// Time that a new leader needs for each returning agent: one TLS handshake and one complete set of
 /// assignments.
 const RETURN_COST: Duration = Duration::from_millis(2);
 
-/// Returns the heartbeat period of all nodes, without jitter. This is the period `wanted` if the
-/// leader can process the heartbeats of so many nodes. Otherwise, it is the smallest multiple of
-/// `wanted` that is long enough. With multiples, the period changes rarely. This is important,
-/// because each change must be sent to every node.
+/// Returns the heartbeat period of all nodes, without jitter. The result is `wanted` if the leader
+/// can handle the heartbeats of all nodes at that rate. Otherwise, it is the smallest multiple of
+/// `wanted` that is long enough. Multiples keep changes of the period rare, which matters because
+/// each change must be sent to every node.
 #[must_use]
 pub fn scaled_period(wanted: Duration, nodes: usize) -> Duration {
     let least = nodes.saturating_mul(1_000) / HEARTBEATS_PER_SECOND_MAX;
@@ -76,8 +75,8 @@ impl HeartbeatSettings {
         Self { period, previous_grace: None }
     }
 
-    /// Changes the heartbeat period. A node learns of the new period only after some time. So if
-    /// the old grace period is longer, it still applies until it has passed once.
+    /// Changes the heartbeat period. Nodes learn of the new period only after some time. So if the
+    /// old grace period is longer than the new one, it stays in force for one more grace period.
     pub fn set_period(&mut self, period: Duration, now: Moment) {
         let grace = self.grace(now);
         if std::mem::replace(&mut self.period, period) != period {
@@ -99,10 +98,10 @@ impl HeartbeatSettings {
     }
 }
 
-/// Returns how long a node may take to find a new leader if it was alive under the previous leader.
-/// This is the grace period, plus the time that the new leader needs to accept all agents. Docker
-/// doubles the grace period instead. In a small cluster, doubling would only delay the replacement
-/// of tasks on the dead leader's machine.
+/// Returns how long a node that was alive under the previous leader may take to reach the new
+/// leader. The result is the grace period, plus the time that the new leader needs to accept all
+/// agents. Docker doubles the grace period instead. In a small cluster, doubling would only delay
+/// the replacement of tasks on the dead leader's machine.
 #[must_use]
 pub fn return_grace(period: Duration, nodes: usize) -> Duration {
     grace(period).max(RETURN_TIME_MIN) + RETURN_COST.saturating_mul(u32::try_from(nodes).unwrap_or(u32::MAX))

@@ -2,9 +2,9 @@
 //! log.
 //!
 //! If an error text or a hostname is too long, its middle is removed. Other texts, such as a
-//! container id, would be useless without their middle. So the item that contains such a text is
-//! refused, and the rest of the message is accepted. A text that is too long never ends a session,
-//! because the agent would connect again and send the same text.
+//! container id, would be useless if shortened. If such a text is too long, its item is refused,
+//! and the rest of the message is accepted. A long text never ends a session, because the agent
+//! would reconnect and send the same text.
 
 use std::fmt;
 
@@ -110,8 +110,8 @@ pub fn read_credentials(said: pb::Credentials) -> Option<NodeCredentials> {
     (root.len().max(trust.len()) <= DIGEST_LEN).then_some(NodeCredentials { root, trust, lock })
 }
 
-/// Reads a description. If all labels together are too long, the last ones are removed. No label is
-/// shortened, because it would then be a different label.
+/// Reads a node description. If the labels are too long in total, the last labels are dropped. A
+/// label is never shortened, because it would then be a different label.
 #[must_use]
 pub fn read_description(said: pb::NodeDescription) -> (Box<NodeDescription>, ShortenedTexts) {
     let mut cut = ShortenedTexts::default();

@@ -17,14 +17,15 @@
 //!   in the leader's memory.
 //! - **Heartbeats.** A heartbeat costs one atomic store and an empty answer. There is no timer for
 //!   each node ([`heartbeat`]). In a large cluster, the heartbeat period is longer.
-//! - **Busy machines.** If the leader gets too little CPU time, heartbeats lie unread in its
-//!   sockets. So it reads all waiting messages before it decides that a node is silent. If this
-//!   check is late by more than a second, the leader marks no node as down ([`clock_lag`]). An
-//!   agent stays with its manager until several heartbeats were not answered. Otherwise one busy
-//!   second would make all agents of a large cluster reconnect at once.
+//! - **Busy machines.** If the leader gets too little CPU time, heartbeats wait unread in its
+//!   sockets. So the leader reads all waiting messages before it decides that a node is silent. If
+//!   this check is late by more than a second, the leader marks no node as down ([`clock_lag`]). An
+//!   agent reconnects only after several unanswered heartbeats. Otherwise one busy second would
+//!   make all agents of a large cluster reconnect at once.
 //! - **Slow agents.** A session computes new differences only after it has sent the previous ones.
-//!   So a slow agent gets fewer and larger messages, and no queue grows. While the log is slow,
-//!   sessions stop reading from their nodes. The silence of these nodes does not count then.
+//!   So a slow agent gets fewer and larger messages, and no queue grows. If the Raft log is slow,
+//!   sessions stop reading from their nodes (backpressure). These nodes do not count as silent
+//!   during that time.
 //! - **Broken agents.** A worker can send anything, and this must not harm other nodes. So there
 //!   are limits for the length of its texts ([`intake`]) and for the work that its messages cause
 //!   ([`allowance`]). An item that is too large for the log is dropped ([`batch`]).

@@ -1,10 +1,11 @@
-//! Tells a node what it must know to carry traffic.
+//! Sends each node the network configuration that it needs to forward traffic.
 //!
-//! A node gets only the overlay networks on which it has a living task or an attached container. It
-//! gets the other nodes and the ingress ports if it has such a network, or if any service has an
-//! ingress port.
+//! A node gets only the overlay networks on which it has a live task or an attached container. It
+//! also gets the list of the other nodes and the ingress ports, but only if it has such a network
+//! or some service has an ingress port.
 //!
-//! The journals of the store name the changed keys, and the session sends their current values.
+//! The store's journals record only which keys have changed. The session sends the current values
+//! of these keys.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +25,7 @@ const PAGE_BYTES: usize = 256 << 10;
 /// What one session has told its node about networks.
 #[derive(Clone, Debug, Default)]
 pub struct SentNetworks {
-    /// The position in the journals up to which the node is informed. `None` before the first
+    /// The journal position up to which the changes were sent to the node. `None` before the first
     /// update.
     position: Option<u64>,
     networks: BTreeSet<ObjectId>,
@@ -33,10 +34,10 @@ pub struct SentNetworks {
 }
 
 impl SentNetworks {
-    /// Adds the changes for the node to the assignments in `pages`, and records them as sent. The
-    /// changes come first, because the agent needs the networks of a task to prepare it. They are
-    /// part of the assignments, because older agents ignore unknown fields, but not unknown
-    /// messages.
+    /// Adds the node's network changes to the assignments in `pages`, and records them as sent. The
+    /// network changes come first, because the agent needs the networks of a task to prepare it.
+    /// They do not have their own message type, because older agents ignore unknown fields but not
+    /// unknown messages.
     pub fn add_to(&mut self, mut pages: Vec<pb::Assignments>, node: NodeId, state: &State) -> Vec<pb::Assignments> {
         let mut updates = self.update(node, state);
         let Some(last) = updates.pop() else { return pages };

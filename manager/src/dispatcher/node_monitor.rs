@@ -25,9 +25,9 @@ const GOODBYE_GRACE: Duration = Duration::from_secs(3);
 /// Status message of a node whose agent has stopped.
 const STOPPED: &str = "the node was stopped";
 
-/// Minimum time before a new leader marks the previous leader's node as down, even if that node was
-/// silent for long before the election. If the node is still alive, its agent finds the new leader
-/// within this time.
+/// Minimum time before a new leader marks the previous leader's node as down. This minimum applies
+/// even if that node was silent for a long time before the election. If the node is still alive,
+/// its agent finds the new leader within this time.
 const COME_BACK_MIN: Duration = Duration::from_millis(500);
 
 /// A change of a node's session.
@@ -49,7 +49,7 @@ pub enum SessionEvent {
         /// The new description.
         description: Box<NodeDescription>,
     },
-    /// The session of a node has ended, and the node has no other one.
+    /// The session of a node has ended, and the node has no newer session.
     Ended {
         /// The node.
         node: NodeId,
@@ -102,10 +102,10 @@ pub struct NodeMonitor {
 impl NodeMonitor {
     /// Creates the monitor at the start of a term. It watches every node that is not down.
     ///
-    /// The new leader does not know when each node last had contact with an earlier leader, but
-    /// this was before the new term. So it measures the silence of each node from now on. The
-    /// previous leader's own node is an exception, because this manager knows how long that leader
-    /// has been silent. This time is subtracted from the grace period of that node.
+    /// The new leader does not know when each node last had contact with an earlier leader. So it
+    /// measures the silence of each node from the start of its term. The exception is the previous
+    /// leader's node: this manager knows how long that node has already been silent, and subtracts
+    /// this time from its grace period.
     #[must_use]
     pub fn new(state: &State, now: Moment, before: Option<Predecessor>) -> Self {
         let (settings, nodes) = read_settings(state);
@@ -167,7 +167,7 @@ impl NodeMonitor {
     ) -> Vec<MonitorEffect> {
         self.heard.insert(node, now);
         match end {
-            // The grace period starts with the last message of the node. Messages do not change the
+            // The grace period starts with the last message of the node. Heartbeats do not move the
             // deadline, so it must be set here.
             SessionEnd::Lost | SessionEnd::Closed(_) => {
                 if self.deadlines.watches(node) {
@@ -188,10 +188,10 @@ impl NodeMonitor {
         }
     }
 
-    /// Marks nodes as down that were silent for too long. Also reports the tasks that have
+    /// Marks nodes as down if they were silent for too long. Also reports the tasks that have
     /// certainly stopped because their node has no contact (see [`fence`]). `heard` returns the
-    /// time of a node's last message if the node has a session. It must take into account all
-    /// messages that arrived before `lag.as_of`.
+    /// time of a node's last message if the node has a session. `heard` must reflect all messages
+    /// that arrived before `lag.as_of`.
     pub fn check_deadlines(
         &mut self,
         state: &State,
@@ -276,9 +276,9 @@ impl NodeMonitor {
     }
 }
 
-/// Returns the write that marks a node as ready with this description. Returns `None` if the
-/// cluster state already contains the same. `is_latest` must be false if the cluster state may not
-/// contain the last write for this node yet.
+/// Returns the write that marks a node as ready with this description, or `None` if the write would
+/// change nothing. `is_latest` must be false if an earlier write for this node may still be in
+/// flight.
 fn ready_write(
     known: Option<&Arc<Node>>,
     is_latest: bool,
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_of_the_previous_leader_is_shorter_if_it_was_silent_before_the_election() {
+    fn silence_before_the_election_shortens_the_previous_leaders_grace_period() {
         let (mut world, _) = two_nodes();
         world.edit_node(1, |node| node.manager = Some(ManagerStatus { raft_id: 7, address: "a:1".into() }));
         for (silent, left) in [(0, 2_910), (2_000, 910), (60_000, 500)] {
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn shorter_heartbeat_period_does_not_cause_nodes_to_be_marked_as_down() {
+    fn shortening_the_heartbeat_period_marks_no_node_as_down() {
         let (mut world, mut monitor) = two_nodes();
         for (node, heartbeat) in [(1, 10), (2, 1)] {
             let mut cluster = skep_proto::model::Cluster::clone(world.state.cluster().unwrap());
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_waits_for_a_disconnected_node_before_it_marks_the_node_as_down() {
+    fn new_leader_gives_a_disconnected_node_time_to_return() {
         let (mut world, _) = two_nodes();
         world.set_node_state(1, NodeState::Disconnected);
         let mut monitor = NodeMonitor::new(&world.state, world.now, None);
@@ -603,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_of_a_silent_node_are_reported_as_stopped_after_their_disconnect_time_limit() {
+    fn tasks_of_a_silent_node_count_as_stopped_after_their_fence_time() {
         let (mut world, mut monitor, fence) = nodes_with_fenced_tasks();
         let heard = world.now + SECOND;
         while world.state.nodes().any(|node| node.status.state != NodeState::Down) {

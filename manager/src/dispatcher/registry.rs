@@ -121,14 +121,14 @@ pub struct Registry(Arc<Mutex<Sessions>>);
 #[derive(Debug, Default)]
 struct Sessions {
     open: BTreeMap<NodeId, Arc<SessionHandle>>,
-    /// The time that is still charged to nodes without a session. An entry can be removed when the
-    /// charged time has passed.
+    /// The remaining rate limit charges of nodes without a session. An entry can be removed when
+    /// its charge has decreased to zero.
     debts: BTreeMap<NodeId, Allowance>,
 }
 
 impl Registry {
-    /// Makes this the session of the node. Ends the previous session, if there is one. The time
-    /// that is charged to the node stays the same.
+    /// Registers the session of a node, and ends its previous session, if any. The new session
+    /// inherits the node's rate limit charge.
     pub fn register(&self, node: NodeId, handle: Arc<SessionHandle>) {
         let mut sessions = self.0.lock();
         let owed = sessions.debts.remove(&node);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn node_that_sent_too_much_data_is_still_slowed_down_after_it_reconnects() {
+    fn reconnecting_does_not_reset_the_rate_limit() {
         let (registry, node, price) = (Registry::default(), NodeId::new(1), 2 * ALLOWANCE);
         let handle = |id| Arc::new(SessionHandle::new(SessionId::new(id), Moment(1)));
         let (first, second, third) = (handle(1), handle(2), handle(3));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn node_does_not_count_as_silent_while_the_leader_does_not_read_its_messages() {
+    fn node_counts_as_alive_while_the_leader_pauses_reading() {
         let handle = SessionHandle::new(SessionId::new(1), Moment(1));
         handle.pause_silence();
         assert_eq!(handle.last_heard(Moment(99)), Moment(99));

@@ -28,13 +28,13 @@ const EVENTS_MAX: usize = 1_024;
 /// Maximum number of heartbeats that wait for a confirmation. Further heartbeats are not confirmed.
 /// Their agents ask again with the next heartbeat.
 const CONFIRMATIONS_MAX: usize = 4_096;
-/// Pause after a failed proposal. The log may recover in this time, or the new leader becomes
-/// known.
+/// Pause after a failed proposal. It gives the log time to recover, or this manager time to learn
+/// of a new leader.
 const RETRY: Duration = Duration::from_millis(100);
-/// Number of rounds after which the messages of all nodes are read. In each round, Tokio runs all
-/// of its ready tasks. These tasks read from up to a thousand sockets and pass the messages on to
-/// the next task. So eight rounds are enough for 5,000 nodes. On an idle manager, the rounds take
-/// microseconds.
+/// Number of times that the monitor yields to Tokio so that all waiting messages are read. In each
+/// round, Tokio runs all ready async tasks. They read from up to a thousand sockets and pass the
+/// messages on to the next async task. So eight rounds are enough for 5,000 nodes. On an idle
+/// manager, the rounds take microseconds.
 const READ_ROUNDS: usize = 8;
 /// Maximum time that the monitor loop sleeps. The value does not matter, because every deadline
 /// wakes the loop.

@@ -38,9 +38,9 @@ const HELLO_TIME_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of messages that wait for one connection. Further messages wait in the session.
 /// The session computes no new messages until all of them are sent.
 const OUT_MAX: usize = 4;
-/// Maximum time that a stream waits for a new leader. An election takes less time, and agents wait
-/// longer than this for the welcome message. So agents need not connect again and again during an
-/// election.
+/// Maximum time that a stream waits for a new leader. It is longer than an election, and shorter
+/// than an agent's timeout for the welcome message. So agents need not reconnect repeatedly during
+/// an election.
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The sending side of a stream to an agent.
@@ -93,10 +93,10 @@ impl Dispatcher {
 
     /// Confirms that this manager still leads, and then decides whether it serves the stream.
     ///
-    /// A former leader that does not know about its successor must not open a session. It could
-    /// assign a task that has ended in the meantime, and the node would run it again. It could also
-    /// tell a new node that the node was removed, and the node would then leave the swarm.
-    /// Concurrent streams share one confirmation.
+    /// A stale leader, which does not know yet that it was replaced, must not open a session. It
+    /// could assign a task that has ended in the meantime, and the node would run the task again.
+    /// It could also tell a new node that the node was removed, and the node would then leave the
+    /// swarm. Concurrent streams share one confirmation.
     async fn admit_as_leader(&self, caller: Caller) -> Result<StreamAdmission, DispatchError> {
         match self.store.barrier().await {
             Ok(()) => self.admit(caller, true),
@@ -176,8 +176,8 @@ struct AgentStream {
     channels: TermChannels,
     node: NodeId,
     peer: Option<PeerAddress>,
-    /// Time at which the stream was opened. The hello arrived at the same time, even if this
-    /// manager read it later.
+    /// Time at which the stream was opened. It also counts as the arrival time of the hello, even
+    /// if this manager read the hello later.
     opened_at: Moment,
 }
 
@@ -186,8 +186,8 @@ impl AgentStream {
         let (clock, registry) = (&self.dispatcher.clock, &self.dispatcher.registry);
         let session = SessionId::new(sys::random_bits());
         let handle = Arc::new(SessionHandle::new(session, clock.now()));
-        // Register before the hello is read. If a node opens many streams, the manager reads only
-        // the newest one, and the others take no memory.
+        // Register before the hello is read. If a node opens many streams, the manager then reads
+        // only the newest stream, and the older streams take no memory.
         registry.register(self.node, Arc::clone(&handle));
         let end = self.serve(&handle, inbound, out).await;
         tracing::debug!(node.id = %self.node, %session, ?end, "session ended");
@@ -266,8 +266,8 @@ fn close(out: &Outgoing, end_session: pb::EndSession) -> SessionEnd {
     SessionEnd::Closed(end_session)
 }
 
-/// Adds a proof if the message says that the node was removed. A removed manager still has its
-/// certificate and could send this message too. So agents ignore it without a proof.
+/// Adds a proof if the message says that the node was removed. Agents ignore such a message without
+/// a proof, because a removed manager still has its certificate and could send the message too.
 fn with_removal_proof(store: &Store, node: NodeId, end_session: pb::EndSession) -> pb::EndSession {
     let proof = if end_session.removed { proof(store, Claim::Removed(node)) } else { String::new() };
     pb::EndSession { proof, ..end_session }

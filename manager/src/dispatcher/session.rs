@@ -27,8 +27,9 @@ pub struct Session {
     credentials: Option<NodeCredentials>,
     /// Whether the agent must renew its certificate now.
     is_to_renew: bool,
-    /// The certificate policy that was last sent: the role, the digest of the new roots (empty if
-    /// the agent already trusted them), and whether the agent had to renew its certificate.
+    /// The certificate policy that was last sent. It consists of the role, the digest of the new
+    /// roots, and whether the agent had to renew its certificate. The digest is empty if the agent
+    /// already trusted these roots.
     sent_policy: Option<(NodeRole, Vec<u8>, bool)>,
     /// Reason why items of a report were refused. The next acknowledgement sends it to the agent.
     refused: String,
@@ -142,8 +143,8 @@ impl Session {
         certificate_policy.into_iter().chain(pages).map(say).collect()
     }
 
-    /// Returns the node's certificate policy if it differs from the one that was last sent. An
-    /// agent that has not reported its trusted roots gets no new ones.
+    /// Returns the node's certificate policy if it has changed since it was last sent. New roots
+    /// are sent only to an agent that has reported which roots it trusts.
     fn certificate_policy(&mut self, state: &State) -> Option<pb::CertificatePolicy> {
         let role = state.node(self.node)?.role;
         let other = self.credentials.as_ref().is_some_and(|credentials| credentials.trust != self.trust.digest);
@@ -198,8 +199,7 @@ impl Session {
     /// Returns the acknowledgement of a report whose statuses are committed.
     pub fn acknowledge_report(&mut self, seq: u64) -> pb::ManagerMessage {
         self.stored_seq = self.stored_seq.max(seq);
-        // Later reports may have contained nothing to commit. They are acknowledged together with
-        // this one.
+        // Later reports that had nothing to commit are acknowledged together with this report.
         let upto = if self.stored_seq == self.storing_seq { self.newest_seq } else { seq };
         self.ack(upto)
     }
@@ -240,11 +240,11 @@ impl Session {
     /// Splits a report into statuses that must be committed and statuses that stay in the leader's
     /// memory.
     ///
-    /// Skips unknown tasks and known states, because an agent reports every task again in each new
-    /// session. If an item of the report is invalid, refuses this item but not the others. Ending
-    /// the session would not help, because the agent would send the same item again. Even an honest
-    /// agent can report a task of another node: after a restore of the cluster, the managers may
-    /// have placed the task there.
+    /// Skips unknown tasks and states that are already stored, because an agent reports every task
+    /// again in each new session. Refuses an invalid item, but accepts the rest of the report.
+    /// Ending the session would not help, because the agent would send the same item again. Even an
+    /// honest agent can report a task of another node: after a restore of the cluster, the managers
+    /// may have placed the task on that other node.
     fn sort_report(&mut self, reports: Vec<pb::TaskReport>, state: &State) -> SortedReport {
         let mut sorted = SortedReport::default();
         for report in reports {

@@ -66,7 +66,8 @@ pub struct SessionQueue {
     report: Option<PendingWrite>,
     /// The settings that the agent knows.
     sent_settings: SessionSettings,
-    /// The last round of measurements for which the agent was asked. `None` if it cannot measure.
+    /// The last autoscaler round for which the agent was asked to measure. `None` if the agent
+    /// cannot measure.
     usage_round: Option<u64>,
 }
 
@@ -159,9 +160,8 @@ impl SessionQueue {
         self.outgoing.extend(self.machine.confirm_leadership(seq, state));
     }
 
-    /// Acknowledges a heartbeat. Sends nothing if another message already waits, because that
-    /// message also shows the agent that this manager is alive. So the queue stays short even if
-    /// the agent reads slowly.
+    /// Acknowledges a heartbeat, unless another message is already queued. Any message shows the
+    /// agent that this manager is alive. So the queue stays short even if the agent reads slowly.
     pub fn acknowledge_heartbeat(&mut self) {
         if self.is_idle() {
             self.outgoing.push_back(say(ToAgent::HeartbeatAck(pb::HeartbeatAck {})));

@@ -59,8 +59,8 @@ impl ReplayBody {
         Self(Arc::new(Mutex::new(BufferedBody { rest, stored: Vec::new(), bytes: 0, is_stored: true, attempts: 0 })))
     }
 
-    /// Returns the whole body for the next attempt. Returns `None` if an earlier attempt has used
-    /// the body and it was too large to be stored.
+    /// Returns the whole body for the next attempt. Returns `None` if an earlier attempt has
+    /// consumed a body that was too large to buffer.
     #[must_use]
     pub fn attempt(&self) -> Option<AttemptBody> {
         let mut kept = self.0.lock();
@@ -83,8 +83,8 @@ impl ReplayBody {
         Some(Body::new(attempt))
     }
 
-    /// Stops storing the body. The caller does this when the answer has begun, because there will
-    /// be no other attempt.
+    /// Stops buffering the body. The caller does this when the answer has begun, because there will
+    /// be no further attempt.
     pub fn stop_storing(&self) {
         self.0.lock().is_stored = false;
     }
@@ -157,8 +157,9 @@ fn frame(part: BodyPart) -> Frame<Bytes> {
     }
 }
 
-/// The leader's answer for the caller. If the connection breaks, the trailers contain the error,
-/// because gRPC clients expect it there. Keeps the value `held` until the answer has ended.
+/// Relays the leader's answer to the caller. If the connection breaks, the error is sent in the
+/// trailers, where gRPC clients expect it. The value `held` is kept alive until the answer has
+/// ended.
 #[derive(Debug)]
 pub struct ResponseRelay<T> {
     leader: String,
@@ -225,8 +226,8 @@ impl<F: Future<Output = ()>> HttpBody for WhileLeading<F> {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let Some(inner) = self.inner.as_mut() else { return Poll::Ready(None) };
-        // If the answer has more data that is ready, send it first. So the caller learns of a
-        // completed change.
+        // Send data that is ready before the error, so that the caller still learns of a completed
+        // change.
         if let Poll::Ready(frame) = Pin::new(inner).poll_frame(cx) {
             return Poll::Ready(frame);
         }

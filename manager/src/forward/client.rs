@@ -18,7 +18,7 @@ use super::error::ForwardError;
 use super::policy::LeaderTarget;
 use crate::net::{DialError, Dialer};
 
-/// Maximum number of calls on one connection. The leader allows twice as many. Above its limit, a
+/// Maximum number of calls on one connection. This is half of the leader's own limit, above which a
 /// call would have to wait until another call ends.
 const CALLS_MAX: usize = 512;
 /// Maximum number of connections to the leader. If all of them are full, further calls are refused.
@@ -26,8 +26,8 @@ const CALLS_MAX: usize = 512;
 const CONNECTIONS_MAX: usize = 8;
 /// Maximum number of bytes of an answer that this manager buffers if the caller does not read them.
 const CALL_WINDOW: u32 = 128 << 10;
-/// Buffer size for all calls of a connection. It has room for the buffers of all calls, so a caller
-/// that does not read its answer does not block other calls.
+/// Flow control window of a connection. It covers the windows of all calls, so a caller that does
+/// not read its answer cannot block other calls.
 const CONNECTION_WINDOW: u32 = 512 * CALL_WINDOW;
 /// If the leader sends nothing for this time during a call, this manager sends it a ping.
 const PING_AFTER: Duration = Duration::from_millis(1_500);
@@ -90,7 +90,7 @@ impl LeaderConnections {
     }
 
     /// Returns a connection that has room for another call. If another call is already opening a
-    /// connection, waits for the result and uses it too, even if it is an error.
+    /// connection, waits for that attempt and shares its result, including an error.
     ///
     /// # Errors
     /// If the leader cannot be reached, or if all connections are full.

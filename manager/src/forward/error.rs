@@ -65,7 +65,7 @@ pub enum ForwardError {
         max: usize,
     },
     /// Another manager forwarded the call to this manager, which does not lead. A header in the
-    /// answer tells this to the other manager.
+    /// answer informs the forwarding manager.
     #[error("answer the call: this manager does not lead the swarm")]
     NotLeading {
         /// Raft id of the leader, or 0 if it is unknown.

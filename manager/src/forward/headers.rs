@@ -42,8 +42,8 @@ impl RequestOrigin {
     /// is ignored, and the sender itself is the caller.
     ///
     /// # Errors
-    /// If a manager sent a header that this version cannot read. The call must not get the rights
-    /// of that manager instead.
+    /// If a manager sent a header that this version cannot read. Ignoring the header would give the
+    /// call the rights of that manager.
     pub fn of(caller: Caller, peer: Option<PeerAddress>, headers: &mut HeaderMap) -> Result<Self, ForwardError> {
         let written = headers.remove(&CALLER);
         match (caller, written) {
@@ -121,9 +121,8 @@ fn parse_identity(words: &[&str]) -> Option<CertifiedNode> {
     })
 }
 
-/// Checks whether the called manager did not execute the call because it does not lead. If so,
-/// returns the Raft id of the leader, or 0 if the leader is unknown. Returns `None` for any other
-/// answer.
+/// Checks whether the called manager declined the call because it does not lead. If so, returns the
+/// Raft id of the leader, or 0 if the leader is unknown. Returns `None` for any other answer.
 #[must_use]
 pub fn declined(headers: &HeaderMap) -> Option<u64> {
     let value = headers.get(&NOT_LEADING)?;

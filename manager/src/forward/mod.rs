@@ -1,24 +1,24 @@
 //! Forwards calls that only the leader can answer, so that clients can use any manager.
 //!
-//! - **Owns** the connections to the leader. If a manager that does not lead receives a call, this
-//!   component sends the call to the leader. It gets each call before the manager's services do, on
-//!   the manager's port and on the daemon's socket. It reads the path and the headers of a call,
-//!   but not the messages in it. So no RPC needs its own code here.
+//! - **Owns** the connections to the leader. If a follower receives a call, this component sends
+//!   the call to the leader. The component sees each call before the manager's services do, both on
+//!   the manager's port and on the daemon's socket. It reads only the path and the headers of a
+//!   call, not the messages. So no RPC needs its own code here.
 //! - **Input and output.** The component receives requests, and reads the current leader and its
 //!   address. It returns the answer of this manager's services if this manager leads, and otherwise
 //!   the answer of the leader. Headers, body and trailers are streamed in both directions. If the
 //!   caller disconnects, the call to the leader ends too.
 //! - **The caller's identity** is sent to the leader in a header ([`headers`]). Each manager
-//!   removes this header from the calls that it receives. The value counts only if the sender has
-//!   the certificate of a manager of this cluster and is a manager in the cluster state too. The
+//!   removes this header from the calls that it receives. The value is trusted only if the sender
+//!   is a manager of this cluster, according to both its certificate and the cluster state. The
 //!   call then has the rights of the original caller.
-//! - **Forwarded once.** A forwarded call is never forwarded again. If a manager gets a forwarded
-//!   call and does not lead, it does not execute the call, and says so in a header of its answer.
-//!   The manager that forwarded the call then waits for the next leader.
-//! - **Executed once.** A call is repeated only if it was certainly not executed: it was not sent,
-//!   or the called manager answered with that header. A read-only call ([`policy`]) may be repeated
-//!   until its answer has begun. If the answer to any other call is lost, the error says that the
-//!   change may or may not have been made. Only the caller knows whether the call may be repeated.
+//! - **Forwarded once.** A forwarded call is never forwarded again. If a follower gets a forwarded
+//!   call, it declines the call with a header in its answer. The manager that forwarded the call
+//!   then waits for the next leader.
+//! - **Executed at most once.** A call is retried only if it was certainly not executed: it was not
+//!   sent, or the called manager declined it. A read-only call ([`policy`]) may be retried until
+//!   its answer has begun. If the answer to any other call is lost, the error says that the change
+//!   may or may not have been made. Only the caller knows whether a retry is safe.
 //! - **No stale answers.** Before this manager answers a user's call, it confirms that it still
 //!   leads ([`crate::store::Store::barrier`]). So the answer contains everything that any manager
 //!   has acknowledged before. And a caller that was just demoted from manager to worker no longer
@@ -27,9 +27,9 @@
 //! - **No leader.** A call waits as long as an election takes. Then it fails, and the error says
 //!   which managers are missing and what to do. A newly elected leader counts as leader only after
 //!   it has applied its first log entry.
-//! - **Leader change.** When this manager loses leadership, the answers that it still streams end
-//!   with an error. Their data (log lines, and the reasons why tasks wait) now goes to the next
-//!   leader.
+//! - **Leader change.** When this manager loses leadership, its open answer streams end with an
+//!   error. The data for these streams (log lines, and the reasons why tasks wait) now goes to the
+//!   next leader.
 //! - **Why do clients not find the leader themselves?** They use the socket of one machine and have
 //!   no certificate. **Why does each service not forward its own calls?** Fifty RPCs would need the
 //!   same code, and it could be forgotten in a new RPC.

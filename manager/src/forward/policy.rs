@@ -7,9 +7,9 @@ use skep_proto::pb::{authority_server, ca_server, control_server, membership_ser
 use crate::caller::{Caller, CallerError, CertifiedNode};
 use crate::store::State;
 
-/// Calls that every manager answers itself, although only the leader answers the other calls of the
-/// same services. A joining node may ask any manager for the root certificate, because all managers
-/// know it. A probe asks about the called manager itself.
+/// Calls that every manager answers itself, although their services otherwise need the leader. A
+/// joining node may ask any manager for the root certificate, because all managers know it. A probe
+/// asks about the called manager itself.
 const ANSWERED_BY_ALL: [(&str, &str); 2] =
     [(ca_server::SERVICE_NAME, "GetRoot"), (membership_server::SERVICE_NAME, "Probe")];
 
@@ -61,10 +61,9 @@ pub fn is_read_only(path: &str) -> bool {
     ["Get", "List", "Watch"].iter().any(|word| method.starts_with(word)) || method.ends_with("Logs")
 }
 
-/// Returns whether a manager without a leader answers the call from its own state. This is true for
-/// the request for the unlock key, but for no other call. Users need the unlock key most when so
-/// many managers are locked that the others cannot elect a leader. The key has an id, so the caller
-/// can check that it is the right one.
+/// Returns whether a manager without a leader answers the call from its own state. Only the request
+/// for the unlock key allows such a stale read. Users need this key most when too many managers are
+/// locked to elect a leader. The key has an id, so the caller can check that it got the right key.
 #[must_use]
 pub fn allows_stale_read(path: &str) -> bool {
     parts(path) == (control_server::SERVICE_NAME, "GetUnlockKey")
@@ -85,7 +84,7 @@ pub fn is_small(path: &str) -> bool {
     [ca_server::SERVICE_NAME, membership_server::SERVICE_NAME].contains(&parts(path).0)
 }
 
-/// Refuses a call that this caller may not make in any state of the cluster. The check needs
+/// Refuses a call that this caller may never make, whatever the cluster state is. The check needs
 /// neither the leader nor the body of the request, so it is cheap. Every service still checks its
 /// callers against the state.
 ///

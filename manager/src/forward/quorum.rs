@@ -50,10 +50,10 @@ impl QuorumStatus {
         }
     }
 
-    /// Records which managers were left behind: they were disconnected while the root certificate
-    /// was replaced, and still use the old one. Such a manager answers, but it and the other
-    /// managers reject each other's certificates. `trust_mismatch` says whether this manager was
-    /// left behind. `behind` has the Raft ids of the other managers that were left behind.
+    /// Records which managers were left behind by a root rotation: they were disconnected during
+    /// the rotation and still use the old root. Such a manager is reachable, but the certificate
+    /// check fails in both directions. `trust_mismatch` says whether this manager was left behind.
+    /// `behind` has the Raft ids of the other managers that were left behind.
     #[must_use]
     pub fn trust_mismatch(self, trust_mismatch: bool, behind: &BTreeSet<u64>) -> Self {
         let (behind, silent) = self.silent.into_iter().partition::<Vec<_>, _>(|(id, _)| behind.contains(id));

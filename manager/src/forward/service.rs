@@ -42,8 +42,9 @@ const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Delay before another attempt if the leader did not answer, or if the state does not contain the
 /// leader yet.
 const RECHECK_DELAY: Duration = Duration::from_millis(100);
-/// Time that a former leader has to answer a call after another manager was elected. If it still
-/// runs, it learns of the election at the same time as this manager, and then ends its calls.
+/// Time that a former leader has to answer a call after another manager was elected. If the former
+/// leader is alive, it learns of the election at the same time as this manager, and then ends its
+/// calls.
 const LATE_ANSWER_TIME_MAX: Duration = Duration::from_millis(300);
 /// Maximum number of attempts for a read-only call that loses its connection to the leader.
 const LOSSES_MAX: u32 = 3;
@@ -143,8 +144,8 @@ impl<S: RequestHandler> Service<Request<Body>> for LocalCalls<S> {
     }
 }
 
-/// Converts an error into a response. If the manager that forwarded the call can try again, the
-/// response has a header for that manager.
+/// Converts an error into a response. If the forwarding manager may retry the call, a header in the
+/// response says so.
 fn refusal(error: ForwardError) -> Response<Body> {
     let elsewhere = match &error {
         ForwardError::NotLeading { leader } => Some(HeaderValue::from(*leader)),
@@ -184,8 +185,9 @@ impl Forwarder {
     /// Reads a small request completely. An unfinished request reaches neither a service nor the
     /// leader.
     async fn collect(&self, caller: Caller, body: Body) -> Result<Body, ForwardError> {
-        // A manager forwards the requests of many nodes, so it has no limit of its own. A node with
-        // an expired certificate sends only its own requests, even if it is a manager.
+        // The per-node limit does not apply to managers, because they forward the requests of many
+        // nodes. It does apply to a manager with an expired certificate, which sends only its own
+        // requests.
         let node = match caller {
             Caller::Node(CertifiedNode { node, role: NodeRole::Worker, .. })
             | Caller::Expired(CertifiedNode { node, .. }) => Some(node),
@@ -259,7 +261,7 @@ impl LeaderCall<'_> {
                     }
                 },
             };
-            // The future is boxed, so that a call that is served here does not need its memory.
+            // Box the future, so that calls that are served locally do not pay for its size.
             let error = match Box::pin(self.forward(&target)).await {
                 ForwardOutcome::Answered(response) => return Ok(response),
                 ForwardOutcome::NotRun(error) => error,

@@ -7,9 +7,9 @@
 //!   module runs the loops.
 //! - **Invariants.** A loop runs only while this manager leads. All loops of one term end before
 //!   the loops of the next term start, so the loops of two terms never plan at the same time. Each
-//!   proposal names its term and is refused in any other term. If a loop ends by itself, it was the
-//!   first one to notice that this manager has lost leadership. All other loops are then ended too.
-//!   They start again if this manager still leads.
+//!   proposal names its term and is refused in any other term. A loop ends by itself if it is the
+//!   first to notice the loss of leadership. This module then stops all other loops, and restarts
+//!   them if this manager still leads.
 //! - **Leader change.** Every loop starts from the stored state, so the old leader passes nothing
 //!   on to the new one. The old leader deletes the data that only it had in memory. The agents
 //!   report this data again to the new leader.

@@ -20,10 +20,10 @@ use crate::{allocator, api, ca, membership, orchestrator, scheduler};
 /// whether it has lost leadership.
 const RESTART_DELAY: Duration = Duration::from_millis(50);
 
-/// The leader waits at most [`END_WAITS`] times [`END_WAIT`] for the end of its loops. A loop ends
-/// at its next await point, and the sessions of agents end within a second. A loop that still runs
-/// after ten seconds hangs in a computation. Then the process must end, because nothing else stops
-/// the loop.
+/// The leader waits at most [`END_WAITS`] times [`END_WAIT`] for its loops to end. A loop ends at
+/// its next await point, and the sessions of agents end within a second. A loop that still runs
+/// after ten seconds is stuck in a computation. The process must then exit, because nothing else
+/// can stop the loop.
 const END_WAITS: u32 = 10;
 const END_WAIT: Duration = Duration::from_secs(1);
 
@@ -77,8 +77,8 @@ async fn run_term(
     }
     token.cancel();
     for _ in 0..END_WAITS {
-        // Use several short timeouts. If the whole machine is paused, only one of them expires, and
-        // the loops still have time to end.
+        // Use several short timeouts instead of a long one. If the whole machine is paused, only
+        // one timeout expires, and the loops still have time to end.
         if timeout(END_WAIT, join_all(&mut loops)).await.is_ok() {
             return;
         }
@@ -114,8 +114,8 @@ fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken) ->
     loops
 }
 
-/// Logs the panic of a loop. The other loops must not continue without this one, so all of them are
-/// ended and started again.
+/// Logs the panic of a loop. The other loops must not continue without the failed loop, so all
+/// loops are restarted.
 fn report(ended: Option<Result<(), tokio::task::JoinError>>) {
     if let Some(Err(error)) = ended {
         tracing::error!(%error, "a leader loop has failed; all of them start again");

@@ -16,7 +16,7 @@ pub struct ReadProgress {
     pub tasks: Vec<TaskId>,
     /// Options of the reader's request.
     options: pb::LogOptions,
-    /// Tasks for which there was a subscription that has not failed.
+    /// Tasks that have or had a subscription that did not fail.
     subscribed: BTreeSet<TaskId>,
     /// Tasks whose lines cannot be read at the moment.
     missing: BTreeSet<TaskId>,
@@ -24,20 +24,20 @@ pub struct ReadProgress {
     positions: BTreeMap<TaskId, ReadPosition>,
     /// Tasks whose names were sent to the reader.
     announced: BTreeSet<TaskId>,
-    /// Tasks that existed when the reader started. The reader wants all lines of later tasks.
-    /// `None` before the first call of [`ReadProgress::next`].
+    /// Tasks that existed when the reader started. For tasks that were created later, the reader
+    /// wants all lines. `None` before the first call of [`ReadProgress::next`].
     initial_tasks: Option<BTreeSet<TaskId>>,
 }
 
-/// The position up to which a reader has the log of a task.
+/// The position up to which a reader has received the log of a task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct ReadPosition {
     /// Time of the last line that the reader got.
     at: u64,
     /// Number of lines with exactly this time that the reader got.
     lines: usize,
-    /// Set while the log is read again from the time [`ReadPosition::at`] on. All older lines must
-    /// then be skipped, and also this number of lines with exactly this time.
+    /// Number of lines with the time [`ReadPosition::at`] that must still be skipped. It is set
+    /// while the log is read again after a failure. All older lines are skipped too.
     skip: Option<usize>,
 }
 

@@ -84,8 +84,8 @@ struct Reader {
     progress: ReadProgress,
     replies: ReplySender,
     open: BTreeMap<SubscriptionId, OpenSubscription>,
-    /// Nodes that are not connected to the broker, and about which the reader has got no warning
-    /// yet. After a leader change, the nodes need a moment to connect.
+    /// Nodes that are not connected to the broker. The reader has not been warned about them yet,
+    /// because nodes need a moment to connect after a leader change.
     absent: BTreeMap<NodeId, AbsentNode>,
     /// Futures that wait for the next event of each subscription.
     next_events: FuturesUnordered<BoxFuture<'static, NextEvent>>,
@@ -99,7 +99,7 @@ struct Reader {
 /// The id of a subscription, its receiver, and its next event.
 type NextEvent = (SubscriptionId, mpsc::Receiver<LogEvent>, Option<LogEvent>);
 
-/// A node that was not connected to the broker when a subscription should have been sent to it.
+/// A node that could not get its subscription because it was not connected to the broker.
 struct AbsentNode {
     since: Instant,
     tasks: usize,
@@ -255,8 +255,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Sends all lines for which no other node can have older lines. Sends the marker for the end
-    /// of the existing lines once.
+    /// Sends the lines that are ready, which means that no node can still send an older line. When
+    /// all existing lines are sent, sends the marker for their end once.
     async fn send_ready_lines(&mut self) -> Result<(), ReaderGone> {
         // Wait for nodes that are not connected yet, because they may have older lines.
         if !self.is_live && !self.absent.is_empty() {
@@ -374,8 +374,8 @@ impl Reader {
     }
 }
 
-/// Wakes the reader when its services may have new tasks. If it reads one service and no other
-/// tasks, only changes of this service wake it. Otherwise, every change wakes it.
+/// Wakes the reader when its services may have new tasks. A reader of exactly one service is woken
+/// only by changes of this service. Any other reader is woken by every change.
 enum Changes {
     One(Watch),
     Any(Subscription),

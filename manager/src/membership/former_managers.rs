@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use skep_proto::model::{ClusterEpoch, Moment};
 
-/// Delay before a manager that did not answer is called again. The delay doubles up to a maximum.
-/// So a machine that is gone for good causes only one call a minute, and a machine that starts
+/// First delay before a manager that did not answer is called again. The delay doubles up to one
+/// minute. So a machine that never returns causes only one call a minute. A machine that returns
 /// after years still learns of the new epoch within a minute.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
@@ -40,8 +40,8 @@ impl CallSchedule {
         former.iter().map(|address| self.at(address)).min()
     }
 
-    /// Schedules the next call of an address after a call that did not reach a manager of our
-    /// epoch.
+    /// Schedules a retry for an address. Called if the last call got no answer from a manager of
+    /// our epoch.
     pub fn postpone(&mut self, address: &str, now: Moment) {
         let wait = self.0.get(address).map_or(RETRY_DELAY, |(_, wait)| (*wait * 2).min(RETRY_DELAY_MAX));
         self.0.insert(address.to_owned(), (now + wait, wait));
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn epoch_of_another_manager_is_recognized_as_earlier_or_same_or_later() {
+    fn epoch_of_another_manager_is_compared_with_our_epoch() {
         for (theirs, means) in [
             (None, EpochRelation::Earlier),
             (Some(ClusterEpoch(4)), EpochRelation::Earlier),

@@ -6,7 +6,7 @@
 //! - **Input and output.** The component receives Join and Leave calls of managers ([`service`]).
 //!   It reads the role that users want for a node, and the Raft group as the leader sees it. It
 //!   makes one change of the group at a time, changes node objects, and transfers leadership.
-//! - **Joining.** A new manager first gets its certificate and last its vote. After its promotion
+//! - **Joining.** A new manager gets its certificate first and its vote last. After its promotion
 //!   in the state, it renews its certificate, opens its port, and asks to join with a random Raft
 //!   id. The leader first connects to the given address, so that a wrong address is detected early.
 //!   The manager then becomes a learner, and a voter when it has caught up. So the group never
@@ -19,22 +19,22 @@
 //!   a new id, and the old id is removed.
 //! - **Crash and leader change.** The state and the members of the Raft group are both durable. So
 //!   a new leader compares them and continues. It needs nothing from the memory of the old leader.
-//!   If no leader could answer a join request, the node never connects. It is removed after an hour
-//!   ([`unconnected`]).
+//!   If a join request was committed but never answered, the new node never connects. It is removed
+//!   after an hour ([`unconnected`]).
 //! - **Why does the RPC not change the group itself?** The manager that serves the RPC can fail
 //!   before the change is complete. A loop must then complete the change anyway, so the loop makes
 //!   all changes.
 //! - **Cluster epochs.** A cluster that continues with one manager, or from a backup, starts a new
 //!   epoch ([`recovery`]). The first change of its new log names the only manager, and no other
-//!   manager votes. Managers of an earlier epoch learn of the new one from the first manager or
-//!   agent that knows it. They archive their log and join again. Perhaps such a manager never meets
-//!   a node that knows the new epoch. So the state keeps the addresses of the former managers, and
-//!   the leader calls them until each one has joined the new epoch ([`former_managers`]). They must
-//!   join it even if they still have a quorum, because the latest decision of an operator counts.
+//!   manager votes. A former manager learns of the new epoch from the first manager or agent that
+//!   knows it. It then archives its log and joins again. But a former manager might never meet such
+//!   a node. So the state keeps the addresses of the former managers, and the leader calls each
+//!   address until that manager has joined the new epoch ([`former_managers`]). Former managers
+//!   must join even if they still have a quorum, because the operator's latest decision wins.
 //! - **Removed while disconnected.** Raft does not tell a disconnected manager that it was removed
-//!   from the group, even if it was added again later. A manager that has no leader therefore asks
-//!   other managers for its Raft membership. If its Raft id was removed, it archives its log and
-//!   joins again.
+//!   from the group. This holds even if its node was added again later. So a manager without a
+//!   leader asks other managers whether it is still a member. If its Raft id was removed, it
+//!   archives its log and joins again.
 //! - **Feature level.** The leader raises the feature level once every manager supports the next
 //!   one ([`feature_level`]).
 //!

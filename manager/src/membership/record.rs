@@ -34,9 +34,9 @@ pub fn demotion_change(state: &State, node: NodeId) -> Option<Change> {
 }
 
 /// Returns whether a node is still a member of the Raft group under this Raft id, as far as the
-/// leader knows. The reply has no proof yet: the caller of this function adds it. A new manager is
-/// recorded in the state before it joins the group. So it counts as a member if the state or the
-/// group contains its Raft id.
+/// leader knows. The caller must add the proof to the reply. A new manager is recorded in the state
+/// before it joins the group. So a node counts as a member if either the state or the group
+/// contains its Raft id.
 #[must_use]
 pub fn raft_membership(state: &State, group: &Group, node: NodeId, raft_id: u64) -> pb::RaftMembershipReply {
     let there = state.node(node);
@@ -56,7 +56,7 @@ mod tests {
     use crate::group::MemberView;
 
     #[test]
-    fn manager_counts_as_removed_if_its_raft_id_is_missing_in_the_state_and_in_the_raft_group() {
+    fn manager_counts_as_removed_if_neither_state_nor_group_has_its_raft_id() {
         let mut state = manager_state(&[(1, "a:1"), (2, "b:1")]);
         let member = |id| MemberView { id, is_voter: true, matched: 0, is_reachable: true, newest_level: None };
         let group = Group { members: vec![member(1), member(3)], ..Group::default() };

@@ -33,8 +33,8 @@ pub fn restore_backup(state: &State, newcomer: &Node, status: &ManagerStatus, no
 fn new_epoch(state: &State, own: Node, now: Moment) -> Option<Transaction> {
     let cluster = state.cluster()?;
     let epoch = cluster.epoch.next(now);
-    // Managers of the former epoch may have changed their unlock key since. The new version number
-    // makes them use the key in this state again.
+    // Managers of the former epoch may have changed their unlock key in the meantime. The new
+    // version number makes them return to the key in this state.
     let lock = cluster.lock.in_epoch(epoch);
     let others = || state.managers().filter(|other| other.id != own.id);
     let former_managers = former_addresses(others().filter_map(|other| other.manager.as_ref()), cluster, &own);
@@ -45,10 +45,9 @@ fn new_epoch(state: &State, own: Node, now: Moment) -> Option<Transaction> {
     Some(Transaction { changes, at: now })
 }
 
-/// Returns the changes that set the state of all nodes to UNKNOWN. The stored node states are
-/// outdated, so they do not show which nodes still run. The tasks of a node stay until the new
-/// leader has given the node the usual time to connect. Nodes that were down stay down, because
-/// their tasks were already replaced.
+/// Returns the changes that set the state of all nodes to UNKNOWN, because the stored node states
+/// are stale. Each node keeps its tasks and gets the usual time to connect to the new leader. Nodes
+/// that were down stay down, because their tasks were already replaced.
 fn unknown_states(state: &State) -> impl Iterator<Item = Change> + '_ {
     state.nodes().filter(|node| node.status.state != NodeState::Down).map(|node| Change::SetNodeStatus {
         node: node.id,

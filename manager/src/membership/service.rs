@@ -25,7 +25,7 @@ use crate::sys::Consensus;
 /// within this time.
 const DONE_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Maximum number of attempts to write a node object that other writes change at the same time.
+/// Maximum number of attempts to write a node object when the write races with other writes.
 const TRIES_MAX: u32 = 8;
 
 /// Maximum time until a new manager confirms its identity at its address.
@@ -240,9 +240,9 @@ impl Membership for MembershipService {
 }
 
 impl MembershipService {
-    /// Accepts the epoch that another manager sent, if it is later than ours and the caller has
-    /// proven that it has the state of that epoch. Returns whether the epoch was accepted. The
-    /// proof must name the caller, because the addresses in the request have no other proof.
+    /// Accepts the epoch that another manager sent, and returns whether it was accepted. The epoch
+    /// must be later than ours, and the caller must prove that it has the state of that epoch. The
+    /// proof must name the caller, because nothing else vouches for the addresses in the request.
     fn accept_epoch(&self, caller: Caller, request: pb::RaftProbeRequest) -> bool {
         let pb::RaftProbeRequest { epoch: Some(epoch), managers, proof } = request else { return false };
         let Caller::Node(CertifiedNode { node, .. }) = caller else { return false };
@@ -253,9 +253,8 @@ impl MembershipService {
     }
 }
 
-/// Checks whether a caller may probe this manager. Nodes of the cluster may do this. A node that
-/// the state does not know gets an answer only if it has proven a later epoch, because it may have
-/// joined in that epoch.
+/// Checks whether a caller may probe this manager. Nodes of the cluster may. An unknown node may
+/// too if it has proven a later epoch, because it may have joined in that epoch.
 fn may_probe(caller: Caller, has_proven_epoch: bool, state: &State) -> Result<(), CallerError> {
     match caller.require_node(state) {
         Ok(_) | Err(CallerError::NoState) => Ok(()),

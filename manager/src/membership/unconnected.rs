@@ -8,10 +8,10 @@ use skep_proto::model::{Moment, NodeId};
 
 use crate::store::{Change, State};
 
-/// Maximum time until the first connection of a node, counted while the same manager leads. `skep
-/// swarm join` already reports a failure after ten seconds. The longer time is for a machine that
-/// was switched off during the join and continues when it starts again. A node that connects later
-/// learns that it was removed.
+/// Time that a new node has for its first connection. The time starts again with each new leader.
+/// It is much longer than the ten seconds after which `skep swarm join` reports a failure. So a
+/// machine that was switched off during the join can continue when it starts again. A node that
+/// connects too late learns that it was removed.
 const FIRST_CONNECTION_TIME_MAX: Duration = Duration::from_secs(3600);
 
 /// For each node that has never connected, the time when this leader first saw it. Times of earlier

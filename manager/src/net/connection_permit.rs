@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::connection_table::ConnectionTable;
 
-/// Minimum time between two log lines about connections that were closed for newer ones.
+/// Minimum time between two log lines about evicted connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The table of one kind of connections. All tasks that serve such connections share it.
@@ -22,7 +22,7 @@ struct TableState<O: Ord> {
     /// Name of this kind of connection, for the log.
     kind: &'static str,
     table: ConnectionTable<O, Displaced<O>>,
-    /// Number of connections that were closed for newer ones since the last log line.
+    /// Number of connections that were evicted since the last log line.
     displaced_since_log: u64,
     logged_at: Option<Instant>,
 }

@@ -2,9 +2,9 @@
 //!
 //! Connections are counted for each owner. The owner is the node in the client's certificate, or
 //! the client's address if there is no certificate. The owner with the most connections loses its
-//! oldest connection. So an attacker with many connections loses its own ones, and other clients
-//! keep theirs. After a power cut, the new connections of a node replace its dead ones. Nodes that
-//! share an address behind NAT lose no connection until the total limit is reached.
+//! oldest connection. So an attacker with many connections only evicts its own connections. After a
+//! power cut, the new connections of a node replace its dead ones. Nodes that share an address
+//! behind NAT lose no connection until the total limit is reached.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -54,7 +54,7 @@ impl<O: Clone + Ord, H> ConnectionTable<O, H> {
     }
 
     /// Removes a connection that has ended. Does nothing if [`ConnectionTable::add`] has already
-    /// removed it for a newer connection.
+    /// evicted it.
     pub fn remove(&mut self, owner: &O, number: u64) {
         self.change(owner, |connections| connections.remove(&number));
     }

@@ -206,8 +206,8 @@ async fn run_handshakes<S: RequestHandler>(
     }
 }
 
-/// Runs one handshake. Returns `None` if the handshake fails, takes too long, or must end because a
-/// newer one takes its place.
+/// Runs one handshake. Returns `None` if the handshake fails, times out, or is evicted by a newer
+/// handshake.
 async fn run_handshake(
     next: Incoming,
     tls: &TlsSlot,

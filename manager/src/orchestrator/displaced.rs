@@ -1,15 +1,16 @@
-//! Finds the slots that would have no running task even without an update, because the nodes do not
-//! have enough room for all slots. The update continues without these slots.
+//! Finds *displaced* slots: slots that would have no running task even without an update, because
+//! the nodes do not have enough room for all slots. An update does not wait for these slots.
 //!
-//! There are three such cases:
+//! A slot is displaced in three cases:
 //! - The slot never had a task on a node.
-//! - Its last task lost its node. If the update had already stopped this task, the newest task must
-//!   also fit on the lost node. Otherwise the update is the cause.
-//! - Another slot has taken the room of its last task, and that slot did not run before. So the
-//!   service has as many running tasks as before.
+//! - The slot's last task lost its node. If the update had already stopped that task, the new task
+//!   must also fit on the lost node. If it would not fit, the update is the cause, not the lost
+//!   node.
+//! - Another slot that was not running has taken the room of the slot's last task. So the service
+//!   has as many running tasks as before.
 //!
-//! Without these rules, an update to a spec that fits on no node could stop more running tasks than
-//! it has places.
+//! The rules are this strict because an update to a spec that fits on no node must not stop more
+//! running tasks than its parallelism allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,8 @@ use skep_proto::model::{Moment, NodeId, Slot, Task, TaskState};
 use super::room;
 use super::view::{NodeFit, PlannerView, SlotTasks};
 
-/// Returns the displaced slots among these slots. The newest task of each slot has found no node.
+/// Returns which of the `unplaced` slots are displaced. A slot is unplaced if its newest task has
+/// found no node.
 pub(super) fn among(view: &PlannerView<'_>, unplaced: &[&SlotTasks<'_>]) -> BTreeSet<Slot> {
     if unplaced.is_empty() {
         return BTreeSet::new();
@@ -30,8 +32,8 @@ pub(super) fn among(view: &PlannerView<'_>, unplaced: &[&SlotTasks<'_>]) -> BTre
 fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arrivals<'_>) -> bool {
     let Some(head) = tasks.head() else { return false };
     let earlier = || tasks.all.iter().rev().filter(|task| task.id != head.id && task.node.is_some());
-    // A new task can lose its node before it starts. The last task that ran then decides. An
-    // orphaned task does not show whether it ran.
+    // Use the last task that ran, because a newer task can lose its node before it starts. An
+    // orphaned task does not show whether it ran, so assume that it did.
     let may_have_run = |task: &&&Task| task.status.running_since.is_some() || task.status.state == TaskState::Orphaned;
     let last = earlier().find(may_have_run).or(earlier().next());
     let Some(last) = last else { return head.replaces.is_none() };
@@ -76,16 +78,16 @@ impl<'a> Arrivals<'a> {
         arrivals
     }
 
-    /// Returns whether the room of this task was taken by a slot that did not run before. If the
-    /// slot that took it was itself stopped by the update, it has left its own room. So the next
-    /// question is which slot has taken that room.
+    /// Returns whether a slot that was not running has taken the room of this task. The room may
+    /// instead have gone to a slot whose old task the update stopped. That slot has freed its own
+    /// room, so the search continues with that room.
     ///
-    /// The times come from the clocks of several leaders, which can differ. So the arrival must
-    /// also be later in the log. The log alone is not sufficient, because a task gets a new version
-    /// with each change.
+    /// "Later" is checked both by time and by log version. Times alone are not sufficient, because
+    /// they come from the clocks of different leaders. Versions alone are not sufficient, because a
+    /// task gets a new version with each change.
     fn has_taken_room_of(&self, view: &PlannerView<'_>, last: &Task) -> bool {
         let mut left = last;
-        // If the slots have only exchanged their nodes, the search would never end.
+        // The loop is bounded, because slots that have swapped their nodes form a cycle.
         for _ in 0..self.0.len() {
             let is_later = |arrival: &&Arrival<'_>| {
                 let is_later_in_log = arrival.version >= left.meta.version || left.status.state != TaskState::Shutdown;
@@ -102,8 +104,8 @@ impl<'a> Arrivals<'a> {
     }
 }
 
-/// Returns whether the managers have stopped the task although it could have stayed on its node.
-/// This is what an update does.
+/// Returns whether the managers have stopped the task although it could have stayed on its node, as
+/// they do in an update.
 fn was_stopped(view: &PlannerView<'_>, task: &Task) -> bool {
     !task.desired.is_live()
         && matches!(task.status.state, TaskState::Running | TaskState::Shutdown)

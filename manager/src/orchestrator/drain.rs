@@ -8,10 +8,10 @@
 //! - an earlier replacement has failed;
 //! - the service has single-writer tasks, so two of them must never run at the same time in a slot.
 //!
-//! **The minimum.** An old task stops before its replacement runs only if the service then still
-//! has its minimum number of running tasks. Each plan counts the running tasks again, without the
-//! tasks that it stops itself. If a replacement has failed and the old task must continue because
-//! of the minimum, the plan creates another replacement after the restart delay.
+//! **The minimum.** An old task may stop before its replacement runs only if the service keeps its
+//! minimum number of running tasks. Each plan counts the running tasks again, and subtracts the
+//! tasks that the plan stops. If a replacement fails while the minimum keeps the old task running,
+//! another replacement is created after the restart delay.
 
 use std::time::Duration;
 
@@ -22,10 +22,10 @@ use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{restart, room};
 use crate::store::Change;
 
-/// Time after which the orchestrator checks whether a node has room for a waiting task. If no node
-/// has room, an old task may stop although its replacement does not run. The scheduler places
-/// thousands of tasks a second, so other tasks wait this long only if there was no leader or if a
-/// commit took long.
+/// Time after which the orchestrator checks whether any node has room for a waiting task. If no
+/// node has room, the old task may stop although its replacement does not run. The scheduler places
+/// thousands of tasks a second. So a task that fits somewhere waits this long only during an
+/// election or a slow commit.
 pub const PLACEMENT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Minimum time between a failed replacement and the next one for the same task, even if the
@@ -47,9 +47,8 @@ pub(super) fn allowed_stops<'a>(view: &PlannerView<'_>, slots: impl Iterator<Ite
     available.saturating_sub(usize::try_from(demand.of(replicas.saturating_sub(finished))).unwrap_or(usize::MAX))
 }
 
-/// Returns whether the last task of the slot has ended and the restart policy allows no new one. If
-/// the minimum number of running tasks is a percentage, such a slot does not count as one of the
-/// service's slots.
+/// Returns whether the last task of the slot has ended and the restart policy allows no successor.
+/// Such a slot is ignored when the minimum number of running tasks is computed from a percentage.
 fn is_finished(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> bool {
     tasks.head().is_none() && tasks.newest().is_some_and(|last| restart::is_finished(view, last))
 }
@@ -163,7 +162,7 @@ pub(super) fn runs_on_drained_node(view: &PlannerView<'_>, task: &Task) -> bool 
     task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Drained
 }
 
-/// Returns the newest replacement of the old task among those that have ended by themselves.
+/// Returns the newest replacement of the old task that has ended without being told to stop.
 fn last_failed_replacement<'a>(tasks: &SlotTasks<'a>, old: &Task) -> Option<&'a Task> {
     let newer = tasks.all.iter().rev().copied().take_while(|task| task.id != old.id);
     let mut ended = newer.filter(|task| task.status.state.has_ended_by_itself());

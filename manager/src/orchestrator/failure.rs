@@ -4,20 +4,20 @@
 //! ([`trial::has_failed`]), or did not start before the deadline ([`trial::is_overdue`]). A slot
 //! counts once, however often its task is restarted. The update status holds no list of these
 //! slots, because a service can have a million of them. Instead, the successor of a failed task
-//! names the update ([`SlotFailures`]).
+//! records the update in which the slot failed ([`SlotFailures`]).
 //!
-//! **The failure action** applies if a task fails now, and the share of failed slots is greater
-//! than the spec allows. Until then, the restart policy handles the failed tasks, and their slots
-//! do not hold up the update.
+//! **The failure action** is applied when a task fails and the share of failed slots exceeds the
+//! limit in the spec. Until then, the restart policy handles the failed tasks, and their slots do
+//! not block the update.
 //! - *Pause*: the update replaces no more tasks. A slot whose new task fails returns to its
 //!   previous spec ([`trial::fallback`]).
 //! - *Rollback*: the service returns to the last spec that worked. A rollback is an update with its
 //!   own settings. It can pause, but it is never rolled back.
 //! - *Continue*: no number of failures stops the update.
 //!
-//! The decision is stored in its own transaction before any task reacts to the failure, so every
-//! later leader knows it. An update that replaces no task, like the start of a new service, only
-//! records its first failure.
+//! The decision is stored in its own transaction before any task is changed because of the failure,
+//! so every later leader knows the decision. An update that replaces no task, like the start of a
+//! new service, only records its first failure.
 //!
 //! [`SlotFailures`]: skep_proto::model::SlotFailures
 
@@ -47,7 +47,7 @@ pub(super) fn react(view: &PlannerView<'_>, slots: &[SlotTasks<'_>], draft: &mut
     true
 }
 
-/// Returns the change with which an update reacts to a task that fails now, and this failure.
+/// Returns the update's reaction to a task that has just failed, together with the failure.
 fn judge_update(
     view: &PlannerView<'_>,
     status: &UpdateStatus,
@@ -87,8 +87,8 @@ pub(super) fn name(status: &UpdateStatus) -> &'static str {
     if status.rollback.is_some() { "rollback" } else { "update" }
 }
 
-/// Returns the slots whose new task has missed its deadline because of the new spec. A slot for
-/// which the nodes would have no room even without the update is not included.
+/// Returns the slots whose new task has missed its deadline because of the new spec. Skips
+/// displaced slots, which would have no room even without the update.
 fn overdue_slots<'a>(view: &PlannerView<'_>, slots: &'a [SlotTasks<'a>]) -> Vec<&'a SlotTasks<'a>> {
     let is_overdue = |tasks: &&SlotTasks<'_>| tasks.head().is_some_and(|head| trial::is_overdue(view, head));
     let mut overdue: Vec<&SlotTasks<'_>> = slots.iter().filter(is_overdue).collect();

@@ -76,8 +76,9 @@ fn reconcile_slot<'a>(
     phase
 }
 
-/// Returns whether the slot has its new task, and its node is away only for a moment. The node soon
-/// returns or counts as down. Until then, the update must not stop another task instead.
+/// Returns whether the slot still counts towards the update's parallelism while its node is briefly
+/// away. This holds if the slot already has its new task. The node will soon return or be marked
+/// down. Until then, the update must not stop an additional task.
 fn keeps_its_place(view: &PlannerView<'_>, node: &Node, tasks: &SlotTasks<'_>) -> bool {
     matches!(node.status.state, NodeState::Disconnected | NodeState::Unknown)
         && update::under_way(view).is_some()

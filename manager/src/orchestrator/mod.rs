@@ -10,15 +10,15 @@
 //!   ([`replicated`]). The slots of a global service are nodes ([`global`]).
 //! - **Policies.** [`slot`] reconciles one slot. [`restart`] applies the restart policy. [`drain`]
 //!   moves tasks away from drained nodes. [`update`] selects the slots that get a new spec next,
-//!   [`displaced`] finds the slots for which no node has room, and [`trial`] decides whether the
-//!   new tasks keep running. [`failure`] pauses or rolls back an update if they do not. [`reaper`]
-//!   deletes old tasks. [`rebalance`] moves tasks to emptier nodes. [`job`] has the rules of jobs.
+//!   and [`displaced`] finds the slots for which no node has room. [`trial`] decides whether the
+//!   new tasks keep running, and [`failure`] pauses or rolls back an update if they fail.
+//!   [`reaper`] deletes old tasks. [`rebalance`] moves tasks to emptier nodes. [`job`] has the
+//!   rules of jobs.
 //!
 //! **Invariants.**
 //! - A slot has at most one task with the desired state RUNNING. It can have two during an update
 //!   with `start-first`, during a move, or when a node is down or drained: see [`slot`].
-//! - To drain a node, the orchestrator never stops a running task if the service would then have
-//!   fewer running tasks than its minimum: see [`drain`].
+//! - A drain never reduces the running tasks of a service below its minimum: see [`drain`].
 //! - A task with the desired state READY starts when its restart delay is over and all stopping
 //!   tasks of its slot have stopped. If a stopping task does not report its end, the new task
 //!   starts after the stop grace period and a margin. It does not wait for tasks on nodes that are

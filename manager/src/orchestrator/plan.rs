@@ -109,7 +109,7 @@ impl PlanDraft {
     }
 
     /// Returns whether the plan already changes the update status of the service. A second change
-    /// would be refused, because it would be made from the same version.
+    /// would be refused, because it would be based on a stale version.
     pub(super) fn changes_update_status(&self) -> bool {
         let changes = self.plan.transactions.iter().flat_map(|transaction| &transaction.changes);
         changes.into_iter().any(|change| matches!(change, Change::SetUpdateStatus { .. }))

@@ -10,9 +10,9 @@ use super::reaper::plan_nodes;
 use super::work_queue::WorkQueue;
 use crate::store::{Change, ChangedObjects, FULL_DISK_RETRY, Refusal, State, Transaction, TransactionResult};
 
-/// Delay before a service is planned again after its plan was refused, and before the loop
-/// continues after a failed proposal. A plan is refused if the state has changed, and this change
-/// usually wakes the loop earlier. The delay only prevents an endless fast loop if there is a bug.
+/// Delay before a retry after a refused plan or a failed proposal. A plan is refused if the state
+/// has changed, and that change usually wakes the loop earlier. The delay only prevents a busy loop
+/// if there is a bug.
 pub const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// The state of the orchestrator's loop. If it is lost, all services are planned again.
@@ -22,8 +22,8 @@ pub struct Planner {
     /// When this leader started its first round.
     led_since: Option<Moment>,
     /// Whether the disk of this manager may be full. A manager with a full disk refuses proposals
-    /// that add tasks. So these are proposed separately from the other changes, which it still
-    /// accepts.
+    /// that add tasks, but accepts other changes. So the two kinds of changes are then proposed
+    /// separately.
     is_disk_full: bool,
 }
 
@@ -52,8 +52,8 @@ pub struct TransactionBatch {
     /// The transactions, in the order of their creation.
     pub transactions: Vec<Transaction>,
     owners: Vec<Option<ServiceId>>,
-    /// Whether all transactions of the batch add tasks. They are separate because the disk may be
-    /// full.
+    /// Whether all transactions of the batch add tasks. Such transactions get their own batch while
+    /// the disk may be full.
     has_only_additional_tasks: bool,
 }
 
@@ -182,8 +182,8 @@ fn split(transactions: Vec<(Transaction, Option<ServiceId>)>) -> Vec<Transaction
     batches
 }
 
-/// Returns how many changes this change counts as. A new task with many recorded restarts counts as
-/// several changes, because a proposal must fit into one log entry.
+/// Returns the weight of a change in a batch. A new task with many recorded restarts is large and
+/// counts as several changes, because a proposal must fit into one log entry.
 fn weight(change: &Change) -> usize {
     const RESTARTS: usize = 32;
     if let Change::CreateTask(task) = change { 1 + task.restarts.len() / RESTARTS } else { 1 }

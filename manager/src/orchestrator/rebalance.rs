@@ -1,7 +1,8 @@
-//! Begins automatic moves, and finishes the moves that even out a service ([`crate::balance`]).
+//! Begins automatic moves, and finishes the moves that rebalance a service ([`crate::balance`]).
 //!
-//! A move is optional, so it never costs a running task. The old task stops only after the new one
-//! has run for the monitor time. If anything goes wrong before, the new task is deleted.
+//! A move is optional, so it must never reduce the number of running tasks. The old task stops only
+//! after the new one has run for the monitor time. If anything goes wrong before that, the new task
+//! is deleted.
 
 use std::time::Duration;
 
@@ -17,15 +18,16 @@ use crate::store::Change;
 /// a large image.
 const START_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// Begins the next moves if the service asks for automatic moves and needs nothing else. A node
-/// gets tasks only after it has been ready for one interval, so an unstable node attracts none.
+/// Begins the next moves if the service has automatic rebalancing and no other change is pending. A
+/// node gets tasks only after it has been ready for one interval, so that tasks do not move to an
+/// unstable node.
 pub(super) fn begin_when_due(view: &PlannerView<'_>, draft: &mut PlanDraft) {
     let (state, service) = (view.state, view.service);
     let Some(every) = service.spec.task.placement.rebalance_every else { return };
     if draft.changes_left() < CHANGES_MAX || balance::obstacle(service).is_some() {
         return;
     }
-    // A last move in the future was recorded by a leader with a fast clock.
+    // If the time of the last move is in the future, a leader with a fast clock has recorded it.
     let last = service.placement_status.last_move.as_ref().map(|last| last.at);
     let due = last.map(|at| if at > view.now { view.led_since } else { at } + every);
     if let Some(due) = due.filter(|due| *due > view.now) {
@@ -44,7 +46,8 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
     let Some(new) = tasks.head().filter(|head| head.is_move) else { return false };
     let serves = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let old = tasks.wanted().filter(serves).find(|task| Some(task.id) == new.replaces);
-    // Without the old task, the new one is a usual replacement. But it can wait only for one node.
+    // If the old task is gone, the new task becomes an ordinary replacement. But a pending task is
+    // given up instead, because it is tied to the target node of the move.
     if old.is_none() && new.status.state != TaskState::Pending {
         return false;
     }

@@ -31,8 +31,8 @@ pub(super) fn plan(view: &PlannerView<'_>, draft: &mut PlanDraft) -> Option<()> 
     }
     if view.may_create() {
         rollout.add_missing(grow(view, &slots, &phases, replicas, draft));
-        // The store can refuse the removal of a slot. So the update uses the place of such a slot
-        // only in the next plan.
+        // Do not advance the update in a plan that removes slots. The store may refuse a removal,
+        // and that slot would then still count towards the update's parallelism.
         if !is_shrinking {
             rollout.advance(view, draft);
             rebalance::begin_when_due(view, draft);
@@ -66,11 +66,11 @@ fn reconcile_if_needed(phase: SlotPhase, tasks: &SlotTasks<'_>, view: &PlannerVi
     !at_rest && slot::reconcile(view, tasks, draft)
 }
 
-/// Marks tasks as REJECTED if their node no longer satisfies their placement constraints, because
-/// its labels have changed. The tasks are then replaced like other ended tasks, and users see the
-/// reason. A rejected task counts as ended before it has stopped. So single-writer tasks are not
-/// rejected, but moved as if their node were drained. If the user changes the constraints of the
-/// service instead, its tasks become outdated, and the update replaces them.
+/// Marks tasks as REJECTED if a change of their node's labels violates their placement constraints.
+/// The tasks are then replaced like other ended tasks, and users see the reason. Single-writer
+/// tasks are moved as in a drain instead, because a rejected task counts as ended before it has
+/// stopped. If the user changes the constraints of the service, this function does not apply: the
+/// tasks become outdated, and the update replaces them.
 fn reject_misplaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
     if !view.is_constrained {
         return false;
@@ -140,9 +140,9 @@ fn surplus_free_slots(slots: &[SlotTasks<'_>], phases: &[SlotPhase], missing: us
 }
 
 /// Sorts slots so that a scale-down can remove the last ones. The nodes with the most tasks of this
-/// service must lose tasks first. So each slot gets a rank among the slots of its node, with
-/// running slots first, and the slots are sorted by this rank. Slots without a node or with several
-/// tasks come last, because their removal has the least effect.
+/// service must lose tasks first. So the slots of each node are ranked, running slots first, and
+/// all slots are sorted by their rank. Slots without a node or with several tasks come last,
+/// because their removal has the least effect.
 fn order_by_value(slots: &[SlotTasks<'_>], mut indexes: Vec<usize>) -> Vec<usize> {
     indexes.sort_by_key(|&index| !runs(&slots[index]));
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();
@@ -191,7 +191,7 @@ fn grow(
         if changes.len() == count {
             break;
         }
-        // `known` is sorted by slot number. So if this slot is already known, it is the next one.
+        // `known` is sorted by slot number, so only its next item can match this slot.
         let here = known.next_if(|(tasks, _)| tasks.slot == number);
         if here.is_none_or(|(_, phase)| *phase == SlotPhase::Vacant) {
             changes.push(slot::fill(view, number, here.map(|(tasks, _)| tasks), draft));

@@ -26,10 +26,10 @@ pub(super) enum RestartDecision {
 
 /// Decides whether a task that has ended gets a successor.
 ///
-/// A task that had to leave its node always gets a successor, and this does not count as a restart:
-/// the restart policy is about failures of the program, and the program did not fail. The successor
-/// starts without the restart delay. One case is different: if the managers have rejected the task,
-/// the delay gives its container time to stop.
+/// A task that had to leave its node always gets a successor. This does not count as a restart,
+/// because the restart policy is about failures of the program, and the program did not fail. The
+/// successor starts without the restart delay, unless the managers have rejected the task. In that
+/// case, the delay gives the old container time to stop.
 pub(super) fn decide(view: &PlannerView<'_>, task: &Task) -> RestartDecision {
     let policy = &view.next_revision(task).task.restart;
     let mut restarts = counted_restarts(view, policy, task);
@@ -45,7 +45,7 @@ pub(super) fn decide(view: &PlannerView<'_>, task: &Task) -> RestartDecision {
     let delay = policy.delay_after(failures.in_a_row);
     restarts.iter_mut().for_each(|at| *at = *at + delay.saturating_sub(policy.delay));
     record_restart(policy, &mut restarts, view.now + delay);
-    // The spec that a rollback restores has not failed, so its task need not wait.
+    // After a rollback, the successor need not wait, because the restored spec has not failed.
     let is_rolled_back = view.service.rollback().is_some() && view.is_outdated(task) && !view.is_paused();
     let start_after = (!is_rolled_back).then_some(view.now + delay);
     RestartDecision::Restart(SuccessorOptions { failures, ..successor_options(view, task, start_after, restarts) })
@@ -58,7 +58,8 @@ fn failures_after(view: &PlannerView<'_>, task: &Task) -> SlotFailures {
     SlotFailures { in_a_row: if counts { earlier.in_a_row.saturating_add(1) } else { 0 }, ..earlier }
 }
 
-/// Returns the failures that a task passes on to its successor, without a failure of its own.
+/// Returns the failure counts that a task passes on to its successor if the task itself did not
+/// fail.
 pub(super) fn carried_failures(view: &PlannerView<'_>, task: &Task) -> SlotFailures {
     let ran = match task.status.running_since {
         Some(since) if task.status.state == TaskState::Running => view.now.since(since),
@@ -130,9 +131,9 @@ fn denies_restart(policy: &RestartPolicy, task: &Task, restarts: usize) -> bool 
     !wanted || policy.max_attempts.is_some_and(|max| restarts >= usize::try_from(max).unwrap_or(usize::MAX))
 }
 
-/// Returns the restarts that count for the restart limit. These are the restarts with the current
-/// spec version, within the window before the end of the task. The time of this end comes from the
-/// managers' clock, because the clocks of nodes may be wrong.
+/// Returns the restarts that count for the restart limit: the restarts with the current spec
+/// version that lie in the restart window. The window ends when the task ended. That time comes
+/// from the managers' clock, because the clocks of nodes may be wrong.
 fn counted_restarts(view: &PlannerView<'_>, policy: &RestartPolicy, task: &Task) -> Vec<Moment> {
     if task.spec_version != view.next_version(task) {
         return Vec::new();
@@ -141,9 +142,9 @@ fn counted_restarts(view: &PlannerView<'_>, policy: &RestartPolicy, task: &Task)
     task.restarts.iter().copied().filter(|&at| at >= since).collect()
 }
 
-/// Records a restart. `at` is the time when the successor may start. So the restart counts even if
-/// the window is shorter than the restart delay. Keeps only as many restarts as the limit needs,
-/// and none if there is no limit.
+/// Records a restart. `at` is the time when the successor may start, so that the restart counts
+/// even if the window is shorter than the restart delay. Keeps only as many restarts as the limit
+/// needs, and none if there is no limit.
 fn record_restart(policy: &RestartPolicy, restarts: &mut Vec<Moment>, at: Moment) {
     let Some(max) = policy.max_attempts else {
         restarts.clear();

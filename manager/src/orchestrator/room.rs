@@ -1,11 +1,10 @@
 //! Finds out whether nodes have room for new tasks. Stops the old task of an update with
 //! `start-first` if the new task cannot start beside it.
 //!
-//! The old task can be the only obstacle for the new one, because it uses the port, the CPUs or the
-//! memory that the new task needs. The new task would then wait forever. So after
-//! [`PLACEMENT_TIME_MAX`], the orchestrator stops the old task before the new one starts, as
-//! without `start-first`. It records this in the update status. If the new task would still not fit
-//! without the old one, the old task continues to run.
+//! The old task can block the new task, because it uses the port, the CPUs or the memory that the
+//! new task needs. The new task would then wait forever. So after [`PLACEMENT_TIME_MAX`], the
+//! orchestrator falls back to `stop-first` for this slot, and records the fallback in the update
+//! status. If stopping the old task would not make enough room, the old task continues to run.
 
 use skep_proto::model::{DesiredState, Node, Revision, Task, TaskState, UpdateStatus};
 

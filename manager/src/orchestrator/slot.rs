@@ -33,8 +33,8 @@ use crate::store::Change;
 
 /// Additional waiting time after the stop grace period of an old task. If its node has still not
 /// reported that the task has stopped, the successor starts anyway. This time is long enough for a
-/// lost heartbeat, the report, the commit, and a slow end of the last process. If the old task
-/// still runs after that, two tasks run at the same time, which is better than none.
+/// lost heartbeat, the report, the commit, and a slow exit of the last process. If the old task
+/// still runs after that, the slot has two running tasks, which is better than none.
 pub const STOP_MARGIN: Duration = Duration::from_secs(10);
 
 /// A time that no clock reaches.
@@ -94,8 +94,8 @@ pub(super) fn phase(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> SlotPhase 
     SlotPhase::Outdated { running: tasks.wanted().any(|task| task.status.state == TaskState::Running) }
 }
 
-/// Returns whether the task is older than the running update. The update was resumed or replaced
-/// since, so it tries the slot again.
+/// Returns whether the task was created before the current update started. This happens if a user
+/// has resumed the update or started a new one. The update then tries the slot again.
 fn is_from_earlier_attempt(view: &PlannerView<'_>, task: &Task) -> bool {
     under_way(view).is_some_and(|status| task.meta.created_at < status.started_at && status.started_at <= view.now)
 }
@@ -134,9 +134,9 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
 }
 
 /// Stops all tasks of the slot except `keeper`. Older tasks stay in the history, because `keeper`
-/// has replaced them. Newer tasks are deleted. They should have replaced `keeper` when its node was
-/// lost or drained, but the node is suitable again. A newer task with a spec that was rolled back
-/// also stays, because its logs show why it has failed.
+/// has replaced them. Newer tasks are deleted: they were created when the node of `keeper` was lost
+/// or drained, and that node is suitable again. As an exception, a newer task whose spec was rolled
+/// back stays, because its logs show why it failed.
 fn keep_only(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, keeper: &Task, draft: &mut PlanDraft) -> bool {
     let place = tasks.all.iter().position(|task| task.id == keeper.id).unwrap_or(0);
     let has_failed = |task: &Task| task.status.state.has_ended_by_itself() && view.is_outdated(task);
@@ -150,9 +150,9 @@ fn keep_only(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, keeper: &Task, draft
     acts
 }
 
-/// Replaces a task that has ended. If the task failed while it was prepared, before its start delay
-/// was over, the successor is created only after that delay. Otherwise each successor would
-/// immediately be prepared and fail, in an endless loop.
+/// Replaces a task that has ended. A task can fail during its preparation, before its start delay
+/// is over. Its successor is then created only after that delay. Otherwise successors would be
+/// prepared and fail in a tight loop.
 fn replace_when_due(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let pending = delay_end(view, head).filter(|_| head.desired == DesiredState::Ready);
     if let Some(due) = pending {
@@ -165,7 +165,7 @@ fn replace_when_due(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, 
 
 /// Marks an ended task as stopped and creates its successor in the same transaction. So exactly one
 /// of the two tasks should run at any time. If there is no successor, older tasks on lost nodes are
-/// marked too, because the ended task was their replacement.
+/// marked as stopped too, because the ended task was their replacement.
 fn replace_ended(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) {
     let mut changes: Vec<Change> = stop_task(head, DesiredState::Shutdown).into_iter().collect();
     if view.is_paused() && trial::has_failed(view, head) && roll_back(view, tasks, head, draft) {
@@ -181,7 +181,8 @@ fn replace_ended(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, dra
             draft.add_atomic(changes, || format!("{:?}: task {} ended and gets a successor", tasks.slot, head.id));
         }
         RestartDecision::Finished => {
-            // With `start-first`, a new task that has done its work also replaces the old one.
+            // With `start-first`, a new task that has ended successfully also replaces the old
+            // task.
             let has_succeeded = !view.is_outdated(head) && !trial::has_failed(view, head);
             let goes = |task: &Task| view.node_fit(task) == NodeFit::Lost || (has_succeeded && view.is_outdated(task));
             let replaced = tasks.wanted().filter(|task| task.id != head.id && goes(task));
@@ -213,11 +214,10 @@ fn roll_back(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: 
     true
 }
 
-/// Stops older tasks that are not needed any more. These are tasks that have ended, tasks that do
-/// not run although their node is lost or drained, and all tasks that are older than a running task
-/// on a suitable node. A task that runs on a drained node is not needed either if another task of
-/// the slot runs on a suitable node, or if the newest task runs, even if that task's node is
-/// drained too.
+/// Stops older tasks that are not needed any more. A task is not needed if it has ended, or if a
+/// newer task runs on a suitable node. A task on a lost or drained node is needed only if it is
+/// running. Even a running task on a drained node is not needed if another task of the slot runs on
+/// a suitable node, or if the newest task runs on a drained node too.
 fn stop_superseded(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let runs = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let last = tasks.wanted().rfind(runs).map(|task| task.id);
@@ -276,10 +276,10 @@ fn replace_lost(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draf
     });
 }
 
-/// Resolves a conflict between two single-writer tasks of a slot. The node of the old task was lost
-/// and came back, and the spec changed in the meantime. The old task has an old spec, and the
-/// prepared task cannot start while the old one runs. So the old task is stopped. If both tasks
-/// have an old spec, the prepared task is deleted.
+/// Resolves a deadlock between two single-writer tasks of a slot. It occurs if the old task's node
+/// was lost and came back, and the spec changed in the meantime. The prepared replacement cannot
+/// start while the outdated old task runs. So the old task is stopped. If both tasks are outdated,
+/// the prepared task is deleted instead.
 fn unblock(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let is_old =
         |task: &&Task| task.id != head.id && view.is_outdated(task) && view.node_fit(task) == NodeFit::Suitable;
@@ -328,7 +328,7 @@ fn start_at(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task) -> Momen
 
 /// Returns when the start delay of a task ends, or `None` if it is over. If the remaining delay is
 /// longer than the restart policy allows, a leader with a fast clock has set the start time. The
-/// delay then counts as over, so that the task does not wait for a time in the distant future.
+/// delay then counts as over, so that the task does not wait far too long.
 pub(super) fn delay_end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let longest = view.now + view.service.current().task.restart.delay_after(task.failures.in_a_row);
     task.start_after.filter(|due| *due > view.now && *due <= longest)

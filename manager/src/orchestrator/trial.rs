@@ -10,9 +10,9 @@
 //! no restart, a task that was moved, and a task that one node rejected while another node may
 //! accept it.
 //!
-//! **Deadline.** A new task that should run but does not start within the deadline of the update
-//! has failed, too. It may have no node, its image may not arrive, or it may never become healthy.
-//! Like the monitor time, the deadline starts again with a new leader.
+//! **Deadline.** A new task also fails if it should run but does not start within the deadline of
+//! the update. Possible causes: it finds no node, its image cannot be pulled, or it never becomes
+//! healthy. Like the monitor time, the deadline starts again with a new leader.
 //!
 //! [`super::failure`] decides how the update reacts.
 
@@ -27,9 +27,8 @@ use super::restart;
 use super::update::under_way;
 use super::view::{NodeFit, PlannerView, SlotTasks};
 
-/// Maximum number of nodes on which a task is tried if each node rejects it. Then the task has
-/// failed. The number is above two, because an image can be missing on two nodes and exist on a
-/// third one.
+/// Maximum number of nodes that may reject the task of a slot. At this limit, the task has failed.
+/// The number is above two, because an image can be missing on two nodes and exist on a third one.
 const REFUSALS_MAX: usize = 3;
 
 /// Returns when the monitor time of a running task ends, or `None` if it is over.
@@ -165,7 +164,7 @@ pub(super) fn fallback<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>) -> Opt
 }
 
 /// Returns whether the slot would return to this task's spec if the update failed. Such a task is
-/// not deleted until the new task has run for the monitor time.
+/// kept until the new task has run for the monitor time.
 pub(super) fn is_fallback(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     let is_open = view.service.update_status.as_ref().is_some_and(|status| status.state != UpdateState::Completed);
     let on_trial =

@@ -3,21 +3,21 @@
 //! The progress of an update is not stored. The tasks of each slot show it, so a new leader
 //! continues where the old one stopped.
 //!
-//! **Places.** An update has as many places as `parallelism` says. They limit how many slots are
-//! updated at the same time. A slot takes a place when its old task is stopped. It returns the
-//! place when its new task has run for the monitor time ([`trial`]) and the update delay is over.
-//! The update status stores how many slots ran when the update started. If fewer slots run now,
-//! each missing slot also takes a place. So if the new tasks do not run, the update stops at most
-//! as many old tasks as there are places. A slot can also lose its running task for another reason:
-//! the task was moved, or its node was lost. If no node has room for the new task of such a slot,
-//! the slot returns its place, and the update continues without it.
+//! **Places.** An update has `parallelism` places, which work like the permits of a semaphore. A
+//! slot takes a place when its old task is stopped. It returns the place when its new task has run
+//! for the monitor time ([`trial`]) and the update delay is over. The update status stores how many
+//! slots were running when the update started. If fewer slots run now, each missing slot also takes
+//! a place. So if the new tasks do not run, the update stops at most `parallelism` old tasks. The
+//! exception is a slot that lost its task to a move or a lost node, not to the update. If no node
+//! has room for its new task, such a slot returns its place, and the update continues without it.
 //!
 //! **Slots without a running task** get the new spec immediately. This stops no running task, and
 //! shows early whether the new spec works. Each of these slots takes a place while its new task
 //! starts.
 //!
-//! **Failed slots** take no place if the update goes on ([`failure`]). The update then completes
-//! with a failure in its status. The failure is removed when all new tasks keep running.
+//! **Failed slots** take no place if the update continues despite failures ([`failure`]). The
+//! update then completes with a failure in its status. The failure is cleared once all new tasks
+//! keep running.
 
 use skep_proto::model::{DesiredState, Moment, Task, TaskFailure, TaskState, UpdateState, UpdateStatus};
 
@@ -63,7 +63,7 @@ pub(super) struct Rollout<'a> {
     /// Number of slots that have failed in this update, and whose newest task has not run for the
     /// monitor time yet. They count as running, so that they do not hold up the update.
     failed: usize,
-    /// The failure of the first of these slots.
+    /// The failure of the first failed slot.
     failure: Option<TaskFailure>,
     /// When a new task reaches its deadline next, or a failed slot may have recovered.
     recheck_at: Option<Moment>,
@@ -193,9 +193,10 @@ impl<'a> Rollout<'a> {
             }
             return;
         }
-        // A failure pauses only an update that has replaced tasks. Otherwise the new tasks are
-        // restarted. An old task can appear meanwhile, because its node has returned. It is
-        // replaced as soon as the new tasks keep running.
+        // This handles an update that has replaced no tasks, such as the start of a new service. A
+        // failure does not pause such an update: the failed tasks are just restarted. If an
+        // outdated task appears meanwhile because its node has returned, it is replaced only once
+        // the new tasks keep running.
         let has_failed = status.is_some_and(|status| {
             status.state == UpdateState::Updating && !status.replaces && status.failure.is_some()
         });
@@ -206,8 +207,9 @@ impl<'a> Rollout<'a> {
         let mut opening = self.begin(view);
         let next = &self.outdated[..self.free(view).min(self.outdated.len()).min(STOPS_MAX)];
         if !next.is_empty() {
-            // The status is written even if it has not changed. The store then refuses the stops if
-            // a user has paused the update or changed the spec since this plan was made.
+            // Write the status even if it has not changed, so that the transaction checks the
+            // service's version. The store then refuses the stops if a user has paused the update
+            // or changed the spec since this plan was made.
             let unchanged = || under_way(view).map(|status| set_status(view, status.clone()));
             let mut changes: Vec<Change> = opening.take().or_else(unchanged).into_iter().collect();
             changes.extend(next.iter().flat_map(|tasks| replace(view, tasks, draft)));
@@ -234,21 +236,21 @@ impl<'a> Rollout<'a> {
         places.saturating_sub(self.taken_places + missing.max(self.starting + self.idle.len()))
     }
 
-    /// Returns how many slots would have a running task now if there were no update. This is the
-    /// number at the start of the update, or the current number if it is higher. The current number
-    /// includes the slots whose new task has a node: the update may have stopped their old tasks,
-    /// or they ran for the first time only after it had stopped others. Slots that lost their
-    /// running task for another reason than the update do not count.
+    /// Returns how many slots would have a running task now if there were no update. The result is
+    /// the number at the start of the update, or the current number if that is higher. The current
+    /// number includes slots whose new task has a node but does not run yet: the update may have
+    /// stopped their old task, or they may use room that the update has freed. Displaced slots do
+    /// not count.
     fn expected(&self, view: &PlannerView<'_>) -> usize {
         let ran = under_way(view).map_or(0, |status| usize::try_from(status.running).unwrap_or(usize::MAX));
         ran.max(self.running + self.placed).min(self.slots - self.displaced)
     }
 
-    /// Returns the change that records the start of the update and the number of running slots. It
-    /// is written together with the change of the first updated slot. If more slots run now than at
-    /// the start, the recorded number is increased. Otherwise an update could stop all tasks of a
-    /// service that did not run when the update started. If slots have lost their node, the number
-    /// is reduced, because their new tasks may take the room of the task that is stopped next.
+    /// Returns the change that records the start of the update and the number of running slots. The
+    /// change is written together with the first updated slot. The recorded number grows if more
+    /// slots run now than at the start. Without this, an update could stop all tasks of a service
+    /// that was not running when the update started. The number shrinks if slots have lost their
+    /// node, because their new tasks may take the room of the next stopped task.
     fn begin(&self, view: &PlannerView<'_>) -> Option<Change> {
         let running = u32::try_from(self.expected(view)).unwrap_or(u32::MAX);
         match under_way(view) {
@@ -340,8 +342,8 @@ fn replace(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft)
     let waits =
         stays.is_none() && (goes.iter().any(|task| task.holds_resources()) || blockers(view, tasks).next().is_some());
     let desired = if waits { DesiredState::Ready } else { DesiredState::Running };
-    // If the newest task has no node yet, it is deleted immediately. The new task then replaces the
-    // task that the deleted one should have replaced.
+    // If the slot's newest task has no node yet, it is deleted immediately. The new task then
+    // inherits its field `replaces`.
     let before = |task: &Task| if task.status.state < TaskState::Assigned { task.replaces } else { Some(task.id) };
     let replaces = stays.or(tasks.head()).or(tasks.newest()).and_then(before);
     let mut changes: Vec<Change> =

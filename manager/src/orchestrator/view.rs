@@ -91,8 +91,8 @@ impl<'a> PlannerView<'a> {
     /// Returns when a pending task has waited long enough for a node, or `None` if it already has.
     ///
     /// A creation time far in the future was set by a leader with a fast clock. The waiting time
-    /// then counts from the start of this leader, so that the old task does not block the slot for
-    /// hours.
+    /// then counts from the election of this leader, so that the old task does not block the slot
+    /// for hours.
     pub(super) fn placement_due(&self, task: &Task) -> Option<Moment> {
         let due = task.meta.created_at + PLACEMENT_TIME_MAX;
         let is_far = due > self.now + 2 * PLACEMENT_TIME_MAX;
@@ -137,8 +137,8 @@ impl<'a> PlannerView<'a> {
         if stays { task.spec_version } else { self.service.spec_version }
     }
 
-    /// Returns the spec version for a task in an empty slot. While a failure has paused the update,
-    /// this is the last version that worked, if tasks still use it.
+    /// Returns the spec version for a task in an empty slot. If a failure has paused the update,
+    /// the result is the last version that worked, provided that some tasks still use it.
     pub(super) fn fill_version(&self) -> Option<u64> {
         self.service.update_status.as_ref().filter(|status| self.is_paused() && status.failure.is_some())?;
         let good = self.service.past_spec(self.service.last_good_version()?)?;
@@ -166,7 +166,7 @@ impl<'a> PlannerView<'a> {
     }
 
     /// Returns whether the service may get new tasks. All its published ports must be allocated
-    /// before.
+    /// first.
     pub(super) fn may_create(&self) -> bool {
         self.service.ports_allocated()
     }

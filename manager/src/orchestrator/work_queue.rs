@@ -13,7 +13,7 @@ use crate::store::{ChangedObjects, State};
 pub const FULL_SCAN_EVERY: Duration = Duration::from_secs(30);
 
 /// After a plan without changes, a service is not planned again during its cooldown. The cooldown
-/// is this factor times the time that the plan took. So a service with a million tasks cannot keep
+/// is the planning time multiplied by this factor. So a service with a million tasks cannot keep
 /// the loop busy or block readers of the state all the time. The cooldown of a service with a
 /// thousand tasks is a few milliseconds.
 pub const COOLDOWN_FACTOR: u32 = 8;
@@ -32,8 +32,8 @@ pub(super) struct WorkQueue {
     now: BTreeSet<ServiceId>,
     later: BTreeMap<ServiceId, Moment>,
     cooling_down: BTreeMap<ServiceId, Moment>,
-    /// When the last cooldown would end if there were no maximum. Each cooldown starts after the
-    /// previous one.
+    /// When the last cooldown would end without [`COOLDOWN_MAX`]. The cooldowns of all services run
+    /// one after another.
     cooldowns_end: Moment,
     nodes_at: Option<Moment>,
     scan_at: Moment,

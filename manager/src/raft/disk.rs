@@ -91,9 +91,9 @@ impl RaftDir {
         Arc::clone(&self.key_ring.lock().keys)
     }
 
-    /// Encrypts the stored data key with the node's key if `sealed` is `true`, or stores it
-    /// unencrypted if it is `false`. Returns `true` if a new data key has replaced one that was
-    /// stored unencrypted. The caller must then continue the log in a new file and write a new
+    /// Encrypts the stored data key with the node's key if `sealed` is `true`, and stores it
+    /// unencrypted otherwise. Returns `true` if a new data key was created, because the old key had
+    /// been stored unencrypted. The caller must then continue the log in a new file and write a new
     /// snapshot.
     pub(super) fn set_key_sealed(&self, node_key: &NodeKey, sealed: bool) -> Result<bool, RaftError> {
         let mut key_ring = self.key_ring.lock();

@@ -217,8 +217,8 @@ impl Storage for Log {
     }
 
     /// Returns the metadata of the last durable snapshot. The content of the snapshot is copied
-    /// from file to file, not through the raft crate. The receiver must wait for a new snapshot if
-    /// the last one is too old, or does not list the receiver as a member.
+    /// from file to file, not through the raft crate. If the last snapshot is too old or does not
+    /// list the receiver as a member, the receiver must wait for a new snapshot.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let members = self.snapshot.get_conf_state();
         let includes_receiver = members.voters.contains(&to) || members.learners.contains(&to);
@@ -233,8 +233,8 @@ impl Storage for Log {
 }
 
 /// Index after which the log of a new cluster starts. No entry exists at this index, so every new
-/// member must first receive a snapshot. Only the snapshot lists the cluster's first manager as a
-/// member, because no log entry adds this manager to the group.
+/// member must first receive a snapshot. This is intended: only the snapshot lists the cluster's
+/// first manager as a member, because no log entry adds that manager to the group.
 const FIRST_INDEX: u64 = 1;
 
 /// Returns the snapshot metadata with which the log of a new cluster starts. The cluster's first
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn error_for_a_gap_in_the_log_contains_the_last_index_before_the_gap() {
+    fn log_gap_error_contains_the_last_index_before_the_gap() {
         let record = |commit, entries| {
             let hard_state = HardState { commit, term: 1, ..HardState::default() };
             LogRecord { hard_state, entries }

@@ -39,11 +39,12 @@ pub(super) struct RaftMachine {
     ticks: u64,
     /// Tick of the last message from each other member.
     last_heard: BTreeMap<u64, u64>,
-    /// Value of the crate's election timer after the last input. If the timer is lower now, the
-    /// crate has reset it and drawn a random timeout. This module then replaces that timeout by its
-    /// own.
+    /// Value of the raft crate's election timer after the last input. If the timer is lower now,
+    /// the crate has reset it and drawn a random timeout. This module then replaces that timeout
+    /// with a seeded one.
     last_elapsed: usize,
-    /// Acknowledged entries that this member's disk has lost, until the leader has sent them again.
+    /// Acknowledged entries that this member's disk has lost. Set until the leader has sent them
+    /// again.
     loss: Option<LogLoss>,
     /// A newly found loss of entries that [`RaftMachine::take_loss`] has not returned yet.
     unreported_loss: Option<LogLoss>,
@@ -146,9 +147,9 @@ impl RaftMachine {
         self.refresh_election_timeout();
     }
 
-    /// Handles a broken connection to a member. If that member is the leader, this member does not
-    /// wait for the rest of the election timeout, and may vote for another candidate. If the leader
-    /// is still alive, the other members refuse to vote for a new one.
+    /// Handles a broken connection to a member. If the connection to the leader broke, this member
+    /// skips the rest of the election timeout, and may vote for another candidate. This is safe: if
+    /// the leader is still alive, the other members refuse to vote for a new leader.
     pub(super) fn peer_disconnected(&mut self, id: u64) {
         self.last_heard.remove(&id);
         let raft = &mut self.raw.raft;
@@ -267,8 +268,8 @@ impl RaftMachine {
         self.last_heard.get(&id).is_some_and(|at| self.ticks - at <= bound)
     }
 
-    /// Returns the best next leader: the most up-to-date of the other voters from which a message
-    /// arrived recently.
+    /// Returns the best next leader: the most up-to-date voter among the other voters that were
+    /// heard from recently.
     pub(super) fn successor(&self) -> Option<u64> {
         let members = self.members().into_iter().filter(|member| member.is_voter && member.is_reachable);
         let others = members.filter(|member| member.id != self.raw.raft.id);

@@ -155,8 +155,8 @@ impl LocalMember {
         }
     }
 
-    /// Appends the collected proposals to the log as one entry. [`LocalMember::drive`] does this
-    /// first after every input. So a proposal is always appended in the term in which it was
+    /// Appends the collected proposals to the log as one entry. [`LocalMember::drive`] calls this
+    /// before it does anything else. So a proposal is always appended in the term in which it was
     /// accepted.
     fn append_batch(&mut self) {
         if self.batch.is_empty() {
@@ -255,9 +255,9 @@ impl LocalMember {
         Ok(())
     }
 
-    /// Applies an entry that contains transactions. If the entry cannot be decoded, it changes
-    /// nothing, on this and on every other manager. If it contains a kind of change that only a
-    /// newer version knows, returns an error and applies nothing.
+    /// Applies an entry that contains transactions. Every manager skips an entry that cannot be
+    /// decoded. If the entry contains a kind of change that only a newer version knows, returns an
+    /// error and applies nothing.
     fn apply_data(&mut self, entry: &Entry) -> Result<Vec<TransactionResult>, RaftError> {
         let decoded = if entry.data.is_empty() { Ok(Vec::new()) } else { codec::decode(&entry.data) };
         let transactions = decoded.unwrap_or_else(|error| {

@@ -53,10 +53,10 @@
 //! Then it tries to create a new log file, with increasing delays between the attempts.
 //!
 //! # Crash and change of leader
-//! - A starting manager reads the newest snapshot and the log entries after it. A new commit index
-//!   alone is not synced to disk. If a crash loses it, the first entry of the next leader commits
-//!   all entries before it. An elected manager reports itself as leader only after it has applied
-//!   this entry.
+//! - A starting manager reads the newest snapshot and the log entries after it. The commit index is
+//!   not synced to disk if nothing else has changed. Losing it in a crash is harmless, because the
+//!   first entry of the next leader commits all earlier entries. An elected manager reports itself
+//!   as leader only after it has applied that first entry.
 //! - If a leader loses leadership, callers with unanswered proposals get an error. It says that
 //!   their changes may or may not have been made.
 //! - A leader that stops, or whose disk has become slow, hands leadership to the most up-to-date
@@ -81,8 +81,8 @@
 //! group. Its indexes and terms are higher than all earlier ones.
 //!
 //! The state of the new group contains a later epoch. When a manager of the old group connects to
-//! the new group, it learns of this epoch and stops for good (`retire` in `run/driver.rs`). A
-//! manager that was removed while it was offline also stops in this way.
+//! the new group, it learns of this epoch, and its Raft member stops permanently (`retire` in
+//! `run/driver.rs`). The same happens to a manager that was removed while it was offline.
 //!
 //! # Alternatives that were rejected
 //! - *An embedded database* writes 2 to 50 times as many bytes as a log file, and Raft only needs

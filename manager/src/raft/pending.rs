@@ -13,9 +13,8 @@ use tokio::sync::oneshot;
 
 use crate::store::{Proposal, ProposeError, Refusal, TransactionResult, codec};
 
-/// Size in bytes from which an entry accepts no more proposals. The last accepted proposal can make
-/// the entry larger. An entry of this size fits into one message to a follower, and contains a few
-/// thousand changes.
+/// Size in bytes at which an entry is full. The last accepted proposal can make the entry larger.
+/// An entry of this size fits into one message to a follower, and contains a few thousand changes.
 const ENTRY_BYTES: usize = 256 << 10;
 
 /// The next log entry, which still collects proposals.
@@ -137,9 +136,9 @@ pub(super) fn answer(reply: Reply, result: Result<Vec<TransactionResult>, Propos
     drop(reply.send(result));
 }
 
-/// Reads that wait for an answer, grouped by their progress. In a round, the other members confirm
-/// that this member still leads. Reads that arrive during a round are confirmed together in the
-/// next one.
+/// Reads that wait for an answer, grouped by their progress. Reads are confirmed in rounds: in each
+/// round, the other members confirm that this member still leads. Reads that arrive during a round
+/// are confirmed together in the next round.
 #[derive(Debug, Default)]
 pub(super) struct PendingReads {
     /// New reads, for which no round was started yet.

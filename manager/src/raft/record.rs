@@ -22,8 +22,8 @@ pub(super) struct LogRecord {
     /// Term, vote and commit index. Every record contains them, so they are not lost when older
     /// files are deleted.
     pub(super) hard_state: HardState,
-    /// New entries. Each entry replaces the entry with the same index in earlier records, and all
-    /// later entries.
+    /// New entries. If an earlier record has an entry with the same index, that entry and all
+    /// entries after it are replaced.
     pub(super) entries: Vec<Entry>,
 }
 

@@ -258,7 +258,8 @@ impl Raft {
     /// Proposals that are still in the queue fail with `NotLeader`.
     pub async fn shutdown(self) {
         drop(self.handle.commands.send(RaftCommand::Shutdown).await);
-        // The thread cannot return a panic, because a panic ends the whole process.
+        // Ignore the result: it is never a panic, because a panic in this thread ends the whole
+        // process.
         drop(tokio::task::spawn_blocking(move || self.thread.join()).await);
     }
 }

@@ -18,9 +18,9 @@ pub(super) const HEADER_LEN: usize = 64;
 
 const MAGIC: &[u8; 8] = b"skepsnp1";
 
-/// Number of entries after which a snapshot is due if the log is at least as large as the last
-/// snapshot. A starting manager needs a few hundred milliseconds to read this number of small
-/// entries.
+/// Number of entries after which a snapshot is due, provided that the log is at least as large as
+/// the last snapshot. A starting manager needs a few hundred milliseconds to read this number of
+/// small entries.
 const SMALL_LOG_ENTRIES: u64 = 10_000;
 
 /// Number of entries after which a snapshot is due even if the log is much smaller than the state.
@@ -65,8 +65,8 @@ pub(super) struct LogSinceSnapshot {
 }
 
 impl LogSinceSnapshot {
-    /// Returns whether a new snapshot is due. A large state is not written again for a small log.
-    /// So snapshots write at most a few times as many bytes as the log.
+    /// Returns whether a new snapshot is due. The larger the state, the larger the log must be
+    /// before the next snapshot. So snapshots write at most a few times as many bytes as the log.
     pub(super) fn is_due(&self) -> bool {
         let is_log_larger = self.bytes >= self.snapshot_bytes;
         self.entries > 0

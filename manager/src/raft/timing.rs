@@ -2,11 +2,11 @@
 //! leadership.
 //!
 //! An election fails if the other voters have heard from the leader recently, or if two candidates
-//! split the votes. Each failure costs another election timeout. So every voter waits slightly
-//! longer than the election timeout, plus an offset that depends on the number of voters with a
-//! lower id. The first candidate has usually won before the next voter's timeout ends. Two voters
-//! may still choose the same offset if they know different members. So a small random time is added
-//! too.
+//! split the votes. Each failure costs another election timeout. So the timeouts are staggered:
+//! every voter waits slightly longer than the election timeout, plus an offset that grows with the
+//! number of voters with a lower id. The first candidate usually wins before the next voter times
+//! out. Two voters can still get the same offset if their member lists differ, so a small random
+//! jitter is added too.
 //!
 //! A slow disk delays all changes and also the leader's heartbeats. So a leader with a slow disk
 //! hands leadership to another member.
@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use raft::Config;
 
-/// Each voter waits longer than the previous voter before it starts an election. The additional
-/// time is the election timeout divided by this number. With an election timeout of one second, it
-/// is 80 ms. A usual disk can store a vote in this time. The last of seven voters starts its
-/// election after 1.5 seconds.
+/// The election timeouts of the voters are staggered. The step between two voters is the election
+/// timeout divided by this number. With an election timeout of one second, the step is 80 ms, which
+/// is enough for a usual disk to store a vote. The last of seven voters starts its election after
+/// 1.5 seconds.
 const VOTER_OFFSETS: usize = 12;
 
 /// Returns the configuration of the raft crate. There are `heartbeat_tick` ticks between two

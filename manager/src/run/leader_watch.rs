@@ -10,10 +10,10 @@ use crate::group::{Group, Leadership};
 
 /// Publishes the leader and the reachable members until Raft stops.
 ///
-/// If there is no leader, this manager must first start an election to learn which members are
-/// reachable, because the others then answer nothing but vote requests. Until then, for the time
-/// `election_time`, the set of reachable members stays empty. A former leader has contacted all
-/// members recently, so its set is complete at once.
+/// Without a leader, members send no messages until an election starts. So this manager learns
+/// which members are reachable only from the answers to its vote requests. The set of reachable
+/// members therefore stays empty for `election_time`. A former leader need not wait, because it has
+/// contacted all members recently.
 pub(super) async fn watch_leader(
     (mut leadership, mut group): (watch::Receiver<Leadership>, watch::Receiver<Group>),
     leader_sender: watch::Sender<Option<u64>>,

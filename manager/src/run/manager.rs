@@ -295,10 +295,10 @@ impl Manager {
         self.store.read().cluster().map(|cluster| cluster.worker_token.clone())
     }
 
-    /// If this node's certificate expires soon, signs a new one and returns the identity with it.
-    /// This is necessary if no other manager could renew the certificate in time. Returns `None` if
-    /// the certificate is still valid for long enough. Call [`Manager::use_identity`] to use the
-    /// new certificate.
+    /// If this node's certificate expires soon, signs a new certificate and returns the updated
+    /// identity. This is necessary if no other manager could renew the certificate in time. Returns
+    /// `None` if the certificate is still valid for long enough. Call [`Manager::use_identity`] to
+    /// use the new certificate.
     ///
     /// # Errors
     /// If the key or the root certificate cannot be used.
@@ -338,7 +338,8 @@ impl Manager {
     async fn end(self) {
         for task in self.background_tasks {
             task.abort();
-            // Wait for the task: it uses the state directory, which the next start needs.
+            // Wait until the task has ended, because it uses the state directory that the next
+            // start needs.
             drop(task.await);
         }
         self.server.close().await;

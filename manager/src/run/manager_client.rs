@@ -81,8 +81,8 @@ impl Manager {
     /// Returns whether this manager was left behind: the other managers use a newer root
     /// certificate.
     pub async fn has_trust_mismatch(&self) -> bool {
-        // The open streams to the other managers have usually shown this already. If not, ask the
-        // managers: a stream may have ended before the reason arrived.
+        // Usually the Raft streams have already detected the mismatch. If not, ask the other
+        // managers, because a stream may have ended before the reason for the refusal arrived.
         self.store.has_trust_mismatch() || self.client().has_trust_mismatch().await
     }
 
@@ -220,9 +220,9 @@ impl ManagerClient {
         }
     }
 
-    /// Reports this manager's address until the cluster state contains it, because the address may
-    /// have changed. The manager also sends the address on its Raft streams, in case the other
-    /// managers cannot reach it.
+    /// Reports this manager's address, which may have changed, until the cluster state contains it.
+    /// The address is also sent on the Raft streams, in case the other managers cannot reach this
+    /// manager at its stored address.
     pub(super) async fn announce_address(self) {
         loop {
             if self.raft.group().borrow().leadership.leader.is_none() {
@@ -253,8 +253,8 @@ impl ManagerClient {
     }
 
     /// Returns whether another manager has a newer root certificate than this manager. Asks all
-    /// managers at the same time. Repeats a request if the connection breaks before the other
-    /// manager has said why it refuses this one.
+    /// managers at the same time. Retries a request if the connection breaks before the reason for
+    /// the refusal arrives.
     pub(super) async fn has_trust_mismatch(&self) -> bool {
         let addresses = self.other_addresses();
         let results =

@@ -28,9 +28,9 @@ const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(24);
 /// Time limit for one manager to answer. That manager may first have to wait for a leader.
 const ASK_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// If a node claims that the cluster has a later epoch, this manager asks other managers whether
-/// this is true. These two limits restrict the work that such a node can cause: the maximum number
-/// of managers that are asked about one claim, and the pause before the next claim is checked.
+/// Limits on the work that a node can cause by claiming that the cluster has a later epoch. This
+/// manager checks each claim by asking other managers. The first limit is the number of managers
+/// that are asked about one claim. The second is the pause before the next claim is checked.
 const CLAIM_MANAGERS_MAX: usize = 16;
 const CLAIM_PAUSE: Duration = Duration::from_secs(1);
 
@@ -105,9 +105,9 @@ impl ManagerClient {
     }
 
     /// Asks the other managers whether this manager was removed, or belongs to an earlier epoch.
-    /// Returns true if one of them proves this. Answers without a proof are ignored, because a
-    /// removed manager can still answer with its old certificate. If an answer says that this
-    /// manager is still a member, the other answers are checked too.
+    /// Returns true if any answer proves this, even if other answers say that this manager is still
+    /// a member. Answers without a proof are ignored, because a removed manager can still answer
+    /// with its old certificate.
     pub(super) async fn was_removed(&self) -> bool {
         let addresses = self.other_addresses();
         // Ask all managers at the same time, because some addresses may be outdated.
@@ -129,8 +129,8 @@ impl ManagerClient {
         false
     }
 
-    /// Retires this manager if the answer proves that this manager was removed or belongs to an
-    /// earlier epoch. Returns whether the answer proves this.
+    /// Retires this manager if the answer proves that it was removed or belongs to an earlier
+    /// epoch. Returns whether it was retired.
     fn must_retire(&self, reply: &pb::RaftMembershipReply, address: &str) -> bool {
         let (store, proof) = (self.store(), reply.proof.clone());
         let is_proven = match interpret(store.epoch(), reply) {

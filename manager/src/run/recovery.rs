@@ -84,8 +84,8 @@ impl Manager {
         Ok((Self::open(config).await?, identity))
     }
 
-    /// Returns the hostname and address of each manager that answers now. `state` contains the
-    /// managers. They also count if their root certificate was replaced after the state was saved.
+    /// Returns the hostname and address of each manager in `state` that answers now. A manager
+    /// counts as answering even if its root certificate was replaced after `state` was saved.
     ///
     /// # Errors
     /// If the state belongs to no cluster, or its keys are invalid.

@@ -16,7 +16,7 @@ pub(super) struct AddressBudget {
 }
 
 impl AddressBudget {
-    /// Returns the first tasks, as many as each network of the revision has free addresses.
+    /// Truncates `tasks` so that every network of the revision has enough free addresses for them.
     pub(super) fn limit<'a>(
         &self,
         state: &State,

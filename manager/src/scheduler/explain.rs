@@ -6,10 +6,12 @@ use skep_proto::model::{Availability, Node, NodeState};
 use super::filter::{Rejection, TaskRequirements};
 use super::node_set::{NodeSet, Resource};
 
-/// Maximum number of nodes that an explanation names for each filter. It counts the other nodes.
+/// Maximum number of nodes that an explanation names for each filter. Further nodes are only
+/// counted.
 const NAMED_MAX: usize = 3;
 
-/// The texts of one filter: before the number of nodes, after this number, and the remedy.
+/// For each filter: the text before the number of nodes, the text after that number, and the
+/// remedy.
 const FILTERS: [(&str, &str, &str); 7] = [
     ("", " not available for new tasks", "make a node available"),
     ("scheduling constraints not satisfied on ", "", "change the constraints or the labels of a node"),

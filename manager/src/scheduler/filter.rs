@@ -18,12 +18,13 @@ pub(super) struct TaskRequirements<'a> {
     pub(super) priority: u32,
     pub(super) revision: &'a Revision,
     pub(super) placement: &'a Placement,
-    /// The affinities, each with the nodes on which this pass has placed the other service.
+    /// The affinities. Each affinity comes with the nodes on which this pass has placed tasks of
+    /// the service that it names.
     pub(super) neighbors: Vec<(Neighbor<'a>, BTreeSet<usize>)>,
 }
 
 /// The first reason why a node cannot run a task. The variants are in the order of the checks.
-/// Reasons that do not go away when other tasks end come first.
+/// Lasting reasons come before reasons that go away when other tasks end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rejection<'a> {
     /// The node does not accept tasks.
@@ -61,8 +62,8 @@ impl<'a> TaskRequirements<'a> {
         }
     }
 
-    /// Returns how many more tasks of the group fit on the node. If no task fits, returns the
-    /// reason as an error, never zero.
+    /// Returns how many more tasks of the group fit on the node. The result is never zero: if no
+    /// task fits, the function returns the reason as an error.
     pub(super) fn room(&self, nodes: &NodeSet<'_>, index: usize) -> Result<u32, Rejection<'a>> {
         self.check_rules(nodes, index)?;
         let candidate = nodes.get(index);

@@ -24,8 +24,8 @@
 //! failures in the old tasks of each slot.
 //!
 //! **Why does the scheduler prefer nodes with few tasks, and not nodes with much free memory and
-//! CPU?** The failure of one node then takes as few tasks of a service as possible. The
-//! reservations decide between nodes with equally many tasks of the service.
+//! CPU?** The failure of one node then affects as few tasks of a service as possible. Reservations
+//! only break ties between nodes with equally many tasks of the service.
 //!
 //! **Why does the scheduler not wait for more tasks before a pass?** New tasks arrive anyway while
 //! the last proposal is being committed. The next pass places all of them together.

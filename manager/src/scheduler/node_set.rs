@@ -1,8 +1,8 @@
 //! The nodes during one scheduling pass, with their free resources.
 //!
-//! Each pass builds the set again from the state. This takes about a microsecond for six nodes,
-//! which is much less than a commit takes. So the scheduler needs no copy of this data between two
-//! passes, and no such copy can become wrong.
+//! Each pass rebuilds the set from the state. This takes about a microsecond for six nodes, which
+//! is much less than a commit takes. So the scheduler needs no cache between two passes, and
+//! nothing can become stale.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -179,7 +179,8 @@ impl<'a> Candidate<'a> {
         }
     }
 
-    /// Returns whether a task of the service should run on the node, without this pass.
+    /// Returns whether a task of the service should run on the node. Ignores the placements of this
+    /// pass.
     pub(super) fn has_task_of(&self, service: ServiceId) -> bool {
         self.usage.by_service.contains_key(&service)
     }

@@ -107,7 +107,8 @@ impl<'a> PassBuilder<'a> {
                 return false;
             }
         }
-        // This pass may have placed the neighbor for which an earlier group waits.
+        // An earlier group waits because of an affinity. This pass may have placed the service that
+        // the affinity names, so run another pass immediately.
         if waits_for_neighbor && !self.plan.placed.is_empty() {
             self.wake_at(self.now);
         }
@@ -167,7 +168,7 @@ impl<'a> PassBuilder<'a> {
             return left.has_removed_node.then(|| "no suitable node (the only possible node was removed)".to_owned());
         }
         let all = self.nodes.len();
-        // The explanation comes first, because it must not count the room that is reserved below.
+        // Create the explanation first, because it must not count the room that is reserved below.
         let reason = match left.free {
             0 => explain(need, &self.nodes, left.bound.iter().copied().collect::<BTreeSet<_>>().into_iter()),
             _ => explain(need, &self.nodes, 0..all),

@@ -1,13 +1,15 @@
 //! Stops tasks with a lower priority, so that a task that fits on no node gets room.
 //!
-//! A task gives up its resources only when it has ended. So the waiting task is placed by a later
-//! pass. Until then, each pass finds the room again, because it counts the resources of stopping
-//! tasks as free. It also reserves this room, so that tasks with a lower priority cannot take it.
-//! The scheduler stores nothing about a preemption, and a new leader continues in the same way.
+//! A task releases its resources only when it has ended. So the waiting task is placed by a later
+//! pass. Until then, each pass counts the resources of stopping tasks as free and reserves them for
+//! the waiting task. So no further task is stopped, and tasks with a lower priority cannot take the
+//! room. The scheduler stores nothing about a preemption, and a new leader continues in the same
+//! way.
 //!
-//! The scheduler prefers the node whose victims have the lowest priority, and then the node with
-//! the fewest victims. It stops no task that is not necessary. It never stops a task of a global
-//! service, or a task that its service needs for its minimum number of running tasks.
+//! The stopped tasks are called victims. The scheduler prefers the node whose victims have the
+//! lowest priority, and then the node with the fewest victims. It stops only as many tasks as
+//! necessary. It never stops a task of a global service, or a task that its service needs for its
+//! minimum number of running tasks.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -18,17 +20,19 @@ use super::filter::TaskRequirements;
 use super::node_set::{NodeSet, Resource, demand};
 use crate::store::{Change, State};
 
-/// Maximum number of tasks that one pass stops. Their change starts the next pass, which continues.
+/// Maximum number of tasks that one pass stops. Stopping them triggers the next pass, which
+/// continues the work.
 const VICTIMS_MAX: usize = 1_024;
 
-/// Maximum number of tasks that the search for one group reads. It begins at a random node, so
-/// later passes read the other nodes.
+/// Maximum number of tasks that are examined when searching for victims for one group. The search
+/// begins at a random node, so later passes examine other nodes.
 const SEARCHED_TASKS_MAX: u32 = 20_000;
 
 type Amounts = BTreeMap<Resource, u64>;
 
-/// A candidate for a preemption: the highest priority among its victims, their number, the node's
-/// tasks of the waiting service, and the index of the node. The smallest value is the best one.
+/// The rank of a node for a preemption. The smallest value is the best. The fields are the highest
+/// priority among the victims, the number of victims, the node's number of tasks of the waiting
+/// service, and the index of the node.
 type Offer = Reverse<(Option<u32>, usize, u32, usize)>;
 
 /// The preemptions of one pass.
@@ -78,7 +82,8 @@ impl<'a> Preemption<'a> {
         let mut found = 0;
         while found < count && self.victims.len() < VICTIMS_MAX {
             let Some(Reverse((.., index))) = offers.pop() else { break };
-            // Victims on other nodes may have used up the spare tasks of a service.
+            // Choose the victims again, because victims on other nodes may have brought a service
+            // down to its minimum.
             let Some(victims) = self.victims_on(nodes, need, index) else { continue };
             self.reserve(nodes, need, index, &victims);
             found += 1;
@@ -120,7 +125,8 @@ impl<'a> Preemption<'a> {
         if !covers(&freed) {
             return None;
         }
-        // A large victim can make earlier ones unnecessary. Higher priorities are spared first.
+        // A large victim can make earlier victims unnecessary. Remove those from the list, highest
+        // priority first.
         for place in (0..victims.len()).rev() {
             let task = victims.remove(place);
             if !covers(&total(state, victims.iter().copied())) {

@@ -34,9 +34,9 @@ struct RankedNode {
     fill: Fill,
     tie: u32,
     node: u32,
-    /// Number of tasks that still fit on the node. It is zero until the node becomes the best one
-    /// for the first time, and is computed then. Most nodes never become the best one, so their
-    /// constraints need no check.
+    /// Number of tasks that still fit on the node. It is computed lazily when the node first
+    /// becomes the best node, and is zero before that. Most nodes never become the best node, so
+    /// their constraints need no check.
     room: u32,
 }
 
@@ -50,8 +50,8 @@ impl Fill {
     fn of(nodes: &NodeSet<'_>, need: &TaskRequirements<'_>, index: usize, more: u32) -> Self {
         let (node, is_binpack) = (nodes.get(index), need.placement.strategy == Strategy::Binpack);
         let count = |tasks: u32| u64::from(tasks + more).min((1 << 24) - 1);
-        // Tasks without reservations ignore the share. Otherwise, all of them would go to the one
-        // node with the fewest reservations.
+        // Tasks without reservations ignore the reserved share. They do not change that share, so
+        // all of them would otherwise go to the node with the fewest reservations.
         let share = if is_binpack || need.nano_cpus > 0 || need.memory_bytes > 0 {
             let has = &node.node.description.resources;
             let left = |free: u64, each: u64| free.saturating_sub(each.saturating_mul(u64::from(more) + 1));

@@ -217,8 +217,8 @@ impl<'a> ApplyContext<'a> {
         self.effects.changed.objects.insert(key);
     }
 
-    /// Replaces a named object without telling the subscribers. The change must be one that users
-    /// cannot see.
+    /// Replaces a named object without notifying the subscribers. Use this only for changes that
+    /// users cannot see.
     pub(super) fn write_object_quietly(&mut self, object: Object) {
         let key = (object.kind(), object.id);
         let before = self.state.objects.set(key, Some(Arc::new(object)));

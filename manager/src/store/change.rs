@@ -50,11 +50,13 @@ impl Change {
                 state.service(*service).is_some_and(|service| is_scaled_down(&service.spec, spec))
             }
             Self::SetNodeSpec { node, spec, .. } => state.node(*node).is_some_and(|node| is_given_up(&node.spec, spec)),
-            // A failed update must not keep its slots down until an operator frees disk space.
+            // Allow automatic rollbacks. Otherwise the slots of a failed update would stay down
+            // until an operator frees disk space.
             Self::RollbackService { cause, .. } => cause.is_some(),
             Self::SetAttachment(_, container) => container.names.is_empty(),
             Self::CreateTask(_) => !self.adds_task(),
-            // A placement is always allowed, because a task that leaves its node needs another one.
+            // A placement is always allowed, because a task that leaves its node needs a
+            // replacement on another node.
             Self::Assign(_) => true,
             Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => true,
             Self::SetNodeStatus { .. }
@@ -85,8 +87,8 @@ fn is_scaled_down(before: &ServiceSpec, after: &ServiceSpec) -> bool {
     replicas < had && *after == ServiceSpec { mode: after.mode, ..before.clone() }
 }
 
-/// Returns whether the new spec reduces the duties of the node and changes nothing else. It can
-/// remove the manager role or allow fewer tasks.
+/// Returns whether the new spec only reduces the duties of the node: it removes the manager role or
+/// allows fewer tasks.
 fn is_given_up(before: &NodeSpec, after: &NodeSpec) -> bool {
     after.labels == before.labels && after.role <= before.role && after.availability >= before.availability
 }
@@ -255,7 +257,8 @@ pub enum Change {
         /// The spec. All other fields of the new object are derived from it.
         spec: Box<ObjectSpec>,
     },
-    /// Connects a container of a node to a network. Without names, disconnects it.
+    /// Connects a container of a node to a network. If the attachment has no DNS names, disconnects
+    /// the container instead.
     SetAttachment(NodeId, Box<skep_proto::model::AttachedContainer>),
     /// Stores the login of a service for one registry.
     SetRegistryLogin {

@@ -12,14 +12,14 @@ pub struct ChangedObjects {
     /// Services whose spec or tasks changed, or whose tasks run on a changed node.
     pub services: BTreeSet<ServiceId>,
     /// Nodes whose agent must get a message, because the assignments or the role of the node
-    /// changed. A state that an agent has reported itself does not add its node, because the agent
-    /// already knows this state.
+    /// changed. An agent's own report does not add its node, because the agent already knows the
+    /// reported state.
     pub assignments: BTreeSet<NodeId>,
     /// The tasks with changed assignments, by node. Only a `Watch` of one node gets this list;
     /// subscriptions do not.
     pub tasks: BTreeMap<NodeId, Vec<TaskId>>,
-    /// Nodes whose agent must hear of a change in its networks or in the ingress ports. Only a
-    /// `Watch` of one node is woken for this.
+    /// Nodes whose agent must be told about a change in its networks or in the ingress ports. Only
+    /// a `Watch` of one node is woken for this.
     pub traffic: BTreeSet<NodeId>,
     /// Nodes that were added, changed or removed.
     pub nodes: BTreeSet<NodeId>,

@@ -45,8 +45,8 @@ pub enum Refusal {
     /// The task does not exist.
     #[error("find task {0}")]
     NoTask(TaskId),
-    /// The change needs a cluster and there is none, or it creates a cluster and there already is
-    /// one. Or it does not raise the feature level.
+    /// The change does not fit the cluster object: the cluster does not exist yet, it would be
+    /// created twice, or its feature level would not rise.
     #[error("write the cluster: {0}")]
     Cluster(&'static str),
     /// The join token has expired, was used up or was replaced.
@@ -164,9 +164,9 @@ pub enum ProposeError {
          made; check this before you try again"
     )]
     NotLeader,
-    /// The log cannot be written, so the change was not applied. There is one exception: if this
-    /// manager is killed before it can write again, it may find the change in the remains of the
-    /// failed write after its restart.
+    /// The log cannot be written, so the change was not applied. There is one exception. The failed
+    /// write may have reached the disk. If this manager is killed before it can write again, it may
+    /// then find the change after its restart.
     #[error("write the change: this manager is read-only: {0}; free space on its disk, and it accepts changes again")]
     ReadOnly(String),
     /// The change is larger than a log entry can be. Nothing was changed.
@@ -182,7 +182,7 @@ pub enum ProposeError {
     Busy,
 }
 
-/// The reason why a change of a network, or of its users, was refused.
+/// The reason why a change was refused that concerns a network, or a service or container on it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkRefusal {
     /// The network does not exist.

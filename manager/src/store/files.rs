@@ -66,7 +66,7 @@ pub enum FileError {
         /// Names of some of the services.
         users: String,
     },
-    /// The versions that services use leave no room for another one.
+    /// There is no room for another version, because services still use the existing versions.
     #[error("update {kind} {name}: services use too many of its older versions; move them to a newer one first")]
     VersionsFull {
         /// The kind of object.
@@ -134,7 +134,8 @@ fn is_template(object: &Object) -> bool {
 
 impl State {
     /// Completes the references of a spec to secrets and configs, as `apply` does. Each reference
-    /// gets the id of its object. A reference that rolls gets the newest version if it has none.
+    /// gets the id of its object. A reference with `OnChange::Roll` and without a version gets the
+    /// newest version.
     ///
     /// # Errors
     /// If an object or a version does not exist, or if a template cannot be expanded.
@@ -190,9 +191,9 @@ impl State {
         }
     }
 
-    /// Returns the references to an object that must stay valid, each with its service. These are
-    /// in the current spec, in an older spec whose tasks should still run, and in the spec to which
-    /// an unfinished update may roll back.
+    /// Returns the references to an object that must stay valid, each with its service. A reference
+    /// must stay valid if it is in the current spec, in an older spec whose tasks should still run,
+    /// or in the spec to which an unfinished update may roll back.
     pub fn file_users(&self, id: ObjectId) -> Vec<(&Arc<Service>, &FileReference)> {
         let is_wanted = |(_, file): &(ObjectKind, &FileReference)| file.id == Some(id);
         let mut users = Vec::new();

@@ -75,8 +75,8 @@ impl State {
         neighbors.iter().all(|neighbor| neighbor.is_soft || self.satisfies(node, neighbor))
     }
 
-    /// Returns how many more tasks of revision `wanted` the generic resources of a node allow. With
-    /// `held`, the units of one task of this revision count as free.
+    /// Returns how many more tasks of revision `wanted` fit into the generic resources of a node.
+    /// If `held` is given, the units of one task of revision `held` count as free.
     #[must_use]
     pub fn room_for_units(&self, node: &Node, wanted: &Revision, held: Option<&Revision>) -> u64 {
         let rooms = wanted.task.generic_reservations.iter().map(|need| {
@@ -99,7 +99,7 @@ impl State {
         (!self.task(found.first_task).is_some_and(never_ran)).then_some(found.node)
     }
 
-    /// Returns the node to which the volumes of its slot bind a waiting task.
+    /// Returns the node on which a waiting task must run because the volumes of its slot are there.
     #[must_use]
     pub fn volume_binding(&self, service: &Service, task: &Task) -> Option<VolumeBinding> {
         let id = self.volume_node(service, task.slot)?;

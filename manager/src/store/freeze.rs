@@ -13,9 +13,8 @@ use skep_proto::model::{Cluster, Node, Object, Service, Task};
 use super::state::State;
 use super::task_table::Handle;
 
-/// Identifies one frozen state. The id is unique among all frozen states, even if an installed
-/// snapshot replaces the whole state. A counter in the state would not be unique, because it would
-/// then start again at zero.
+/// Identifies one frozen state. The id stays unique even if an installed snapshot replaces the
+/// whole state. A counter in the state would not work, because a snapshot would reset it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FrozenId(Arc<()>);
 

@@ -89,8 +89,8 @@ impl Footprint {
     }
 }
 
-/// Returns whether the task waits for the scheduler. This includes tasks that were created for one
-/// node and wait until this node has room.
+/// Returns whether the task waits for the scheduler. This includes tasks that are bound to one node
+/// and wait for room there.
 pub(super) fn waits(task: &Task) -> bool {
     task.status.state == skep_proto::model::TaskState::Pending && task.desired.is_live()
 }

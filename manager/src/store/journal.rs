@@ -1,5 +1,4 @@
-//! A list of the latest changes with a limited length. Many readers can follow it, each at its own
-//! position.
+//! A bounded list of the latest changes. Many readers can follow it, each at its own position.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -27,8 +26,8 @@ impl<K: Copy + Ord> Journal<K> {
         Self { entries: VecDeque::new(), complete_after: position }
     }
 
-    /// Adds a change. `keys` is the number of existing keys: a longer journal would cost a session
-    /// more than sending everything.
+    /// Adds a change. `keys` is the number of existing keys. It limits the length of the journal,
+    /// because sending everything is cheaper than replaying more changes than there are keys.
     pub(super) fn add(&mut self, position: u64, key: K, keys: usize) {
         self.entries.push_back((position, key));
         while self.entries.len() > JOURNAL_MIN.max(keys) {

@@ -24,7 +24,7 @@ pub struct LeaderState {
 }
 
 impl LeaderState {
-    /// Returns the later one of two statuses of a task: its status in this leader state and its
+    /// Returns the more advanced status of a task: either its status in this leader state or its
     /// status in the Raft state.
     #[must_use]
     pub fn status<'a>(&'a self, task: &'a Task) -> &'a TaskStatus {
@@ -99,8 +99,8 @@ impl LeaderState {
         Some(task.service)
     }
 
-    /// Removes the status of each task in `advanced`, unless it is later than the status in the
-    /// Raft state.
+    /// Removes the in-memory status of each task in `advanced`, unless it is more advanced than the
+    /// status in the Raft state.
     pub(super) fn drop_outdated(&mut self, state: &State, advanced: &[TaskId]) {
         let is_outdated =
             |id: &TaskId, status: &TaskStatus| state.task(*id).is_none_or(|t| t.status.state >= status.state);

@@ -1,8 +1,8 @@
 //! Finds changes that an older manager would understand only in part.
 //!
 //! An older manager skips the fields that it does not know, so its state would differ from the
-//! state of the newer managers. These functions list the fields that existed before
-//! [`feature::WORKLOADS`]. So every later field needs this level, without an entry here.
+//! state of the newer managers. These functions are an allowlist of the fields that existed before
+//! [`feature::WORKLOADS`]. So any other field automatically needs that level.
 
 use skep_proto::model::{FeatureLevel, ObjectKind};
 use skep_proto::pb;

@@ -32,7 +32,7 @@
 //! A task is a record of about 300 bytes in one dense table, and the indexes refer to it by a
 //! handle of four bytes (`task_table.rs`). A placement takes about a microsecond. So the largest
 //! plan, 100,000 placements, holds the write lock for a tenth of a second. Most changes by a user
-//! hold it for microseconds. The removal of a named object and a new version of one visit all
+//! hold it for microseconds. Removing a named object, or adding a version to it, visits all
 //! services (`files.rs`).
 //!
 //! # Crash and leader change

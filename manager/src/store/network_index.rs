@@ -1,8 +1,8 @@
 //! Indexes of the overlay networks and ingress ports: which addresses are taken, which nodes take
 //! part in a network, and what has changed lately.
 //!
-//! An address is taken exactly as long as a living task, a service or an attached container has it.
-//! So no address can leak, and nothing must be released.
+//! An address is taken exactly as long as a live task, a service or an attached container has it.
+//! So no address can leak, and there is no separate step that releases addresses.
 //!
 //! All sessions of the dispatcher read the same journals. A session only remembers its position,
 //! and needs no copy of what it has sent. The journals are not part of the replicated state.
@@ -23,13 +23,13 @@ use super::journal::Journal;
 pub enum NetworkMember {
     /// A service whose spec names the network.
     Service(ServiceId),
-    /// A living task with an address on the network.
+    /// A live task with an address on the network.
     Task(TaskId),
     /// A container of a user, with its node and its key.
     Container(NodeId, u128),
 }
 
-/// A fact that concerns all nodes.
+/// A piece of network configuration that all nodes need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SharedFact {
     /// The address and the state of the node with this number.
@@ -46,12 +46,12 @@ struct NetworkEntry {
     /// The taken IPv4 addresses, and the taken IPv6 addresses.
     taken: [BTreeSet<IpAddr>; 2],
     members: BTreeSet<NetworkMember>,
-    /// Number of living tasks and attached containers on each node.
+    /// Number of live tasks and attached containers on each node.
     nodes: BTreeMap<NodeId, u32>,
     journal: Journal<NetworkMember>,
 }
 
-/// The properties of a living task on which the indexes depend.
+/// The properties of a live task on which the indexes depend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct TaskTraffic {
     task: TaskId,
@@ -84,7 +84,7 @@ pub fn is_ready(task: &Task) -> bool {
 #[derive(Clone, Debug, Default)]
 pub struct NetworkIndex {
     networks: BTreeMap<ObjectId, NetworkEntry>,
-    /// The networks on which each node has a living task or an attached container.
+    /// The networks on which each node has a live task or an attached container.
     on_nodes: BTreeSet<(NodeId, ObjectId)>,
     peers: BTreeMap<u16, NodeId>,
     numbers: BTreeMap<NodeId, u16>,
@@ -96,7 +96,7 @@ pub struct NetworkIndex {
     audience: Audience,
 }
 
-/// The nodes that must hear of the changes in the current log entry.
+/// The nodes that must be told about the changes in the current log entry.
 #[derive(Clone, Debug, Default)]
 struct Audience {
     is_everybody: bool,
@@ -111,14 +111,14 @@ impl NetworkIndex {
         self.position
     }
 
-    /// Returns the taken addresses of a network in the family of `like`.
+    /// Returns the taken addresses of a network that have the same IP version as `like`.
     #[must_use]
     pub fn taken(&self, network: ObjectId, like: IpAddr) -> &BTreeSet<IpAddr> {
         static NONE: BTreeSet<IpAddr> = BTreeSet::new();
         self.networks.get(&network).map_or(&NONE, |entry| &entry.taken[usize::from(like.is_ipv6())])
     }
 
-    /// Returns the services of a network, then its living tasks, then its attached containers.
+    /// Returns the services of a network, then its live tasks, then its attached containers.
     pub fn members(&self, network: ObjectId) -> impl Iterator<Item = NetworkMember> {
         self.networks.get(&network).into_iter().flat_map(|entry| &entry.members).copied()
     }
@@ -129,14 +129,14 @@ impl NetworkIndex {
         self.networks.get(&network).is_some_and(|entry| entry.members.contains(&member))
     }
 
-    /// Returns the members of a network that came, changed or left after `position`. Returns `None`
-    /// if this is not known any more.
+    /// Returns the members of a network that joined, changed or left after `position`. Returns
+    /// `None` if the journal no longer reaches back to `position`.
     #[must_use]
     pub fn members_since(&self, network: ObjectId, position: u64) -> Option<BTreeSet<NetworkMember>> {
         self.networks.get(&network)?.journal.since(position)
     }
 
-    /// Returns the networks on which a node has a living task or an attached container.
+    /// Returns the networks on which a node has a live task or an attached container.
     pub fn networks_on(&self, node: NodeId) -> impl Iterator<Item = ObjectId> {
         let all = (node, ObjectId::new(0))..=(node, ObjectId::new(u128::MAX));
         self.on_nodes.range(all).map(|(_, network)| *network)
@@ -148,7 +148,7 @@ impl NetworkIndex {
         !self.ingress.is_empty()
     }
 
-    /// Returns all facts that concern all nodes.
+    /// Returns all pieces of network configuration that every node needs.
     pub fn facts(&self) -> impl Iterator<Item = SharedFact> {
         let services = self.ingress.iter().flat_map(move |(&service, nodes)| {
             let targets = nodes.keys().filter_map(move |node| Some(SharedFact::Target(service, self.number(*node)?)));
@@ -157,7 +157,8 @@ impl NetworkIndex {
         self.peers.keys().copied().map(SharedFact::Peer).chain(services)
     }
 
-    /// Returns the facts that changed after `position`, or `None` if this is not known any more.
+    /// Returns the facts that changed after `position`, or `None` if the journal no longer reaches
+    /// back to `position`.
     #[must_use]
     pub fn facts_since(&self, position: u64) -> Option<BTreeSet<SharedFact>> {
         self.shared.since(position)
@@ -188,7 +189,7 @@ impl NetworkIndex {
         next.or_else(|| (1..u16::MAX).find(|number| !self.peers.contains_key(number))).unwrap_or(0)
     }
 
-    /// Returns the nodes that must hear of the changes since the last call.
+    /// Returns the nodes that must be told about the changes since the last call.
     pub(super) fn take_audience(&mut self) -> BTreeSet<NodeId> {
         let Audience { is_everybody, networks, mut nodes } = std::mem::take(&mut self.audience);
         if is_everybody {

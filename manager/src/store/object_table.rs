@@ -1,5 +1,5 @@
-//! The table of all named objects: configs, secrets, and kinds that are added later. It also has an
-//! index of their names.
+//! The table of all named objects: configs, secrets, networks and stacks. It also has an index of
+//! their names.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ impl ObjectTable {
         self.objects.get(&(kind, id))
     }
 
-    /// Returns the object of this kind with this name. Upper and lower case are equal in names.
+    /// Returns the object of this kind with this name. Names are case-insensitive.
     pub(super) fn by_name(&self, kind: ObjectKind, name: &str) -> Option<&Arc<Object>> {
         self.get(kind, *self.names.get(&(kind, name.to_ascii_lowercase()))?)
     }

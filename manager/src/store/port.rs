@@ -22,8 +22,8 @@ pub(super) fn ingress_ports(service: &Service) -> Vec<(Protocol, u16)> {
 }
 
 /// Returns the host-mode ports of a service that have a fixed number. Several services may use the
-/// same host-mode port. But an ingress port of another service must have another number, because
-/// the port would otherwise lead to the tasks of both services.
+/// same host-mode port. But no other service may use that number as an ingress port, because the
+/// port would then lead to the tasks of both services.
 pub(super) fn fixed_host_ports(service: &Service) -> Vec<(Protocol, u16)> {
     if service.removing {
         return Vec::new();

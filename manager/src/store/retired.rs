@@ -20,9 +20,9 @@ pub enum RetiredReason {
 impl RetiredReason {
     /// Returns `new` if it must replace the known reason `before`. Returns `None` otherwise.
     ///
-    /// A later epoch replaces a removal, because an operator may then want to inspect the data of
-    /// the old cluster. If the epoch is known but not its managers, a reason with managers replaces
-    /// it, because this node can then join the cluster.
+    /// `NewerEpoch` replaces `Removed`, because an operator may then want to inspect the data of
+    /// the old cluster. `NewerEpoch` with manager addresses replaces `NewerEpoch` without them,
+    /// because this node needs an address to join the cluster.
     #[must_use]
     pub fn merge(before: Option<&Self>, new: Self) -> Option<Self> {
         let is_better = match (before, &new) {
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn manager_reports_a_newer_epoch_instead_of_its_removal_as_the_reason_to_stop() {
+    fn newer_epoch_replaces_removal_as_the_reason_for_retirement() {
         let with_managers =
             || RetiredReason::NewerEpoch { epoch: ClusterEpoch(7), managers: vec!["10.0.0.9:2377".to_owned()] };
         let without_managers = || RetiredReason::NewerEpoch { epoch: ClusterEpoch(7), managers: Vec::new() };

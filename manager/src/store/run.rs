@@ -81,8 +81,8 @@ struct Inner {
     /// Whether this manager leads and is the only manager. In this case, no other manager can
     /// acknowledge a write.
     is_sole: AtomicBool,
-    /// Managers that answer, but do not accept this manager's certificate or have one that this
-    /// manager does not accept. The key is the Raft id.
+    /// Managers that are reachable, but with which the certificate check fails in either direction.
+    /// The key is the Raft id.
     trust_mismatch: Mutex<BTreeMap<u64, OutdatedRoot>>,
     subscribers: Arc<Subscribers>,
     services: Arc<WatchRegistry<ServiceId>>,
@@ -126,9 +126,9 @@ impl Store {
         (Self { inner: Arc::new(inner), term: None }, receiver)
     }
 
-    /// Returns a handle whose proposals are valid only in this term. The loops of a leader use it.
-    /// So a loop that has not noticed a leader change yet cannot change anything, even if this
-    /// manager leads again.
+    /// Returns a handle whose proposals are valid only in this term. The loops of a leader use such
+    /// a handle. So a loop from an earlier term cannot change anything, even if this manager leads
+    /// again.
     #[must_use]
     pub fn in_term(&self, term: u64) -> Self {
         Self { inner: Arc::clone(&self.inner), term: Some(term) }
@@ -158,7 +158,8 @@ impl Store {
     /// Proposes several transactions and waits until they are committed and applied.
     ///
     /// # Errors
-    /// If there are no results. A refused transaction is not an error here, but a result.
+    /// If the proposal as a whole failed. The refusal of a transaction is returned as its result,
+    /// not as an error.
     pub async fn propose_all(&self, transactions: Vec<Transaction>) -> Result<Vec<TransactionResult>, ProposeError> {
         self.submit(transactions, false).await
     }

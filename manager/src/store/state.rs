@@ -16,8 +16,8 @@ use super::object_table::ObjectTable;
 use super::task_table::{Handle, TaskTable};
 
 /// Maps the lower-case names of services to their ids. No code iterates over this map, so its order
-/// cannot influence a decision. A tree would be slower: if 100,000 names begin alike, it compares
-/// dozens of characters at each step.
+/// cannot influence a decision. A tree would be slower: if 100,000 names share a prefix, it
+/// compares dozens of characters at each step.
 #[expect(clippy::disallowed_types, reason = "no code iterates over it")]
 pub(super) type Names = std::collections::HashMap<String, ServiceId>;
 
@@ -40,7 +40,8 @@ pub struct State {
     pub(super) host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
     /// Global services. They are marked as changed whenever a node is added or changes.
     pub(super) globals: BTreeSet<ServiceId>,
-    /// The lower-case names in hard anti-affinities, each with the service that has the rule.
+    /// Hard anti-affinities, as pairs of the avoided service's lower-case name and the service that
+    /// has the rule.
     pub(super) avoided: BTreeSet<(String, ServiceId)>,
     /// Tasks that wait for the scheduler, by service and spec version.
     pub(super) waiting: BTreeMap<(ServiceId, u64), BTreeSet<TaskId>>,
@@ -73,7 +74,7 @@ impl State {
         self.objects.get(kind, id)
     }
 
-    /// Returns the object of this kind with this name. Upper and lower case are equal in names.
+    /// Returns the object of this kind with this name. Names are case-insensitive.
     #[must_use]
     pub fn object_by_name(&self, kind: ObjectKind, name: &str) -> Option<&Arc<Object>> {
         self.objects.by_name(kind, name)
@@ -136,8 +137,7 @@ impl State {
         self.services.values().map(|entry| &entry.service)
     }
 
-    /// Returns the service with this name, unless it is being removed. Upper and lower case are
-    /// equal in names.
+    /// Returns the service with this name, unless it is being removed. Names are case-insensitive.
     #[must_use]
     pub fn service_by_name(&self, name: &str) -> Option<&Arc<Service>> {
         self.service(*self.names.get(&name.to_ascii_lowercase())?)
@@ -204,8 +204,8 @@ impl State {
         self.ports.get(&(protocol, port)).copied()
     }
 
-    /// Returns a service, other than `except`, that prevents the use of this ingress port. It has
-    /// the same ingress port, or its tasks use the port on their nodes.
+    /// Returns a service, other than `except`, that prevents the use of this ingress port. That
+    /// service uses the same number as an ingress port or as a host-mode port.
     #[must_use]
     pub fn port_taken_by(&self, protocol: Protocol, port: u16, except: ServiceId) -> Option<ServiceId> {
         let ingress = self.published_by(protocol, port).filter(|by| *by != except);

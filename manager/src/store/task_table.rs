@@ -1,7 +1,7 @@
 //! Stores all tasks in one dense table. An index refers to a task by a handle of four bytes, and a
 //! lookup takes one step.
 //!
-//! Most of a manager's memory contains tasks, because there can be a million of them. Each task is
+//! Tasks take most of a manager's memory, because there can be a million of them. Each task is
 //! stored once, in a record of a vector. An ordered map finds the record of a task id, and every
 //! other index contains a [`Handle`] of the record. The records of one slot form a linked list, the
 //! oldest first. A slot has only a few tasks, so a separate vector for each slot would need more

@@ -94,7 +94,7 @@ fn update(store: &TestStore, change: impl FnOnce(&mut ServiceSpec)) -> Change {
 }
 
 #[test]
-fn change_that_was_computed_from_an_older_version_is_refused() {
+fn change_based_on_a_stale_version_is_refused() {
     let mut store = TestStore::with_running_task();
     let node_status = Change::SetNodeStatus { node: node_id(1), status: status(NodeState::Down), description: None };
     let stale = [

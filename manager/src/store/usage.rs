@@ -1,5 +1,5 @@
-//! The questions of the autoscaler to the agents, and their answers. They are a part of the leader
-//! state.
+//! The autoscaler's measurement requests to the agents, and their answers. Both are part of the
+//! leader state.
 
 use std::collections::BTreeMap;
 

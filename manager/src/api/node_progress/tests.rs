@@ -45,7 +45,7 @@ fn paused_node_is_reported_as_converged() {
 }
 
 #[test]
-fn drained_node_that_is_down_converges_when_the_replacements_of_its_tasks_run() {
+fn drain_of_a_down_node_converges_when_the_replacement_tasks_run() {
     let (mut world, service, old) = drained();
     world.set_node_state(1, NodeState::Down);
     let new = replace(&mut world, service, old[0]);
@@ -75,7 +75,7 @@ fn node_progress_explains_why_tasks_remain_on_a_drained_node() {
 }
 
 #[test]
-fn node_progress_explains_that_min_available_keeps_a_task_on_a_drained_node() {
+fn node_progress_reports_a_drain_blocked_by_min_available() {
     let (mut world, service, old) = drained();
     world.update(service, |spec| spec.min_available = MinAvailable::Percent(100));
     assert_eq!(reasons(&progress_of(&world, 1))[0].2, "web must keep 1 of 1 tasks running, and only 1 run");

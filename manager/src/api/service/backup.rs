@@ -41,8 +41,8 @@ impl ControlService {
         let (out, parts) = mpsc::channel(PARTS_MAX);
         let (store, deadline) = (self.store.clone(), Instant::now() + TIME_MAX);
         tokio::task::spawn_blocking(move || {
-            // Ignore the result. If the backup failed, the client has disconnected or is too slow,
-            // and would not get an error.
+            // Ignore the result. A backup fails if the client has disconnected or is too slow, and
+            // such a client would not receive an error.
             let _ = write(&store, &out, deadline);
             drop(place);
         });

@@ -31,14 +31,14 @@ pub(super) const PAGE_MAX: usize = 256;
 pub struct LogSelection {
     /// Services whose tasks are included.
     pub services: Vec<ServiceId>,
-    /// More tasks, which the user named one by one.
+    /// Additional tasks that the user named individually.
     pub tasks: Vec<TaskId>,
     /// The options of the request.
     pub options: pb::LogOptions,
 }
 
-/// Function that reads logs. The log broker provides it, because this component must not depend on
-/// the broker.
+/// Function that reads logs. The log broker provides the function, so that the API does not depend
+/// on the broker.
 pub type ReadLogs = Arc<dyn Fn(LogSelection) -> Result<ReplyStream<pb::ServiceLogsReply>, Status> + Send + Sync>;
 
 /// The Control service.
@@ -76,15 +76,16 @@ impl std::fmt::Debug for ControlService {
 }
 
 impl ControlService {
-    /// Creates the service. It trusts the listener, which identifies the caller of each request.
+    /// Creates the service. The service relies on the listener to identify the caller of each
+    /// request.
     #[must_use]
     pub fn new(store: Store, logs: ReadLogs, own: NodeId, peers: PeerStatus) -> Self {
         Self { store, logs, own, peers, backups: Arc::new(Semaphore::new(BACKUPS_MAX)) }
     }
 
-    /// Returns the content of the request if the caller may manage the cluster. The component
-    /// `forward` has handled the call before. It has sent the call to the leader, and has made sure
-    /// that the leader's state is up to date.
+    /// Returns the content of the request if the caller may manage the cluster. At this point,
+    /// `forward` has already sent the call to the leader and made sure that the leader's state is
+    /// up to date.
     fn authorize<T>(&self, request: Request<T>) -> Result<T, ApiError> {
         Caller::of(request.extensions()).require_manager(&self.store.read())?;
         Ok(request.into_inner())
@@ -120,8 +121,8 @@ impl ControlService {
     }
 }
 
-/// Returns a stream with one entry for each id. The stream creates `page` entries under one read
-/// lock of the state, and skips objects that were removed since the call began.
+/// Returns a stream with one entry for each id. The stream creates `page` entries at a time under
+/// one read lock of the state. It skips objects that were removed since the call began.
 pub(super) fn stream_entries<I, T>(
     store: Store,
     ids: &[I],

@@ -85,8 +85,8 @@ impl ControlService {
         self.propose_newest(change).await.map(|_| ())
     }
 
-    /// Checks that the remaining managers keep a majority without this node, because the vote of a
-    /// manager is removed together with its node.
+    /// Checks that the remaining managers keep a majority without this node. Removing the node of a
+    /// manager also removes its vote.
     ///
     /// # Errors
     /// If this node still answers the other managers, or if the remaining managers would have no

@@ -21,8 +21,8 @@ use crate::sys;
 /// a megabyte.
 const PAGE_MAX: usize = 16;
 
-/// Maximum number of changes that wait for a slow client. While that many wait, further changes of
-/// the same object are sent as one change.
+/// Maximum number of changes that are queued for a slow client. While the queue is full, further
+/// changes of the same object are merged into one.
 const CHANGES_MAX: usize = 16;
 
 impl ControlService {

@@ -1,4 +1,4 @@
-//! RPCs that start a run of a job and that even out the tasks of a service.
+//! RPCs that start a run of a job, or rebalance the tasks of a service.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -19,8 +19,8 @@ use crate::sys;
 /// Number of services whose tasks are counted under one read lock of the state. One service can
 /// have 100,000 tasks.
 const SERVICES_PAGE_MAX: usize = 1;
-/// Maximum number of progress messages that wait for a slow client. New progress is computed only
-/// when there is a free place, so a slow client gets fewer messages, but not old ones.
+/// Maximum number of progress messages that are queued for a slow client. Progress is computed only
+/// when the queue has room, so a slow client gets fewer messages instead of stale ones.
 pub(super) const PROGRESS_MAX: usize = 1;
 /// The pause after each progress report is this factor times the time that was needed to compute
 /// the report. The pause limits the load that clients cause when they watch very large services.
@@ -143,8 +143,8 @@ fn entry(state: &State, leader_state: &LeaderState, id: ServiceId) -> Option<pb:
     })
 }
 
-/// Returns the service without its older revisions, which some old tasks still use. With these
-/// revisions, the reply could be larger than the messages that a client accepts.
+/// Returns the service without the older revisions that its old tasks still use. With these
+/// revisions, the reply could exceed the client's message size limit.
 fn without_old_revisions(service: &Service) -> pb::Service {
     pb::Service { revisions: Vec::new(), history: None, ..service.into() }
 }
@@ -172,8 +172,8 @@ async fn watch(
     let mut sent = None;
     loop {
         watch.changed().await;
-        // Reserve a place in the channel before computing the progress. So a slow client gets the
-        // newest progress, not an old one that has waited.
+        // Reserve room in the channel before computing the progress, so that a slow client does not
+        // get stale progress.
         let Ok(place) = out.reserve().await else { return };
         let begun = tokio::time::Instant::now();
         let now = {

@@ -14,12 +14,13 @@ use crate::api::{ApiError, lookup};
 use crate::store::{ProposeError, Refusal, State, Store, Topics, Transaction};
 use crate::sys;
 
-/// Maximum number of attempts to write a change. A running update changes the version of its
-/// service, so an attempt can be outdated. After the last attempt, the call fails.
+/// Maximum number of attempts to write a change. An attempt can fail with a version conflict,
+/// because a running update changes the version of its service. After the last attempt, the call
+/// fails.
 const TRIES_MAX: u32 = 16;
 
-/// Maximum time between two progress reports. The reasons why tasks wait are not in the replicated
-/// state, so their changes wake no subscriber.
+/// Maximum time between two progress reports. A timer is needed because the reasons why tasks wait
+/// are not in the replicated state. A change of these reasons wakes no subscriber.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
 impl ControlService {

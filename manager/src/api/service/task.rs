@@ -32,8 +32,8 @@ impl ControlService {
         (self.logs)(self.select(request)?)
     }
 
-    /// Finds the services and tasks whose logs are requested. Each word of the user is first looked
-    /// up as a service, and then as a task.
+    /// Finds the services and tasks whose logs are requested. Each name or id is first looked up as
+    /// a service, and then as a task.
     fn select(&self, request: pb::ServiceLogsRequest) -> Result<LogSelection, ApiError> {
         let state = self.store.read();
         let options = request.options.unwrap_or_default();
@@ -52,8 +52,7 @@ impl ControlService {
 }
 
 /// Returns the tasks of the requested services and nodes. If the request names both services and
-/// nodes, only the tasks that belong to one of these services and run on one of these nodes are
-/// returned.
+/// nodes, a task must match both filters.
 fn requested_tasks(state: &State, request: &pb::ListTasksRequest) -> Result<Vec<TaskId>, ApiError> {
     let services: Result<BTreeSet<ServiceId>, _> =
         request.services.iter().map(|word| lookup::service(state, word).map(|service| service.id)).collect();

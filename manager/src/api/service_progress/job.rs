@@ -6,7 +6,7 @@ use skep_proto::pb;
 use super::{SLOTS_SHOWN_MAX, ServiceProgressBuilder, has_contact, to_u32};
 use crate::store::{LeaderState, State};
 
-/// The runs of a job, with numbers from the tasks instead of the stored ones.
+/// The runs of a job. The counts are computed from the tasks, not read from the stored status.
 #[derive(Debug)]
 pub struct JobCount {
     /// The runs. `completed` and `total` are also set for runs that have not ended.
@@ -62,8 +62,8 @@ fn concurrent_tasks(mode: Mode, run: &JobRun) -> u32 {
 }
 
 /// Returns the progress of the newest run, or `None` if the service is not a job or is being
-/// removed. A job with a schedule has always converged, because its runs are not the result of a
-/// change.
+/// removed. A job with a schedule always counts as converged, because the schedule starts its runs,
+/// not a change of the spec.
 pub(super) fn progress(state: &State, leader_state: &LeaderState, service: &Service) -> Option<pb::ServiceProgress> {
     let count = JobCount::of(state, service).filter(|_| !service.removing)?;
     let newest = count.status.runs.last();
@@ -88,7 +88,7 @@ pub(super) fn progress(state: &State, leader_state: &LeaderState, service: &Serv
     })
 }
 
-/// Returns the newest task of each slot of a run. A large run lists only slots that have not
+/// Returns the newest task of each slot of a run. For a large run, it omits the slots that have
 /// succeeded.
 fn slots(state: &State, leader_state: &LeaderState, service: &Service, run: &JobRun) -> Vec<pb::SlotProgress> {
     let builder = ServiceProgressBuilder::new(state, leader_state, service);

@@ -212,7 +212,7 @@ fn service_progress_lists_a_limited_number_of_slots() {
 }
 
 #[test]
-fn service_progress_of_a_starting_task_shows_why_the_previous_task_failed() {
+fn starting_task_shows_the_error_of_the_previous_task() {
     let mut world = World::new(1);
     let (service, tasks) = running(&mut world, 1);
     let mut status = TaskStatus::new(TaskState::Failed, world.now, "failed");

@@ -15,10 +15,10 @@ use crate::store::{Change, State};
 /// The next step of a stack.
 #[derive(Debug, Default)]
 pub struct StackAdvance {
-    /// Removals of objects, each in its own transaction. The store refuses to remove an object that
-    /// another service uses. Such an object stays.
+    /// Removals of objects, each in its own transaction. If another service still uses an object,
+    /// the store refuses the removal and the object stays.
     pub cleanup: Vec<Change>,
-    /// One transaction, which follows the cleanup.
+    /// The changes that are proposed as one transaction after the cleanup.
     pub changes: Vec<Change>,
     /// If the changes are a rollback: the failure that has caused it.
     pub failure: Option<String>,
@@ -66,8 +66,8 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     }
     let has_converged =
         failed.is_none() && rollout.waiting.is_empty() && watched.iter().all(|(_, progress)| progress.converged);
-    // A failed revision is completed only if its own specs have recovered, not those of a later
-    // `service update`.
+    // A failed revision counts as completed only if the services have recovered with the specs of
+    // this revision. A recovery through a later `service update` does not count.
     let has_own_specs = || {
         let live = StackDraft::new(state, name, seed).live_revision(now);
         stack.revisions.last().is_some_and(|newest| newest.snapshot == live.snapshot)
@@ -95,7 +95,7 @@ fn handle_failure(
     }
 }
 
-/// Returns the change that records a failure, if the store has refused the rollback for it. `was`
+/// Returns the change that records a failed deploy after the store has refused its rollback. `was`
 /// is the version of the stack from which the rollback was planned.
 #[must_use]
 pub fn give_up(state: &State, (name, was): (&str, u64), failure: &str, refusal: &str) -> Option<Change> {
@@ -112,7 +112,8 @@ fn fail(object: &Object, stack: &StackContent, message: String) -> Change {
     change_of(object, pb::StackChange { outcome, rollout, ..Default::default() })
 }
 
-/// Completes the newest revision, and removes the objects of deploys that no revision needs.
+/// Completes the newest revision. Removes the objects that earlier deploys created and that no
+/// revision needs any more.
 fn complete(state: &State, object: &Object, stack: &StackContent) -> StackAdvance {
     let needed: BTreeSet<&Vec<u8>> = stack.revisions.iter().flat_map(|revision| &revision.objects).collect();
     let is_unused = |part: &Object| part.spec.labels.contains_key(NAME_LABEL) && !needed.contains(&part.id.to_bytes());
@@ -129,8 +130,8 @@ fn finish_removal(state: &State, object: &Object) -> StackAdvance {
     StackAdvance { cleanup: removals(state, name, |_| true), ..StackAdvance::of(object_removal(object)) }
 }
 
-/// Returns the removals of the objects of stacks that have no service. `docker stack rm` does not
-/// know these objects.
+/// Returns the changes that remove the object of each stack without services. `docker stack rm`
+/// does not know these objects and leaves them behind.
 #[must_use]
 pub fn abandoned(state: &State) -> Vec<Change> {
     let used: BTreeSet<String> =

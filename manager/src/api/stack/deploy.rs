@@ -20,7 +20,8 @@ const PARTS_MAX: usize = 1_024;
 /// Plans the changes that give a stack the content of the request.
 ///
 /// # Errors
-/// If the request as a whole is invalid. Problems of single services and objects are in the plan.
+/// If the request as a whole is invalid. The problems of individual services and objects are
+/// reported in the plan instead.
 pub fn deploy(
     state: &State,
     request: &pb::DeployStackRequest,
@@ -98,12 +99,13 @@ impl StackDraft<'_> {
     }
 }
 
-/// Copies the values that a file does not contain from the current spec. Otherwise, each deploy
-/// would change them back.
+/// Copies values from the current spec that a Compose file does not contain. Otherwise, each deploy
+/// would reset these values.
 fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
     spec.task.force_update = live.task.force_update;
     let (before, container) = (&live.task.container, &mut spec.task.container);
-    // Docker's command adds the default tag. This difference must not replace the tasks.
+    // The `docker` command adds the default tag to the image. This difference alone must not cause
+    // a replacement of the tasks.
     if before.image.strip_suffix(":latest") == Some(container.image.as_str()) {
         container.image.clone_from(&before.image);
     }

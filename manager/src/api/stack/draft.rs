@@ -12,7 +12,7 @@ use skep_proto::pb::{self, StackAction, StackOrigin, StackState};
 
 use crate::store::{Change, Refusal, State};
 
-/// Maximum number of changes that the summary of a revision names.
+/// Maximum number of changes that are listed in the summary of a revision.
 const SUMMARY_STEPS_MAX: usize = 8;
 
 /// The changes of a stack, and their description.
@@ -24,10 +24,12 @@ pub struct StackTransaction {
     pub plan: pb::StackPlan,
 }
 
-/// The place of a change in the transaction. Each stage frees or creates something for later ones.
+/// The position of a change in the transaction. Each stage frees or creates something that later
+/// stages need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
-    /// Networks whose subnets the user has chosen. The store chooses the others afterwards.
+    /// Networks whose subnets the user has chosen. They come first, so that the store does not give
+    /// these subnets to other networks.
     FixedSubnets,
     Objects,
     Removals,
@@ -79,8 +81,8 @@ impl<'a> StackDraft<'a> {
         Self { state, name, seed, live, wanted, rollout, changes, plan }
     }
 
-    /// Returns the stack's history. A stack without services has none, because `docker stack rm`
-    /// leaves the object behind.
+    /// Returns the stack's history. The history of a stack without services is ignored, because it
+    /// is a leftover of `docker stack rm`.
     pub(super) fn history(&self) -> Option<&'a StackContent> {
         self.state.stack(self.name).map(|(_, stack)| stack).filter(|_| !self.live.is_empty())
     }
@@ -151,7 +153,7 @@ impl<'a> StackDraft<'a> {
         service
     }
 
-    /// Removes or keeps the services that got no spec.
+    /// Removes or keeps the existing services that are not in the wanted stack.
     pub(super) fn handle_other_services(&mut self, removes: bool) {
         for (key, service) in self.live.clone() {
             let name = service.spec.name.as_str();
@@ -238,8 +240,8 @@ impl<'a> StackDraft<'a> {
         }
     }
 
-    /// Returns the current services as a revision, if the history does not contain them. A rollback
-    /// then returns to the services that really ran before.
+    /// Returns the current services as a revision, if the history does not contain them. This lets
+    /// a rollback restore the services that really ran before the deploy.
     pub(super) fn found(&self, now: Moment) -> Option<pb::StackRevision> {
         let newest = self.history().and_then(|stack| stack.revisions.last());
         let found = self.live_revision(now);
@@ -292,7 +294,7 @@ fn with_specs<'s>(revision: pb::StackRevision, specs: impl Iterator<Item = &'s S
     for spec in specs {
         objects.extend(super::objects::used_by(spec).map(|(_, id)| id.to_bytes()));
         let mut recorded = pb::ServiceSpec::from(spec);
-        // The work of the autoscaler is not a change of the stack.
+        // A replica count that the autoscaler has chosen must not count as a change of the stack.
         if let Some(autoscale) = &spec.autoscale {
             recorded.mode = Some(Mode::Replicated { replicas: autoscale.min_replicas }.into());
         }
@@ -302,7 +304,7 @@ fn with_specs<'s>(revision: pb::StackRevision, specs: impl Iterator<Item = &'s S
     pb::StackRevision { snapshot, objects: objects.into_iter().collect(), ..revision }
 }
 
-/// Returns the published ports of a spec that other services have now.
+/// Returns the published ports of a spec that other services currently use.
 fn port_owners<'s>(
     state: &'s State,
     spec: &'s ServiceSpec,

@@ -1,8 +1,8 @@
 //! Stacks: services, networks, secrets and configs that are changed together.
 //!
-//! - **Owns** the object of each stack, with its history and the state of its newest deploy. Only
-//!   Docker's label makes a service a part of a stack. So the stacks of `docker stack deploy`,
-//!   which have no object, work in the same way.
+//! - **Owns** one object for each stack, with the stack's history and the state of its newest
+//!   deploy. A service belongs to a stack only through Docker's stack label. So stacks from `docker
+//!   stack deploy` work in the same way, although they have no such object.
 //! - **Input and output.** [`deploy`] compares a wanted stack with the state, and [`rollback`] does
 //!   the same for an earlier revision. Both return one transaction and its description.
 //!   `stack plan` shows this description, so the plan and the deploy cannot differ.
@@ -12,9 +12,10 @@
 //! - **Dependencies.** A deploy creates all services at once, to reserve their names and ports.
 //!   The orchestrator gives a new service no tasks while the stack's object lists it as waiting.
 //! - **Crash and leader change.** The loop in [`run`] finishes each deploy from the stored state.
-//!   It ends the waits, records the result, and starts a rollback. So a deploy needs no client.
-//! - **Why a part of the API?** The loop makes the same decisions as a user's rollback, and judges
-//!   services by the same progress reports that users see.
+//!   It releases the waiting services, records the result, and starts a rollback if needed. So a
+//!   deploy continues without its client.
+//! - **Why is this part of the API?** The loop plans a rollback with the same code as a user's
+//!   request. It also judges services by the same progress reports that users see.
 //!
 //! [`draft`] collects the changes, [`objects`] matches networks, secrets and configs, [`progress`]
 //! judges the services, and [`advance`] makes the decisions of the loop.

@@ -11,8 +11,8 @@ use super::draft::{StackDraft, Stage, belongs_to};
 use crate::api::{ApiError, network};
 use crate::store::Change;
 
-/// The label that contains the name under which the stack's file knows an object. A secret with
-/// new content gets another name, but the same label.
+/// The label that holds the name of an object in the Compose file. A secret with new content gets a
+/// new real name, but keeps this label.
 pub(super) const NAME_LABEL: &str = "skep.stack.name";
 
 /// The kinds of objects that a stack can have.
@@ -84,7 +84,7 @@ impl StackDraft<'_> {
             let advice = "it exists and does not belong to this stack; declare it with \"external: true\"";
             self.problem(&wanted, format!("create {kind} {wanted}: {advice}"), false);
         }
-        // The number only grows, so a new name never suggests older content.
+        // The number in the name only grows, so newer content always has a higher number.
         let own = state.objects(kind).filter(|object| is_own(object) && has_name(object));
         let number = |object: &Object| object.spec.name.strip_prefix(&wanted)?.strip_prefix(".v")?.parse::<u32>().ok();
         if let Some(newest) = own.map(|object| number(object).unwrap_or(1)).max() {
@@ -150,7 +150,8 @@ impl StackDraft<'_> {
     }
 }
 
-/// Compares two networks. The managers have filled in the parts that the user has left open.
+/// Compares two networks. Ignores the values that the managers have chosen: the VNI, and subnets
+/// that the user did not request.
 fn is_same_network(existing: &ObjectSpec, wanted: &ObjectSpec) -> bool {
     let [existing, wanted] = [existing, wanted].map(|spec| pb::ObjectSpec::from(spec).content);
     let (Some(Content::Network(existing)), Some(Content::Network(wanted))) = (existing, wanted) else { return false };

@@ -1,4 +1,4 @@
-//! Judges the services of a stack: which ones have failed, and which ones still wait.
+//! Finds out which services of a stack have failed, and which are still waiting.
 
 use skep_proto::model::Service;
 use skep_proto::pb::{self, DependencyCondition, UpdateState};
@@ -34,8 +34,8 @@ pub(super) fn stored_progress(state: &State, service: &Service) -> pb::ServicePr
     service_progress(state, &LeaderState::default(), service.id)
 }
 
-/// Returns why a service does not reach its spec. A rollback of the service counts as a failure,
-/// unless the caller expects one.
+/// Returns why a service has failed to converge. A rollback of the service counts as a failure,
+/// unless the caller expects a rollback.
 pub(super) fn failure(progress: &pb::ServiceProgress, expects_rollback: bool) -> Option<String> {
     let reason =
         progress.failure.as_ref().or(progress.rollback_cause.as_ref()).map(|task| match task.node_name.as_str() {
@@ -56,8 +56,8 @@ pub(super) fn failure(progress: &pb::ServiceProgress, expects_rollback: bool) ->
     }
 }
 
-/// Returns a reason if a task has failed after its monitor time and is not restarted. The status of
-/// the service does not record this, but the service will never converge.
+/// Returns a reason if a task has failed after its monitor time and is not restarted. The service
+/// will then never converge, although its status shows no failure.
 fn late_failure(progress: &pb::ServiceProgress) -> Option<String> {
     let error = progress.slots.iter().map(|slot| slot.error.as_str()).find(|error| !error.is_empty());
     let reason = || format!("a task has ended and is not restarted: {}", error.unwrap_or("no reason is known"));

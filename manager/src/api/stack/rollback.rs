@@ -1,4 +1,4 @@
-//! Plans the return of a stack to an earlier revision.
+//! Plans the rollback of a stack to an earlier revision.
 
 use prost::Message;
 use skep_proto::model::{Moment, Seed, ServiceSpec};
@@ -24,7 +24,8 @@ pub fn rollback(
     let stack =
         draft.history().ok_or_else(|| refuse("it has no history; only `skep stack deploy` records one".to_owned()))?;
     let target = match request.revision {
-        // If other commands have changed the services, the newest revision is the previous state.
+        // If other commands have changed the services since the last deploy, roll back to that
+        // deploy, which is the newest revision.
         0 if draft.found(now).is_some() => stack.revisions.last(),
         0 => stack.rollback_target(),
         number => stack.revisions.iter().find(|revision| revision.number == number),
@@ -37,7 +38,7 @@ pub fn rollback(
     Ok(restore(draft, target, now, None))
 }
 
-/// Plans to give the stack the services of a revision. `ended` is the outcome of the current one.
+/// Plans to restore the services of a revision. `ended` is the outcome of the current revision.
 pub(super) fn restore(
     mut draft: StackDraft<'_>,
     target: &pb::StackRevision,
@@ -79,8 +80,8 @@ fn differs_only_by_force(live: &ServiceSpec, wanted: &ServiceSpec) -> bool {
     *live == wanted
 }
 
-/// Turns an update to the previous spec of a service into its rollback. The service then uses its
-/// `rollback_config`.
+/// Converts an update into a rollback if the new spec equals the service's previous spec. The
+/// service then uses its `rollback_config`.
 fn use_rollback_settings(state: &State, change: &mut Change) {
     let Change::UpdateService { service, if_version, spec } = change else { return };
     if let Some(live) = state.service(*service).filter(|live| live.previous_spec.as_deref() == Some(&**spec)) {

@@ -19,7 +19,7 @@ const CHECK_PERIOD: Duration = Duration::from_secs(30);
 /// Delay after a proposal that has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// After a round, the loop pauses this many times as long as it needed to plan. A plan reads all
+/// After a round, the loop pauses for the planning time multiplied by this factor. A plan reads all
 /// tasks of the changing services, so the pause limits the load during a very large deploy.
 const PAUSE_FACTOR: u32 = 10;
 
@@ -52,7 +52,8 @@ async fn advance_stacks(store: &Store) {
     }
 }
 
-/// Advances the stacks that a change concerns. A stack whose step fails does not stop the others.
+/// Advances the stacks that a change affects. A failure in one stack does not stop the other
+/// stacks.
 async fn run_round(store: &Store, changed: &ChangedObjects) -> Result<(), ProposeError> {
     let (mut result, mut cost) = (Ok(()), Duration::ZERO);
     let names = concerned(&store.read(), changed);
@@ -81,8 +82,8 @@ async fn run_round(store: &Store, changed: &ChangedObjects) -> Result<(), Propos
     result
 }
 
-/// Returns the names of the stacks that must be checked. A service that is gone has no label any
-/// more, so it concerns all stacks.
+/// Returns the names of the stacks that must be checked. If a service was deleted, its stack label
+/// is gone too, so all stacks must be checked.
 fn concerned(state: &State, changed: &ChangedObjects) -> BTreeSet<String> {
     if changed.all || changed.services.iter().any(|id| state.service(*id).is_none()) {
         return state.objects(ObjectKind::Stack).map(|object| object.spec.name.clone()).collect();
@@ -105,7 +106,7 @@ async fn propose(store: &Store, stack: (&str, u64), step: StackAdvance) -> Resul
             }
             Ok(())
         }
-        // A newer version causes another round.
+        // The state has changed in the meantime. That change starts another round.
         (Err(ProposeError::Refused(Refusal::Stale { .. })), _) => Ok(()),
         (Err(error @ (ProposeError::Refused(_) | ProposeError::TooLarge { .. })), Some(failure)) => {
             let change = give_up(&store.read(), stack, &failure, &error.to_string());

@@ -204,7 +204,7 @@ fn new_service_gets_no_task_until_its_dependency_runs() {
 }
 
 #[test]
-fn awaited_task_that_fails_after_its_monitor_time_ends_the_deploy() {
+fn deploy_fails_if_a_dependency_fails_after_its_monitor_time() {
     for (end, wanted) in [(TaskState::Failed, StackState::Failed), (TaskState::Complete, StackState::Completed)] {
         let mut world = world();
         let migration = edited(service("migration", "v1"), |spec| {
@@ -231,7 +231,7 @@ fn failure_of_one_service_rolls_all_services_back() {
 }
 
 #[test]
-fn failure_stays_if_there_is_no_earlier_revision_or_the_user_wants_no_rollback() {
+fn deploy_stays_failed_if_rollback_is_impossible_or_disabled() {
     let mut world = world();
     world.deploy(&request(vec![service("a", "v1"), service("b", "bad")]));
     assert_eq!((world.stack_states(), world.running_images()), (vec![StackState::Failed], vec!["a=v1".to_owned()]));
@@ -245,7 +245,7 @@ fn failure_stays_if_there_is_no_earlier_revision_or_the_user_wants_no_rollback()
 }
 
 #[test]
-fn rollback_returns_to_services_that_other_commands_have_made() {
+fn rollback_restores_services_created_by_other_commands() {
     let mut world = world();
     let mut spec = replicated(1);
     spec.labels.insert(NAMESPACE_LABEL.to_owned(), "shop".to_owned());
@@ -262,7 +262,7 @@ fn rollback_returns_to_services_that_other_commands_have_made() {
 }
 
 #[test]
-fn changed_secret_gets_a_new_object_and_a_rollback_returns_to_the_old_one() {
+fn rollback_restores_the_old_object_of_a_changed_secret() {
     let mut world = world();
     world.deploy(&with_secret("first password", "v1"));
     world.deploy(&with_secret("second password", "v1"));
@@ -311,8 +311,8 @@ fn object_of_a_stack_is_removed_after_docker_has_removed_the_services() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
-    /// Deploys interrupt each other at any step. In the end, the stack runs one of the files whose
-    /// services all work, and never a mixture of two files.
+    /// Deploys interrupt each other at any step. In the end, the stack must match exactly one
+    /// Compose file whose services all work. It must never be a mixture of two files.
     #[test]
     fn stack_ends_with_the_services_of_one_working_deploy(
         deploys in prop::collection::vec((1..4_usize, any::<bool>(), 0..20_usize), 1..5),

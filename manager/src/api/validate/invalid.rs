@@ -155,7 +155,7 @@ pub enum Invalid {
         window_ms: u64,
         /// Delay between two restarts.
         delay_ms: u64,
-        /// Delay of as many restarts as the limit allows, in total.
+        /// Sum of the delays of all restarts up to the limit.
         least_ms: u64,
     },
     /// Single-writer tasks cannot be updated with start-first, because two of them would run at the

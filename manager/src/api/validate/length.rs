@@ -20,8 +20,8 @@ const NAME_MAX: usize = 255;
 /// Length of an id in characters.
 const ID_LEN: usize = 25;
 
-/// Checks the lengths of all texts of a service. The hostname of the node counts as empty, because
-/// it differs between nodes: see [`hostnames`].
+/// Checks the lengths of all texts of a service. The node's hostname counts as empty here, because
+/// it differs between nodes. [`hostnames`] checks it for each node.
 pub(super) fn lengths(spec: &ServiceSpec) -> Result<(), Invalid> {
     let container = &spec.task.container;
     let mut words = container.command.iter().chain(&container.args);

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn mount_that_no_node_could_make_is_refused() {
+    fn impossible_mounts_are_refused() {
         let (volume, bind) = (MountKind::default, || MountKind::Bind(BindOptions::default()));
         let tmpfs =
             |option: &str| MountKind::Tmpfs(TmpfsOptions { options: vec![option.into()], ..Default::default() });

@@ -1,5 +1,5 @@
-//! Checks the options of a container that concern the kernel, the log and the hooks. The node
-//! checks them again, together with the facts that only it knows, such as its devices.
+//! Checks a container's options for the kernel, the log and the hooks. The node checks the options
+//! again with its local knowledge, such as which devices exist.
 
 use skep_proto::model::container::{CgroupSettings, Device, Hook, LogDriver, Privileges, UNCONFINED, Ulimit};
 use skep_proto::model::{ContainerSpec, HealthTest, TaskSpec};

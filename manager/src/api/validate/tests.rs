@@ -50,7 +50,7 @@ fn malformed_image_reference_is_refused() {
 
 /// Swarm rule 26, weakness O9.
 #[test]
-fn restart_limit_that_can_never_be_reached_is_refused() {
+fn unreachable_restart_limit_is_refused() {
     let check = |delay_ms, attempts, window_ms| {
         restart(&RestartPolicy {
             delay: Duration::from_millis(delay_ms),
@@ -203,7 +203,7 @@ fn environment_variables_that_expand_to_too_much_text_are_refused() {
 }
 
 #[test]
-fn hostname_template_is_refused_if_the_hostname_would_be_too_long_on_a_suitable_node() {
+fn hostname_template_must_fit_on_every_suitable_node() {
     let mut world = crate::fixture::World::new(2);
     let long = "n".repeat(60);
     world.edit_node(1, |node| node.description.hostname.clone_from(&long));

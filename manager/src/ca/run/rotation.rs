@@ -28,8 +28,8 @@ pub async fn run(store: Store, stop: CancellationToken) {
 async fn rotate(store: &Store) {
     let mut subscription = store.subscribe_to(TOPICS);
     let mut credentials = store.watch_credentials();
-    // Use the monotonic clock. If the wall clock is corrected, the time that a node has for its
-    // renewal must not change.
+    // Use the monotonic clock, so that a correction of the wall clock does not affect the renewal
+    // timeout.
     let (mut renewing, clock) = (BTreeMap::new(), sys::Clock::start());
     loop {
         let wake_at = step(store, &mut renewing, clock).await;
@@ -50,7 +50,7 @@ const RETRY: std::time::Duration = std::time::Duration::from_millis(100);
 const FULL_CHECK: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// Plans and applies one step of the rotation. Returns the time of the next step, or `None` if the
-/// next step depends on a change.
+/// loop must wait for a change.
 async fn step(store: &Store, renewing: &mut BTreeMap<NodeId, Moment>, clock: sys::Clock) -> Option<Moment> {
     let Some(goal) = store.read().cluster().and_then(|cluster| goal(cluster)) else {
         if !renewing.is_empty() {

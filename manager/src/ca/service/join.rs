@@ -16,9 +16,9 @@ use super::{CaService, reply};
 use crate::store::{Change, ProposeError, Refusal};
 use crate::sys;
 
-/// Maximum number of attempts to write the changes of a join, or of the cancellation of a join. An
-/// attempt fails if another change is written first. That change can be an earlier request of the
-/// same join, or another use of the same token.
+/// Maximum number of attempts to write a join or its cancellation. An attempt fails if it races
+/// with another change, such as an earlier request of the same join or another use of the same
+/// token.
 const TRIES: u32 = 4;
 
 impl CaService {
@@ -58,9 +58,9 @@ impl CaService {
 
     /// Returns a new node, and the changes that must be written together with it.
     ///
-    /// A request without a token comes from a machine that lost its token in a power failure. It
-    /// only asks whether an earlier request of the same attempt has created a node, so it never
-    /// creates a new one.
+    /// A request without a token comes from a machine that lost its token in a power failure. Such
+    /// a request never creates a node. It only asks whether an earlier request of the same join
+    /// attempt has created one.
     async fn new_node(
         &self,
         cluster: &Cluster,
@@ -78,7 +78,7 @@ impl CaService {
     }
 
     /// Removes the node that this join attempt created, unless its machine has already connected.
-    /// Returns whether a node was removed. First waits until all earlier changes were applied,
+    /// Returns whether a node was removed. First waits until all in-flight changes are applied,
     /// because one of them may create the node.
     pub(super) async fn withdraw_join(&self, request: &pb::WithdrawRequest) -> Result<bool, CaError> {
         let attempt = attempt_of(&request.attempt)?.ok_or(CaError::Attempt)?;
@@ -111,8 +111,8 @@ fn attempt_of(bytes: &[u8]) -> Result<Option<JoinAttempt>, CaError> {
     }
 }
 
-/// Returns the node that an earlier request created. It gets the description in this request, and a
-/// certificate for the key of this request.
+/// Returns the node that an earlier request created, updated with the description and the key from
+/// this request.
 fn existing_node(
     cluster: &Cluster,
     request: &pb::JoinRequest,

@@ -41,9 +41,8 @@ enum WatchPhase {
 }
 
 impl CaService {
-    /// Starts to replace the root certificate. Cancels an earlier rotation that is still running.
-    /// If a node already has a certificate of the cancelled root, it keeps this certificate until
-    /// it gets a new one.
+    /// Starts a root rotation, and cancels an earlier rotation that is still running. A node with a
+    /// certificate from the cancelled rotation keeps that certificate until it gets a new one.
     pub(super) async fn begin_rotation(&self, request: pb::RotateRootRequest) -> Result<pb::RotationProgress, CaError> {
         let cluster = self.cluster()?;
         let (certificate, key) = match (request.certificate.is_empty(), request.key.is_empty()) {
@@ -65,8 +64,8 @@ impl CaService {
         self.rotation_progress()
     }
 
-    /// Returns the nodes that are down and that the new rotation does not wait for. These nodes
-    /// were already abandoned, either by the rotation that is now cancelled or by an earlier one.
+    /// Returns the nodes that the new rotation does not wait for. These nodes are down, and an
+    /// earlier or cancelled rotation has already abandoned them.
     fn nodes_to_abandon(&self, cluster: &Cluster) -> BTreeSet<NodeId> {
         let down: Vec<_> = {
             let state = self.store.read();
@@ -88,8 +87,8 @@ impl CaService {
         let states = stream::unfold((service, watch, WatchPhase::First), |(service, mut watch, phase)| async move {
             match phase {
                 WatchPhase::First => {}
-                // The wait has a time limit: the end of the rotation is visible only in the state,
-                // which can change without a message from the rotation loop.
+                // Wait with a timeout. The end of the rotation is visible only in the state, and
+                // the state can change without a message from the rotation loop.
                 WatchPhase::Next => drop(tokio::time::timeout(REFRESH, watch.changed()).await),
                 WatchPhase::Over => return None,
             }
@@ -188,8 +187,8 @@ fn new_rotation(cluster: &Cluster, certificate: String, key: String) -> Result<R
     Ok(Rotation { certificate, key, cross_signed, started_at: now, abandoned: BTreeSet::new() })
 }
 
-/// Signs a test certificate with the new root. Checks that it is accepted by nodes that trust only
-/// the old root, and by nodes that trust only the new root.
+/// Signs a test certificate with the new root. Checks that nodes accept the certificate whether
+/// they trust only the old root or only the new root.
 fn check_chain(cluster: &Cluster) -> Result<(), CaError> {
     let (next, now) = (Root::of(cluster), sys::now());
     let subject = Subject { node: NodeId::new(0), role: NodeRole::Manager, cluster: cluster.id };

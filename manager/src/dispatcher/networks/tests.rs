@@ -1,4 +1,4 @@
-//! Tests what nodes hear about networks.
+//! Tests which network updates nodes receive.
 
 use skep_proto::model::{DesiredState, PublishMode, TaskState};
 
@@ -23,7 +23,7 @@ fn news(sent: &mut SentNetworks, node: u32, world: &World) -> Vec<String> {
 }
 
 #[test]
-fn node_hears_only_of_networks_on_which_it_has_a_task() {
+fn node_receives_only_the_networks_of_its_tasks() {
     let mut world = World::with_networks(2);
     let (front, back) = (world.network("front", &[]), world.network("back", &[]));
     let (web, db) = (world.service_on("web", &[front]), world.service_on("db", &[back]));
@@ -53,7 +53,7 @@ fn node_hears_only_of_networks_on_which_it_has_a_task() {
 }
 
 #[test]
-fn every_node_hears_of_ingress_ports_and_their_targets() {
+fn every_node_receives_ingress_ports_and_their_targets() {
     let mut world = World::with_networks(2);
     let web = world.service_on("web", &[]);
     let task = world.task_on(web, 1, 2);
@@ -73,7 +73,7 @@ fn every_node_hears_of_ingress_ports_and_their_targets() {
 }
 
 #[test]
-fn session_that_missed_too_many_changes_sends_the_network_again_in_pages() {
+fn lagging_session_resends_the_whole_network_in_pages() {
     let mut world = World::with_networks(2);
     let network = world.network("big", &["10.1.0.0/16"]);
     let web = world.service_on("web", &[network]);

@@ -45,18 +45,18 @@ async fn wait_until(clock: &Clock, until: Option<Moment>) {
 /// An open session and its stream.
 pub(super) struct OpenSession {
     queue: SessionQueue,
-    /// Time at which the stream was opened, by this machine's clock. The hello arrived at the same
-    /// time.
+    /// Time at which the stream was opened, by this machine's clock. It also counts as the arrival
+    /// time of the hello.
     opened_at: Moment,
     /// Time on the agent's clock when it sent the hello.
     clock_ms: u64,
     /// The latest cluster epoch that the agent knows.
     epoch: ClusterEpoch,
     skew: ClockSkew,
-    /// Time until which the session reads nothing from the node, because too much time is charged
-    /// to the node.
+    /// Time until which the session reads nothing from the node, because the node has exceeded its
+    /// rate limit.
     paused_until: Option<Moment>,
-    /// Whether too much time was already charged when the previous message arrived.
+    /// Whether the node had already exceeded its rate limit when the previous message arrived.
     was_over_allowance: bool,
     node: NodeId,
     handle: Arc<SessionHandle>,
@@ -173,15 +173,15 @@ impl OpenSession {
         }
     }
 
-    /// If the session can read from the node again, starts to measure the node's silence again.
+    /// Resumes measuring the node's silence if the session can read from the node again.
     fn resume_reading(&self) {
         if self.queue.can_read() && self.paused_until.is_none() {
             self.handle.record_message(self.dispatcher.clock.now());
         }
     }
 
-    /// Charges the time `price` to the node. If too much time is charged, the session reads nothing
-    /// from the node for a while.
+    /// Charges `price` against the node's rate limit. If the limit is exceeded, the session reads
+    /// nothing from the node for a while.
     fn charge(&mut self, price: Duration) {
         let now = self.dispatcher.clock.now();
         let wait = self.handle.spend(now, price);

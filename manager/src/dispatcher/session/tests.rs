@@ -22,7 +22,7 @@ fn ack(seq: u64) -> SessionEffect {
 }
 
 #[test]
-fn running_and_final_task_states_are_committed_but_earlier_states_are_not() {
+fn only_running_and_final_task_states_are_committed() {
     let (world, task) = world();
     let mut session = Session::new(node_id(1));
     for state in [TaskState::Accepted, TaskState::Preparing, TaskState::Ready, TaskState::Starting] {
@@ -105,7 +105,7 @@ fn beat(seq: u64) -> pb::AgentMessage {
 }
 
 #[test]
-fn node_that_is_not_ready_does_not_get_a_leadership_confirmation() {
+fn only_ready_nodes_get_a_leadership_confirmation() {
     let (mut world, task) = world();
     let mut session = Session::new(node_id(1));
     session.refresh(&world.state);

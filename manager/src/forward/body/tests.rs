@@ -19,7 +19,7 @@ async fn receive(attempt: &mut AttemptBody) -> Bytes {
 }
 
 #[tokio::test]
-async fn second_attempt_to_forward_a_request_ends_the_body_of_the_first_attempt() {
+async fn retry_ends_the_request_body_of_the_previous_attempt() {
     let (feed, body) = channel_body();
     let replay = ReplayBody::new(body);
     let mut first = replay.attempt().unwrap();
@@ -40,7 +40,7 @@ async fn second_attempt_to_forward_a_request_ends_the_body_of_the_first_attempt(
 }
 
 #[tokio::test]
-async fn request_body_that_is_too_large_to_store_is_sent_but_not_repeated() {
+async fn oversized_request_body_is_sent_only_once() {
     let (feed, body) = channel_body();
     let replay = ReplayBody::new(body);
     let mut first = replay.attempt().unwrap();
@@ -86,7 +86,7 @@ async fn response_ends_with_an_error_when_its_manager_stops_leading() {
 }
 
 #[tokio::test]
-async fn manager_handles_the_whole_request_itself_after_failed_attempts_to_forward_it() {
+async fn local_service_gets_the_whole_request_after_forwarding_fails() {
     for attempts in 0..2 {
         let (feed, body) = channel_body();
         let replay = ReplayBody::new(body);

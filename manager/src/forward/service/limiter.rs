@@ -1,8 +1,8 @@
 //! Limits how many small requests of nodes are read at the same time.
 //!
 //! A request holds one permit of its node and one shared permit until it has arrived completely.
-//! Each node has few permits. So a node with unfinished requests delays its own further requests,
-//! but not those of other nodes.
+//! Each node has only a few permits. So a node with unfinished requests delays only its own further
+//! requests.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -17,7 +17,7 @@ use crate::limits::{WORKER_REQUESTS_MAX, WORKER_REQUESTS_PER_NODE_MAX};
 #[derive(Debug)]
 pub struct RequestLimiter {
     shared: Semaphore,
-    /// The permits of each node that holds one or waits for one.
+    /// One semaphore for each node that holds a permit or waits for one.
     own: Mutex<BTreeMap<NodeId, Weak<Semaphore>>>,
 }
 

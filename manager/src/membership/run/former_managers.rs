@@ -19,12 +19,12 @@ use crate::sys;
 /// Maximum time until a former manager answers a call.
 const CALL_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Time between two checks for former managers while there is none. If a notification about a new
-/// one is lost, the first call is late by at most this time.
+/// Time between two checks of the state while it lists no former managers. If the notification
+/// about a former manager is lost, the first call is late by at most this time.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
 
-/// Asks a manager of an earlier epoch for its epoch. The request tells this manager the current
-/// epoch.
+/// Asks a manager of an earlier epoch for its epoch. The request also tells that manager the
+/// current epoch.
 #[async_trait]
 pub trait Probe: Send + Sync {
     /// Returns the answer of the manager at HOST:PORT, which contains its epoch.

@@ -12,7 +12,7 @@ pub(super) fn clean_up(view: &PlannerView<'_>, status: &JobStatus, slots: &[Slot
         let goal = move |(index, task)| stop_task(task, desired_end(view, status, tasks, index)?);
         tasks.all.iter().copied().enumerate().filter_map(goal)
     });
-    // One change more than fits makes the draft plan the service again.
+    // Take one change more than fits. The overflow makes the draft schedule another plan.
     let changes = changes.take(draft.changes_left() + 1).collect();
     draft.add_independent(changes, || "the job no longer needs some tasks".to_owned());
 }
@@ -33,9 +33,8 @@ fn desired_end(
     (has_lost_slot || is_surplus(view, task, &tasks.all[index + 1..])).then_some(DesiredState::Remove)
 }
 
-/// Returns whether the task history limit has no room for an ended task. A run always keeps the
-/// newest task and the successful task of each slot, because they show whether the slot needs
-/// another task.
+/// Returns whether an ended task exceeds the task history limit. A run always keeps the newest task
+/// and the successful task of each slot, because they show whether the slot needs another task.
 fn is_surplus(view: &PlannerView<'_>, task: &Task, newer: &[&Task]) -> bool {
     if newer.is_empty() || !task.status.state.is_terminal() || task.status.state == TaskState::Complete {
         return false;

@@ -1,13 +1,15 @@
 //! Plans jobs: services whose tasks run until they succeed.
 //!
-//! **Runs.** Each execution of a job is a run with its own number, which its tasks contain. The
-//! service stores its newest runs. A change of the spec, a time of the schedule ([`schedule`]) or a
-//! user starts a run. [`runs`] creates its tasks and decides when it ends. Several runs use the
-//! same slots, and [`run_slot`] reconciles the tasks of one run in one slot.
+//! **Runs.** Each execution of a job is a run. A run has a number, which is stored in each of its
+//! tasks. The service stores its newest runs. A run is started by a change of the spec, by the
+//! schedule ([`schedule`]), or by a user. [`runs`] creates the tasks of a run and decides when it
+//! ends. Several runs use the same slots, and [`run_slot`] reconciles the tasks of one run in one
+//! slot.
 //!
 //! **Invariants.**
 //! - A slot that has succeeded in a run gets no further task in this run. The successful task is
-//!   the record, so it is kept as long as the run, whatever the task history limit is.
+//!   the only record of the success. So it is kept as long as the run, regardless of the task
+//!   history limit.
 //! - A run has at most `max_concurrent` slots with a task that should run.
 //! - Each failure is counted once: one transaction increases the counter of the run and marks the
 //!   failed task as stopped. A task that had to leave its node is not a failure.
@@ -19,8 +21,9 @@
 //! **Crash and leader change.** The runs and the tasks are the whole state. The counters and times
 //! are stored, so a new leader continues with the same limits.
 //!
-//! **Why does a job not use the rules of other slots?** These rules keep a slot available, so they
-//! start a replacement beside the old task. A job must avoid doing the same work twice.
+//! **Why do jobs not use the slot rules of other services?** Those rules keep a slot available, so
+//! they start a replacement while the old task still runs. A job must avoid doing the same work
+//! twice.
 
 mod history;
 mod run_slot;

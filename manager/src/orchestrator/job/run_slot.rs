@@ -22,7 +22,7 @@ pub(super) struct RunSlot<'a> {
 pub(super) enum RunSlotState<'a> {
     /// The slot needs a task.
     Vacant,
-    /// This task should run. It may have ended without success.
+    /// This task should run, although it may already have ended without success.
     Active(&'a Task),
     /// The slot needs another task when its last one has stopped.
     Stopping,
@@ -54,8 +54,9 @@ impl<'a> RunSlot<'a> {
         matches!(self.state, RunSlotState::Active(_)) || self.own().any(|task| may_run(view, task))
     }
 
-    /// Returns the task that has failed and is not counted yet. A task that was rejected before its
-    /// start time counts only from this time on. Otherwise, its successors would have no delay.
+    /// Returns the task that has failed and is not counted yet. If a task was rejected before its
+    /// start time, its failure counts only from that start time. Otherwise, its successors would be
+    /// created without any delay.
     pub(super) fn new_failure(&self, view: &PlannerView<'_>) -> Option<&'a Task> {
         let RunSlotState::Active(head) = self.state else { return None };
         let is_early = head.desired == DesiredState::Ready && slot::delay_end(view, head).is_some();
@@ -100,7 +101,7 @@ fn may_run(view: &PlannerView<'_>, task: &Task) -> bool {
     task.holds_resources() && view.node_fit(task) != NodeFit::Lost
 }
 
-/// Makes the task that a change creates a task of this run.
+/// Assigns the task that `change` creates to this run.
 pub(super) fn in_run(mut change: Change, iteration: u64) -> Change {
     if let Change::CreateTask(task) = &mut change {
         task.job_iteration = iteration;

@@ -10,8 +10,8 @@ use super::run_slot::{RunSlot, RunSlotState, in_run};
 use super::{history, schedule};
 use crate::store::Change;
 
-/// Maximum number of failures that one plan counts. They are in one transaction, which must fit
-/// into a proposal. The next plan counts the others.
+/// Maximum number of failures that one plan counts. They are written in one transaction, which must
+/// fit into a proposal. The next plan counts the remaining failures.
 const FAILURES_MAX: usize = 128;
 
 /// Plans a job.
@@ -25,7 +25,8 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
     let slots: Vec<SlotTasks<'_>> =
         view.state.slots(view.service.id).map(|(slot, all)| SlotTasks { slot, all }).collect();
     history::clean_up(view, stored, &slots, draft);
-    // A new task waits only for tasks that are already stopping. So ended runs must stop first.
+    // Stop the tasks of ended runs first, because a new task waits only for tasks that are already
+    // stopping.
     let must_stop = |task: &&Task| task.is_live() && !stored.run(task.job_iteration).is_some_and(JobRun::is_active);
     if slots.iter().any(|tasks| tasks.all.iter().any(must_stop)) {
         return;
@@ -35,7 +36,8 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
         if !run.is_active() && !may_reopen {
             continue;
         }
-        // A plan changes the status only once, because a second change would have an old version.
+        // A plan changes the status only once, because a second change would be based on a stale
+        // version.
         if let Some((run, mut changes)) = RunPlanner::new(view, run, &slots).plan(draft) {
             let reason = format!("run {} is {:?} with {} failures", run.iteration, run.state, run.failures);
             status.runs[index] = run;
@@ -46,9 +48,9 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
     history::remove_when_due(view, stored, draft);
 }
 
-/// Returns whether a complete run continues when another node becomes suitable. As in Docker, a
-/// global job also runs on nodes that join later. With a schedule, these nodes take part in the
-/// next run.
+/// Returns whether a complete run is reopened when another node becomes suitable. As in Docker, a
+/// global job also runs on nodes that join later. If the job has a schedule, such nodes wait for
+/// the next run instead.
 fn waits_for_new_nodes(view: &PlannerView<'_>, run: &JobRun) -> bool {
     let spec = &view.service.spec;
     run.state == RunState::Complete
@@ -92,7 +94,7 @@ impl<'a> RunPlanner<'a> {
         changed
     }
 
-    /// Returns the continued run if a node needs a task, or if a node has reported a late success.
+    /// Returns the reopened run if a node needs a task, or if a node has reported a late success.
     fn reopened(&self) -> Option<JobRun> {
         if self.vacant().next().is_none() && self.completed() <= self.run.completed {
             return None;
@@ -190,8 +192,9 @@ impl<'a> RunPlanner<'a> {
         self.view.state.node(node).map_or(Eligibility::Ineligible, |node| eligibility(self.view, node))
     }
 
-    /// Returns whether the run must wait for a task of this slot. It waits for a node whose daemon
-    /// restarts, and for a started task on a paused node, but not for a node that is down.
+    /// Returns whether the run must wait for a task of this slot. The run waits if the node's
+    /// daemon is restarting, or if the task has started on a node that is now paused. It does not
+    /// wait for a node that is down.
     fn is_open(&self, slot: &RunSlot<'_>) -> bool {
         match (slot.state, self.eligibility(slot.tasks.slot)) {
             (RunSlotState::Active(_) | RunSlotState::Stopping, Eligibility::Eligible) => true,
@@ -244,7 +247,7 @@ impl<'a> RunPlanner<'a> {
             }
             _ => usize::MAX,
         };
-        // One change more than fits makes the draft plan the service again.
+        // Take one change more than fits. The overflow makes the draft schedule another plan.
         let count = free.min(draft.changes_left() + 1);
         let new = |vacant| slot::fill(self.view, vacant, self.find(vacant).map(|known| known.tasks), draft);
         let changes = self.vacant().take(count).map(new).map(|change| in_run(change, self.run.iteration)).collect();

@@ -10,9 +10,9 @@ use super::super::view::PlannerView;
 /// takes much less.
 const MISSED_AFTER: Duration = Duration::from_secs(60);
 
-/// Largest expected difference between the clocks of two leaders. A leader with a slower clock must
-/// not repeat a run, so it keeps a stored time that is too late by less than this. A later time
-/// comes from a wrong clock and is computed again.
+/// Largest expected clock skew between two leaders. If the stored time of the next run is later
+/// than expected by less than this, the leader keeps it. Otherwise a leader with a slow clock would
+/// repeat a run. A larger difference comes from a wrong clock, and the time is computed again.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3600);
 
 /// Starts or skips the run that is due, and sets the time of the next run.
@@ -34,7 +34,7 @@ pub(super) fn advance(view: &PlannerView<'_>, status: &mut JobStatus) {
     status.next_run_at = schedule.next_after(now);
 }
 
-/// Returns whether all scheduled times from `due` until now are too long ago.
+/// Returns whether every scheduled time between `due` and now was missed.
 fn is_missed(schedule: &Schedule, due: Moment, now: Moment) -> bool {
     let earliest = now - MISSED_AFTER;
     due <= earliest && schedule.next_after(earliest).is_none_or(|latest| latest > now)

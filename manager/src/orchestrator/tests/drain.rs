@@ -84,7 +84,7 @@ fn task_on_a_drained_node_stops_if_no_other_node_has_room() {
 }
 
 #[test]
-fn task_on_a_drained_node_continues_while_its_replacement_waits_for_the_scheduler() {
+fn drain_keeps_the_old_task_while_the_replacement_waits_for_the_scheduler() {
     let (mut world, service) = World::up(2, replicated(1));
     world.set_availability(1, Availability::Drain);
     world.plan_all(service);
@@ -111,7 +111,7 @@ fn task_leaves_a_drained_node_if_an_older_task_of_its_slot_still_runs() {
 }
 
 #[test]
-fn drain_of_a_node_continues_even_if_the_replacement_has_a_creation_time_in_the_future() {
+fn drain_continues_despite_a_future_creation_time_of_the_replacement() {
     let (mut world, service) = drained_without_other_node(replicated(1));
     world.now = world.now - Duration::from_secs(12 * 3600);
     world.led_since = world.now;
@@ -123,7 +123,7 @@ fn drain_of_a_node_continues_even_if_the_replacement_has_a_creation_time_in_the_
 }
 
 #[test]
-fn drained_node_keeps_the_minimum_of_available_tasks_if_no_other_node_has_room() {
+fn drain_respects_min_available_if_no_other_node_has_room() {
     let (mut world, service) = drained_without_other_node(with_minimum(4, MinAvailable::Percent(50)));
     world.wait(PLACEMENT_TIME_MAX);
     let plan = world.settle(service);
@@ -173,7 +173,7 @@ fn task_on_a_drained_node_stops_if_its_replacement_fails() {
 }
 
 #[test]
-fn failed_replacement_is_created_again_while_min_available_keeps_the_old_task() {
+fn drain_retries_a_failed_replacement_if_min_available_keeps_the_old_task() {
     for condition in [RestartCondition::Any, RestartCondition::None] {
         let mut spec = with_minimum(1, MinAvailable::Tasks(1));
         spec.task.restart.condition = condition;
@@ -209,7 +209,7 @@ fn task_that_does_not_run_yet_leaves_a_drained_node_immediately() {
 }
 
 #[test]
-fn task_that_has_not_moved_yet_stays_if_its_drained_node_is_active_again() {
+fn cancelled_drain_leaves_unmoved_tasks_on_their_node() {
     let (mut world, service) = World::up(2, replicated(2));
     let old = world.state.tasks_on(node_id(1)).next().unwrap().id;
     world.set_availability(1, Availability::Drain);
@@ -322,7 +322,7 @@ proptest! {
 }
 
 #[test]
-fn tasks_on_a_node_with_a_problem_are_moved_if_they_have_not_started() {
+fn unstarted_tasks_leave_a_node_that_reports_a_problem() {
     let (mut world, service) = World::up(2, replicated(2));
     let trouble = |text: &str| {
         let text = text.to_owned();

@@ -62,7 +62,7 @@ pub(super) fn is_bad(image: &str, _: Slot) -> bool {
 
 /// Swarm rule 19.
 #[test]
-fn update_with_the_action_continue_reaches_every_slot_but_does_not_converge() {
+fn failure_action_continue_updates_every_slot_without_converging() {
     for condition in [RestartCondition::Any, RestartCondition::None] {
         let mut spec = reacting(3, FailureAction::Continue);
         spec.task.restart.condition = condition;
@@ -225,7 +225,7 @@ fn resumed_update_tries_the_failed_slot_again() {
 
 /// Swarm rule 9, weakness O2.
 #[test]
-fn slot_that_is_added_during_a_failed_update_gets_the_spec_that_works() {
+fn slot_added_during_a_failed_update_gets_the_last_working_spec() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(2, FailureAction::Pause));
     world.update(service, image("bad"));
     world.run_for(service, 3, is_bad);

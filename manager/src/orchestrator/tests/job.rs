@@ -69,7 +69,7 @@ impl World {
 
 /// Swarm rules 54, 55 and 56.
 #[test]
-fn job_runs_each_slot_once_and_at_most_the_allowed_number_at_a_time() {
+fn job_runs_each_slot_once_within_its_concurrency_limit() {
     let (mut world, service) = start(3, job(2, 5));
     for slots in [&[1, 2][..], &[3, 4], &[5]] {
         assert_eq!((world.live_slots(service), world.last_run(service).state), (slots.to_vec(), RunState::Running));
@@ -119,7 +119,7 @@ fn failed_tasks_are_repeated_with_growing_delays_until_the_backoff_limit() {
 
 /// Swarm weakness O16.
 #[test]
-fn slot_without_attempts_left_gets_no_task_and_fails_the_run_after_the_other_slots() {
+fn exhausted_slot_fails_the_run_after_the_other_slots_finish() {
     let mut spec = job(1, 2);
     spec.task.restart.condition = RestartCondition::None;
     let (mut world, service) = start(1, spec);
@@ -154,7 +154,7 @@ fn ended_job_is_removed_after_the_chosen_time() {
 
 /// Swarm weakness O15.
 #[test]
-fn job_task_leaves_a_lost_or_drained_node_without_a_failure() {
+fn leaving_a_lost_or_drained_node_does_not_count_as_a_job_failure() {
     let losses: [fn(&mut World); 3] = [
         |world| world.set_node_state(1, NodeState::Down),
         |world| world.set_availability(1, Availability::Drain),
@@ -184,9 +184,9 @@ fn replacement_stops_if_the_lost_node_returns_with_a_successful_task() {
     assert_eq!((world.last_run(service).state, world.running(service).len()), (RunState::Complete, 0));
 }
 
-/// Swarm rule 57. Unlike there, the job also runs on a node that returns.
+/// Swarm rule 57. Unlike in Swarm, the job also runs on a node that returns.
 #[test]
-fn global_job_runs_once_on_each_node_and_also_on_nodes_that_become_suitable_later() {
+fn global_job_runs_once_on_each_node_including_later_ones() {
     let (mut world, service) = start(3, spec(Mode::GlobalJob));
     world.set_availability(2, Availability::Drain);
     world.settle(service);
@@ -228,7 +228,7 @@ fn global_job_that_fits_on_no_node_is_not_complete() {
 }
 
 #[test]
-fn concurrency_policy_decides_about_a_run_that_is_due_during_another_one() {
+fn concurrency_policy_handles_overlapping_runs() {
     use RunState::{Replaced, Running};
     let table = [
         (ConcurrencyPolicy::Forbid, vec![(1, Running)], 1, 1),
@@ -246,7 +246,7 @@ fn concurrency_policy_decides_about_a_run_that_is_due_during_another_one() {
 }
 
 #[test]
-fn missed_times_start_one_run_or_none() {
+fn missed_schedule_times_start_at_most_one_run() {
     let table = [(MissedRuns::RunOnce, 122, 1), (MissedRuns::Skip, 122, 0), (MissedRuns::Skip, 120, 1)];
     for (missed, minutes_late, runs) in table {
         let (mut world, service) = start(1, scheduled(ConcurrencyPolicy::Allow, missed));
@@ -260,7 +260,7 @@ fn missed_times_start_one_run_or_none() {
 }
 
 #[test]
-fn leader_with_an_earlier_clock_neither_repeats_a_run_nor_waits_for_days() {
+fn slow_leader_clock_neither_repeats_a_run_nor_blocks_the_schedule() {
     let (mut world, service) = start(1, scheduled(ConcurrencyPolicy::Allow, MissedRuns::RunOnce));
     world.reach_next_run(service);
     world.now = world.now - MINUTE;
@@ -272,7 +272,7 @@ fn leader_with_an_earlier_clock_neither_repeats_a_run_nor_waits_for_days() {
 }
 
 #[test]
-fn scheduled_job_keeps_its_newest_runs_and_an_update_starts_no_run() {
+fn scheduled_job_keeps_its_newest_runs_and_does_not_run_on_update() {
     let mut spec = scheduled(ConcurrencyPolicy::Forbid, MissedRuns::RunOnce);
     spec.job.history = Some(2);
     let (mut world, service) = start(1, spec);
@@ -287,7 +287,7 @@ fn scheduled_job_keeps_its_newest_runs_and_an_update_starts_no_run() {
     assert_eq!(world.state.tasks().map(|task| task.job_iteration).collect::<BTreeSet<_>>(), [3, 4].into());
 }
 
-/// Applies one random event. Returns whether it has made a task fail that should run.
+/// Applies one random event. Returns whether the event failed a task that should run.
 fn apply_event(world: &mut World, service: ServiceId, (kind, which): (u8, usize)) -> bool {
     let node = u32::try_from(which % 3 + 1).unwrap();
     let running: Vec<&Task> = world.running(service).into_iter().filter(|task| task.is_live()).collect();

@@ -16,7 +16,7 @@ fn never_restarted() -> ServiceSpec {
 
 /// Swarm rule 30.
 #[test]
-fn new_task_starts_after_the_stop_grace_period_if_the_old_task_does_not_report_its_end() {
+fn new_task_starts_when_the_stop_of_the_old_task_times_out() {
     let (mut world, service) = World::up(2, never_restarted());
     world.update(service, |spec| spec.task.force_update += 1);
     let plan = world.plan_all(service);
@@ -74,7 +74,7 @@ fn older_task_of_a_slot_stops_if_both_tasks_run_with_old_specs() {
     let replacement = world.head(service, 2).id;
     world.set_node_state(number, NodeState::Ready);
     // Both tasks of this slot have an old spec now. The update does not replace them yet, because
-    // it still replaces the task of the other slot.
+    // it is still busy with the other slot.
     world.update(service, force);
     world.plan_all(service);
     world.report(replacement, TaskState::Running);
@@ -84,7 +84,7 @@ fn older_task_of_a_slot_stops_if_both_tasks_run_with_old_specs() {
 }
 
 #[test]
-fn task_of_a_lost_node_is_kept_if_the_node_comes_back_before_the_replacement_runs() {
+fn lost_node_keeps_its_task_if_it_returns_before_the_replacement_runs() {
     let (mut world, service) = World::up(2, never_restarted());
     let task = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);
@@ -111,7 +111,7 @@ fn slot_stays_empty_if_the_replacement_fails_and_restarts_are_forbidden() {
 }
 
 #[test]
-fn second_replacement_is_created_if_the_node_of_the_first_replacement_also_goes_down() {
+fn replacement_is_replaced_if_its_node_goes_down_too() {
     let (mut world, service) = World::up(3, never_restarted());
     let first = world.head(service, 1).node;
     world.set_node_state(1, NodeState::Down);

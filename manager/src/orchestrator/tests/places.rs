@@ -1,5 +1,5 @@
-//! Tests of the number of tasks that an update stops at once, if new tasks find no node or start
-//! late.
+//! Tests how many tasks an update stops at once if new tasks find no node or start late. A *place*
+//! is one unit of the update's parallelism.
 
 use std::time::Duration;
 
@@ -55,14 +55,14 @@ fn update_with_exchanged_nodes() -> (World, ServiceId, NodeId) {
 }
 
 #[test]
-fn new_task_that_waits_for_the_scheduler_keeps_its_place() {
+fn task_waiting_for_the_scheduler_counts_towards_parallelism() {
     let (mut world, service, _) = update_with_exchanged_nodes();
     run_without_scheduler(&mut world, service);
     assert_eq!(serving(&world, service), 2);
 }
 
 #[test]
-fn new_task_keeps_its_place_if_another_service_takes_its_room() {
+fn new_task_counts_towards_parallelism_if_another_service_takes_its_room() {
     let (mut world, service, free) = update_with_exchanged_nodes();
     let other = world.create(ServiceSpec { name: ServiceName::new("other").unwrap(), ..one_on_each_node(1) });
     let task = world.task(other, Slot::Replica(1));
@@ -72,7 +72,7 @@ fn new_task_keeps_its_place_if_another_service_takes_its_room() {
 }
 
 #[test]
-fn new_task_keeps_its_place_if_its_node_is_lost_before_it_starts() {
+fn unstarted_task_on_a_lost_node_counts_towards_parallelism() {
     let (mut world, service) =
         World::up(3, ServiceSpec { mode: Mode::Replicated { replicas: 2 }, ..one_on_each_node(1) });
     let free = (1..=3).find(|node| world.state.tasks_on(node_id(*node)).next().is_none()).unwrap();
@@ -106,7 +106,8 @@ fn slots_that_start_during_an_update_count_towards_its_parallelism() {
     assert_eq!(serving(&world, service), 1);
 }
 
-/// Applies a plan that was made before the last changes. The store refuses some of its parts.
+/// Applies a stale plan, which was made before the last changes. The store refuses some of its
+/// parts.
 fn apply_late(world: &mut World, late: TaskPlan) {
     let index = world.state.index() + 1;
     let outcomes = world.state.apply(index, late.transactions, &mut world.changed);
@@ -136,7 +137,7 @@ fn planned_stop_is_refused_if_a_user_has_reduced_the_parallelism_meanwhile() {
 }
 
 #[test]
-fn slot_keeps_its_place_if_its_removal_is_refused() {
+fn slot_counts_towards_parallelism_if_its_removal_is_refused() {
     let (mut world, service) = World::up(1, replicated(3));
     world.update(service, |spec| spec.task.force_update += 1);
     world.plan_all(service);
@@ -148,7 +149,7 @@ fn slot_keeps_its_place_if_its_removal_is_refused() {
 }
 
 #[test]
-fn global_slot_keeps_its_place_while_its_daemon_restarts() {
+fn global_slot_counts_towards_parallelism_while_its_daemon_restarts() {
     let (mut world, service) = World::up(3, ServiceSpec { mode: Mode::Global, ..replicated(0) });
     world.update(service, |spec| spec.task.force_update += 1);
     world.plan_all(service);
@@ -160,7 +161,7 @@ fn global_slot_keeps_its_place_while_its_daemon_restarts() {
 }
 
 #[test]
-fn earlier_start_of_another_slot_does_not_free_a_place_under_a_leader_with_a_slow_clock() {
+fn slow_leader_clock_does_not_let_an_update_exceed_its_parallelism() {
     let (mut world, service) = World::up(1, replicated(3));
     world.update(service, |spec| {
         spec.mode = Mode::Replicated { replicas: 4 };

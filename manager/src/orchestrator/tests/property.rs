@@ -223,7 +223,8 @@ proptest! {
         world.update(service, |spec| {
             spec.task.restart.condition = RestartCondition::Any;
             spec.task.restart.max_attempts = None;
-            // A rollback can have reduced the number, so the next one may not be new.
+            // A rollback may have lowered `force_update`, so adding one might repeat an earlier
+            // value.
             spec.task.force_update = u64::MAX;
         });
         recover(&mut world, service);

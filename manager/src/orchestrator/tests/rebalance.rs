@@ -1,4 +1,4 @@
-//! Tests of the moves that even out a service.
+//! Tests of the moves that rebalance a service.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ fn counts(world: &World) -> Vec<u32> {
 
 /// Swarm weakness S3.
 #[test]
-fn automatic_moves_even_out_the_tasks_with_one_move_in_each_interval() {
+fn automatic_rebalancing_moves_one_task_per_interval() {
     let (mut world, service) = uneven(3, replicated(4));
     for expected in [[3, 1, 0], [2, 1, 1], [2, 1, 1]] {
         world.settle(service);
@@ -76,7 +76,7 @@ fn failed_move_keeps_the_old_task_and_is_repeated_only_after_the_interval() {
 }
 
 #[test]
-fn move_goes_only_to_a_node_with_room_that_has_been_ready_long_enough() {
+fn move_target_must_have_room_and_be_ready_long_enough() {
     let mut spec = replicated(4);
     spec.task.reservations.nano_cpus = 1_000_000_000;
     let (mut world, service) = uneven(2, spec);
@@ -89,7 +89,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn moves_end_when_the_zones_and_the_nodes_of_each_zone_are_even(
+    fn rebalancing_ends_when_zones_and_nodes_are_balanced(
         zones in prop::collection::vec(0_usize..3, 1..7),
         replicas in 1_u32..14,
         parallelism in 0_u32..3,

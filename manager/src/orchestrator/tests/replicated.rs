@@ -42,7 +42,7 @@ fn tasks_stay_evenly_distributed_over_the_nodes_after_a_scale_down() {
 
 /// Swarm rule 7.
 #[test]
-fn failed_tasks_are_removed_before_running_tasks_when_a_service_is_scaled_down() {
+fn scale_down_removes_failed_tasks_first() {
     let (mut world, service) = World::up(1, replicated(3));
     let failed = world.head(service, 1).id;
     world.report(failed, TaskState::Failed);

@@ -46,7 +46,7 @@ fn failed_update_returns_to_the_previous_spec() {
 
 /// Swarm rule 20.
 #[test]
-fn rollback_uses_its_own_settings_and_a_second_one_undoes_it() {
+fn rollback_uses_its_own_settings_and_can_be_undone() {
     let mut spec = reacting(4, FailureAction::Pause);
     spec.rollback.parallelism = 3;
     let (mut world, service) = World::up_at_newest_level(2, spec);
@@ -79,7 +79,7 @@ fn failed_rollback_pauses() {
 
 /// Weakness O7.
 #[test]
-fn automatic_rollback_skips_earlier_failed_updates_but_keeps_the_number_of_replicas() {
+fn automatic_rollback_skips_failed_specs_and_keeps_the_replica_count() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(2, FailureAction::Pause));
     world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 3 });
     world.update(service, image("bad"));
@@ -128,7 +128,7 @@ fn aborted_update_returns_to_the_last_completed_spec() {
 
 /// Weakness O7.
 #[test]
-fn history_is_limited_and_forgets_scaled_specs_first() {
+fn full_history_drops_specs_from_scaling_first() {
     let (mut world, service) = World::up_at_newest_level(1, reacting(1, FailureAction::Pause));
     world.update(service, image("second"));
     world.update(service, image("third"));

@@ -95,7 +95,7 @@ fn single_writer_update_completes_after_a_lost_node_comes_back() {
 }
 
 #[test]
-fn waiting_replacement_with_an_old_spec_is_deleted_when_the_lost_node_comes_back() {
+fn outdated_replacement_is_deleted_when_the_lost_node_returns() {
     let (mut world, service) = World::up(2, single_writer(1));
     let old = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);

@@ -229,7 +229,7 @@ fn monitor_time_begins_again_after_a_leader_change() {
 }
 
 #[test]
-fn rejected_task_does_not_count_as_a_failure_while_another_node_can_accept_it() {
+fn rejection_is_not_a_failure_while_another_node_may_accept_the_task() {
     let (mut world, service) = (World::new(2), None::<ServiceId>);
     let service = service.unwrap_or_else(|| world.create(watched(1, false)));
     let refuse = |world: &mut World, node: u32| {
@@ -390,7 +390,7 @@ fn lose_in_an_update(
 #[test]
 fn update_continues_after_a_node_is_lost() {
     for (how, lose) in LOSSES.into_iter().enumerate() {
-        // These cases cover all tasks that the lost node can have: a new task, an old task that the
+        // These cases cover every kind of task on the lost node: a new task, an old task that the
         // update is stopping, and an old task that continues to run.
         for bits in 0..4 * 2 * 4 * 4 {
             let when = (1 + bits % 4, bits / 4 % 2 * 2, bits / 8 % 4);
@@ -429,7 +429,7 @@ fn impossible_update_stops_at_most_one_task_even_if_a_node_is_lost() {
 
 /// Weakness O12.
 #[test]
-fn start_first_update_stops_the_old_task_if_only_that_task_blocks_the_new_one() {
+fn start_first_update_stops_the_old_task_if_it_is_the_only_obstacle() {
     for (own_port, stops) in [(443, true), (444, false)] {
         let mut spec = watched(1, true);
         spec.ports = vec![port(80, 443, PublishMode::Host)];
@@ -506,7 +506,7 @@ fn update_of_a_global_service_pauses_if_a_new_task_fails() {
 
 /// Weakness O12.
 #[test]
-fn start_first_update_stops_the_old_task_if_its_reservation_or_the_limit_per_node_is_in_the_way() {
+fn start_first_update_stops_the_old_task_to_free_resources_or_a_per_node_limit() {
     for limits_the_count in [false, true] {
         let mut spec = watched(1, true);
         match limits_the_count {

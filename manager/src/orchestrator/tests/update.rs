@@ -85,7 +85,7 @@ fn start_first_update_keeps_the_old_task_until_the_new_one_runs() {
 
 /// Swarm rule 16.
 #[test]
-fn update_parallelism_is_the_maximum_number_of_tasks_that_are_replaced_at_once() {
+fn parallelism_limits_how_many_tasks_are_replaced_at_once() {
     for (parallelism, expected) in [(1, 1), (2, 2), (0, 5)] {
         let (mut world, service) =
             World::up(1, rolling(5, UpdateConfig { parallelism, ..update_without_monitoring() }));

@@ -47,7 +47,7 @@ impl World {
 }
 
 #[test]
-fn slot_returns_to_its_volumes_after_a_failure_and_after_scaling_down_and_up() {
+fn slot_keeps_its_volumes_across_failures_and_scaling() {
     let (mut world, service) = start(7, None);
     let before = world.nodes_of_slots(service);
     world.report(world.head(service, 1).id, TaskState::Failed);
@@ -59,7 +59,7 @@ fn slot_returns_to_its_volumes_after_a_failure_and_after_scaling_down_and_up() {
 }
 
 #[test]
-fn task_waits_for_the_node_with_its_volumes_and_says_so() {
+fn task_reports_that_it_waits_for_the_node_with_its_volumes() {
     let (mut world, service) = start(1, None);
     let node = world.first_node(service);
     world.set_availability(node, Availability::Drain);
@@ -76,7 +76,7 @@ fn task_waits_for_the_node_with_its_volumes_and_says_so() {
 }
 
 #[test]
-fn slot_moves_for_good_after_its_node_was_down_for_the_chosen_time() {
+fn slot_moves_permanently_after_its_node_was_down_for_the_configured_time() {
     let after = Duration::from_secs(20);
     let (mut world, service) = start(1, Some(after));
     let old = world.first_node(service);
@@ -93,7 +93,7 @@ fn slot_moves_for_good_after_its_node_was_down_for_the_chosen_time() {
 }
 
 #[test]
-fn node_that_rejects_the_first_task_of_a_slot_does_not_bind_the_slot() {
+fn slot_is_not_bound_to_a_node_that_rejects_its_first_task() {
     let (mut world, service) = start(0, None);
     world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 1 });
     world.plan_all(service);

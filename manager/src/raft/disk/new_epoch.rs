@@ -22,10 +22,10 @@ use super::{RaftDir, StartMode, read_member, snapshot, sync_dir, wal};
 use crate::feature::check_level;
 use crate::store::{State, Store, Transaction, codec};
 
-/// Distance between the last known index and the first index of the new epoch. The lost managers
-/// may have made more changes after the last known index. Agents compare indexes to find the newer
-/// version of an object, so the new epoch must not use the same indexes again. This distance is
-/// enough for 1,000 changes per second for 50 days.
+/// Gap between the last known index and the first index of the new epoch. The lost managers may
+/// have made more changes after the last known index. Agents compare indexes to find the newer
+/// version of an object, so the new epoch must not reuse those indexes. The gap is enough for 1,000
+/// changes per second for 50 days.
 const INDEX_GAP: u64 = 1 << 32;
 
 /// The state from which a new epoch starts.
@@ -38,9 +38,9 @@ pub struct RecoveredState {
 }
 
 impl RecoveredState {
-    /// Reads the whole state of a member: the snapshot and all later entries. This includes entries
-    /// that are perhaps not committed, because the lost managers may have acknowledged them. Does
-    /// not change the state on disk.
+    /// Reads the whole state of a member: the snapshot and all later entries. Entries that are not
+    /// known to be committed are included, because the lost managers may have acknowledged them.
+    /// Does not change the state on disk.
     ///
     /// # Errors
     /// If the directory is in use, empty or damaged, or if a newer version wrote it.

@@ -1,10 +1,10 @@
 //! Reserves disk blocks, so that the log can still grow when the disk is full.
 //!
-//! The removal of a service also adds an entry to the log. Without a reserve, a manager with a full
-//! disk could not even accept removals, which release disk space. The reserve is a file of zeros
+//! Even the removal of a service adds an entry to the log. Without a reserve, a manager with a full
+//! disk could not accept the removals that would release disk space. The reserve is a file of zeros
 //! beside the log files. When there is no room for a new log file, the reserve file is renamed and
-//! becomes the new log file. While the log has a reserve, it accepts every change. Without one, it
-//! accepts only changes that release disk space.
+//! becomes the new log file. While the log has a reserve, it accepts every change. Once the reserve
+//! is used, the log accepts only changes that release disk space.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the log's files")]
 
 use std::fs::{self, File, OpenOptions};

@@ -14,15 +14,15 @@ use super::super::segment::{self, HEADER_LEN, Scan, SegmentHeader};
 use super::reserve::{RESERVE_BYTES, Reserve};
 use super::{RaftDir, list, random, sync_dir};
 
-/// Size in bytes after which the log continues in a new file. Files are small enough that a
-/// snapshot soon makes whole files unnecessary. They are large enough for thousands of records, so
+/// Size in bytes after which the log continues in a new file. Files are small enough that whole
+/// files can be deleted soon after a snapshot. They are large enough for thousands of records, so
 /// the two syncs for a new file cost little in comparison.
 const SEGMENT_BYTES: u64 = 16 << 20;
 
-/// Number of zero bytes that are written ahead of the records. A record then overwrites allocated
-/// blocks. So its sync need not update the file size in the file system's journal, which halves the
-/// written bytes. About one record in a thousand takes a millisecond longer, because the next zeros
-/// are written with it.
+/// Number of zero bytes that are written ahead of the records (preallocation). A record then
+/// overwrites allocated blocks. So its sync need not update the file size in the file system's
+/// journal, which halves the written bytes. About one record in a thousand takes a millisecond
+/// longer, because the next zeros are written with it.
 const ZEROED_AHEAD_BYTES: u64 = 1 << 20;
 
 /// Maximum size in bytes of a record buffer that is kept for the next record. Larger records are
@@ -296,8 +296,8 @@ fn read_segments(dir: &Path) -> Result<Vec<RecoveredSegment>, RaftError> {
     Ok(files)
 }
 
-/// Decrypts the records of a file. Also returns whether they use an old data key. This is `false`
-/// if the file has no records.
+/// Decrypts the records of a file. Also returns whether they use an old data key (`false` if the
+/// file has no records).
 fn decrypt_records(dir: &RaftDir, file: &RecoveredSegment) -> Result<(Vec<LogRecord>, bool), RaftError> {
     let Some((ordinal, body)) = file.scan.records.first() else { return Ok((Vec::new(), false)) };
     let opens = |key: &FileKey| key.open(*ordinal, &mut file.bytes[body.clone()].to_vec()).is_some();

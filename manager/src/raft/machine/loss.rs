@@ -87,8 +87,8 @@ impl RaftMachine {
     }
 
     /// Checks whether a message proves that this member's log has lost acknowledged entries. If so,
-    /// the returned message has a lower commit index that this log can satisfy. The second value is
-    /// a request for the missing entries.
+    /// returns the message with its commit index lowered to fit this log, and a request for the
+    /// missing entries.
     pub(super) fn detect_loss(&mut self, mut message: Message) -> (Message, Option<Message>) {
         let log = &self.raw.raft.raft_log;
         let (last, last_term) = (log.last_index(), log.last_term());
@@ -103,7 +103,7 @@ impl RaftMachine {
     }
 
     /// Handles a response in which a member reports fewer entries than it acknowledged before.
-    /// Either its disk lost entries, or the response is old. In both cases the leader sends the
+    /// Either its disk lost entries, or the response is stale. In both cases the leader sends the
     /// entries again.
     pub(super) fn handle_lost_entries(&mut self, message: &Message) {
         let raft = &mut self.raw.raft;

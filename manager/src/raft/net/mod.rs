@@ -7,14 +7,14 @@
 //! - **Input and output:** the module sends the messages of the state machine. It passes the
 //!   messages from other members to the Raft thread as commands.
 //! - **Network delays:** the Raft thread never waits for the network. A message that does not fit
-//!   into the queue is dropped, and the state machine repeats it.
+//!   into the queue is dropped, and the state machine sends it again later.
 //! - **Flow control:** an incoming stream is read only as fast as the thread handles its messages.
 //!   If there are too many messages, they wait at the sender.
 //! - **Snapshots** are sent from file to file in frames. Neither side holds the whole file in
 //!   memory.
 //! - **Addresses:** this module first tries the address that a member has reported, and then the
-//!   one in the cluster state. So a member with a new address can be reached as soon as it has
-//!   opened a stream to this one.
+//!   address in the cluster state. So a member with a new address can be reached as soon as it has
+//!   opened a stream to this manager.
 //! - **Feature levels:** each stream and each snapshot starts with the sender's feature levels.
 //!   Incompatible levels are refused before any message is handled ([`crate::feature`]).
 //! - **Broken streams:** if the process of a member ends, its connections close immediately, long

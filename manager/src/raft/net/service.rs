@@ -25,8 +25,7 @@ use crate::sys::Consensus as _;
 const MESSAGE_BYTES_MAX: usize = 40 << 20;
 
 /// Maximum number of snapshots that are received at the same time. Only the leader sends snapshots.
-/// But after a change of leader, the new leader may send one while the transfer from the old leader
-/// still runs.
+/// But after a leader change, the transfers from the old and the new leader can overlap.
 const RECEIVED_SNAPSHOTS_MAX: usize = 2;
 
 /// Maximum number of snapshot frames that wait between the connection and the file.
@@ -267,11 +266,11 @@ fn admit(caller: Caller, cluster: ClusterId, state: &State) -> Result<NodeId, Ca
     if role.min(now) == NodeRole::Manager { Ok(node) } else { Err(CallerError::NotAManager { node }) }
 }
 
-/// Returns whether to refuse a node because the state does not contain it. Either the node was
-/// removed, or it joined so recently that this member does not know it yet. A removed node cannot
-/// prove that it has the current state, so a node without a proof is always refused. A node with a
-/// proof is refused only while this member follows a known leader. That leader will soon send the
-/// entry that adds the node.
+/// Returns whether to refuse a node that the state does not contain. Such a node was either
+/// removed, or it joined so recently that this member does not know it yet. A node without a proof
+/// is always refused, because a removed node cannot prove that it has the current state. A node
+/// with a proof is refused only while this member follows a known leader. That refusal is
+/// temporary, because the leader will soon send the entry that adds the node.
 fn is_removed((node, is_holder): (NodeId, bool), leader: Option<u64>, state: &State) -> bool {
     let is_led = || leader.is_some_and(|leader| state.manager(leader).is_some());
     state.cluster().is_some() && state.node(node).is_none() && (!is_holder || is_led())
@@ -313,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_node_is_refused_if_it_cannot_prove_that_it_has_the_state() {
+    fn unknown_node_without_a_proof_is_refused() {
         let mut world = World::new(2);
         world.create_cluster(5);
         let leads = ManagerStatus { raft_id: 7, address: String::new() };

@@ -67,9 +67,9 @@ struct PeerContext {
     commands: mpsc::Sender<RaftCommand>,
 }
 
-/// Streams to the other members. When the first message for a member is sent, two streams to it are
-/// created, even if the state does not contain this member yet. After a member was removed, the
-/// tasks of its streams remain, but they only sleep.
+/// Streams to the other members. The first message for a member creates two streams to it, even if
+/// the state does not contain the member yet. After a member was removed, the async tasks of its
+/// streams remain, but are idle.
 #[derive(Debug)]
 pub(in crate::raft) struct PeerStreams {
     context: Arc<PeerContext>,
@@ -139,8 +139,8 @@ async fn run_stream(context: Arc<PeerContext>, to: u64, mut queue: mpsc::Receive
                 wait = (wait * 2).min(RETRY_MAX);
             }
         }
-        // The waiting messages are outdated. The state machine learns of the failure and sends new
-        // ones.
+        // Drop the queued messages, because they are stale. The state machine learns of the failure
+        // and sends new ones.
         while queue.try_recv().is_ok() {}
         drop(context.commands.try_send(RaftCommand::PeerUnreachable(to)));
     }

@@ -154,9 +154,9 @@ impl RaftDriver {
                 self.retire(&reason);
             }
             let wake = self.wake_at(last_tick + self.options.heartbeat / TICKS_A_HEARTBEAT);
-            // Check the timer first, because commands and proposals can arrive without a pause. One
-            // round takes all waiting commands and proposals together, so that neither of them
-            // waits forever.
+            // Check the timer first, so that a steady flow of commands and proposals cannot starve
+            // it. One round takes all waiting commands and proposals together, so they cannot
+            // starve each other either.
             tokio::select! {
                 biased;
                 Ok(()) = retired.changed() => retired_reason = retired.borrow_and_update().clone(),
@@ -184,10 +184,10 @@ impl RaftDriver {
         }
     }
 
-    /// Advances the member's time. If the last round took longer than one tick, a leader also makes
-    /// up for the missed ticks, but at most for one heartbeat. Otherwise its heartbeats would be
-    /// late, and the other members would elect another leader. A follower does not make up for
-    /// missed ticks, because the missing heartbeats may already be in its queue.
+    /// Advances the member's time. If the last round took longer than one tick, a leader catches up
+    /// on the missed ticks, up to one heartbeat interval. Otherwise its heartbeats would be late,
+    /// and the other members would elect another leader. A follower does not catch up, because the
+    /// leader's heartbeats may already be waiting in its queue.
     fn handle_timer(&mut self, passed: Duration) {
         let is_up = matches!(self.state, MemberState::Running(_));
         if is_up && self.retry_reserve_at.is_some_and(|at| at <= Instant::now()) {
@@ -294,8 +294,9 @@ impl RaftDriver {
         self.drive();
     }
 
-    /// Applies the Raft timing from the cluster's settings. The member restarts with the same log.
-    /// This is necessary because a new member learns the timing only from its first snapshot.
+    /// Applies the Raft timing from the cluster's settings by restarting the member with the same
+    /// log. A new member needs this step, because it learns the timing only from its first
+    /// snapshot.
     pub(super) fn apply_cluster_options(&mut self) {
         let options = self.channels.store.read().cluster().map(|cluster| RaftOptions::from(cluster.spec.raft));
         let Some(options) = options.filter(|options| *options != self.options) else { return };

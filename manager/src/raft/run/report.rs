@@ -32,8 +32,8 @@ impl RaftDriver {
         self.report_leadership();
     }
 
-    /// Publishes the group if it has changed. If only the progress of the members has changed,
-    /// publishes it only if `ticked` is `true`, because the progress changes all the time.
+    /// Publishes the group if it has changed. The progress of the members changes all the time, so
+    /// a change of the progress alone is published only if `ticked` is `true`.
     pub(super) fn report_group(&self, ticked: bool) {
         let MemberState::Running(member) = &self.state else { return };
         let mut now = member.group();

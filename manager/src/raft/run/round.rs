@@ -20,9 +20,9 @@ use crate::store::{Proposal, ProposeError};
 const BATCH_MAX: usize = 4096;
 const BATCH_BYTES: usize = 4 << 20;
 
-/// After messages with this total size in bytes, a round accepts no more messages from other
-/// members. So even if the last message contains the largest entry, all of them fit into one log
-/// record.
+/// Total size in bytes after which a round accepts no more messages from other members. The limit
+/// leaves room for one more message with the largest entry, so that the whole round fits into one
+/// log record.
 const STEP_BYTES: usize = 16 << 20;
 
 /// The reason that a manager with a full disk gives when it refuses a proposal.
@@ -123,8 +123,8 @@ impl RaftDriver {
         bytes
     }
 
-    /// Handles a snapshot of another member in a separate round. So the member cannot use the file
-    /// for a different snapshot message.
+    /// Handles a snapshot from another member. The snapshot gets its own round, so that the member
+    /// cannot confuse its file with that of a different snapshot message.
     fn receive(&mut self, received: Box<ReceivedSnapshot>) {
         self.drive();
         if !Arc::ptr_eq(&received.keys, &self.io.dir.keys()) {

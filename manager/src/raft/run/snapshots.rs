@@ -71,9 +71,9 @@ impl RaftDriver {
         self.report();
     }
 
-    /// Returns whether a snapshot is needed so that files with an old data key can be deleted. A
-    /// second snapshot is needed if these files also contain entries that were written after the
-    /// first one.
+    /// Returns whether a snapshot is needed so that files with an old data key can be deleted. If
+    /// these files contain entries that are newer than the first such snapshot, a second snapshot
+    /// is needed.
     fn needs_snapshot_for_new_key(&self, entries: u64) -> bool {
         self.io.dir.keys().has_old_keys() && (!self.snapshot_has_new_key || (entries > 0 && self.io.wal.has_old_key()))
     }
@@ -149,7 +149,7 @@ impl RaftDriver {
     }
 }
 
-/// Writes a snapshot. Returns a panic as an error, because the Raft thread waits for this result
+/// Writes a snapshot. Converts a panic into an error, because the Raft thread waits for this result
 /// before it starts another snapshot.
 fn write(dir: &RaftDir, metadata: &SnapshotMetadata, state: SnapshotReader) -> Result<WrittenSnapshot, RaftError> {
     let writing = AssertUnwindSafe(|| snapshot::write(dir, metadata, state));

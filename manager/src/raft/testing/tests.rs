@@ -332,7 +332,7 @@ fn read_request_waits_until_leadership_is_confirmed() {
 }
 
 #[test]
-fn read_request_that_waits_for_earlier_writes_does_not_add_a_log_entry() {
+fn waiting_for_earlier_writes_adds_no_log_entry() {
     let mut group = Group::of(3, 5);
     let leader = group.leader();
     for write in [Some(700), None] {

@@ -53,8 +53,8 @@ const ALL: [CallerKind; 8] = [
     CallerKind::Manager,
 ];
 
-/// Returns the lowest kind of caller that may call an RPC. The inner `None` means that the RPC does
-/// not exist on the port, so nobody may call it. The outer `None` means that the table has no row
+/// Returns the least privileged kind of caller that may call an RPC. `Some(None)` means that the
+/// RPC does not exist on the port, so no caller may use it. `None` means that the table has no row
 /// for the RPC.
 fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
     let (service, method) = path.strip_prefix("/skep.v1.")?.split_once('/')?;

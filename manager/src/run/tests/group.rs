@@ -268,7 +268,7 @@ async fn set_role(host: &TestHost, node: NodeId, role: NodeRole) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manager_notices_after_its_restart_that_it_was_removed_while_it_was_stopped() {
+async fn manager_removed_while_stopped_notices_its_removal_after_a_restart() {
     let mut hosts = three_hosts().await;
     let leading = leader(&hosts).await;
     let (removed, node) = ((leading + 1) % 3, hosts[(leading + 1) % 3].config.identity.node);

@@ -126,7 +126,7 @@ async fn refused(world: &World, token: String) -> tonic::Status {
 }
 
 #[tokio::test]
-async fn join_token_for_three_nodes_accepts_three_of_ten_concurrent_requests() {
+async fn concurrent_joins_cannot_exceed_the_use_limit_of_a_token() {
     let world = World::new(LONG_HEARTBEAT).await;
     let mut control = ControlClient::new(world.connect(Some(&world.first_manager())).await);
     let order = pb::TokenRequest { role: pb::NodeRole::Worker.into(), valid_for_ms: 3_600_000, uses: 3 };

@@ -75,7 +75,7 @@ async fn log_reader_gets_each_line_with_its_service_name() {
 }
 
 #[tokio::test]
-async fn log_reader_that_does_not_read_does_not_block_the_session_of_a_node() {
+async fn stalled_log_reader_does_not_block_the_session_of_a_node() {
     let (world, member) = running().await;
     let channel = world.connect(Some(&member)).await;
     let mut broker = LogBrokerClient::new(channel.clone());
@@ -160,7 +160,7 @@ async fn log_subscription_ends_when_the_reader_disconnects() {
 }
 
 #[tokio::test]
-async fn followed_logs_include_lines_of_a_node_that_connects_after_the_start() {
+async fn followed_logs_include_a_node_that_connects_late() {
     let (world, member) = running().await;
     let mut reader = read(&world, true).await;
     assert!(

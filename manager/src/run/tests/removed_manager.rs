@@ -81,8 +81,8 @@ async fn removed_manager_cannot_stop_other_managers() {
     assert!(hosts.iter().all(is_active));
     let leading = leader(&hosts).await;
     add_label(&hosts[leading], "still").await.unwrap();
-    // Without a leader, a manager accepts messages of unknown nodes if they have a proof, because
-    // one of them may be the leader. A removed node has no proof.
+    // Without a leader, a manager accepts messages from an unknown node that has a proof, because
+    // that node may be the leader. A removed node has no proof.
     for other in [(leading + 1) % 3, (leading + 2) % 3] {
         hosts[other].stop().await;
     }

@@ -75,7 +75,7 @@ async fn new_cluster_does_not_overwrite_an_existing_state() {
 }
 
 #[tokio::test]
-async fn cluster_can_be_created_after_a_failed_attempt_with_a_port_in_use() {
+async fn cluster_creation_can_be_retried_after_a_port_conflict() {
     let port_in_use = std::net::TcpListener::bind(ANY_PORT).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let error = Manager::create_cluster(new_cluster(dir.path(), port_in_use.local_addr().unwrap())).await.unwrap_err();

@@ -75,7 +75,7 @@ fn binpack_fills_the_fullest_node_before_it_uses_the_next_one() {
 
 /// Swarm weakness S2.
 #[test]
-fn soft_constraint_gives_way_when_the_preferred_node_is_full() {
+fn soft_constraint_is_ignored_when_the_preferred_node_is_full() {
     let mut world = cluster(2);
     let service = world.add("web", 5, |spec| {
         sized(1, 0)(spec);
@@ -87,7 +87,7 @@ fn soft_constraint_gives_way_when_the_preferred_node_is_full() {
 
 /// Swarm weakness S2.
 #[test]
-fn affinity_selects_the_nodes_with_or_without_the_other_service() {
+fn affinity_and_anti_affinity_select_the_right_nodes() {
     for (is_anti, is_soft, node) in [(false, false, 1), (false, true, 1), (true, false, 2), (true, true, 2)] {
         let mut world = cluster(2);
         world.add_on(1, "db", 1, |_| {});
@@ -98,7 +98,7 @@ fn affinity_selects_the_nodes_with_or_without_the_other_service() {
 }
 
 #[test]
-fn anti_affinity_also_binds_the_other_service_within_one_pass() {
+fn anti_affinity_applies_in_both_directions_within_one_pass() {
     for first in [0, 1] {
         let mut world = cluster(1);
         world.add("db", 1, sized(0, first));
@@ -116,7 +116,7 @@ fn anti_affinity_also_binds_the_other_service_within_one_pass() {
 }
 
 #[test]
-fn next_pass_follows_immediately_if_a_task_waits_for_a_neighbor_that_was_just_placed() {
+fn placing_the_target_of_an_affinity_triggers_another_pass() {
     let mut world = cluster(2);
     let db = world.add("db", 1, |_| {});
     let web = world.add("web", 1, |spec| {
@@ -143,7 +143,7 @@ fn task_runs_only_on_a_node_with_one_of_its_platforms() {
 
 /// Swarm rules 45 and 46, weaknesses S7 and S10.
 #[test]
-fn task_needs_all_its_generic_resources_and_frees_them_only_when_it_has_ended() {
+fn task_needs_and_holds_all_its_generic_resources_until_it_ends() {
     let mut world = cluster(2);
     let units = |gpus| vec![GenericResource::counted("GPU", gpus), GenericResource::counted("fpga", 1)];
     world.edit_node(1, |node| node.description.generic_resources = vec![GenericResource::counted("gpu", 9)]);
@@ -175,7 +175,7 @@ fn preemption_stops_only_necessary_tasks_with_the_lowest_priority() {
 }
 
 #[test]
-fn task_with_a_low_priority_cannot_take_the_room_that_a_preemption_makes() {
+fn low_priority_task_cannot_take_the_room_freed_by_a_preemption() {
     let mut world = cluster(1);
     let low = world.add_on(1, "low", 4, sized(1, 0));
     world.add("high", 1, sized(2, 1));
@@ -188,7 +188,7 @@ fn task_with_a_low_priority_cannot_take_the_room_that_a_preemption_makes() {
 }
 
 #[test]
-fn preemption_spares_equal_priorities_and_the_minimum_of_a_service() {
+fn preemption_respects_equal_priorities_and_min_available() {
     for (priority, minimum, stopped) in [(1, 0, 0), (0, 3, 0), (0, 2, 2)] {
         let mut world = cluster(1);
         let other = world.add_on(1, "other", 4, |spec| {
@@ -218,7 +218,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn preemption_never_overcommits_and_ends_when_no_waiting_task_can_get_room(
+    fn preemption_never_overcommits_and_eventually_ends(
         services in prop::collection::vec((1_u32..5, 1_u64..5, 0_u32..3), 1..7),
     ) {
         let mut world = cluster(3);

@@ -12,7 +12,8 @@ use super::super::error::{NetworkRefusal, Refusal};
 const ATTACHMENTS_MAX: usize = 1_024;
 
 impl ApplyContext<'_> {
-    /// Replaces the attachment of a container to a network. Without names, only removes it.
+    /// Replaces the attachment of a container to a network. If the new attachment has no DNS names,
+    /// only removes the old one.
     pub(in super::super) fn set_attachment(
         &mut self,
         id: NodeId,

@@ -1,5 +1,5 @@
-//! The conditions and effects of changes to what the containers of a service get from the cluster:
-//! secrets and configs with their versions, registry logins, and dangerous options.
+//! The conditions and effects of changes that concern the containers of a service: secrets and
+//! configs with their versions, registry logins, and dangerous options.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,7 +33,8 @@ impl ApplyContext<'_> {
         }
         self.state.resolve_files(spec)?;
         let denied = self.state.cluster().map(|cluster| cluster.spec.denied).unwrap_or_default();
-        // A service may keep a container from before the option was denied, and may return to it.
+        // A denied option is still allowed in a container spec that the service already had. So the
+        // service can keep that spec or roll back to it.
         let previous = before.and_then(|before| before.previous_spec.as_deref()).map(|spec| &spec.task);
         let known = || before.iter().flat_map(|before| before.revisions.values()).map(|it| &it.task).chain(previous);
         for option in denied.iter().filter(|option| option.is_used_by(&spec.task)) {
@@ -60,8 +61,8 @@ impl ApplyContext<'_> {
         Err(FileError::InUse { kind: object.kind(), name: object.spec.name.clone(), users }.into())
     }
 
-    /// Sets a login of a service. The version of the service stays, because no reply contains the
-    /// login.
+    /// Sets a registry login of a service. The version of the service does not change, because
+    /// clients never see the login.
     pub(in super::super) fn set_registry_login(&mut self, id: ServiceId, login: RegistryLogin) -> Result<(), Refusal> {
         let service = self.state.service(id).filter(|service| !service.removing).ok_or(Refusal::NoService(id))?;
         let mut after = Service::clone(service);
@@ -100,8 +101,9 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Returns the container of a task without the versions of its files. A denied option must not
-/// prevent that a service gets a new version of its secret.
+/// Returns the container spec of a task without the versions of its secrets and configs. These
+/// versions are ignored so that a service with a denied option can still get a new version of its
+/// secret.
 fn without_versions(task: &TaskSpec) -> ContainerSpec {
     let mut container = task.container.clone();
     container.files_mut().for_each(|(_, file)| file.version = None);

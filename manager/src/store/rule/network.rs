@@ -39,7 +39,8 @@ impl State {
     /// Returns how many more tasks can get addresses on a network.
     ///
     /// # Errors
-    /// If the network does not exist or is full, after `planned` more tasks.
+    /// If the network does not exist, or if it is full once `planned` more tasks have their
+    /// addresses.
     pub fn free_addresses(&self, id: ObjectId, planned: u128) -> Result<u128, NetworkRefusal> {
         let (name, network) = self.network(id).ok_or(NetworkRefusal::Missing(id))?;
         let free = |subnet: &Subnet| {
@@ -99,8 +100,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns the subnets of all networks with the names of the networks, and the addresses of the
-    /// nodes. A container could not reach a node whose address is in the subnet of its network.
+    /// Returns the address ranges that a new network must avoid: the subnets of all networks, with
+    /// the network names, and the addresses of the nodes. A container could not reach a node whose
+    /// address is in the subnet of its network.
     fn taken_ranges(&self) -> Vec<(IpNet, Option<&str>)> {
         let networks = self.state.all_networks();
         let subnets = networks.flat_map(|(name, it)| it.subnets.iter().map(move |subnet| (subnet.cidr, Some(name))));
@@ -117,9 +119,8 @@ impl ApplyContext<'_> {
         (start..VNI_END).chain(first..start).find(|vni| !used.contains(vni)).expect("there are fewer networks")
     }
 
-    /// Refuses the removal of a network that a service or one of its tasks still needs. A task that
-    /// is stopping does not need it. So a user can remove services and their networks without a
-    /// pause.
+    /// Refuses the removal of a network that a service or one of its tasks still needs. Stopping
+    /// tasks do not count, so a user can remove a network immediately after its services.
     pub(super) fn check_network_is_unused(&self, object: &Object) -> Result<(), Refusal> {
         let Some(network) = object.spec.content.network() else { return Ok(()) };
         if network.is_ingress {
@@ -149,8 +150,9 @@ impl ApplyContext<'_> {
         Err(NetworkRefusal::InUse { name, users }.into())
     }
 
-    /// Checks that the networks of a service exist, and gives the service its virtual addresses. It
-    /// keeps those that it already has. This must be the last check before the service is written.
+    /// Checks that the networks of a service exist, and gives the service its virtual addresses.
+    /// The service keeps the addresses that it already has. This must be the last check before the
+    /// service is written.
     pub(super) fn connect_service(&mut self, service: &mut Service) -> Result<(), Refusal> {
         let mut networks: Vec<ObjectId> = overlays(&service.spec.task.networks).collect();
         if let Some(missing) = networks.iter().find(|id| self.state.network(**id).is_none()) {

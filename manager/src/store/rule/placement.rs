@@ -39,8 +39,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Stops a task. If the task has changed, the scheduler plans again. A refusal would also undo
-    /// the placements of the same pass.
+    /// Stops a task for a preemption. If the task has changed, the stop is skipped and the
+    /// scheduler plans again. It is not refused, because a refusal would also undo the placements
+    /// of the same pass.
     pub(in super::super) fn preempt_task(&mut self, id: TaskId, was: u64) -> Result<(), Refusal> {
         self.effects.changed.scheduling = true;
         if let Ok(handle) = self.task(id, was) {
@@ -53,7 +54,8 @@ impl ApplyContext<'_> {
     }
 
     /// Records the nodes of the slots with volumes, after their tasks were assigned. The version of
-    /// the service stays, so a placement does not make the update of a user fail.
+    /// the service does not change, so a placement cannot cause a version conflict for a user's
+    /// update.
     pub(super) fn record_volume_nodes(&mut self, assigned: &[Handle]) {
         if self.state.feature_level() < feature::WORKLOADS {
             return;

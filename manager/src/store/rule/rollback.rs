@@ -50,7 +50,8 @@ impl ApplyContext<'_> {
         match (spec.and_then(|spec| self.update_service(id, was, spec)), cause) {
             (Ok(()), cause) => self.mark_as_rollback(id, Rollback { from: before.spec_version, to, cause }),
             (Err(refusal), None) => Err(refusal),
-            // The orchestrator would propose a refused rollback again and again.
+            // Pause the update instead of refusing an automatic rollback. Otherwise the
+            // orchestrator would propose the rollback again and again.
             (Err(_), failure @ Some(_)) => {
                 let message = format!(
                     "update paused, because version {to} cannot be restored: its ports, networks, secrets or configs \
@@ -73,7 +74,7 @@ impl ApplyContext<'_> {
         let mut message = "manually requested rollback".to_owned();
         if let Some(cause) = &rollback.cause {
             message = format!("update rolled back due to failure or early termination of task {}", cause.task);
-            // Like in Docker, a second rollback does not return to the spec that has failed.
+            // As in Docker, a second rollback does not return to the spec that has failed.
             service.previous_spec = None;
             if let Some(failed) = service.history.past.last_mut().filter(|last| last.spec_version == rollback.from) {
                 Arc::make_mut(failed).outcome = SpecOutcome::Failed;
@@ -118,9 +119,9 @@ fn restored_spec(service: &Service, version: u64) -> Option<ServiceSpec> {
     Some(spec)
 }
 
-/// Returns the position of the spec to forget first. This is the oldest spec that differs from the
-/// next one only in its replicas, or else the oldest spec. The last completed spec is kept longest,
-/// because a failed update returns to it.
+/// Returns the position of the spec to drop first. The first choice is the oldest spec that differs
+/// from its successor only in the number of replicas. The second choice is the oldest spec. The
+/// last completed spec is kept longest, because a failed update returns to it.
 fn least_useful(past: &[Arc<SpecRecord>]) -> usize {
     let good = past.iter().rposition(|record| record.outcome == SpecOutcome::Completed);
     let was_scaled = |place: &usize| {

@@ -54,7 +54,8 @@ impl ApplyContext<'_> {
         let before = self.service(id, was)?;
         check_immutable_fields(&before.spec, &spec)?;
         self.admit_container(&mut spec, Some(&before))?;
-        // The tasks of other services may wait for a node because of the old affinities.
+        // A change of the affinities may unblock waiting tasks of other services, so wake the
+        // scheduler.
         self.freed |= before.spec.task.placement.affinities != spec.task.placement.affinities;
         let ports = resolve_ports(&spec.ports, &before.ports);
         let spec_version = before.spec_version + 1;
@@ -123,8 +124,9 @@ impl ApplyContext<'_> {
         status: Option<UpdateStatus>,
     ) -> Result<(), Refusal> {
         let before = self.service(id, was)?;
-        // The orchestrator repeats the status at each step of an update, to check the version. A
-        // new version would make the requests of users fail without need.
+        // The orchestrator writes an unchanged status at each step of an update, only to check the
+        // service's version. Do not create a new version for this, because it would cause needless
+        // version conflicts for users.
         if before.update_status == status && self.state.feature_level() >= crate::feature::WORKLOADS {
             return Ok(());
         }

@@ -43,7 +43,7 @@ impl ApplyContext<'_> {
         let meta = self.new_meta(before.map(|(object, _)| &object.meta));
         let labels = before.map_or_else(BTreeMap::new, |(object, _)| object.spec.labels.clone());
         let mut stack = before.map(|(_, stack)| stack.clone()).unwrap_or_default();
-        // The orchestrator must look at the services that no longer wait.
+        // Notify the orchestrator about the services that no longer wait for their dependencies.
         let waited = stack.rollout.waiting.iter().filter_map(|waiting| ServiceId::from_bytes(&waiting.id).ok());
         self.effects.changed.services.extend(waited);
         if change.forgets_history {

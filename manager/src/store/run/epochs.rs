@@ -1,9 +1,9 @@
 //! Stores later epochs that this manager learns of, and whether this manager is retired.
 //!
-//! A manager retires if there is a later epoch. The message of another node is not enough for this:
-//! a removed manager still has its certificate, and could send any epoch number. So only a proof
-//! that is signed with the cluster's root key counts ([`skep_proto::proof`]). A node without a
-//! proof can name managers that have one ([`Store::set_unproven_epoch`]).
+//! A manager retires if there is a later epoch. A mere claim from another node is not enough,
+//! because a removed manager still has its certificate and could send any epoch number. So only a
+//! proof that is signed with the cluster's root key counts ([`skep_proto::proof`]). A node without
+//! a proof can name managers that have a proof ([`Store::set_unproven_epoch`]).
 
 use skep_proto::model::{ClusterEpoch, NodeId};
 use skep_proto::proof::{epoch_name, holder_name, proves, removed_manager_name};

@@ -39,8 +39,8 @@ impl SnapshotReader {
     }
 }
 
-/// If another state replaces the frozen one, the iterator returns an error as an item. It does not
-/// just end, because the caller would then treat the incomplete state as complete.
+/// If another state replaces the frozen state, the iterator yields an error. Simply ending would
+/// make the caller treat the incomplete state as complete.
 impl Iterator for SnapshotReader {
     type Item = Result<SnapshotChunk, SnapshotReplaced>;
 

@@ -79,7 +79,7 @@ fn changes_of_other_services_do_not_wake_a_service_watcher() {
 }
 
 #[test]
-fn committed_task_status_replaces_an_earlier_status_in_the_memory_of_the_leader() {
+fn committed_task_status_replaces_an_earlier_in_memory_status() {
     let store = with_assigned_task();
     let shown = |store: &Store| {
         let state = store.read();

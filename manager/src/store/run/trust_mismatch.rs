@@ -1,5 +1,5 @@
-//! Finds out why two managers do not accept each other's certificates. One of them has an outdated
-//! root certificate. The operator must repair this manager, so it is important which one it is.
+//! Finds out which of two managers has an outdated root certificate when they reject each other's
+//! certificates. The operator needs to know which manager to repair.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -11,8 +11,7 @@ use skep_proto::trust_mismatch::{is_trust_mismatch, untrusted_manager};
 use super::Store;
 use crate::caller::{MANAGER_OU, validity};
 
-/// The manager whose outdated root certificate is the reason why two managers do not accept each
-/// other's certificates.
+/// Which of two managers has the outdated root certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutdatedRoot {
     /// The other manager. Our cluster has replaced the root that signed its certificate. That

@@ -1,4 +1,5 @@
-//! Passes the questions of the autoscaler to the sessions, and the answers back.
+//! Passes the autoscaler's measurement requests to the sessions, and the answers back to the
+//! autoscaler.
 
 use std::collections::BTreeMap;
 

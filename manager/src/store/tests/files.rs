@@ -48,7 +48,7 @@ fn reference(state: &State, id: u128) -> &FileReference {
 }
 
 #[test]
-fn service_gets_the_id_of_its_secret_and_cannot_use_an_unknown_one() {
+fn secret_reference_must_resolve_to_an_existing_id() {
     let mut state = with_key();
     apply(&mut state, vec![new_service(1, using("web", FileReference::named("KEY")))]).unwrap();
     assert_eq!((reference(&state, 1).id, reference(&state, 1).name.as_str()), (Some(KEY), "key"));
@@ -64,7 +64,7 @@ fn service_gets_the_id_of_its_secret_and_cannot_use_an_unknown_one() {
 }
 
 #[test]
-fn secret_cannot_be_removed_until_no_service_uses_it() {
+fn secret_in_use_cannot_be_removed() {
     let mut state = with_key();
     let remove = [Change::RemoveObject { id: KEY, if_version: state.index() }];
     let services = [(1, "web"), (2, "db")].map(|(id, name)| new_service(id, using(name, FileReference::named("key"))));
@@ -77,7 +77,7 @@ fn secret_cannot_be_removed_until_no_service_uses_it() {
 }
 
 #[test]
-fn new_version_updates_only_the_services_that_roll_and_keeps_pinned_versions() {
+fn new_secret_version_updates_only_services_with_on_change_roll() {
     let mut state = with_key();
     let named = || FileReference::named("key");
     let services = vec![
@@ -112,7 +112,7 @@ fn broken_template_is_refused_in_a_new_service_and_in_a_new_version() {
 }
 
 #[test]
-fn logins_and_older_versions_are_in_a_snapshot_but_not_in_a_reply() {
+fn logins_and_older_versions_appear_in_snapshots_but_not_in_replies() {
     let mut state = with_key();
     let (id, mut spec) = (ServiceId::new(1), spec("web", Mode::Global));
     spec.task.container.image = "registry.example/web".into();
@@ -134,7 +134,7 @@ fn logins_and_older_versions_are_in_a_snapshot_but_not_in_a_reply() {
 }
 
 #[test]
-fn denied_option_is_refused_in_new_containers_but_an_old_service_can_be_scaled() {
+fn denied_option_blocks_new_container_specs_but_not_scaling() {
     let mut state = with_key();
     let privileged = |name| {
         let mut spec = using(name, FileReference { on_change: OnChange::Roll, ..FileReference::named("key") });

@@ -95,7 +95,7 @@ fn refused_transaction_gives_out_no_address() {
 }
 
 #[test]
-fn ten_thousand_tasks_pass_through_one_small_subnet_without_a_leak() {
+fn small_subnet_leaks_no_address_after_ten_thousand_tasks() {
     let mut world = World::with_networks(3);
     let network = world.network("back", &["10.1.0.0/24"]);
     let web = world.service_on("web", &[network]);
@@ -147,7 +147,7 @@ fn task_waits_with_a_reason_until_an_address_is_free() {
 }
 
 #[test]
-fn nodes_get_distinct_numbers_when_the_cluster_reaches_the_level_of_networks() {
+fn nodes_get_distinct_numbers_when_the_feature_level_enables_networks() {
     let mut world = World::new(2);
     assert_eq!(world.state.node(node_id(1)).unwrap().status.number, 0);
     world.create_cluster(5);

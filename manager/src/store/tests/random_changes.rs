@@ -1,6 +1,6 @@
 //! Applies random changes and checks the invariants of the state:
 //!
-//! - All indexes are equal to new indexes that are built from the objects.
+//! - All indexes are equal to indexes that are rebuilt from the objects.
 //! - A refused transaction changes nothing.
 //! - Versions increase.
 //! - The codec and a snapshot preserve all data.
@@ -259,7 +259,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn indexes_are_equal_to_new_indexes_of_the_same_objects(
+    fn updated_indexes_equal_rebuilt_indexes(
         random_changes in proptest::collection::vec(proptest::collection::vec(random_change(), 1..4), 1..60),
     ) {
         let mut state = State::default();

@@ -67,7 +67,7 @@ fn former_leader_with_an_outdated_log_receives_the_lost_entries() {
 /// One of three members never received an acknowledged entry, and another one has lost it. These
 /// two members are a majority, but must not elect a leader.
 #[test]
-fn member_that_lost_entries_does_not_vote_for_candidates_without_these_entries() {
+fn member_votes_only_for_candidates_that_have_its_lost_entries() {
     let mut group = Group::of(3, 12);
     group.write(100);
     group.until_all_have(100);

@@ -111,7 +111,7 @@ async fn calls_without_the_needed_certificate_are_not_forwarded() {
 }
 
 #[tokio::test]
-async fn too_large_join_request_is_not_forwarded() {
+async fn oversized_join_request_is_not_forwarded() {
     let group = ForwardingGroup::new(2).await;
     let with_body =
         |bytes: usize| public_call().map(|_| Body::new(http_body_util::Full::new(Bytes::from(vec![0; bytes]))));

@@ -71,8 +71,8 @@ async fn leader_confirms_its_leadership_before_it_answers() {
     };
     let (answer, ()) = tokio::join!(read, confirming);
     assert!(reported_caller(&answer.unwrap()).starts_with("Local None"));
-    // A change that was not sent to the leader's service has certainly not been made. So it can be
-    // repeated like a read.
+    // A change that never reached the leader's service was certainly not made. So it can be retried
+    // like a read.
     let change = manager.calls.local().oneshot(call("CreateRefused", Body::empty()));
     let confirming = async {
         for answer in [Err(ProposeError::NotLeader), Ok(Vec::new())] {
@@ -108,7 +108,7 @@ async fn call_to_a_former_leader_is_executed_once_by_the_new_leader() {
 }
 
 #[tokio::test]
-async fn error_message_contains_the_missing_managers_if_there_is_no_leader() {
+async fn no_leader_error_lists_the_missing_managers() {
     let group = ForwardingGroup::new(3).await;
     group.set_leader(None);
     let refused = status(&response(start_call(&group, 2, "CreateHang")).await);
