@@ -29,7 +29,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".skep.v1.ImageUpload.data")
         .bytes(".skep.v1.LogLine.data")
         .bytes(".skep.v1.StackRevision.snapshot")
-        // Only one of many chunks contains this field. The box keeps the other chunks small.
+        // Box this large field, because only one of many chunks uses it. This keeps the other
+        // chunks small.
         .boxed(".skep.v1.SnapshotChunk.cluster")
         .boxed(".skep.v1.AgentMessage.message.hello")
         .boxed(".skep.v1.BackupPart.part.chunk")

@@ -1,6 +1,6 @@
-//! Converts the messages with assignments that the managers send. An invalid template must not
-//! affect the tasks of other templates. So the conversion stores an error in place of this
-//! template, and the agent refuses only the tasks that use it.
+//! Converts the assignment messages that the managers send. An invalid template must not affect the
+//! tasks of other templates. So the conversion stores an error in place of the invalid template,
+//! and the agent refuses only the tasks that use it.
 
 use skep_proto::convert::{ConvertError, required};
 use skep_proto::model::{DesiredState, ParseIdError, ServiceId, TaskId};
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_and_assignments_are_unchanged_after_conversion_to_messages_and_back() {
+    fn templates_and_assignments_survive_a_round_trip() {
         assert_eq!(Template::try_from(pb::TaskTemplate::from(&template())), Ok(template()));
         assert_eq!(TaskAssignment::try_from(pb::Assignment::from(&assignment())), Ok(assignment()));
     }

@@ -27,14 +27,14 @@ use crate::identity::{Identity, IdentityError};
 /// answer, and the agent may have to try other managers before the leader marks this node as down.
 const TCP_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum time for TCP and TLS together. A manager on the same continent needs a tenth of this
-/// time. A manager needs longer if thousands of agents connect to it at the same time.
+/// Timeout for the TCP and TLS handshakes together. A manager on the same continent usually needs a
+/// tenth of this time, but is slower when thousands of agents connect at once.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 
 /// Time in milliseconds after which the kernel closes the connection if the manager has not
-/// acknowledged the sent data. If the machine of the leader loses power, the node must connect to
-/// the next leader within three seconds. Otherwise, the next leader marks the node as down. The
-/// node sends heartbeats regularly, so it always detects a lost connection in this way.
+/// acknowledged the sent data. Heartbeats are sent regularly, so this timeout always detects a lost
+/// connection. It is short because the next leader marks a node as down unless the node connects
+/// within three seconds.
 const SILENCE_MS_MAX: u32 = 2_000;
 
 /// Interval of HTTP/2 pings on an idle connection. The pings detect connections that hang before a
@@ -125,7 +125,7 @@ impl Connect for TlsConnect {
 }
 
 /// Connects with a TLS configuration. The transport library gets an `http` address, because this
-/// module handles TLS and the library does not.
+/// module does the TLS handshake itself.
 ///
 /// # Errors
 /// If nothing answers, or if the certificate of the peer is not accepted.

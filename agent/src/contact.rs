@@ -21,7 +21,7 @@ pub struct LeaderContact {
     now: Duration,
     last: Option<Duration>,
     /// Whether the last contact happened in this process. Otherwise, its time was read from a file
-    /// of an earlier process.
+    /// that an earlier process wrote.
     is_from_this_process: bool,
     seq: u64,
     unconfirmed: VecDeque<(u64, Duration)>,
@@ -75,8 +75,8 @@ impl LeaderContact {
     }
 
     /// Returns whether a task may start. `after` is the time without contact after which the task
-    /// must stop. A start requires a contact since this process started: only then does the process
-    /// know every decision that the managers made before this contact.
+    /// must stop. A contact of an earlier process is not enough, because this process may not know
+    /// all decisions that the managers made before that contact.
     #[must_use]
     pub fn allows_start(&self, after: Duration) -> bool {
         self.is_from_this_process && self.allows_running(after)
@@ -105,7 +105,7 @@ mod tests {
     const AFTER: Duration = Duration::from_secs(30);
 
     #[test]
-    fn last_contact_time_is_the_send_time_of_the_last_confirmed_heartbeat() {
+    fn contact_time_is_the_time_when_the_confirmed_heartbeat_was_sent() {
         let mut contact = LeaderContact::restored(None, SECOND * 100);
         let seq = contact.next_heartbeat();
         contact.advance(SECOND * 120);
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_contact_before_a_daemon_restart_does_not_allow_a_task_to_start() {
+    fn task_needs_a_new_leader_contact_to_start_after_a_daemon_restart() {
         let mut contact = LeaderContact::restored(Some(SECOND * 90), SECOND * 100);
         assert!(contact.allows_running(AFTER) && !contact.allows_start(AFTER));
         let seq = contact.next_heartbeat();

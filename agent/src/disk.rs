@@ -1,5 +1,5 @@
-//! The agent's files: the task list, the addresses of the managers, and the epoch of the cluster.
-//! The agent does not start with a damaged task list. It also works without the other files.
+//! The agent's files: the task list, the addresses of the managers, and the epoch of the cluster. A
+//! damaged task list prevents the agent from starting. The other files are optional.
 //!
 //! To replace a file, the agent writes a new file beside it, syncs it, and renames it. So after a
 //! power failure, the file has either the complete old content or the complete new content.
@@ -163,9 +163,11 @@ pub(crate) fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
 const ALLOCATED_MIN: u64 = 64 << 10;
 
 /// Replaces a file like [`replace`], but needs no new disk space unless the content has grown a
-/// lot. An agent must be able to record on a full disk that tasks have ended, because the disk
-/// space of these tasks is freed only after that. So there are two files, which exchange their
-/// names at each write. Both keep their disk blocks, and can be longer than their content.
+/// lot. Two preallocated files exchange their names at each write, so a file can be longer than its
+/// content.
+///
+/// This lets the agent record the end of a task on a full disk. The disk space of the task is freed
+/// only after that write.
 ///
 /// # Errors
 /// If a system call fails. The old content is then still there.
@@ -184,8 +186,7 @@ fn exchange(path: &Path, bytes: &[u8]) -> io::Result<()> {
     sync_parent(path)
 }
 
-/// Opens a file and reserves disk blocks for at least `bytes` bytes, or for twice as many if the
-/// disk has room.
+/// Opens a file and preallocates at least `bytes` bytes, or twice as many if the disk has room.
 fn allocated(path: &Path, bytes: u64) -> io::Result<File> {
     let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
     let there = file.metadata()?.len();

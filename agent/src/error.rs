@@ -54,7 +54,7 @@ pub enum AgentError {
     /// The certificate or the key cannot be used.
     #[error("use the node's certificate")]
     Identity(#[from] IdentityError),
-    /// The node should leave the cluster, but some containers could not be removed.
+    /// The node tried to leave the cluster, but some containers could not be removed.
     #[error(
         "remove all containers: {count} are left; stop them manually, or start the daemon again to repeat the attempt"
     )]

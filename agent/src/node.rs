@@ -30,8 +30,8 @@ use crate::task::TaskInput;
 use crate::worker::{TaskList, Worker, WorkerEffect};
 use crate::write_schedule::WriteSchedule;
 
-/// Minimum number of heartbeats that the node sends in the time after which a disconnected task
-/// stops. So the task continues even if two heartbeats and one answer are lost.
+/// Minimum number of heartbeats within the disconnect time limit of a task. With this number, the
+/// task keeps running even if two heartbeats and one answer are lost.
 const HEARTBEATS_MIN: u32 = 4;
 
 /// The state machine of one node.
@@ -100,8 +100,8 @@ impl NodeMachine {
         &self.session
     }
 
-    /// Returns `None` while the agent is running normally. While the agent is ending, returns
-    /// whether the node leaves the cluster.
+    /// Returns `None` while the agent runs normally. During shutdown, returns whether the node is
+    /// leaving the cluster.
     #[must_use]
     pub fn ending(&self) -> Option<bool> {
         self.ending.map(|ending| ending.leaving)
@@ -210,7 +210,7 @@ impl NodeMachine {
         }
     }
 
-    /// Adds a manager. An operator has given its address.
+    /// Adds a manager address that an operator has given.
     pub fn add_manager(&mut self, now: Moment, address: String) -> Vec<NodeEffect> {
         self.session_step(now, AgentSessionInput::AddManager(address))
     }
@@ -219,7 +219,7 @@ impl NodeMachine {
     pub fn receive(&mut self, now: Moment, message: FromManager) -> Vec<NodeEffect> {
         self.session.message_received(now);
         match message {
-            // The driver measures tasks, because this changes no state.
+            // The driver answers usage requests itself, because they change no state.
             FromManager::HeartbeatAck(_) | FromManager::UsageRequest(_) => Vec::new(),
             FromManager::Welcome(welcome) => {
                 let (heartbeat, before) = (Duration::from_millis(welcome.heartbeat_ms), self.session.epoch());
@@ -337,9 +337,9 @@ impl NodeMachine {
         effects
     }
 
-    /// Converts the effects of the worker into effects of the node. While an agent stops, it begins
-    /// no new steps, but still writes the task list. While a node leaves the cluster, its agent
-    /// continues to remove tasks.
+    /// Converts the effects of the worker into effects of the node. During shutdown, the agent
+    /// begins no new steps, but still writes the task list. If the node is leaving the cluster, the
+    /// agent also continues to remove tasks.
     fn apply_worker_effects(&mut self, now: Moment, effects: Vec<WorkerEffect>) -> Vec<NodeEffect> {
         let stopping = self.ending.is_some_and(|ending| !ending.leaving);
         let mut out = Vec::new();
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn description_is_sent_again_if_the_data_path_arrives_in_the_middle_of_a_session() {
+    fn description_is_resent_if_the_data_path_arrives_during_a_session() {
         let mut machine = NodeMachine::new(NodeId::new(1), String::new(), Vec::new(), Seed::new(1), Moment(0));
         let mut sends = |complete| {
             let change = Some(pb::network_change::Change::DataPath(pb::DataPath::default()));
@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn agent_removes_all_tasks_before_it_sends_a_goodbye_message_and_leaves_the_swarm() {
+    fn leaving_agent_removes_all_tasks_before_its_goodbye_message() {
         let (mut machine, _) = fenced();
         machine.step(Moment(0), TaskId::new(7), TaskInput::Prepared(Ok(())));
         let effects = machine.leave(Moment(0));

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use skep_proto::model::{NodeId, PortConfig, ServiceId, TaskId, TaskSpec};
 
-/// The common part of all tasks of one service and spec version. It is stored once, independent of
-/// the number of tasks.
+/// The data that all tasks of one service and spec version share. It is stored only once.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Template {
     /// The service of the tasks.
@@ -80,7 +79,7 @@ pub struct Exited {
     pub code: i32,
     /// Whether the kernel killed the program because of its memory limit.
     pub oom: bool,
-    /// The reason why the program returned no exit code of its own.
+    /// Set if the program has no real exit code. The text gives the reason.
     pub error: Option<String>,
 }
 

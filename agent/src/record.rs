@@ -112,8 +112,8 @@ impl TryFrom<ListMessage> for TaskList {
     type Error = ConvertError;
 
     fn try_from(message: ListMessage) -> Result<Self, ConvertError> {
-        // Skip templates that this version considers invalid. The agent must start nevertheless,
-        // and the running tasks of these templates continue.
+        // Skip templates that this version considers invalid. The agent must still start, and tasks
+        // that already run with these templates keep running.
         let templates = message.templates.into_iter().filter_map(|template| template.try_into().ok()).map(Arc::new);
         let records = message.tasks.into_iter().map(TryInto::try_into);
         Ok(Self { templates: templates.collect(), records: records.collect::<Result<_, ConvertError>>()? })

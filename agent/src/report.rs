@@ -9,8 +9,8 @@ use skep_proto::model::TaskId;
 /// all size limits.
 pub const BATCH_MAX: usize = 1_000;
 
-/// Maximum number of batches without acknowledgement. While the limit is reached, changes wait, and
-/// only the newest status of each task is sent later. So a busy manager receives fewer messages.
+/// Maximum number of unacknowledged batches. At this limit, new changes wait, and later only the
+/// newest status of each task is sent. So a busy manager receives fewer messages.
 pub const UNACKNOWLEDGED_MAX: u64 = 4;
 
 /// The content of one report message.
@@ -77,8 +77,8 @@ impl Reporter {
         self.pending.is_empty() && self.acked == self.seq
     }
 
-    /// Records that the manager has stored all messages up to `seq`. A number that was never sent
-    /// counts as the last sent number.
+    /// Records that the manager has stored all messages up to `seq`. If `seq` is too high, it is
+    /// capped at the last number that was sent.
     pub fn ack(&mut self, seq: u64) {
         self.acked = self.acked.max(seq.min(self.seq));
     }
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn task_that_changes_twice_before_a_report_is_reported_once() {
+    fn two_changes_of_a_task_are_merged_into_one_report() {
         let mut reporter = Reporter::default();
         reporter.status_changed(id(1), 0);
         reporter.status_changed(id(1), 0);

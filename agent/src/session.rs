@@ -10,8 +10,8 @@
 //! - After all managers have failed, a new round begins after a delay that doubles each time. The
 //!   new round includes the initial addresses. An initial address may still be correct after all
 //!   managers have got new addresses.
-//! - The delay stays short if a manager answered that there is no leader, because this manager had
-//!   already waited for one.
+//! - The delay stays short if a manager answered that there is no leader. That manager has already
+//!   waited for a leader before it answered.
 
 mod message;
 
@@ -27,36 +27,36 @@ pub use self::message::{AgentSessionEffect, AgentSessionInput};
 pub const NEXT_DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// Delay between the first and the second round of connection attempts. The managers need about one
-/// second to replace a dead leader. A tenth of this time is early enough, and does not overload the
-/// managers.
+/// second to replace a dead leader. A tenth of a second finds the new leader soon, and does not
+/// overload the managers.
 pub const BACKOFF_MIN: Duration = Duration::from_millis(100);
 
 /// Maximum delay between two rounds of connection attempts. A new leader waits three seconds before
 /// it marks silent nodes as down. This delay is shorter, so all agents reconnect in time.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum time from the connection attempt to the welcome message. A manager without a leader
-/// waits three seconds for one before it answers.
+/// Maximum time from the connection attempt to the welcome message. A manager that knows no leader
+/// waits three seconds for an election before it answers.
 pub const WELCOME_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Maximum number of redirects to a leader without a welcome between them. Without this limit, two
-/// managers that name each other as the leader would send the agent back and forth forever.
+/// Maximum number of consecutive redirects to a leader. Without this limit, two managers that name
+/// each other as the leader would cause an endless loop.
 pub const REDIRECTS_MAX: u32 = 3;
 
 /// Maximum number of managers to store. No cluster has more managers. Further addresses are
 /// ignored.
 pub const MANAGERS_MAX: usize = 64;
 
-/// Number of heartbeats without an answer after which the manager may count as dead. While an agent
-/// is suspended, at most one heartbeat becomes due. So the manager does not count as dead because
-/// of a delay of the agent.
+/// Minimum number of unanswered heartbeats before the manager counts as dead. A suspended agent
+/// sends only one overdue heartbeat when it resumes. So a pause of the agent cannot make the
+/// manager look dead.
 const UNANSWERED_MAX: u32 = 2;
 
-/// Minimum time without a message before a manager counts as dead, even with short heartbeats. A
-/// manager can be busy when thousands of agents connect at once. But if the leader hangs, the agent
-/// must connect to the next leader within three seconds. After this time, the next leader marks the
-/// node as down. In a large swarm, heartbeats are less frequent, and both the agent and the leader
-/// wait longer.
+/// Minimum time without a message before a manager counts as dead, even with a short heartbeat
+/// interval. The time must be long enough for a manager that is busy with thousands of new
+/// connections. It must also be short, because a new leader marks the node as down after three
+/// seconds. In a large swarm, heartbeats are less frequent, and both the agent and the leader wait
+/// longer.
 const SILENCE_MIN: Duration = Duration::from_millis(2_900);
 
 /// Minimum heartbeat interval, even if a manager requests a shorter one.
@@ -259,9 +259,11 @@ impl Session {
         self.managers.iter().chain(initial).filter(|m| !self.tried.contains(*m)).collect()
     }
 
-    /// Chooses the next manager: first the leader if a manager has named it, then the first manager
-    /// of the list because it had the last session, then random managers that were not tried in
-    /// this round.
+    /// Chooses the next manager, in this order:
+    ///
+    /// 1. The leader, if a manager has named it.
+    /// 2. The manager of the last session, which is first in the list.
+    /// 3. A random manager that was not tried in this round.
     fn choose(&mut self) -> Option<String> {
         if let Some(leader) = self.leader.take() {
             return Some(leader);
@@ -280,7 +282,7 @@ impl Session {
     /// connect at the same time.
     fn lost(&mut self, now: Moment) -> Vec<AgentSessionEffect> {
         if self.is_open() {
-            // The manager of the last session has probably ended, so try it last.
+            // The manager of the last session is probably down, so try it last.
             self.tried = BTreeSet::from([self.current.clone()]);
         }
         self.redirects = 0;
@@ -324,8 +326,8 @@ impl Session {
         effects
     }
 
-    /// Stores the list of managers. The manager of the current session is first, because the next
-    /// daemon tries the first one.
+    /// Stores the list of managers. The manager of the current session is put first, so that the
+    /// next daemon tries it first.
     fn update_managers(&mut self, mut managers: Vec<String>) -> Option<AgentSessionEffect> {
         if managers.is_empty() {
             managers.clone_from(&self.managers);

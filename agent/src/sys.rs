@@ -15,10 +15,13 @@ use crate::order::{Exited, Fault, FaultKind, Recovered, Started, TaskOrder};
 
 /// Runs tasks. The id of a task is sufficient to find it again after a restart.
 ///
-/// Calls for different tasks run at the same time. For one task, the agent makes only one call at a
-/// time, with two exceptions: `wait` and `logs` run beside the other calls, and when the node
-/// leaves, a second `stop` with a shorter grace period can follow the first. If the future of a
-/// call is dropped, the work of this call may or may not be completed.
+/// Calls for different tasks run concurrently. For one task, the agent makes only one call at a
+/// time, with two exceptions:
+///
+/// - `wait` and `logs` run concurrently with the other calls.
+/// - When the node leaves, a second `stop` with a shorter grace period can overlap the first.
+///
+/// If the future of a call is dropped, its work may or may not be completed.
 #[async_trait]
 pub trait Executor: Send + Sync + 'static {
     /// Returns the current description of the machine.
@@ -35,8 +38,8 @@ pub trait Executor: Send + Sync + 'static {
     /// behind.
     async fn fetch_image(&self, order: &TaskOrder) -> Result<(), ExecError>;
 
-    /// Creates the container, but does not start it. Replaces the remains of an earlier attempt for
-    /// the same task.
+    /// Creates the container, but does not start it. Replaces any leftovers of an earlier attempt
+    /// for the same task.
     ///
     /// # Errors
     /// [`ExecError::kind`] tells whether to repeat the call. After a failed call, no container is
@@ -62,7 +65,7 @@ pub trait Executor: Send + Sync + 'static {
     /// call when the session ends.
     async fn serve_session(&self, _channel: tonic::transport::Channel) {}
 
-    /// Takes a page of changes to the node's overlay networks and to the ingress ports. Must not
+    /// Accepts one page of changes to the node's overlay networks and ingress ports. Must not
     /// block.
     fn update_networks(&self, _page: pb::NetworkUpdate) {}
 
@@ -84,8 +87,9 @@ pub trait Executor: Send + Sync + 'static {
     async fn remove(&self, task: TaskId) -> Result<(), ExecError>;
 
     /// Stores the time of the last contact with a leader, as a duration since the machine's boot.
-    /// Some tasks stop on a disconnected node. The watchdogs of their containers read this time,
-    /// even if the daemon dies or hangs. The call takes no longer than the write of a small file.
+    /// The watchdogs of containers read this time. They stop the tasks that must not run on a
+    /// disconnected node, even if the daemon dies or hangs. The call takes no longer than the write
+    /// of a small file.
     ///
     /// # Errors
     /// If the time cannot be stored. The watchdogs will then stop these containers.

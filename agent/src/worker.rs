@@ -1,18 +1,18 @@
 //! Manages all tasks of this node. The worker is a state machine without I/O. Its inputs are
 //! assignments from the managers and results from the executor. Its outputs are the next steps.
 //!
-//! - Assignments arrive as a complete set in several messages, then as changes. The worker handles
-//!   the tasks of each message immediately. Only after the last message of the set does it remove
-//!   the tasks that the set does not contain.
+//! - Assignments arrive first as a complete set in several messages, then as changes. The worker
+//!   handles the tasks of each message immediately. Tasks that are missing from the set are removed
+//!   only after its last message.
 //! - A template is kept while a task uses it. It is also kept until the end of the session in which
 //!   it was sent, because the manager sends each template only once in a session.
 //! - After a restart, the worker reads the tasks from disk and compares them with the existing
 //!   containers. It removes containers that belong to no known task. If the managers assign such a
 //!   task again, the task waits until its old container is gone.
-//! - The worker never restarts a task, and it does not depend on managers, with one exception: a
-//!   task with [`OnDisconnect::StopAfter`](skep_proto::model::OnDisconnect) starts only while there
-//!   is contact with a leader, and stops after a certain time without contact ([`LeaderContact`]).
-//!   The code calls these tasks *fenced*.
+//! - The worker never restarts a task. It works without managers, except for *fenced* tasks, which
+//!   have [`OnDisconnect::StopAfter`](skep_proto::model::OnDisconnect). A fenced task starts only
+//!   while the node has contact with a leader, and stops after a certain time without contact
+//!   ([`LeaderContact`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -54,8 +54,9 @@ pub enum WorkerEffect {
     Forget(TaskId),
     /// Write the task list. With `true`, as soon as possible, because a report waits for it.
     Persist(bool),
-    /// A task refers to an unknown template, so begin a new session. In a complete set, such a task
-    /// is refused instead, because a new session would send the same content again.
+    /// Begin a new session, because a task refers to an unknown template. If this happens in a
+    /// complete set, the task is refused instead, because a new session would send the same set
+    /// again.
     Resync,
 }
 
@@ -146,8 +147,8 @@ impl Worker {
         }
         let begun = self.tasks.get(&id).is_some_and(|held| held.machine.may_run());
         if let Some(after) = self.stops_after(id).filter(|_| begun) {
-            // If the task has already run too long without contact, stop it now, even if a new
-            // contact follows soon.
+            // If the disconnect time limit has already expired, stop the task now, even if the node
+            // is about to reconnect.
             effects.extend(self.stop_if_disconnected(now, id, after));
         }
         effects.extend(self.step(now, id, TaskInput::Recovered(found)));
@@ -230,9 +231,9 @@ impl Worker {
         ids.into_iter().flat_map(|id| self.step(now, id, TaskInput::Forget(true))).collect()
     }
 
-    /// Passes an input to a task. The result of a step for an unclaimed container is not passed to
-    /// a task, even if there is a new task with the same id. Inputs for unknown tasks are ignored,
-    /// because these tasks were already removed.
+    /// Passes an input to a task. Ignores inputs for unknown tasks, because those tasks were
+    /// already removed. The result of a step for an unclaimed container never reaches a task, not
+    /// even a new task with the same id.
     pub fn step(&mut self, now: Moment, id: TaskId, input: TaskInput) -> Vec<WorkerEffect> {
         if let Some(effects) = self.unclaimed_step(id, &input) {
             return effects;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use skep_proto::model::Moment;
 
 /// Maximum delay of a write if no report waits for it. If the daemon dies during this delay, the
-/// next daemon gets the same information from the containers. After a power failure in this time,
-/// the agent may start a task a second time if the task had just started.
+/// next daemon gets the same information from the containers. After a power failure during this
+/// delay, a task that had just started may be started again.
 pub const LAZY_DELAY: Duration = Duration::from_millis(500);
 
 /// Schedules and counts the writes of the task list. The writes are numbered from 1, and only one
@@ -30,7 +30,7 @@ impl WriteSchedule {
         self.due = Some(self.due.map_or(due, |earlier| earlier.min(due)));
     }
 
-    /// Returns the number of the write after which all current changes are on disk.
+    /// Returns the number of the write that will contain all current changes.
     #[must_use]
     pub fn covering_write(&self) -> u64 {
         if self.due.is_some() { self.begun + 1 } else { self.begun }

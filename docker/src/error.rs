@@ -2,8 +2,8 @@
 
 use http::StatusCode;
 
-/// The answer to a call that failed. Clients show the message to their users, and some clients
-/// search it for certain words. So the message must be Docker's own wherever Docker has one.
+/// The answer to a failed call. The message must match Docker's message where one exists, because
+/// some clients search it for certain words.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ApiError {
     pub(crate) status: StatusCode,

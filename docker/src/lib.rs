@@ -1,9 +1,9 @@
 //! The Docker Engine HTTP API, version 1.51, so that unmodified Docker clients work with Skep.
 //!
 //! This crate only translates between Docker's clients and [`skep_engine`]. The engine manages
-//! containers, images, volumes and events, and has all rules about them. This crate has the names,
+//! containers, images, volumes and events, and contains all their logic. This crate has the names,
 //! messages and JSON formats that Docker's clients expect. Calls about the swarm become gRPC calls
-//! to the managers. The command line uses the same JSON of the swarm's objects ([`json`]).
+//! to the managers. The `skep` command prints swarm objects in the same JSON format ([`json`]).
 //!
 //! **Input**: a connection that the caller has accepted, on a unix socket or over TLS with client
 //! certificates ([`DockerApi::serve`]). A client can control the whole machine, so the caller must
@@ -18,9 +18,8 @@
 //!   engine.
 //!
 //! **Invariants**
-//! - If a client disconnects, a change that has begun continues, but the streams to this client end
-//!   at once.
-//! - Request bodies have a maximum size, except archives, which are read while they arrive.
+//! - If a client disconnects, its streams end at once, but a change that is in progress continues.
+//! - Request bodies have a maximum size. Archives are the exception, because they are streamed.
 //! - A call that this version does not support is answered with an error, never with a false
 //!   success.
 //!

@@ -275,13 +275,13 @@ impl From<Status> for ApiError {
     }
 }
 
-/// Returns the answer to an update that was computed from an old version of an object. Clients that
-/// try again recognize it by its text.
+/// Returns the error for an update that is based on a stale version of an object. Clients recognize
+/// this error by its text, and may retry.
 pub(crate) fn out_of_sequence() -> ApiError {
     ApiError::internal("rpc error: code = Unknown desc = update out of sequence")
 }
 
-/// Returns the conversion for the errors of a call that looks up one object of the swarm.
+/// Returns a function that converts the errors from the lookup of one swarm object.
 pub(crate) fn lookup_error(kind: &str, name: &str) -> impl FnOnce(Status) -> ApiError {
     move |status| match status.code() {
         Code::NotFound => ApiError::not_found(format!("{kind} {name} not found")),
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_without_a_message_in_docker_contain_all_causes() {
+    fn errors_unknown_to_docker_list_all_their_causes() {
         let source = std::io::Error::other("disk is gone");
         let error = VolumeError::File { action: "create", path: "/x".into(), source };
         check(error, 500, "failed to create /x: disk is gone");

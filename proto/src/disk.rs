@@ -21,9 +21,9 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Replaces the content of a file. After a crash, the file has either the complete old content or
-/// the complete new content. For this, the order is important: first the content is synced, then
-/// the file is renamed, and then its directory is synced.
+/// Replaces the content of a file atomically. After a crash, the file has either the complete old
+/// content or the complete new content. The order matters: sync the content, rename the file, then
+/// sync its directory.
 ///
 /// # Errors
 /// If a system call fails.

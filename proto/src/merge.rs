@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Merges the items of several sources in order of time.
 ///
-/// An item is returned only when no source can still deliver an older one. A source that has
-/// *caught up* delivers only new items, so the other sources do not wait for it.
+/// An item is returned only when no source can still deliver an older item. A source has *caught
+/// up* when it has delivered all its existing items. The merge does not wait for such a source,
+/// because its further items are newer.
 #[derive(Debug)]
 pub struct Merge<K, T> {
     sources: BTreeMap<K, Source<T>>,
-    /// Time and source of the oldest item of each source that has items.
+    /// For each source with buffered items: the time of its oldest item, and the source.
     heads: BTreeSet<(u64, K)>,
-    /// Sources that must deliver an item before the next item of any source can be returned.
+    /// The sources that block the merge until they deliver an item.
     awaited: BTreeSet<K>,
 }
 
@@ -87,8 +88,7 @@ impl<K: Copy + Ord, T> Merge<K, T> {
         self.settle(source);
     }
 
-    /// Returns whether this source must deliver an item before the next item of any source can be
-    /// returned.
+    /// Returns whether the merge is blocked until this source delivers an item.
     #[must_use]
     pub fn waits_for(&self, source: K) -> bool {
         self.awaited.contains(&source)
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn merge_delays_an_item_while_another_source_can_still_have_older_items() {
+    fn merge_waits_for_a_source_that_may_have_older_items() {
         let mut merge = Merge::default();
         merge.open(1, true);
         merge.open(2, true);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn merge_does_not_wait_for_a_source_that_has_delivered_all_existing_items() {
+    fn merge_does_not_wait_for_a_source_that_has_caught_up() {
         let mut merge = Merge::default();
         merge.open(1, true);
         merge.open(2, true);

@@ -1,18 +1,18 @@
-//! Proofs for messages that only a manager may send. Such a message says that a cluster is in an
-//! epoch, that a node has the cluster's state, or that a node or a manager was removed.
+//! Proofs for claims that only a manager may make. There are three kinds of claims: the cluster is
+//! in a certain epoch, a node has the cluster's state, or a node or manager was removed.
 //!
 //! The certificate of a node proves its identity. It does not prove that the node still belongs to
 //! the cluster, because a removed node keeps its certificate. So a message about a later epoch or a
 //! removed node needs another proof.
 //!
-//! A proof is a certificate that the cluster's root key signed. Only managers have this key. The
-//! DNS name of the proof contains the whole claim, for example the cluster and the removed node. So
-//! a copy of a proof proves nothing about another node. The proof contains the public key of the
-//! root. So a machine without the root key cannot use the proof to open a connection.
+//! A proof is a certificate signed by the cluster's root key, which only managers have. Its DNS
+//! name encodes the whole claim, for example the cluster and the removed node. So a proof cannot be
+//! replayed for another node. Its public key is that of the root, so a machine without the root key
+//! cannot use the proof as a TLS certificate.
 //!
-//! The receiver checks a proof with the roots that it trusts at that moment. While the root is
-//! being replaced, the chain leads to both roots. After that, proofs of the old root are invalid,
-//! like its certificates.
+//! The receiver checks a proof with the roots that it trusts at that moment. During a root
+//! rotation, the chain leads to both roots. After the rotation, proofs from the old root are
+//! invalid, like its certificates.
 
 use std::time::Duration;
 
@@ -27,8 +27,8 @@ use crate::tls::{certificates, root_store, verifier};
 /// Name of the call metadata that contains a proof, as PEM bytes.
 pub const PROOF_HEADER: &str = "skep-proof-bin";
 
-/// Maximum length of a proof in bytes. Two certificates that a 4096-bit RSA key signed have 5,000
-/// bytes.
+/// Maximum length of a proof in bytes. A chain of two certificates with 4096-bit RSA signatures
+/// needs about 5,000 bytes.
 const PROOF_LEN_MAX: usize = 16 * 1024;
 
 /// Returns the DNS name for the claim that the cluster is in this epoch.

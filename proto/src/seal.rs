@@ -9,7 +9,7 @@ use zeroize::{Zeroize, Zeroizing};
 pub const KEY_LEN: usize = 32;
 
 /// Length in bytes of the random nonce of each encryption. A node encrypts only a few hundred times
-/// in its life, so no nonce repeats.
+/// in its life, so a repeated nonce is extremely unlikely.
 pub const NONCE_LEN: usize = aead::NONCE_LEN;
 
 /// The key that encrypts the secrets of one node. On disk, this key is itself encrypted with the

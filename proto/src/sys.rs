@@ -1,10 +1,10 @@
 //! Ends the process when an essential part of it panics. Also reads the time zone database.
 //!
-//! A thread or task that panics ends alone, and the rest of the process continues. A manager
-//! without its Raft thread, for example, still accepts calls but can never decide anything. So the
-//! process ends at once if an essential part panics. The supervisor starts it again within a
-//! second, and containers are not affected. Tasks for a single caller or container are not
-//! essential and fail alone.
+//! By default, a panic ends only its own thread or task. A manager without its Raft thread, for
+//! example, would still accept calls but never decide anything. So the process ends at once if an
+//! essential part panics. The service manager restarts it within a second, and containers are not
+//! affected. A task that serves a single caller or container is not essential, so its panic does
+//! not end the process.
 
 use std::any::Any;
 use std::io::Write as _;
@@ -51,8 +51,8 @@ pub fn end_process(why: &str) -> ! {
     if tracing::dispatcher::has_been_set() {
         tracing::error!(why, "this process ends and must be started again; containers continue to run");
     } else {
-        // There is no logger, as in tests. A test prints captured output only after the test has
-        // ended, but the process ends now. So write directly to the standard error.
+        // There is no logger, for example in tests. Write directly to standard error, because the
+        // test harness would lose captured output when the process ends.
         drop(writeln!(std::io::stderr(), "the process ends: {why}"));
     }
     #[expect(clippy::exit, reason = "the process cannot continue; an abort would write keys to a core file")]

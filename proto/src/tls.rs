@@ -127,8 +127,8 @@ pub(crate) fn certificates(pem: &str, what: &'static str) -> Result<Vec<Certific
     read.map_err(|source| TlsError::Pem { what, source })
 }
 
-/// Returns the time within the certificate's validity that is nearest to `now`. At this time, an
-/// expired certificate is still valid.
+/// Clamps `now` to the validity period of the certificate. An expired certificate passes a check at
+/// the returned time.
 #[must_use]
 pub fn nearest_valid_time(certificate: &CertificateDer<'_>, now: UnixTime) -> UnixTime {
     let Some((from, until)) = validity(certificate) else { return now };

@@ -1,5 +1,5 @@
-//! Detects managers that answer but do not accept this node's certificate, or whose certificate
-//! this node does not accept.
+//! Detects a trust mismatch: a manager is reachable, but one side does not accept the other side's
+//! certificate.
 //!
 //! The certificates do not match if the cluster's root certificate was replaced while one of the
 //! machines was offline. Retries do not help: an operator must act. So callers must distinguish

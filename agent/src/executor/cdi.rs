@@ -65,8 +65,8 @@ pub fn read_devices(text: &str) -> Result<Vec<CdiDevice>, String> {
 }
 
 impl CdiDevice {
-    /// Gives the device to a container. Devices of one vendor share many parts, which are added
-    /// only once. A mount of the user replaces a mount of the device.
+    /// Adds the device to a container. Devices of one vendor share many settings, which are added
+    /// only once. A mount that the user has specified overrides a mount of the device.
     pub fn add_to(&self, spec: &mut ContainerSpec) {
         add_missing(&mut spec.env, &self.env, |a, b| a == b);
         add_missing(&mut spec.groups, &self.groups, |a, b| a == b);
@@ -107,14 +107,14 @@ fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[][..], Vec::as_slice)
 }
 
-/// Returns a text or a number as text. Everything else is empty.
+/// Converts a string or a number to a string. Returns an empty string for any other value.
 fn word(value: &Value) -> String {
     value.as_str().map(str::to_owned).or_else(|| value.as_u64().map(|number| number.to_string())).unwrap_or_default()
 }
 
-/// Reads the first document of a YAML text. Every scalar becomes a text.
+/// Parses the first YAML document in `text`. Every scalar becomes a string.
 fn read_yaml(text: &str) -> Result<Value, String> {
-    // The values of each list or map that has not ended. A map has keys and values in turn.
+    // A stack with the values of each open list or map. In a map, keys and values alternate.
     let mut open: Vec<Vec<Value>> = Vec::new();
     for event in Parser::new_from_str(text) {
         let value = match event.map_err(|error| format!("it is neither JSON nor YAML: {error}"))?.0 {
@@ -172,7 +172,7 @@ containerEdits:
     }
 
     #[test]
-    fn file_in_json_is_read_and_a_malformed_file_is_refused() {
+    fn json_file_is_accepted_unless_it_is_malformed() {
         let json = r#"{"kind": "a.b/c", "devices": [{"name": "x", "containerEdits": {"hooks": [{}], "additionalGids": [44]}}]}"#;
         let device = read_devices(json).unwrap().remove(0);
         assert_eq!((device.name.as_str(), device.has_hooks, device.groups), ("a.b/c=x", true, vec!["44".to_owned()]));

@@ -120,8 +120,8 @@ fn limits(limits: Resources) -> skep_runtime::Resources {
 }
 
 /// Returns the watchdog configuration of a task, or `None` if the task keeps running on a
-/// disconnected node. The watchdog stops the task slightly later than the agent would, because only
-/// the agent can report the reason.
+/// disconnected node. The watchdog fires slightly after the agent's own deadline. So the agent
+/// normally stops the task, and can report the reason.
 fn watchdog(spec: &TaskSpec) -> Option<Watchdog> {
     let after = spec.on_disconnect.stops_after()?;
     Some(Watchdog { after: after + WATCHDOG_DELAY, grace: spec.container.stop_grace })
@@ -240,7 +240,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn container_spec_contains_the_name_and_variables_and_limits_of_the_task() {
+    fn container_spec_is_derived_from_the_task() {
         let made = spec(&order(), "host").unwrap();
         assert_eq!(made.name, format!("web.3.{}", TaskId::new(7)));
         let name = format!("SKEP_TASK=web.3.{}", TaskId::new(7));
@@ -269,7 +269,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn labels_that_docker_defines_override_labels_of_the_user() {
+    fn docker_labels_override_user_labels() {
         let labels = spec(&order(), "host").unwrap().labels;
         let expected = [
             ("com.docker.swarm.node.id", NodeId::new(9).to_string()),

@@ -1,4 +1,4 @@
-//! Asks the manager of the open session for the confidential data of tasks.
+//! Fetches the secrets, configs and registry logins of tasks from the connected manager.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use zeroize::Zeroizing;
 
 use super::tunnel::{self, GuestApi};
 
-/// Delay before a call is repeated after the manager was lost.
+/// Delay before a call is retried after the connection to the manager was lost.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Delay before a permanent stream is opened again. A manager of an older version always refuses
-/// it.
+/// Delay before a long-lived stream is reopened. A manager of an older version refuses every
+/// attempt.
 const LISTEN_DELAY: Duration = Duration::from_secs(5);
 
 /// The content of one secret or config of a task.
@@ -27,14 +27,14 @@ pub(super) struct ReceivedFile {
     /// Position in [`ContainerSpec::files`](skep_proto::model::ContainerSpec::files).
     pub(super) position: u32,
     pub(super) data: Zeroizing<Vec<u8>>,
-    /// The signal for the program after a change of the file. Empty: none.
+    /// The signal to send to the program when the file changes. Empty means no signal.
     pub(super) signal: String,
 }
 
 /// The connection to the manager, while there is a session.
 #[derive(Debug, Default)]
 pub(super) struct ManagerLink {
-    /// The connection of the newest session. It counts only while `serve` runs for this session.
+    /// The connection of the newest session. It is valid only while `serve` runs for this session.
     session: watch::Sender<(u64, Option<Channel>)>,
     /// Whether a task of this node has ever waited for new versions of its files.
     has_followers: watch::Sender<bool>,
@@ -47,7 +47,7 @@ struct SessionGuard<'a>(&'a ManagerLink, u64);
 
 impl Drop for SessionGuard<'_> {
     fn drop(&mut self) {
-        // The next session can begin before the runtime has dropped the future of this one.
+        // The next session can begin before tokio has dropped the future of the old session.
         self.0.session.send_if_modified(|(number, channel)| *number == self.1 && channel.take().is_some());
     }
 }
@@ -67,8 +67,8 @@ impl ManagerLink {
         }
     }
 
-    /// Passes on the notices about new versions. Most nodes have no task that needs them, and these
-    /// nodes open no stream.
+    /// Forwards the manager's notifications about new versions of secrets and configs. Opens the
+    /// stream only when a task needs them, which is rare.
     async fn watch_files(&self, channel: &Channel) -> Result<(), Status> {
         drop(self.has_followers.subscribe().wait_for(|has| *has).await);
         let mut notices = TaskAccessClient::new(channel.clone()).watch_files(pb::Empty {}).await?.into_inner();
@@ -112,7 +112,7 @@ impl ManagerLink {
         })
     }
 
-    /// Repeats a call until a manager answers it or refuses it permanently.
+    /// Retries a call until a manager answers it or refuses it permanently.
     async fn ask<T, F>(&self, call: impl Fn(TaskAccessClient<Channel>) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
@@ -126,7 +126,7 @@ impl ManagerLink {
             };
             let result = tokio::select! {
                 result = call(TaskAccessClient::new(channel)) => result,
-                // A manager that hangs never answers, but the agent then ends the session.
+                // If the manager hangs, the agent ends the session. The call is then retried.
                 _ = session.changed() => continue,
             };
             match result {

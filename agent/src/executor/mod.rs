@@ -10,12 +10,12 @@
 //!   managers, because only the node knows its hostname.
 //! - If an earlier attempt to prepare a task left a container, this container is removed before the
 //!   new one is created. A started container is never created again.
-//! - The container publishes the host-mode ports, and [`crate::network`] the ingress ports. A task
-//!   fails if another program of its node uses one of its ports, and the error of the task says so.
+//! - The container publishes the host-mode ports, and [`crate::network`] publishes the ingress
+//!   ports. A task fails with a clear error if another program on the node uses one of its ports.
 //! - The executor asks the manager for secrets, configs and registry logins when it needs them
 //!   (`manager.rs`), and keeps no copy. So a task that needs them waits for a session.
-//! - A task is ready after its post-start hooks and its first successful health check. A task that
-//!   fails there or becomes unhealthy later is stopped before its end is reported
+//! - A task is ready after its post-start hooks and its first successful health check. If a hook
+//!   fails or the task becomes unhealthy, the executor stops the task before it reports the failure
 //!   (`supervisor.rs`).
 //!
 //! [`options`] converts mounts and other options, and [`tunnel`] serves users of the managers.

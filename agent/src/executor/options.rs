@@ -29,14 +29,15 @@ pub enum OptionError {
     Log(#[from] ContainerError),
 }
 
-/// The facts about this node that the options of a task need.
+/// Node-specific data that is needed to convert the options of a task.
 #[derive(Debug)]
 pub struct NodeFacts<'a> {
     /// Hostname of the node.
     pub hostname: &'a str,
     /// Address of the node in the container network.
     pub gateway: Ipv4Addr,
-    /// The layers of each image that the task mounts, by the name in the mount.
+    /// The layers of each image that the task mounts. The key is the image name as written in the
+    /// mount.
     pub image_layers: BTreeMap<String, Vec<PathBuf>>,
     /// The paths of the task's secrets and configs on this node, in the order of the spec.
     pub files: Vec<PathBuf>,

@@ -95,9 +95,9 @@ impl RuntimeExecutor {
         }
     }
 
-    /// Makes sure that this node has an image of a task. Does not pull an image that this node
-    /// already has, so tasks with this image need no registry. If the pull fails, uses an older
-    /// local image with the same name.
+    /// Makes sure that this node has one of the images of a task. If the image is already present,
+    /// the registry is not contacted. If the pull fails, falls back to an older local image with
+    /// the same name.
     async fn fetch_one_image(&self, task: TaskId, container: &ContainerSpec) -> Result<(), ExecError> {
         let images = self.runtime.images();
         let has_name = images.contains(&container.image);
@@ -119,8 +119,8 @@ impl RuntimeExecutor {
         }
     }
 
-    /// Pulls an image with the newest login of the task's service. Without a session, tries it
-    /// without a login first, so that a public image needs no manager.
+    /// Pulls an image with the newest registry login of the task's service. Without a session,
+    /// first tries an anonymous pull, so that a public image needs no manager.
     async fn pull(&self, task: TaskId, name: ImageReference) -> Result<(), RegistryError> {
         let manager = &self.supervisor.manager;
         let pull = |credentials| self.registries.pull(PullRequest { name: name.clone(), platform: None, credentials });
@@ -164,7 +164,7 @@ impl RuntimeExecutor {
     async fn fail(&self, task: TaskId, reason: String) -> Exited {
         let id = container_id(task);
         if !self.runtime.inspect(&id).is_ok_and(|info| info.status == ContainerStatus::Running) {
-            // The engine also calls an ended container unhealthy.
+            // The engine also reports a container as unhealthy when it has exited.
             return self.exit(task).await;
         }
         self.supervisor.note_failure(task, &reason);
@@ -178,9 +178,9 @@ impl RuntimeExecutor {
     }
 }
 
-/// Returns the name of the image to pull for a container. If the specification contains a registry
-/// name with a digest, the node needs exactly this image. Otherwise, every image with the right
-/// name is sufficient, and the function returns `None` if the node already has one (`has_name`).
+/// Returns the name of the image to pull for a container. If the specification pins a digest, the
+/// node needs exactly that image. Otherwise, any image with the right name is sufficient, so the
+/// result is `None` if the node already has one (`has_name`).
 fn image_to_pull(container: &ContainerSpec, has_name: bool) -> Option<Result<ImageReference, ImageError>> {
     let from_registry = ImageReference::parse(&container.image_digest).ok().filter(|name| name.digest().is_some());
     match from_registry {
@@ -243,7 +243,8 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn wait_until_ready(&self, task: TaskId) -> Result<(), Exited> {
-        // After a restart of the daemon, every running program gets connections at first.
+        // A restarted daemon first sends connections to every running program. Undo that until this
+        // task is ready.
         self.networks.close_ports(task);
         let ready = tokio::select! {
             biased;
@@ -268,12 +269,13 @@ impl Executor for RuntimeExecutor {
         Box::pin(self.fail(task, reason)).await
     }
 
-    /// Returns the exit code, or `None` if the container was never started. Such a container
-    /// already has a waiting process, which ends when the container is removed.
+    /// Returns the exit code, or `None` if the container was never started. A container that was
+    /// never started already has a waiting process, which ends when the container is removed.
     async fn stop(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
         self.networks.drain(task, grace).await;
         let exit = self.stop_program(task, grace).await?;
-        // A container that never started keeps its units until it is removed. It has no logs.
+        // A container that never started holds its generic resources until it is removed. It has no
+        // logs to keep.
         if self.runtime.inspect(&container_id(task)).is_ok_and(|info| is_unstarted_with_units(&info)) {
             self.remove_container(task).await?;
         }
@@ -369,9 +371,9 @@ fn failed(action: &'static str, error: RuntimeError) -> ExecError {
     ExecError { action, kind: fault_kind(&error), source: Box::new(error) }
 }
 
-/// Returns the kind of failure. The runtime itself repeats its calls after most temporary problems,
-/// so only a failed fork counts as temporary here. After any other error of the machine, the task
-/// may succeed on another node.
+/// Classifies an error of the runtime. The runtime itself retries after most temporary problems, so
+/// only a failed fork counts as temporary here. After any other error of the machine, the task may
+/// succeed on another node.
 fn fault_kind(error: &RuntimeError) -> FaultKind {
     match error {
         RuntimeError::NoCommand { .. }

@@ -46,8 +46,8 @@ pub struct TaskSettings {
     pub units: std::sync::Arc<super::units::NodeUnits>,
 }
 
-/// Removes the files of all tasks from [`TaskSettings::dir`], and unmounts their secrets. No agent
-/// may run.
+/// Removes the files of all tasks from [`TaskSettings::dir`], and unmounts their secrets. The agent
+/// must not be running.
 ///
 /// # Errors
 /// If a file cannot be removed.
@@ -82,7 +82,8 @@ impl Supervisor {
         self.dir(task).edit_notes(edit)
     }
 
-    /// Changes notes that only matter after a restart of the daemon, so an error stops nothing.
+    /// Updates the notes of a task. An error is not fatal, because these notes are needed only
+    /// after a restart of the daemon.
     fn note(&self, task: TaskId, edit: impl FnOnce(&mut TaskNotes)) {
         if let Err(error) = self.edit_notes(task, edit) {
             tracing::warn!(task.id = %task, %error, "the notes of a task cannot be written");
@@ -147,15 +148,16 @@ impl Supervisor {
         add_options(config, order, &node).map_err(|error| fault(action, FaultKind::Task, error))
     }
 
-    /// Detaches the files after an attempt to create the container, unless they may change later.
+    /// Unmounts the secrets and configs from the host after an attempt to create the container.
+    /// They stay mounted if the task may get new versions.
     pub(super) fn created(&self, task: TaskId, has_container: bool) {
         if !has_container || !self.dir(task).notes().follows_files {
             self.dir(task).detach_files();
         }
     }
 
-    /// Frees the secrets and configs of a task whose program has ended. Returns the reason if this
-    /// component has stopped the program.
+    /// Frees the secrets and configs of a task whose program has ended. If the executor has stopped
+    /// the program because of a failure, returns the reason.
     pub(super) fn ended(&self, task: TaskId) -> Option<String> {
         self.dir(task).detach_files();
         Some(self.dir(task).notes().failure).filter(|failure| !failure.is_empty())
@@ -166,8 +168,8 @@ impl Supervisor {
         self.dir(task).remove().map_err(|error| fault("remove the files of the task", FaultKind::Node, error))
     }
 
-    /// Continues after a restart of the daemon: protects the mounted images again, and removes the
-    /// directories of tasks without a container.
+    /// Recovers after a restart of the daemon: pins the mounted images again, and removes the
+    /// directories of tasks that have no container.
     pub(super) fn recover(&self) {
         for task in TaskDir::tasks(&self.settings.dir) {
             let result = if self.containers.get(container_id(task).as_str()).is_ok() {
@@ -185,7 +187,8 @@ impl Supervisor {
         }
     }
 
-    /// Corrects the state of a container after a restart of the daemon with the notes of its task.
+    /// Uses the notes of a task to correct the state that was recovered after a restart of the
+    /// daemon.
     pub(super) fn complete(&self, task: TaskId, found: Recovered) -> Recovered {
         let has_check = self.containers.has_health_check(container_id(task).as_str());
         match found {
@@ -197,8 +200,8 @@ impl Supervisor {
         }
     }
 
-    /// Runs the hooks after the start, and waits for the first result of the health check. Returns
-    /// the reason if the task has failed.
+    /// Runs the post-start hooks, and waits for the first result of the health check. Returns the
+    /// reason if the task has failed.
     pub(super) async fn until_ready(&self, task: TaskId) -> Result<(), String> {
         let notes = self.dir(task).notes();
         if !notes.failure.is_empty() {
@@ -233,7 +236,7 @@ impl Supervisor {
         self.note(task, |notes| reason.clone_into(&mut notes.failure));
     }
 
-    /// Runs the hooks before the stop signal, at most once. Returns the rest of the grace period.
+    /// Runs the pre-stop hooks, at most once. Returns the remaining grace period.
     pub(super) async fn before_stop(&self, task: TaskId, grace: Duration) -> Duration {
         let (deadline, mut hooks) = (Instant::now() + grace, Vec::new());
         self.note(task, |notes| hooks = std::mem::take(&mut notes.pre_stop));
@@ -281,7 +284,8 @@ impl Supervisor {
     fn replace_files(&self, task: TaskId, files: &[ReceivedFile]) -> io::Result<()> {
         for ReceivedFile { position, data, signal } in files {
             let Some(file) = self.dir(task).open_if_changed(*position as usize, data)? else { continue };
-            // The note comes first, so that the program gets its signal even after a crash.
+            // Record the signal before the file changes, so that it is sent even if the daemon
+            // crashes.
             self.edit_notes(task, |notes| {
                 notes.signals.extend((!notes.signals.contains(signal)).then(|| signal.clone()))
             })?;
@@ -304,12 +308,13 @@ impl Supervisor {
     }
 }
 
-/// Returns the name under which the images that a task mounts are pinned.
+/// Returns the owner name that pins the images mounted by a task.
 fn mount_user(task: TaskId) -> String {
     format!("{task}-mounts")
 }
 
-/// Checks that the source of a bind mount exists, or creates it. The error has Docker's words.
+/// Checks that the source of a bind mount exists, or creates it. The error message is the same as
+/// Docker's.
 fn find_source(source: &str, may_create: bool) -> Result<(), String> {
     match Path::new(source).exists() {
         true => Ok(()),
@@ -320,7 +325,7 @@ fn find_source(source: &str, may_create: bool) -> Result<(), String> {
     }
 }
 
-/// Returns the error of an unhealthy task. It begins with Docker's words.
+/// Returns the error message of an unhealthy task. It begins like Docker's message.
 fn unhealthy(health: &HealthState) -> String {
     let text = format!("unhealthy container: the health check failed {} times in a row", health.failing_streak);
     with_output(text, health.log.last().map_or("", |result| &result.output))

@@ -2,9 +2,10 @@
 //! mounts or a failed health check have one. Like the container, it survives a restart of the
 //! daemon but not a reboot.
 //!
-//! Secrets and configs are in a tmpfs of their own. It is detached as soon as the container has
-//! mounted the files, so the memory is free when the container ends, even if the daemon is dead.
-//! It stays mounted only for a task that gets new versions while it runs.
+//! Secrets and configs are stored in a separate tmpfs. The tmpfs is unmounted from the host as soon
+//! as the container has mounted the files. So the kernel frees the memory when the container ends,
+//! even if the daemon is dead. The tmpfs stays mounted only if the task gets new versions while it
+//! runs.
 #![expect(clippy::disallowed_methods, reason = "driver: writes the files of a task and mounts their tmpfs")]
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -36,7 +37,7 @@ pub(super) struct TaskNotes {
     /// Signals for changed files that were not sent yet.
     #[prost(string, repeated, tag = "5")]
     pub(super) signals: Vec<String>,
-    /// The reason why the executor stops the container. Empty if it does not. Without this note, a
+    /// The reason why the executor is stopping the container, or empty. Without this note, a
     /// program that exits with 0 after the stop signal would count as complete.
     #[prost(string, tag = "6")]
     pub(super) failure: String,
@@ -89,8 +90,8 @@ impl TaskDir {
         self.detach_files();
         let dir = self.files();
         create_private(&dir)?;
-        // These empty files are below the tmpfs. With them, `docker cp` can still build a view of
-        // the container after its end.
+        // The tmpfs hides these empty placeholder files. `docker cp` needs them as mount sources
+        // after the container has ended.
         (0..files.len()).try_for_each(|position| File::create(self.file(position)).map(drop))?;
         let flags = MountFlags::NOSUID | MountFlags::NODEV;
         // Kernels before 6.4 do not know the option `noswap`.
@@ -106,7 +107,7 @@ impl TaskDir {
     }
 
     /// Opens a file for [`overwrite`] if its content differs from `data`. Returns `None` after the
-    /// tmpfs was detached, so that no secret is written to the directory below it.
+    /// tmpfs was detached, so that no secret is written to the underlying directory.
     pub(super) fn open_if_changed(&self, position: usize, data: &[u8]) -> io::Result<Option<File>> {
         let file = OpenOptions::new().write(true).open(self.file(position))?;
         let is_mounted = rustix::fs::fstat(&file)?.st_dev != rustix::fs::stat(&self.0)?.st_dev;
@@ -129,7 +130,8 @@ impl TaskDir {
     }
 }
 
-/// Replaces the content of a file in place, because the container has mounted this very file.
+/// Replaces the content of a file in place. A rename would not work, because the container has
+/// bind-mounted this inode.
 pub(super) fn overwrite(mut file: File, data: &[u8]) -> io::Result<()> {
     file.write_all(data)?;
     file.set_len(data.len() as u64)

@@ -74,8 +74,8 @@ pub fn outgoing(first: pb::TunnelPart) -> (mpsc::Sender<pb::TunnelPart>, Receive
     (out, ReceiverStream::new(parts))
 }
 
-/// Copies bytes between a socket and a tunnel in both directions. Each direction ends on its own,
-/// as in TCP, so a program still sends its output after the end of its input.
+/// Copies bytes between a socket and a tunnel in both directions. Each direction can be closed
+/// separately, as in TCP. So a program can still send output after EOF on its input.
 ///
 /// # Errors
 /// If the tunnel ends before the other side has sent all its data.
@@ -95,7 +95,7 @@ pub async fn relay(
                 break;
             }
         }
-        // The end of this stream closes the whole tunnel, so it waits for the other direction.
+        // Ending this stream closes the whole tunnel, so first wait for EOF in the other direction.
         let _ = has_end.await;
         drop(out);
         std::future::pending().await
@@ -103,7 +103,8 @@ pub async fn relay(
     let receiving = async move {
         loop {
             let part = inbound.message().await?.ok_or_else(|| Status::unavailable("the connection ended early"))?;
-            // After a failed write, the rest is dropped. The reader of the socket has closed it.
+            // A write fails when the peer has closed the socket. The remaining data is then
+            // dropped.
             let _ = writer.write_all(&part.data).await;
             if part.end {
                 break;

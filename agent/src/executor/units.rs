@@ -24,7 +24,7 @@ const UNITS_LABEL: &str = "skep.units";
 pub struct NodeUnits {
     resources: Vec<GenericResource>,
     devices: Vec<CdiDevice>,
-    /// Held from the choice of a task's units until its container exists.
+    /// Held from the time when a task's units are chosen until its container exists.
     choosing: Mutex<()>,
 }
 
@@ -160,8 +160,8 @@ fn used_units(containers: impl Iterator<Item = ContainerInfo>) -> BTreeSet<Strin
     labels.iter().flat_map(|label| label.split(',')).map(str::to_owned).collect()
 }
 
-/// Adds a number of units, or one unit with a name. Returns `false` if the value is malformed or
-/// does not fit the earlier values of its kind.
+/// Adds a number of units, or one named unit. Returns `false` if the value is malformed or
+/// conflicts with earlier values for the same kind of resource.
 fn add_units(resources: &mut Vec<GenericResource>, kind: &str, value: &str) -> bool {
     let (count, known) = (value.parse::<u64>().ok(), resources.iter().position(|resource| resource.is_kind(kind)));
     let is_new_name = |names: &[String]| !names.is_empty() && !names.iter().any(|name| name == value);

@@ -34,7 +34,8 @@ pub(super) async fn measure(runtime: &Arc<Runtime>, probe: &pb::UsageProbe) -> O
     let id = container_id(TaskId::from_bytes(&probe.task).ok()?);
     let pid = runtime.inspect(&id).ok()?.pid?;
     let namespace = File::open(format!("/proc/{pid}/ns/net"));
-    // This call fails if the task has ended. So the process id still belonged to the task above.
+    // This call fails if the task has ended. Its success proves that the process id used above was
+    // not reused.
     let usage = runtime.usage(&id).await.ok()?;
     let counter = |name: &str| usage.memory_stats.iter().find(|(key, _)| key == name).map(|(_, bytes)| *bytes);
     let cached = counter("total_inactive_file").or(counter("inactive_file")).unwrap_or(0);
@@ -56,11 +57,11 @@ pub(super) async fn measure(runtime: &Arc<Runtime>, probe: &pb::UsageProbe) -> O
     Some(measured)
 }
 
-/// Returns the answer to an HTTP request. With version 1.0, the server sends no chunks and closes
-/// the connection.
+/// Returns the answer to an HTTP request. Uses HTTP/1.0, so that the server avoids chunked encoding
+/// and closes the connection.
 async fn fetch(namespace: File, port: u16, path: &str) -> io::Result<Vec<u8>> {
     let (sender, connected) = oneshot::channel();
-    // A thread of a pool must not change its namespace. This thread ends after one attempt.
+    // Use a new thread for each attempt, because a pooled thread must not change its namespace.
     std::thread::Builder::new().name("metric".into()).spawn(move || {
         let connect = |()| TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, port).into(), REQUEST_TIME_MAX);
         let _ = sender.send(setns(namespace, CloneFlags::CLONE_NEWNET).map_err(io::Error::from).and_then(connect));
@@ -74,8 +75,9 @@ async fn fetch(namespace: File, port: u16, path: &str) -> io::Result<Vec<u8>> {
     Ok(answer)
 }
 
-/// Returns the number in an HTTP answer, in thousandths. The errors do not quote the answer, because
-/// a task in the network of the node can name any port of the node.
+/// Returns the number in an HTTP answer, in thousandths. Errors never quote the answer. A task in
+/// the host network can name any port of the node, so a quote could leak the data of another
+/// program.
 fn read_number(answer: &[u8]) -> io::Result<u64> {
     let text = String::from_utf8_lossy(answer);
     let status = text.strip_prefix("HTTP/1.").and_then(|rest| rest.split_whitespace().nth(1)?.parse::<u16>().ok());

@@ -18,8 +18,8 @@ use super::tls;
 use crate::client::{ConnectError, connect_with};
 use crate::vault::disk::random;
 
-/// Maximum time for which a join repeats its request while the managers elect a leader. This is
-/// enough for several elections on a busy machine.
+/// Maximum time to retry a join request while the managers elect a leader. This is enough for
+/// several elections on a busy machine.
 const JOIN_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Delay before a join repeats its request.
@@ -74,9 +74,9 @@ pub struct IssuedIdentity {
     pub lock: Autolock,
 }
 
-/// Joins the cluster and returns the new identity. If the leader changes during a request, it can
-/// be unknown whether the request has succeeded. The function then repeats the request at the next
-/// leader. The managers recognise the join by its attempt id and return the same node again.
+/// Joins the cluster and returns the new identity. If the leader changes during a request, its
+/// outcome may be unknown, and the function retries with the next leader. The request is
+/// idempotent: the managers recognise the attempt id and return the same node again.
 ///
 /// # Errors
 /// If no manager answers, if a manager of another cluster answers, or if the manager refuses.
@@ -87,8 +87,7 @@ pub async fn join(order: &JoinOptions) -> Result<IssuedIdentity, IdentityError> 
         let error = match ask_to_join(order).await {
             Err(error) if error.is_outcome_unknown() => error,
             // If the manager answered an earlier request, it may be restarting now, so try again.
-            // Keep that earlier answer as the error, because it tells the user more than a failed
-            // connection.
+            // Report its earlier answer, which tells the user more than a connection error.
             Err(error) if !error.is_final() => asked.ok_or(error)?,
             joined => return joined,
         };
@@ -205,16 +204,16 @@ fn refused(address: &str, status: &Status) -> IdentityError {
     IdentityError::Refused { address: address.to_owned(), reason: status.message().to_owned() }
 }
 
-/// Converts the manager's refusal. The text of the refusal explains the problem with the token. Its
-/// first words are removed, because our own error begins with the same words.
+/// Converts the manager's refusal, which explains the problem with the token. Removes the prefix of
+/// the message, because our own error adds the same prefix.
 fn not_admitted(address: &str, status: &Status) -> IdentityError {
     let said = status.message();
     let reason = said.strip_prefix("failed to join: ").unwrap_or(said).to_owned();
     IdentityError::NotAdmitted { address: address.to_owned(), reason, is_final: is_decided(status.code()) }
 }
 
-/// Returns whether this code is a final decision of the manager, so that a repeated request would
-/// have the same result. With any other code, no manager decided, or the decision is unknown.
+/// Returns whether this code is a final decision of the manager, so that a retry would have the
+/// same result. Any other code means that there was no decision, or that it is unknown.
 fn is_decided(code: Code) -> bool {
     matches!(code, Code::PermissionDenied | Code::InvalidArgument | Code::NotFound | Code::AlreadyExists)
 }

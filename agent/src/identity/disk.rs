@@ -23,9 +23,9 @@ const KEY_END: &str = "-----END PRIVATE KEY-----\n";
 /// The lines before and after an encrypted key.
 const SEALED: (&str, &str) = ("-----BEGIN SKEP SEALED KEY-----\n", "\n-----END SKEP SEALED KEY-----\n");
 
-/// First line of an encrypted key that was stored without encryption before. Copies of the
-/// unencrypted key may exist, so the key must be replaced. This line is in the file, so that a
-/// restarted daemon still knows this.
+/// Marks an encrypted key that was once stored unencrypted. Unencrypted copies may exist, so the
+/// key must be replaced. The marker is a line in the file, so that it survives a restart of the
+/// daemon.
 const EXPOSED: &str = "Lay-In-Clear: yes\n";
 
 /// Purpose of the encryption. Decryption needs the same text.
@@ -74,8 +74,8 @@ pub fn store(vault: &Vault, identity: &Identity) -> Result<(), IdentityError> {
     Ok(list_key::set_sealed(vault, form != KeyForm::Clear)?)
 }
 
-/// Returns whether this key is stored in the file without encryption, or was stored so before.
-/// Returns `false` if the file cannot be read.
+/// Returns whether this key is stored unencrypted now, or was in the past. Returns `false` if the
+/// file cannot be read.
 fn is_or_was_in_clear(guard: &VaultGuard<'_>, path: &Path, key: &str) -> bool {
     let Ok(Some(pair)) = read(path) else { return false };
     match parts(&pair) {
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn key_that_was_once_unencrypted_stays_marked_as_exposed_until_it_is_replaced() {
+    fn exposed_key_stays_marked_until_it_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let vault = Vault::at(dir.path());
         store(&vault, &identity("one", "a")).unwrap();
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn error_message_for_a_damaged_file_contains_its_name_and_says_what_to_do() {
+    fn damaged_file_is_reported_with_its_name_and_a_remedy() {
         let dir = tempfile::tempdir().unwrap();
         let vault = Vault::at(dir.path());
         let key = rcgen::KeyPair::generate().unwrap();

@@ -9,8 +9,8 @@
 //!   this certificate with the digest in the token. Then the node sends the token, over a
 //!   connection that is verified with this root certificate.
 //! - A certificate is renewed at a random time between 50% and 80% of its lifetime. So nodes that
-//!   joined at the same time renew their certificates at different times. The managers can also be
-//!   offline for weeks.
+//!   joined together do not renew together. The early renewal also leaves weeks of margin in case
+//!   the managers are offline.
 //! - Each certificate is in the same file as its key, because both are replaced at the same time.
 //!   After a crash, the file contains either the old or the new pair.
 //!

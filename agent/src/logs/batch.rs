@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn log_batch_is_full_when_it_reaches_its_line_limit_or_byte_limit() {
+    fn log_batch_is_limited_by_lines_and_by_bytes() {
         let mut batch = LineBatch::default();
         for _ in 0..LINES_MAX {
             assert!(!batch.is_full());

@@ -5,8 +5,8 @@
 //! the manager accepts them. The channel between the executor and the manager holds only a few
 //! batches. So if a reader is slow, the agent waits and does not fill the memory.
 //!
-//! - A subscription ends at the end of its logs, when the manager closes it, or with the
-//!   connection. After the last line, the agent closes the stream.
+//! - A subscription ends when its logs end, when the manager closes it, or when the connection is
+//!   lost. After the last line, the agent closes the stream.
 //! - The lines of all tasks are merged in order of time. A reader that waits for new lines gets a
 //!   notice when all existing lines have been sent.
 //! - If the last line of a task has no newline, the agent ends this line when the log ends.

@@ -1,7 +1,8 @@
 //! Decides when a stopping task has finished its requests.
 //!
-//! An open connection alone is no reason to wait: clients keep idle connections open for minutes,
-//! and only the program can close them without losing a request. It does so after its stop signal.
+//! The agent does not wait for idle connections, because clients keep them open for minutes. Only
+//! the task's program can close them without losing a request, and it does that after its stop
+//! signal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,12 +12,12 @@ use super::sockets::TcpSocket;
 /// A connection that has sent nothing for this time after an answer counts as idle.
 const IDLE_AFTER: Duration = Duration::from_millis(500);
 
-/// The requests that a task had when it stopped getting new connections.
+/// The requests that were in flight when a task stopped getting new connections.
 #[derive(Debug, Default)]
 pub(super) struct OpenRequests {
-    /// The bytes that each connection had received when it was first seen with an answer.
+    /// For each connection: the number of bytes received when an answer was first seen.
     answered: BTreeMap<u64, u64>,
-    /// The bytes that each connection had sent when it was first seen.
+    /// For each connection: the number of bytes sent when the connection was first seen.
     first_sent: BTreeMap<u64, u64>,
 }
 
@@ -48,8 +49,8 @@ impl OpenRequests {
 mod tests {
     use super::*;
 
-    /// Returns a connection from its bytes and from the milliseconds since its last data. Each pair
-    /// has the received side first.
+    /// Builds a connection from its byte counts and its idle times in milliseconds. Each pair is
+    /// (received, sent).
     fn connection(bytes: (u64, u64), since_ms: (u64, u64)) -> TcpSocket {
         let (since_received, since_sent) = (Duration::from_millis(since_ms.0), Duration::from_millis(since_ms.1));
         let (bytes_received, bytes_sent) = bytes;

@@ -3,18 +3,20 @@
 //! - **Owns** this node's view of the cluster's networks ([`NetworkView`]), and the list of local
 //!   tasks that get connections from ingress ports.
 //! - **Input and output.** The dispatcher sends changes together with the assignments. The agent
-//!   gives the result to the runtime: peers, endpoints, virtual addresses and ports to its mesh, and
-//!   names to its name server. A change of one service touches no other service.
+//!   passes peers, endpoints, virtual addresses and ports to the runtime's mesh, and names to the
+//!   runtime's name server. A change of one service does not affect other services.
 //! - **Invariants.** Names, virtual addresses and ingress ports lead only to ready tasks on nodes
-//!   that are not down. An update with several pages takes effect at once, so a new session
-//!   interrupts no traffic.
+//!   that are not down. An update with several pages is applied atomically, so a new session does
+//!   not interrupt traffic.
 //! - **Local tasks.** The node itself decides which of its tasks get connections from ingress
-//!   ports. So a task that crashes gets none, even while there is no leader.
-//! - **Draining.** The managers remove a stopping task from the other nodes at the same time as
-//!   they tell its own node to stop it. This node waits until no new connections arrive, and then
-//!   until the open requests are answered (`drain.rs`). Only then does the program get its signal.
-//! - **Crash and leader change.** The kernel keeps carrying traffic without the daemon. The view is
-//!   stored in the run directory, so the next daemon answers names before it finds a leader.
+//!   ports. So a crashed task stops getting connections even while there is no leader.
+//! - **Draining.** When a task must stop, the managers tell its node. At the same time, they tell
+//!   the other nodes to send it no more connections. The task's node waits until no new connections
+//!   arrive, and then until the in-flight requests are answered (`drain.rs`). Only then does the
+//!   program get its stop signal.
+//! - **Crash and leader change.** The kernel keeps forwarding traffic without the daemon. The view
+//!   is stored in the run directory, so the next daemon can answer DNS queries before it finds a
+//!   leader.
 //! - **Why do the nodes not acknowledge the removal of a task?** Each stop would cost a message from
 //!   every node, and one slow node would delay all updates. The task's own sockets show whether any
 //!   node still sends connections.

@@ -1,4 +1,4 @@
-//! Derives from the view where names, virtual addresses and ingress ports lead.
+//! Computes the targets of names, virtual addresses and ingress ports from the network view.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
@@ -16,10 +16,10 @@ use super::view::{NetworkView, addresses};
 pub(super) struct LocalTask {
     /// The address on the bridge of this node.
     pub(super) address: Ipv4Addr,
-    /// The target of each published port, as the spec was when the task was created.
+    /// The target of each published port, from the spec at the time when the task was created.
     pub(super) targets: BTreeMap<(Protocol, u16), u16>,
-    /// Whether the task is about to stop. It then gets connections only if the node has no other
-    /// task, because other nodes may still send some.
+    /// Whether the task is about to stop. Other nodes may still forward connections to this node.
+    /// The stopping task gets them only if the service has no other task here.
     pub(super) is_leaving: bool,
 }
 
@@ -72,8 +72,8 @@ impl NetworkView {
         self.tasks(network, service).filter_map(endpoint).collect()
     }
 
-    /// Returns where one ingress port of a service leads. `local` are the service's tasks on this
-    /// node.
+    /// Returns the targets of one ingress port of a service. `local` contains the service's tasks
+    /// on this node.
     pub(super) fn ingress_port(&self, service: ServiceId, port: &PortConfig, local: &[&LocalTask]) -> IngressPort {
         let has_staying = local.iter().any(|task| !task.is_leaving);
         let backend = |task: &&LocalTask| {
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn names_answer_only_with_ready_tasks_on_nodes_that_are_not_down() {
+    fn names_resolve_only_to_ready_tasks_on_live_nodes() {
         let mut view = view();
         assert_eq!([answer(&view, "web"), answer(&view, "www")], [["10.0.0.9"], ["10.0.0.9"]]);
         assert_eq!(answer(&view, "tasks.web"), ["10.0.0.1", "10.0.0.2"]);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn new_session_replaces_the_view_only_with_its_last_page() {
+    fn new_session_replaces_the_view_only_after_the_last_page() {
         let mut view = view();
         assert!(!view.receive(pb::NetworkUpdate { complete: true, more: true, ..page(vec![peer(1, false)]) }));
         assert_eq!(answer(&view, "web"), ["10.0.0.9"]);

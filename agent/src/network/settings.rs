@@ -40,7 +40,7 @@ pub(super) struct GivenSettings {
 }
 
 impl GivenSettings {
-    /// Returns the settings for all changes of the view, and records them as given.
+    /// Returns the settings for all changes of the view, and records that the runtime has them.
     pub(super) fn catch_up(&mut self, view: &mut NetworkView, local: &LocalTasks) -> Vec<TrafficSetting> {
         let (changed, view) = (view.take_changed(), &*view);
         let mut settings = Vec::new();
@@ -73,8 +73,8 @@ impl GivenSettings {
         self.networks.insert(id).then(|| TrafficSetting::Network(Box::new(spec), overlay))
     }
 
-    /// Returns one setting for each old or new port of these services. A port may have moved from
-    /// one of them to another.
+    /// Returns one setting for each old or new port of these services. A port may have moved
+    /// between two of the services.
     fn ports(&mut self, view: &NetworkView, local: &LocalTasks, services: &BTreeSet<ServiceId>) -> Vec<TrafficSetting> {
         let old = services.iter().filter_map(|id| self.ports.remove(id)).flatten();
         let mut ports: BTreeMap<_, _> = old.map(|key| (key, None)).collect();

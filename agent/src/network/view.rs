@@ -31,7 +31,7 @@ pub(super) struct KnownNetwork {
     owners: BTreeMap<TaskId, ServiceId>,
 }
 
-/// The parts of a view that the runtime does not know yet.
+/// The parts of a view that have not been applied to the runtime yet.
 #[derive(Debug, Default)]
 pub(super) struct ChangedParts {
     pub(super) peers: BTreeSet<u32>,
@@ -46,8 +46,8 @@ pub(super) fn addresses(texts: &[String]) -> impl Iterator<Item = IpAddr> {
 }
 
 impl NetworkView {
-    /// Takes one page of an update. Returns whether it was the last one, so that the view has
-    /// changed. A change that this version cannot read is skipped.
+    /// Accepts one page of an update. Returns `true` for the last page, because only then does the
+    /// view change. Skips changes that this version cannot read.
     pub fn receive(&mut self, page: pb::NetworkUpdate) -> bool {
         if page.complete {
             self.unfinished = pb::NetworkUpdate { complete: true, ..pb::NetworkUpdate::default() };
@@ -93,7 +93,7 @@ impl NetworkView {
         self.ports.contains_key(&service) || self.networks.values().any(|it| it.services.contains_key(&service))
     }
 
-    /// Returns the containers of users that the managers list for this node, each with a network.
+    /// Returns the standalone containers that the managers list for this node, each with a network.
     pub(super) fn own_containers(&self) -> Vec<(String, ObjectId)> {
         let own = self.data_path.as_ref().map(|own| own.number);
         let endpoints = self.networks.iter().flat_map(|(&id, network)| {

@@ -44,7 +44,7 @@ pub enum NodeEffect {
     InvalidAssignments(ConvertError),
     /// Fetch the image and create the container of a task.
     Prepare(TaskOrder),
-    /// End the wait in the prepare or start step of a task.
+    /// Cancel the prepare or start step of a task if that step is waiting.
     CancelStep(TaskId),
     /// Start a task.
     Start(TaskId),

@@ -7,9 +7,9 @@ use skep_proto::pb::network_change::Change;
 use super::{NodeEffect, NodeMachine};
 
 impl NodeMachine {
-    /// Handles a page of changes. If the node gets its data path in the middle of a session, it
-    /// describes itself again. The session may have begun before feature level 3, and the managers
-    /// have then dropped the node's key and address from its description.
+    /// Handles a page of network changes. If the data path arrives during a session, the node sends
+    /// its description again. The reason: below feature level 3, the managers drop the node's key
+    /// and address from a description, and the session may have begun at such a level.
     pub(super) fn receive_networks(&self, page: pb::NetworkUpdate) -> Vec<NodeEffect> {
         let is_data_path = |change: &pb::NetworkChange| matches!(change.change, Some(Change::DataPath(_)));
         let is_late = !page.complete && page.changes.iter().any(is_data_path);

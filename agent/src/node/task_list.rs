@@ -13,10 +13,11 @@ use crate::worker::TaskList;
 const REWRITE_DELAY: Duration = Duration::from_secs(1);
 
 impl NodeMachine {
-    /// Starts a task now if the task list on disk contains it. Otherwise, the task starts after the
-    /// next write of the list. Without this rule, a task could start twice: if the daemon died
-    /// after the start but before the write, the next daemon would not know the task. It would
-    /// remove the container, and the managers would assign the task again.
+    /// Starts a task now if the task list on disk contains it, and otherwise after the next write.
+    ///
+    /// This rule prevents a double start. If the daemon crashed between the start and the write,
+    /// the next daemon would remove the unknown container. The managers would then assign the task
+    /// again.
     pub(super) fn start(&mut self, task: TaskId) -> Option<NodeEffect> {
         let is_written = self.unwritten.get(&task).is_none_or(|write| *write <= self.writes.written());
         if is_written {

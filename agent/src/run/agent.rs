@@ -61,8 +61,8 @@ pub struct AgentView {
     pub removed: bool,
     /// The latest known epoch of the cluster.
     pub epoch: ClusterEpoch,
-    /// Whether managers answer, but the node and the managers do not trust each other's
-    /// certificates. In this case, the root certificate was replaced while this node was offline.
+    /// Whether managers are reachable, but TLS fails because the certificates are not trusted. This
+    /// happens if the root certificate was replaced while this node was offline.
     pub trust_mismatch: bool,
     /// The current identity. It changes with every certificate renewal.
     pub identity: Arc<Identity>,

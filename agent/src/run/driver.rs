@@ -76,8 +76,8 @@ pub(crate) struct Driver {
     pub(super) is_expired: bool,
     /// The credentials that were sent in this session.
     pub(super) sent_credentials: pb::Credentials,
-    /// HOST:PORT of managers that answered the last connection attempt, but do not trust this
-    /// node's certificate or are not trusted by this node.
+    /// HOST:PORT of the managers whose last TLS handshake failed because one side did not trust the
+    /// other side's certificate.
     pub(super) trust_mismatch: BTreeSet<String>,
 }
 
@@ -156,8 +156,8 @@ impl Driver {
         }
     }
 
-    /// Reads the clocks, and stops the tasks that were disconnected for too long. The loop does
-    /// this before it handles an event.
+    /// Reads the clocks, and stops the tasks whose disconnect time limit has expired. The loop
+    /// calls this before it handles an event.
     fn advance_time(&mut self) -> Moment {
         let now = self.clock.now();
         let effects = self.machine.advance_uptime(now, uptime());

@@ -1,4 +1,4 @@
-//! Handles the events of the loop. No function here waits.
+//! Handles the events of the loop. No function in this file blocks or awaits.
 #![expect(clippy::disallowed_methods, reason = "driver: describes the machine outside the loop")]
 
 use std::sync::Arc;
@@ -58,8 +58,8 @@ impl Driver {
         self.apply(now, effects);
     }
 
-    /// Does all work that is due now. Reads waiting messages first, because a manager must not
-    /// count as silent only because this agent reads its messages late.
+    /// Does all work that is due now. Reads queued messages first, so that a slow agent does not
+    /// wrongly conclude that the manager is silent.
     pub(super) fn tick(&mut self, now: Moment) {
         for _ in 0..CATCH_UP_MAX {
             let Some(event) = self.link.next().now_or_never() else { break };
@@ -104,10 +104,11 @@ impl Driver {
         self.apply(now, effects);
     }
 
-    /// Checks two claims of a message: a later epoch, and the removal of this node. Ignores such a
-    /// claim unless the message contains a valid proof for it. Only current managers can create
-    /// proofs, but a removed manager still has its certificate. Without this check, it could make
-    /// this node ignore all other managers or leave the cluster.
+    /// Ignores a later epoch or a removal of this node, unless the message contains a valid proof.
+    ///
+    /// A removed manager still has its certificate, but only current managers can create proofs.
+    /// Without this check, a removed manager could make this node ignore all other managers or
+    /// leave the cluster.
     fn without_unproven_claims(&self, message: FromManager) -> FromManager {
         let known = self.machine.session().epoch();
         let manager = self.machine.session().manager();
@@ -215,9 +216,9 @@ impl Driver {
         }
     }
 
-    /// Stores the time of the last contact for the watchdogs of containers. If this fails, the
-    /// watchdogs stop their containers. This is correct: the managers may already have replaced
-    /// these tasks, and no task may run twice.
+    /// Stores the time of the last leader contact for the watchdogs of containers. If the write
+    /// fails, the watchdogs eventually stop their containers. That is the safe outcome, because no
+    /// task may run at the same time as its replacement.
     fn store_contact(&self, contact: Duration) {
         if let Err(error) = self.executor.keep_contact(contact) {
             tracing::error!(error = %skep_proto::chain::chain(&error), "failed to store the last contact with the leader; tasks that stop on a disconnected node will be stopped");
@@ -230,8 +231,8 @@ impl Driver {
         self.link.serve_logs(self.config.identity.node, Arc::clone(&self.executor));
     }
 
-    /// Stores the addresses of the managers. If that fails, the agent continues, because the next
-    /// daemon only needs longer to find a manager.
+    /// Stores the addresses of the managers. A failure is not fatal: the next daemon only needs
+    /// longer to find a manager.
     fn store_managers(&self, managers: &[String]) {
         if let Err(error) = self.files.write_managers(managers) {
             tracing::warn!(error = %skep_proto::chain::chain(&error), "failed to store the addresses of the managers");

@@ -27,9 +27,9 @@ use crate::client::{Connect, ConnectError};
 use crate::logs;
 use crate::sys::Executor;
 
-/// Maximum number of messages that wait for the connection. Acknowledgements limit the number of
-/// reports. So a full queue means that the connection hangs. Further heartbeats are then dropped,
-/// and the agent soon closes the connection.
+/// Maximum number of queued outgoing messages. Only a few reports can be unacknowledged at a time,
+/// so a full queue means that the connection hangs. Further heartbeats are then dropped, and the
+/// agent soon closes the connection.
 const OUTBOUND_MAX: usize = 32;
 
 /// Maximum number of tasks that are measured at the same time. The other tasks wait.
@@ -136,8 +136,8 @@ impl Link {
         }
     }
 
-    /// Measures tasks in the background and sends the result. Ignores the request if the last
-    /// measurement has not ended. The result is dropped if the queue has no room for reports.
+    /// Measures tasks in the background and sends the result. Ignores the request if the previous
+    /// measurement is still running. Drops the result if the send queue is too full.
     pub(crate) fn measure(&mut self, request: pb::UsageRequest, executor: Arc<dyn Executor>) {
         let State::Open(stream) = &mut self.state else { return };
         if stream.measurement.as_ref().is_some_and(|last| !last.is_finished()) {
@@ -175,8 +175,8 @@ impl Link {
         }
     }
 
-    /// Records a measured delay of the connection. Only the shortest delay counts, because a longer
-    /// one can include time that the message waited on one of the machines.
+    /// Records a measured delay of the connection. Only the minimum is kept, because longer delays
+    /// can include queueing time on either machine.
     pub(crate) fn measured(&mut self, delay: Duration) {
         if let State::Open(stream) = &mut self.state {
             stream.delay = Some(stream.delay.map_or(delay, |known| known.min(delay)));
@@ -207,7 +207,7 @@ impl Link {
         }
     }
 
-    /// Waits for the next event. No event is lost if the future is dropped.
+    /// Waits for the next event. This method is cancel-safe.
     pub(crate) async fn next(&mut self) -> LinkEvent {
         match &mut self.state {
             State::Idle => std::future::pending().await,

@@ -23,10 +23,10 @@ const RETRY_MIN: Duration = Duration::from_secs(5);
 /// least one more attempt happens before it expires.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 
-/// Minimum and maximum delay between two renewal attempts after the certificate has expired. They
-/// are shorter, because the node can open no session without a new certificate. The managers may
-/// have been switched off together with this node. When the managers start again, they wait only a
-/// few seconds before they move the tasks of this node.
+/// Minimum and maximum delay between two renewal attempts after the certificate has expired. These
+/// delays are short, because the node cannot open a session without a new certificate. After the
+/// whole cluster was switched off, the managers wait only a few seconds for this node before they
+/// move its tasks.
 const EXPIRED_RETRY_MIN: Duration = Duration::from_millis(100);
 const EXPIRED_RETRY_MAX: Duration = Duration::from_secs(2);
 
@@ -49,7 +49,7 @@ pub(crate) struct Renewal {
 
 impl Renewal {
     /// Creates the state of the renewal. An identity without a readable certificate is never
-    /// renewed, because it is only used with connectors that need no certificate.
+    /// renewed. Such an identity is used only for connections without TLS.
     pub(crate) fn new(vault: Vault, identity: Arc<Identity>) -> Self {
         let (due, until) = (due(&identity), until(&identity));
         let credentials = tls::credentials(&identity);
@@ -115,8 +115,8 @@ impl Renewal {
         self.until.is_some_and(|until| until <= now)
     }
 
-    /// Requests the next certificate from one manager after the other, over connections that accept
-    /// expired certificates.
+    /// Tries each manager in turn to get a new certificate, over connections that accept expired
+    /// certificates.
     pub(crate) fn begin_with_any(&mut self, now: Moment, managers: Vec<String>, connector: Arc<dyn Connect>) {
         if self.under_way.is_some() || self.due.is_none_or(|due| due > now) {
             return;

@@ -32,8 +32,8 @@ pub(crate) struct Steps {
     running: JoinSet<Outcome>,
     waits: FuturesUnordered<BoxFuture<'static, Outcome>>,
     prepares: Arc<Semaphore>,
-    /// For each task in a prepare or start step: the token that ends its wait for downloads, or for
-    /// its hooks and its health check.
+    /// A cancellation token for each task in a prepare or start step. It cancels the wait for
+    /// downloads, hooks and the health check.
     cancels: BTreeMap<TaskId, CancellationToken>,
 }
 
@@ -58,12 +58,12 @@ impl Steps {
         });
     }
 
-    /// Ends the wait in the prepare or start step of a task.
+    /// Cancels the wait in the prepare or start step of a task.
     pub(crate) fn cancel_step(&self, task: TaskId) {
         self.cancels.get(&task).iter().for_each(|token| token.cancel());
     }
 
-    /// Ends the waits of all prepare and start steps, because the agent stops.
+    /// Cancels the waits of all prepare and start steps, because the agent is stopping.
     pub(crate) fn cancel_all_steps(&self) {
         self.cancels.values().for_each(CancellationToken::cancel);
     }
@@ -146,8 +146,8 @@ impl Steps {
     }
 }
 
-/// Returns the error of a cancelled wait. It counts as temporary, so that a task does not fail if
-/// only its agent stops. The next agent repeats the step.
+/// Returns the error of a cancelled wait. The error is temporary, so that a shutdown of the agent
+/// does not fail the task. The next agent repeats the step.
 fn cancellation(action: &'static str) -> ExecError {
     ExecError { action, kind: FaultKind::Temporary, source: "the wait was cancelled".into() }
 }

@@ -69,7 +69,7 @@ fn next(session: &mut Session, now: &mut Moment) -> (String, Duration) {
 }
 
 #[test]
-fn agent_tries_all_managers_before_it_tries_any_manager_again() {
+fn agent_tries_each_manager_once_per_round() {
     for seed in 0..50 {
         let managers: Vec<String> = ["a:1", "b:1", "c:1", "d:1", "e:1"].map(str::to_owned).to_vec();
         let mut session = Session::new(managers.clone(), Seed::new(seed), NOW);
@@ -245,7 +245,7 @@ proptest! {
 }
 
 #[test]
-fn disconnected_agent_immediately_tries_a_manager_that_an_operator_adds() {
+fn disconnected_agent_tries_a_newly_added_manager_immediately() {
     let mut lost = session(&["a:1"]);
     lost.step(NOW, AgentSessionInput::Tick);
     lost.step(NOW, AgentSessionInput::Lost);

@@ -12,8 +12,8 @@ use super::message::{TaskEffect, TaskInput};
 use super::status::{exit_reason, state_text};
 use crate::order::{Exited, Fault, FaultKind, Started};
 
-/// Maximum number of repetitions after a temporary failure, such as a failed fork. Ten repetitions
-/// take ten seconds. Then the task fails, and the managers replace it.
+/// Maximum number of retries after a temporary failure, such as a failed fork. Ten retries take ten
+/// seconds. Then the task fails, and the managers replace it.
 pub const TRIES_MAX: u32 = 10;
 
 /// Delay before a failed step is repeated.
@@ -47,7 +47,7 @@ pub struct TaskMachine {
     retry_at: Option<Moment>,
     /// Set when the task must be removed. With `true`, the program is killed immediately.
     forget: Option<bool>,
-    /// Whether the program may still run although the task has already ended.
+    /// Whether the program may still be running although the task is already in a final state.
     may_still_run: bool,
     start_allowed: bool,
     /// The error text for the user. Set when the node was disconnected for too long.
@@ -133,7 +133,7 @@ impl TaskMachine {
     /// Handles one input and returns the resulting actions.
     ///
     /// # Panics
-    /// If the state goes back, which is a bug.
+    /// If the task returns to an earlier state, which is a bug.
     pub fn step(&mut self, now: Moment, input: TaskInput) -> Vec<TaskEffect> {
         let (state, desired, was_wanted) = (self.state, self.desired, !self.should_stop());
         let mut effects = self.take(now, input);
@@ -149,8 +149,9 @@ impl TaskMachine {
         effects
     }
 
-    /// Reports a new state. The end of a task is written to disk first, because the task must never
-    /// run again. The start can be written later, because the container also shows the start.
+    /// Reports a new state. A final state is written to disk first, because the task must never run
+    /// again. A start can be written later, because a restarted daemon can see it from the
+    /// container.
     fn report_change(&self, effects: &mut Vec<TaskEffect>) {
         if self.state >= TaskState::Running {
             effects.push(TaskEffect::Persist(self.state.is_terminal()));
@@ -216,7 +217,8 @@ impl TaskMachine {
         Vec::new()
     }
 
-    /// Handles a failed prepare or start step. The failure has no effect if the task should stop.
+    /// Handles a failed prepare or start step. The failure is ignored if the task is being stopped
+    /// anyway.
     fn failed(&mut self, now: Moment, fault: Fault, state: TaskState) -> Vec<TaskEffect> {
         if self.should_stop() {
             return Vec::new();

@@ -28,11 +28,11 @@ pub enum TaskInput {
     Removed(Result<(), Fault>),
     /// The container's state after a restart of the daemon. `None` if there is no container.
     Recovered(Option<Recovered>),
-    /// Whether a task that stops on a disconnected node may start now. Other tasks never receive
-    /// this input and may always start.
+    /// Whether a task with a disconnect time limit may start now. Other tasks never receive this
+    /// input and may always start.
     StartAllowed(bool),
-    /// The node was disconnected for too long, so the task must stop. The text explains this to the
-    /// user. The task stops even if the node is connected again.
+    /// The node was disconnected for too long, so the task must stop, even if the node has
+    /// reconnected since. The text is the explanation for the user.
     Disconnected(String),
     /// A timer of the task is due.
     Tick,

@@ -8,8 +8,8 @@
 //!
 //! - At most one step (prepare, start, stop, remove) is in progress. If a stop is requested during
 //!   a step, the task stops after this step has ended.
-//! - The state never goes back; if it does, the code has a bug and panics. The desired state never
-//!   goes back either, and an assignment with an older generation is ignored.
+//! - The observed state never returns to an earlier state; the code panics if it does. The same
+//!   order holds for the desired state, so an assignment with an older generation is ignored.
 //! - A container is removed only after the task has stopped and the managers no longer need it.
 //!   Until then its log can be read.
 //! - The start step lasts until the task is ready, so RUNNING means healthy.

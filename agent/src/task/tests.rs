@@ -136,7 +136,7 @@ fn new_task_is_prepared_and_then_started() {
 
 /// Swarm rule 4.
 #[test]
-fn task_with_the_desired_state_ready_is_not_started() {
+fn task_is_not_started_while_its_desired_state_is_ready() {
     let mut task = TaskMachine::new(DesiredState::Ready, 1, NOW);
     task.step(NOW, TaskInput::Tick);
     assert_eq!(task.step(NOW, TaskInput::Prepared(Ok(()))), [TaskEffect::Report]);
@@ -220,14 +220,14 @@ fn task_is_stopped_before_its_container_is_removed() {
 }
 
 #[test]
-fn container_of_an_ended_task_is_kept_until_the_managers_remove_the_task() {
+fn ended_task_keeps_its_container_until_the_task_is_removed() {
     let mut task = at(TaskState::Failed);
     assert_eq!(task.step(NOW, TaskInput::Desired(DesiredState::Shutdown, 6)), [TaskEffect::Persist(false)]);
     assert_eq!(task.step(NOW, TaskInput::Forget(false)), [TaskEffect::Remove]);
 }
 
 #[test]
-fn task_that_is_already_stopping_is_killed_when_its_node_leaves_the_swarm() {
+fn stopping_task_is_killed_when_its_node_leaves_the_swarm() {
     let mut task = at(TaskState::Running);
     task.step(NOW, TaskInput::Desired(DesiredState::Shutdown, 6));
     assert_eq!(task.step(NOW, TaskInput::Forget(true)), [TaskEffect::Stop(true)]);

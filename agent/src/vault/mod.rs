@@ -8,16 +8,16 @@
 //!   changes of the unlock key ([`Vault::apply_lock`], [`Vault::remove_lock`]). The vault returns
 //!   the node key as soon as it is known.
 //! - **Why a separate node key:** two files contain a secret key, and two files cannot be changed
-//!   in one step. With the node key, a new unlock key changes only `lock.json`. So at each moment
-//!   one unlock key is sufficient for all secrets, and the file contains the id of this key
+//!   atomically. With the node key, a new unlock key changes only `lock.json`. So a single unlock
+//!   key always opens all secrets. `lock.json` contains the id of that key
 //!   ([`KeyId`](skep_proto::model::KeyId)).
 //! - **Order:** when autolock is turned on, the encrypted node key is on disk before anything is
 //!   encrypted with it. When autolock is turned off, everything is decrypted before the node key is
 //!   deleted. After a crash between these steps, some secrets are encrypted and others are not.
 //!   Readers accept both, and the daemon completes the change.
-//! - **Old changes are ignored:** the file contains the version of the last applied change. When a
-//!   manager starts, it reads its log again and sees older settings. They have an older version, so
-//!   the vault ignores them.
+//! - **Stale changes are ignored:** the file contains the version of the last applied change. A
+//!   starting manager replays its Raft log, which contains older autolock settings. The vault
+//!   ignores them because of their lower version.
 //! - **Memory** that contained a key is wiped before it is freed. The kernel may have written such
 //!   memory to the swap space before, so operators should encrypt the swap space.
 //! - **Why no password:** an unlock key has 256 random bits, so no slow key derivation is needed.

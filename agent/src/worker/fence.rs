@@ -110,8 +110,8 @@ impl Worker {
         let held = self.tasks.get(&id);
         let template = held.and_then(|held| self.template(held));
         let grace = template.map_or(STOP_GRACE_DEFAULT, |template| template.spec.container.stop_grace);
-        // The grace period began when the time limit ended, even if the agent notices this later.
-        // So subtract the time that has passed since then.
+        // The grace period begins when the disconnect time limit expires, even if the agent notices
+        // that later. So subtract the time that has passed since the expiry.
         let after = template.and_then(|template| template.spec.on_disconnect.stops_after());
         let overdue =
             after.filter(|after| !self.contact.allows_running(*after)).map(|after| self.contact.overdue(after));
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn task_with_a_disconnect_time_limit_does_not_start_without_contact_to_a_leader() {
+    fn fenced_task_does_not_start_without_leader_contact() {
         let mut worker = prepared(false);
         let effects = worker.step(NOW, TASK, TaskInput::Prepared(Ok(())));
         assert!(!effects.contains(&WorkerEffect::Start(TASK)) && worker.needs_contact());
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn task_stops_when_its_node_was_disconnected_longer_than_its_time_limit() {
+    fn fenced_task_stops_when_its_node_is_disconnected_for_too_long() {
         let mut worker = running();
         assert_eq!((worker.shortest_stop_after(), worker.next_stop_in()), (Some(SECOND * 30), Some(SECOND * 30)));
         assert!(worker.advance_uptime(NOW, SECOND * 129).is_empty());
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn task_with_a_disconnect_time_limit_continues_while_heartbeats_are_confirmed() {
+    fn fenced_task_keeps_running_while_heartbeats_are_confirmed() {
         let mut worker = running();
         for second in 101..400 {
             let seq = worker.next_heartbeat();
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn task_is_stopped_if_its_disconnect_time_limit_ends_during_the_start() {
+    fn fenced_task_is_stopped_if_its_time_limit_expires_while_it_starts() {
         let mut worker = prepared(true);
         worker.step(NOW, TASK, TaskInput::Prepared(Ok(())));
         assert!(stops(&worker.advance_uptime(NOW, SECOND * 131)).is_empty(), "one step at a time");
@@ -239,8 +239,8 @@ mod tests {
         assert_eq!(stops(&effects), [SECOND * 9]);
     }
 
-    /// Returns the worker of a daemon that starts at `now`. The daemon finds the running task, and
-    /// `contact` as the stored time of the last contact.
+    /// Returns the worker of a daemon that restarts at `now` while the task is running. `contact`
+    /// is the stored time of the last leader contact.
     fn restarted(contact: Option<Duration>, now: Duration) -> (Worker, Vec<WorkerEffect>) {
         let mut list: TaskList = running().list();
         list.records[0].status = TaskStatus::new(TaskState::Running, NOW, "started");
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn restarted_daemon_waits_for_a_leader_before_it_starts_a_task_with_a_disconnect_time_limit() {
+    fn restarted_daemon_needs_leader_contact_to_start_a_fenced_task() {
         let list = prepared(true).list();
         let mut worker = Worker::new(NodeId::new(9));
         worker.restore_contact(LeaderContact::restored(Some(SECOND * 100), SECOND * 101));

@@ -97,7 +97,7 @@ fn agent_stops_a_running_task_if_the_managers_have_marked_it_as_ended() {
 
 /// Swarm rule 12.
 #[test]
-fn task_without_an_assignment_is_removed_when_the_set_of_assignments_is_complete() {
+fn complete_set_of_assignments_removes_unlisted_tasks() {
     let mut worker = running(&[task(1, 1), task(2, 1), task(3, 1)]);
     worker.begin_session();
     let first = worker.receive(NOW, page(1, &[task(1, 1)], false));
@@ -131,7 +131,7 @@ fn incomplete_set_of_assignments_does_not_remove_tasks() {
 }
 
 #[test]
-fn assignment_update_removes_the_listed_tasks_but_keeps_all_others() {
+fn assignment_update_removes_only_the_listed_tasks() {
     let mut worker = running(&[task(1, 1), task(2, 1)]);
     let effects = worker.receive(NOW, delta(&[], &[1, 77]));
     settle(&mut worker, effects);

@@ -1,10 +1,10 @@
 //! Removes unclaimed containers. A container is unclaimed if it belongs to no task in the task list
 //! when the daemon starts.
 //!
-//! If the daemon died before it had written a new task to the task list, the managers assign this
-//! task again. The container from the first assignment may still exist then. The new task waits
-//! until this container is gone. Both containers have the same id, so a step for the old container
-//! would otherwise affect the new one.
+//! If the daemon crashes before it has written a new task to the task list, the managers assign
+//! this task again. The container from the first assignment may still exist, and has the same id as
+//! the new container. So the task waits until the old container is gone. Otherwise, a step for the
+//! old container could affect the new container.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

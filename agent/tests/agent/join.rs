@@ -266,7 +266,7 @@ async fn node_rejects_a_manager_with_an_unknown_root_certificate() {
 }
 
 #[tokio::test]
-async fn agent_accepts_an_expired_manager_certificate_for_renewals_but_not_for_sessions() {
+async fn expired_manager_certificate_is_accepted_only_for_renewals() {
     let (authority, other_authority) = (Authority::new(), Authority::new());
     let good = authority.serve().await;
     let joined = join(&authority.order(&good, &authority.token)).await.unwrap();

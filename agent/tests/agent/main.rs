@@ -262,7 +262,7 @@ async fn agent_removes_containers_of_unknown_tasks_when_it_starts() {
 }
 
 #[tokio::test]
-async fn task_is_removed_if_it_is_missing_in_a_complete_set_of_assignments() {
+async fn task_is_removed_if_the_complete_assignment_set_omits_it() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     let (agent, session) = running(dir.path(), &mut manager, &executor, &ids(1..4)).await;
@@ -275,7 +275,7 @@ async fn task_is_removed_if_it_is_missing_in_a_complete_set_of_assignments() {
 }
 
 #[tokio::test]
-async fn agent_removes_its_containers_when_the_node_leaves_but_not_when_the_daemon_stops() {
+async fn containers_survive_a_daemon_stop_but_are_removed_when_the_node_leaves() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     for leaving in [false, true] {

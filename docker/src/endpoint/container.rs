@@ -33,7 +33,7 @@ routes! {
     DELETE "/containers/{}" => remove,
 }
 
-/// Returns 204 if a call has changed something, or else 304.
+/// Returns the status 204 if the call changed something, and 304 otherwise.
 fn changed(has_changed: bool) -> Answer {
     Ok(Reply::status(if has_changed { StatusCode::NO_CONTENT } else { StatusCode::NOT_MODIFIED }))
 }
@@ -59,8 +59,8 @@ async fn prepare(call: &Call) -> Result<(), ApiError> {
     blocking(create).await
 }
 
-/// Returns how the client wants to stop a container. Before version 1.42, the API has no parameter
-/// `signal`.
+/// Reads the stop signal and the timeout from the query. Before version 1.42, the API has no
+/// parameter `signal`.
 fn stop_request(call: &Call) -> Result<StopRequest, ApiError> {
     let signal = call.query.optional("signal").filter(|_| call.version >= ApiVersion(1, 42));
     let timeout = call.query.number("t")?.map(stop_timeout);
@@ -174,7 +174,7 @@ async fn top(call: Call) -> Answer {
     Ok(Reply::json(&ProcessTable::new(call.query.text("ps_args"), &processes, &context.await)?))
 }
 
-/// Returns the users in the text of `/etc/passwd`: their names by user id. *Source:* passwd(5).
+/// Parses the text of `/etc/passwd` into a map from user id to name. *Source:* passwd(5).
 fn users(text: &str) -> BTreeMap<u32, String> {
     let user = |line: &str| {
         let mut fields = line.split(':');

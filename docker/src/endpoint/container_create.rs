@@ -36,7 +36,7 @@ async fn create(mut call: Call) -> Answer {
     Ok(Reply::json_with(StatusCode::CREATED, &ContainerCreated { id: container.id, warnings }))
 }
 
-/// Returns a warning if none of a container's networks can carry its published ports. This is no
+/// Returns a warning if none of a container's networks supports published ports. This is not an
 /// error, because the container can be connected to another network later.
 fn port_warning(api: &ApiConfig, config: &ContainerConfig) -> Option<String> {
     let requests = config.networks.as_ref().filter(|_| !config.spec.ports.is_empty())?;
@@ -76,8 +76,8 @@ fn translate(api: &ApiConfig, mut body: ContainerBody, platform: &str) -> Result
     Ok(config)
 }
 
-/// Replaces the network ids in a request by the names of the networks. An unknown name stays as it
-/// is. The start of the container then fails.
+/// Replaces the network ids in a request with network names. An unknown network is left unchanged,
+/// and makes the start of the container fail later.
 fn name_networks(body: &mut ContainerBody, api: &ApiConfig) {
     let name = |text: String| match text.as_str() {
         "" | "default" => Predefined::Bridge.name().to_owned(),
@@ -88,8 +88,8 @@ fn name_networks(body: &mut ContainerBody, api: &ApiConfig) {
     body.host_config.network_mode = name(std::mem::take(&mut body.host_config.network_mode));
 }
 
-/// Checks whether an image has the platform that the client wants, for example `linux/arm64`. After
-/// this error, `docker run` pulls the image for this platform.
+/// Checks that an image has the platform that the client wants, for example `linux/arm64`. If this
+/// check fails, `docker run` pulls the image for that platform.
 fn check_platform(name: &str, image: &Image, wanted: &str) -> Result<(), ApiError> {
     let mut parts = wanted.split('/');
     let (os, architecture) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());

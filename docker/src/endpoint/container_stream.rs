@@ -37,8 +37,8 @@ routes! {
     POST "/containers/{}/wait" => wait,
 }
 
-/// Sends the response head immediately, and the exit code later. `docker run` starts the container
-/// only after it has received the head.
+/// Sends the response headers immediately, and the exit code later. `docker run` starts the
+/// container only after it has received the headers.
 async fn wait(call: Call) -> Answer {
     let condition = match call.query.text("condition") {
         "" | "not-running" => WaitCondition::NotRunning,
@@ -49,7 +49,7 @@ async fn wait(call: Call) -> Answer {
     };
     let exit = call.api.config.containers.wait(&call.name, condition)?;
     Ok(call.stream(JSON, |sender| async move {
-        // This fails if the client has disconnected. Then nobody needs the result.
+        // Sending fails only if the client has disconnected, so ignore the error.
         let _ = sender.send_json(&Waited::from(exit.await)).await;
     }))
 }
@@ -142,7 +142,7 @@ async fn attach_to_websocket(call: Call) -> Answer {
 struct Attachment {
     container: ContainerDetails,
     log: LogRequest,
-    /// The log lines from before the attachment, if the client wants them.
+    /// The log lines that were written before the client attached, if the client wants them.
     old_lines: Option<mpsc::Receiver<LogItem>>,
     /// Returns the streams as soon as the container runs. `None` if the client wants only the old
     /// lines.
@@ -184,7 +184,7 @@ impl Attachment {
         let container = self.container;
         let streams = match streams {
             Ok(streams) => streams,
-            // The client learns the reason from the call that should have started the container.
+            // Only log the error. The client gets it from its own start call.
             Err(error) => return tracing::debug!(%error, container = container.id, "a client was not attached"),
         };
         match attach(connection, streams, self.options, ready(()), &self.stop).await {
@@ -223,8 +223,8 @@ async fn sample(containers: &Containers, id: &str) -> Result<Sample, ContainerEr
     Ok(Sample { at_ns: now_ns(), usage, machine: Runtime::machine_cpu() })
 }
 
-/// Sends the resource usage once, or every second. Clients compute the CPU usage from two samples,
-/// so the first answer comes after a second, unless the client wants only one sample.
+/// Sends the resource usage once, or every second. Clients need two samples to compute the CPU
+/// usage. So the first answer takes a second, unless the client asks for a single sample.
 async fn stats(call: Call) -> Answer {
     let containers = call.api.config.containers.clone();
     let container = containers.get(&call.name)?;

@@ -14,8 +14,8 @@ use crate::model::{ExecCreate, ExecCreated, ExecInspect, ExecStart, OutputStream
 use crate::request::DetachKeys;
 use crate::server::{AttachOptions, Call, ClientConnection, Reply, attach};
 
-/// Time between the first two checks whether a program has ended. It doubles after each check, up
-/// to [`CHECK_INTERVAL_MAX`].
+/// Initial interval for polling whether a program has ended. It doubles after each poll, up to
+/// [`CHECK_INTERVAL_MAX`].
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(2);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
@@ -42,8 +42,8 @@ async fn create(mut call: Call) -> Answer {
     Ok(Reply::json_with(StatusCode::CREATED, &ExecCreated { id }))
 }
 
-/// Starts a program. Sends the response head before the start, because the client must read the
-/// head before the output arrives.
+/// Starts a program. Sends the response headers first, because the client must read them before the
+/// output arrives.
 async fn start(mut call: Call) -> Answer {
     let body: ExecStart = call.json_or_default().await?;
     let (containers, id, size) = (call.api.config.containers.clone(), call.name.clone(), body.terminal_size());
@@ -81,16 +81,16 @@ fn start_error(error: ContainerError) -> String {
     }
 }
 
-/// Sends an error message as if it were output of the program, because `docker exec` shows no other
-/// errors of this call. `docker exec` then ends with the exit code of the program, for example 127
-/// if the program does not exist.
+/// Sends an error message as if it were output of the program, because `docker exec` cannot show an
+/// error of this call in any other way. `docker exec` then exits with the program's exit code, for
+/// example 127 if the program does not exist.
 async fn show(mut connection: ClientConnection, message: &str, has_frames: bool) {
     let mut text = format!("{message}\r\n").into_bytes();
     if has_frames {
         text.splice(..0, frame_header(OutputStream::Stdout, text.len()));
     }
     connection.wait_until_read().await;
-    // These calls fail if the client has disconnected. Then nobody needs the message.
+    // These calls fail if the client has disconnected, so ignore the errors.
     let _ = connection.write_all(&text).await;
     let _ = connection.shutdown().await;
 }

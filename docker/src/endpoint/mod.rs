@@ -1,9 +1,9 @@
 //! The calls of the API, with one function for each call.
 //!
-//! Each file has a table `ROUTES` with its paths, and the functions below it. A function gets a
-//! [`Call`] and returns a [`Reply`], or an error whose text the user sees. The operator `?`
-//! converts an error of the engine into an error response, see `status.rs`. A function contains no
-//! rules: it reads the request, calls the engine, and translates the result with `model`.
+//! Each file has a table `ROUTES` with its paths, followed by the handler functions. A handler gets
+//! a [`Call`] and returns a [`Reply`], or an error whose text the user sees. The operator `?`
+//! converts an error of the engine into an error response, see `status.rs`. A handler has no
+//! business logic: it reads the request, calls the engine, and translates the result with `model`.
 //!
 //! The engine's calls for images and volumes wait for the disk, so they run with [`blocking`].
 //!
@@ -86,8 +86,8 @@ const TABLES: &[&[Route]] = &[
     crate::server::tests::ROUTES,
 ];
 
-/// Returns the function for a request, and the name in `path`, which must not contain the API
-/// version.
+/// Returns the handler for a request, and the object name from `path`. `path` must not contain the
+/// API version.
 pub(crate) fn find(method: &Method, path: &str) -> Option<(Handler, String)> {
     let mut routes = TABLES.iter().copied().flatten().filter(|route| route.method == *method);
     routes.find_map(|route| Some((route.handler, match_path(route.pattern, path)?)))

@@ -1,4 +1,5 @@
-//! The calls for networks. `swarm/network.rs` adds the networks of the swarm to those of this machine.
+//! The calls for networks. This file handles the local networks, and `swarm/network.rs` adds the
+//! networks of the swarm.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +33,7 @@ pub(super) enum FoundNetwork {
 }
 
 impl FoundNetwork {
-    /// Finds a network by its name, its id, or the beginning of its id. Names come first.
+    /// Finds a network by its name, its id, or an id prefix. A name has priority over an id.
     pub(super) fn find(api: &ApiConfig, text: &str) -> Result<Self, ApiError> {
         let predefined = Predefined::find(text, &api.settings);
         match (predefined, api.containers.networks().get(text)) {
@@ -89,7 +90,8 @@ async fn create(mut call: Call) -> Answer {
         let message = format!("operation is not permitted on predefined {} network ", body.name);
         return Err(ApiError::forbidden(message));
     }
-    // Containers name their networks, so a name must not mean one network here and one in the swarm.
+    // Containers refer to networks by name, so a local network and a swarm network must not have
+    // the same name.
     let is_taken = match overlay.is_for_swarm() {
         true => call.api.config.containers.networks().list().iter().any(|other| other.spec.name == body.name),
         false => swarm::network::list(&call, &Filters::default()).await?.iter().any(|other| other["Name"] == body.name),
@@ -125,7 +127,7 @@ async fn remove(call: Call) -> Answer {
     };
     let networks = containers.networks().clone();
     blocking(move || networks.remove(&id)).await.map_err(|mut error| {
-        // Users know their containers by name.
+        // Show container names instead of ids in the error.
         if let NetworksError::InUse { users, .. } = &mut error {
             users.iter_mut().for_each(|user| *user = containers.get(user).map_or_else(|_| user.clone(), |it| it.name));
         }
@@ -145,7 +147,7 @@ async fn connect(mut call: Call) -> Answer {
         }
         Ok(FoundNetwork::Predefined(Predefined::None)) => return Err(ApiError::invalid(PRIVATE_NETWORK)),
         Ok(network) => network.name().to_owned(),
-        // The engine asks the swarm for this network.
+        // The network is not local. The engine will look it up in the swarm.
         Err(_) => call.name.clone(),
     };
     containers.connect(&container.id, member.endpoint_config.request(&name)?).await?;

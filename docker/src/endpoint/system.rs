@@ -18,7 +18,8 @@ routes! {
     POST "/auth" => log_in,
 }
 
-/// Each client makes this call first. It reads the newest supported API version from the headers.
+/// Answers the first call of each client. The client reads the newest supported API version from
+/// the response headers.
 async fn ping(call: Call) -> Answer {
     let swarm = call.api.config.node.swarm();
     let role = match (swarm.state.name(), swarm.is_manager) {

@@ -41,7 +41,7 @@ async fn pull(call: Call) -> Answer {
         let result = if pulled.is_new { "Downloaded newer image" } else { "Image is up to date" };
         let lines = [format!("Digest: {}", pulled.digest), format!("Status: {result} for {name}")];
         for line in lines {
-            // The client needs no more lines if it has disconnected.
+            // Ignore the error: it only means that the client has disconnected.
             let _ = sender.send_json(&ProgressLine::status(line)).await;
         }
         Ok(())
@@ -139,7 +139,7 @@ async fn push(call: Call) -> Answer {
             let (digest, size) = (pushed.digest.to_string(), pushed.size_bytes);
             let tag = name.tag();
             let summary = ProgressLine::status(format!("{tag}: digest: {digest} size: {size}"));
-            // The client needs no more lines if it has disconnected.
+            // Ignore send errors: they only mean that the client has disconnected.
             if let Some(index) = pushed.index {
                 let text =
                     format!("Only the image for the platform of this machine was pushed, and not the index {index}");

@@ -65,8 +65,8 @@ impl<'a> EventMessage<'a> {
 /// ignored.
 pub(crate) fn wants_event(filters: &Filters, event: &Event) -> bool {
     let name = event.attributes.get("name").map_or("", String::as_str);
-    // The filter `container` rejects the events of all other kinds. The same applies to the filters
-    // for the other kinds.
+    // The filter `container` rejects all events that are not about containers. The filters for
+    // volumes, networks and other kinds work in the same way.
     let kinds = ["container", "volume", "network", "daemon", "plugin", "node", "service", "secret", "config"];
     let is_named = |kind: &&str| {
         !filters.has(kind)
@@ -89,7 +89,7 @@ fn wants_action(filters: &Filters, action: &str) -> bool {
 }
 
 /// Returns whether the event belongs to an image that the filter `image` names, or to a container
-/// of this image. The name in the filter can have no tag.
+/// of this image. The tag may be omitted in the filter.
 fn wants_image(filters: &Filters, event: &Event) -> bool {
     let attribute = if event.kind == EventKind::Image { "name" } else { "image" };
     let name = event.attributes.get(attribute).map_or("", String::as_str);

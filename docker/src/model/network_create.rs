@@ -52,7 +52,7 @@ pub(crate) struct IpamConfig {
     pub(crate) auxiliary_addresses: BTreeMap<String, String>,
 }
 
-/// Names the network from which another one takes its settings.
+/// Names the network whose settings the new network copies.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ConfigFrom {

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn prune_keeps_volumes_with_a_name_unless_all_is_set() {
+    fn prune_removes_named_volumes_only_with_the_all_filter() {
         let filters = Filters::parse(r#"{"label!":["keep"]}"#).unwrap();
         let (named, anonymous) = (volume("v1", "", &[]), volume("12ab", ANONYMOUS, &[]));
         assert!(is_prunable(&filters, true, &named) && !is_prunable(&filters, false, &named));

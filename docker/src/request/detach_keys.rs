@@ -7,8 +7,8 @@ use crate::error::ApiError;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DetachKeys {
     keys: Vec<u8>,
-    /// Number of detach keys that the user has already pressed in the right order. The program does
-    /// not receive them unless the user then presses a different key.
+    /// Number of detach keys that the user has pressed so far. These keys are held back, and go to
+    /// the program only if the user does not complete the sequence.
     pressed: usize,
 }
 

@@ -80,14 +80,13 @@ impl Filters {
         !self.has(name) || self.values(name).any(|wanted| wanted == value)
     }
 
-    /// Returns whether the filter is missing or one of its values is the beginning of this text.
+    /// Returns whether the filter is missing or one of its values is a prefix of this text.
     pub(crate) fn allows_prefix_of(&self, name: &str, text: &str) -> bool {
         !self.has(name) || self.values(name).any(|wanted| text.starts_with(wanted))
     }
 
-    /// Returns whether the filter is missing or one of its values matches a part of this text as a
-    /// regular expression, for example `^web$`. An invalid expression matches only the identical
-    /// text.
+    /// Returns whether the filter is missing or one of its values matches this text. Each value is
+    /// an unanchored regular expression. An invalid expression matches only the identical text.
     pub(crate) fn allows_pattern(&self, name: &str, text: &str) -> bool {
         let is_match =
             |wanted: &str| wanted == text || Pattern::regex(wanted).is_some_and(|pattern| pattern.is_match(text));

@@ -1,13 +1,13 @@
-//! Parses JSON as Docker does: the names of fields match in any case, unknown fields are ignored,
-//! and `null` means that a field is missing.
+//! Parses JSON as Docker does: field names are case-insensitive, unknown fields are ignored, and
+//! `null` counts as a missing field.
 //!
-//! The standard deserializer of `serde_json` compares names exactly. So this file has its own
-//! deserializer, which reads the document that `serde_json` has parsed. For a struct, serde tells
-//! this deserializer the names of the expected fields. The keys of maps, such as labels, keep their
-//! upper and lower case.
+//! The standard deserializer of `serde_json` is case-sensitive. So this file has its own
+//! deserializer, which reads the document that `serde_json` has parsed. For a struct, serde passes
+//! the expected field names to this deserializer. The keys of maps, such as labels, keep their
+//! case.
 //!
 //! Structs of requests need `#[serde(default)]`. They must not use `#[serde(flatten)]`, because
-//! serde then does not tell the names of the fields.
+//! serde then does not pass the field names.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -176,8 +176,8 @@ impl<'de> IntoDeserializer<'de, WrongValue> for Lenient {
     }
 }
 
-/// Returns the expected fields that are not null, with their expected names. If the same field
-/// occurs several times with different upper and lower case, the one with the exact name is used.
+/// Returns the expected fields that are not null, under their expected names. If a field occurs in
+/// several spellings that differ only in case, the exact match is used.
 fn known_fields(fields: serde_json::Map<String, Value>, names: &[&str]) -> BTreeMap<String, Value> {
     let mut known = BTreeMap::new();
     for (key, value) in fields {
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn field_names_match_in_any_case_but_map_keys_do_not() {
+    fn field_names_ignore_case_but_map_keys_keep_it() {
         let body = parse(
             r#"{"image":"a","LABELS":{"Image":"x","image":"y"},"limits":{"CPURealtimePeriod":-5,
                 "inner":[{"cpurealtimeperiod":7}]},"Unknown":{"a":[1]}}"#,

@@ -1,12 +1,12 @@
 //! Parses the parts of a request: version, path, query, filters, JSON, times, credentials and
 //! detach keys.
 //!
-//! No file does I/O. All input comes from clients, so no function panics if the input is invalid.
+//! These files do no I/O. All input comes from clients, so no function may panic on invalid input.
 //! An error has the same text as in Docker if a client could depend on this text.
 //!
-//! Clients of several languages write the same value in different ways: `force=1` and `force=True`,
-//! two JSON forms of filters, and field names in any case. The functions accept all of them,
-//! because Docker accepts them.
+//! Different clients write the same value in different ways: `force=1` or `force=True`, two JSON
+//! forms of filters, and field names in upper or lower case. Docker accepts all these forms, so
+//! these functions do too.
 
 mod detach_keys;
 mod filters;

@@ -13,8 +13,7 @@ const PATTERN_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct Pattern(Regex);
 
 impl Pattern {
-    /// Compiles a regular expression, which matches any part of a text. Returns `None` if it is
-    /// invalid or too large.
+    /// Compiles an unanchored regular expression. Returns `None` if it is invalid or too large.
     pub(crate) fn regex(text: &str) -> Option<Self> {
         RegexBuilder::new(text).unicode(false).size_limit(PATTERN_BYTES_MAX).build().ok().map(Self)
     }
@@ -48,7 +47,7 @@ fn glob_to_regex(text: &str) -> Option<String> {
     Some(regex + "$")
 }
 
-/// Converts a character class such as `[^a-z]`. `bytes` begins behind the first bracket.
+/// Converts a character class such as `[^a-z]`. `bytes` begins after the opening bracket.
 fn class(bytes: &mut std::str::Bytes<'_>) -> Option<String> {
     let mut regex = "[".to_owned();
     let mut byte = bytes.next()?;

@@ -34,13 +34,13 @@ impl Query {
         self.0.iter().filter(move |(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
-    /// Returns whether a yes-or-no parameter means yes. As in Docker, every value means yes except
-    /// an empty one, `0`, `no`, `false` and `none`.
+    /// Returns the value of a boolean parameter. As in Docker, an empty value, `0`, `no`, `false`
+    /// and `none` are false. Every other value is true.
     pub(crate) fn flag(&self, key: &str) -> bool {
         !matches!(self.text(key).trim().to_ascii_lowercase().as_str(), "" | "0" | "no" | "false" | "none")
     }
 
-    /// Returns whether a yes-or-no parameter means yes or is missing.
+    /// Returns the value of a boolean parameter that defaults to true.
     pub(crate) fn flag_or_missing(&self, key: &str) -> bool {
         self.optional(key).is_none() || self.flag(key)
     }

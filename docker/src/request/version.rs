@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn path_can_omit_the_version_but_unsupported_versions_are_refused() {
+    fn version_in_the_path_is_optional_but_must_be_supported() {
         assert_eq!(split_version("/v1.44/info").unwrap(), (ApiVersion(1, 44), "/info"));
         assert_eq!(split_version("/v1.24/a/b").unwrap(), (OLDEST, "/a/b"));
         for path in ["/info", "/volumes", "/volumes/v1", "/v1.51", "/v/x", "/", ""] {

@@ -16,9 +16,8 @@ use super::guest::Guest;
 use super::machine::now_ns;
 use crate::node::{DaemonSettings, NodeInfo};
 
-/// Maximum time that [`DockerApi::close`] waits for calls in progress. It is longer than the 10
-/// seconds that `docker stop` needs if a container ignores the stop signal. Calls that need more
-/// time continue until the process ends.
+/// Maximum time that [`DockerApi::close`] waits for in-flight calls. It is longer than the default
+/// timeout of `docker stop` (10 seconds). Slower calls continue until the process ends.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// The parts of the engine that clients can use through the API, and facts about this node.

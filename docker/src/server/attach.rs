@@ -1,7 +1,7 @@
 //! Connects a client with the streams of a program.
 //!
-//! The input and the output are independent, so a client can send all its input before it reads.
-//! When the client has nothing more to send, the program's input ends, and its output continues.
+//! Input and output are independent, so a client can send all its input before it reads. When the
+//! client closes its sending side, the program gets EOF on its input, but its output continues.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -34,8 +34,8 @@ const TERMINAL_PAUSE: Duration = Duration::from_millis(20);
 /// The options for the connection between a client and a program.
 #[derive(Clone, Debug)]
 pub(crate) struct AttachOptions {
-    /// Whether the output is sent in frames. A frame says whether its data are from standard output
-    /// or standard error. A program in a terminal has only one output, which is sent without
+    /// Whether the output is sent in frames. The header of a frame marks its data as standard
+    /// output or standard error. A program in a terminal has only one output, which is sent without
     /// frames.
     pub(crate) has_frames: bool,
     /// The keys with which the user can detach. `None` if the program has no terminal.
@@ -45,8 +45,8 @@ pub(crate) struct AttachOptions {
 /// The reason why an attachment has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AttachEnd {
-    /// The program has closed its output. If the client has attached to the input but not to the
-    /// output: the client has closed the input.
+    /// The program has closed its output. For a client that attached only to the input, this means
+    /// that the client has closed the input.
     Finished,
     /// The user has pressed the detach keys.
     Detached,
@@ -57,9 +57,10 @@ pub(crate) enum AttachEnd {
 }
 
 /// Forwards the input and output until the program closes its output, or until the client detaches
-/// or disconnects. Then closes the connection. If the program has closed its output, the function
-/// waits for `ended` before it closes the connection, because some clients then ask for the exit
-/// code at once.
+/// or disconnects. Then closes the connection.
+///
+/// After the program has closed its output, the connection stays open until `ended` completes. This
+/// is needed because some clients ask for the exit code as soon as the connection closes.
 ///
 /// # Errors
 /// If this process has no free file descriptor, or if an output of the program is not a pipe.
@@ -161,7 +162,7 @@ async fn forward_input(
 /// The standard input of a program.
 enum ProgramInput {
     Pipe(pipe::Sender),
-    /// The shim uses the same open terminal, so the terminal must stay in blocking mode.
+    /// The shim shares this open file description, so the terminal must stay in blocking mode.
     Terminal(OwnedFd),
 }
 

@@ -1,4 +1,4 @@
-//! The call of a client. The function that handles the call gets this value.
+//! The request of a client, as it is passed to a handler.
 
 use std::sync::Arc;
 
@@ -44,7 +44,8 @@ impl Call {
         parse_json(&self.body.collect(JSON_BYTES_MAX).await?)
     }
 
-    /// Reads one JSON body as two types, for a call whose body decides which of them applies.
+    /// Parses the same JSON body as two types. Use this when the content of the body decides which
+    /// type applies.
     ///
     /// # Errors
     /// If there is no body, or if it is not JSON of both types.
@@ -66,8 +67,8 @@ impl Call {
         if text.trim_ascii().is_empty() { Ok(T::default()) } else { parse_json(&text) }
     }
 
-    /// Checks that the content type is JSON. This protects the API from foreign web pages: a
-    /// browser lets them send some other content types to any server, but not JSON.
+    /// Checks that the content type is JSON. This prevents cross-site request forgery: a browser
+    /// lets a web page send some content types to any server, but not JSON.
     fn check_json_type(&self) -> Result<(), ApiError> {
         let text = self.header(CONTENT_TYPE.as_str());
         let essence = text.split(';').next().unwrap_or_default().trim();
@@ -94,9 +95,9 @@ impl Call {
         Some(self.header(UPGRADE.as_str())).filter(|protocol| wants && !protocol.is_empty())
     }
 
-    /// Sends the response head, and then gives the connection to `run`, which forwards the streams
-    /// of a program. The data are the same if the client has not asked for another protocol. Such a
-    /// client reads them until the connection closes.
+    /// Sends the response head, and then hands the connection to `run`, which forwards the streams
+    /// of a program. A client that has not requested a protocol upgrade gets the same data, and
+    /// reads until EOF.
     pub(crate) fn hijack<F, Run>(&self, has_frames: bool, run: F) -> Reply
     where
         F: FnOnce(ClientConnection) -> Run + Send + 'static,

@@ -22,17 +22,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two checks whether a client has read the head of the answer.
 const HEAD_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Maximum number of checks whether a client has read the head of the answer. After them, the
-/// client gets the output even if it has not read the head.
+/// Maximum number of checks whether a client has read the response head. After the last check, the
+/// output is sent anyway.
 const HEAD_CHECKS_MAX: usize = 1000;
 
-/// Time without data after which the kernel checks whether the other side of a TCP connection still
-/// exists. Without this check, the daemon would never notice that a client's machine has lost
-/// power.
+/// Idle time before the kernel sends TCP keepalive probes. Without these probes, the daemon would
+/// never notice that a client's machine has lost power.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
-/// Time for which the server still reads from a client that has closed its socket. So the server
-/// carries out the last request of a client that does not wait for the answer.
+/// Time for which the server keeps reading after a client has closed its socket. This lets the
+/// server execute the last request of a client that does not wait for the answer.
 const LAST_REQUEST_TIME: Duration = Duration::from_millis(200);
 
 /// A connection that [`super::DockerApi::serve`] accepts.
@@ -71,9 +70,9 @@ impl ClientConnection {
         Self { stream: Box::new(stream), early }
     }
 
-    /// Waits until the client has read all data that were sent so far, but at most about one
-    /// second. The kernel does not know this for a TCP connection, so the function then returns
-    /// immediately.
+    /// Waits until the client has read all data sent so far, but at most about one second. Returns
+    /// immediately for a TCP connection, because the kernel cannot tell what a remote client has
+    /// read.
     pub(crate) async fn wait_until_read(&mut self) {
         if socket_domain(self.stream.socket()) != Ok(AddressFamily::UNIX) {
             return;
@@ -86,9 +85,8 @@ impl ClientConnection {
         }
     }
 
-    /// Returns a future that ends when the client has closed its socket completely. The future does
-    /// not end when the client has closed only its input, because the client may still wait for
-    /// output.
+    /// Returns a future that ends when the client has closed its socket completely. A half-close
+    /// does not end the future, because the client may still wait for output.
     ///
     /// # Errors
     /// If this process has no free file descriptor.
@@ -102,16 +100,17 @@ impl ClientConnection {
     }
 }
 
-/// Returns a future that ends when the client has closed its socket completely. A client that has
-/// closed only its sending side still waits for the answer. Over TCP, the two cases look the same
-/// until the next write or the next keepalive probe fails.
+/// Returns a future that ends when the client has closed its socket completely. A half-close does
+/// not count, because the client still waits for the answer. Over TCP, a full close looks like a
+/// half-close until the next write or keepalive probe fails.
 pub(super) fn hang_up(socket: BorrowedFd<'_>) -> impl Future<Output = ()> + Send + use<> {
     // Sockets that are not TCP refuse these options and do not need them.
     let _ = rustix::net::sockopt::set_socket_keepalive(socket, true);
     let _ = rustix::net::sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE);
     let copy = socket.try_clone_to_owned().and_then(watch_writes);
     async move {
-        // Without a free file descriptor, only a failed write ends the connection.
+        // If the process has no free file descriptor, a disconnect is noticed only when a write
+        // fails.
         let Ok(copy) = copy else { return std::future::pending().await };
         while let Ok(mut event) = copy.writable().await {
             if event.ready().is_write_closed() {

@@ -18,16 +18,15 @@ use super::dispatch::dispatch;
 use super::guest::Guest;
 use super::reply::{Reply, ReplyBody, Takeover};
 
-/// Maximum time to wait for the head of the next request. So idle connections are closed after this
-/// time, as in Docker. Clients then connect again automatically.
+/// Timeout for the head of the next request. It closes idle connections, as in Docker. Clients then
+/// reconnect automatically.
 const HEAD_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Maximum time for which a connection stays open after the API has begun to close. Only a client
-/// that does not read its answer reaches this limit. It loses the rest of the answer.
+/// that does not read its answer reaches this limit. That client loses the rest of the answer.
 const STOP_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Serves requests until the client disconnects, the API closes, or a call needs the connection
-/// itself.
+/// Serves requests until the client disconnects, the API closes, or a call hijacks the connection.
 pub(super) async fn serve(api: Arc<ApiState>, stream: impl ClientStream, guest: Option<Guest>) {
     let (takeovers, mut taken) = mpsc::channel(1);
     let state = Arc::clone(&api);
@@ -57,7 +56,7 @@ pub(super) async fn serve(api: Arc<ApiState>, stream: impl ClientStream, guest: 
     hand_over(ClientConnection::new(parts.io.into_inner(), parts.read_buf), takeover).await;
 }
 
-/// Answers one request. If the call needs the connection itself, this future never ends: [`serve`]
+/// Answers one request. If the call hijacks the connection, this future never completes: [`serve`]
 /// takes the connection away from hyper, which drops the future.
 async fn answer(
     api: Arc<ApiState>,

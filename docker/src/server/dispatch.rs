@@ -25,8 +25,7 @@ pub(super) async fn dispatch(api: &Arc<ApiState>, request: Request<Incoming>) ->
         Err(error) => return with_headers(Reply::error(&error)),
     };
     let Some((handler, name)) = endpoint::find(&head.method, path) else {
-        // This answer has none of the API's own headers, because clients recognise an unknown path
-        // by this.
+        // Omit the API's own headers. Clients recognise an unknown path by their absence.
         return Reply::error(&ApiError::not_found("page not found"));
     };
     let query = Query::parse(head.uri.query().unwrap_or_default());

@@ -1,5 +1,5 @@
-//! Restricts a connection to one container. Users of other machines reach the tasks of a swarm
-//! through such connections.
+//! Restricts a connection to one container. Users on other machines reach the tasks of a swarm
+//! through such restricted connections.
 
 use http::Method;
 use skep_engine::container::Containers;

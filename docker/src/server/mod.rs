@@ -1,29 +1,29 @@
 //! Connections, calls and streams: the I/O of the API.
 //!
 //! **The life of a request.** `connection.rs` reads the request with hyper. `dispatch.rs` finds the
-//! function of the call in the table of `endpoint`, and runs it in a task of its own. So a client
-//! that disconnects does not interrupt a change that has begun. The function gets a [`Call`] and
-//! returns a [`Reply`] or an error.
+//! handler in the table of `endpoint`, and runs it in its own tokio task. So a client that
+//! disconnects does not interrupt a change in progress. The handler gets a [`Call`] and returns a
+//! [`Reply`] or an error.
 //!
 //! **Streams.** The data of a stream come from a task that ends when the client disconnects or the
 //! API closes. There are two kinds:
 //! - [`Call::stream`] answers immediately. Clients of `wait`, `events` and followed logs do not
 //!   continue before they have the status.
-//! - [`Call::progress`] and [`Call::archive`] answer when the first data are ready. So an error
-//!   before the first data has its own status, for example 404 for a missing image. A later error
-//!   ends the stream. It becomes the last line of a JSON stream, or breaks the connection if the
-//!   stream is an archive.
+//! - [`Call::progress`] and [`Call::archive`] answer when the first data is ready. So an earlier
+//!   error gets its own status, for example 404 for a missing image. A later error ends the stream:
+//!   a JSON stream reports it in the last line, and an archive stream aborts the connection.
 //!
-//! **Hijacked connections.** The input and output of a container are sent without HTTP, directly on
-//! the connection. The function returns [`Call::hijack`], and `connection.rs` takes the socket back
-//! from hyper, with the bytes that the client has already sent. hyper's own upgrades are not used,
-//! because they need a header that some clients omit. Output follows only after the client has read
-//! the head of the answer, because the HTTP client of Python loses data that arrive together with
-//! the head.
+//! **Hijacked connections.** The input and output of a container are sent directly on the
+//! connection, without HTTP. The handler returns [`Call::hijack`]. Then `connection.rs` takes the
+//! socket back from hyper, with the bytes that the client has already sent. hyper's own upgrades
+//! are not used, because they need a header that some clients omit.
 //!
-//! **Disconnected clients.** The end of a client's input only means that the client has nothing
-//! more to send. So `connection.rs` and `attach.rs` ask the kernel whether the client has closed
-//! the socket.
+//! Output is sent only after the client has read the response head. Python's HTTP client would lose
+//! data that arrives together with the head.
+//!
+//! **Disconnected clients.** EOF from a client only means that it has nothing more to send; it may
+//! still be reading. So `connection.rs` and `attach.rs` ask the kernel whether the client has
+//! closed the socket.
 //!
 //! **Shutdown.** [`DockerApi::close`] ends all streams and hijacked connections, and waits for the
 //! calls that are in progress.

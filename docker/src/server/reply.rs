@@ -30,7 +30,7 @@ enum Content {
     Takeover(Takeover),
 }
 
-/// The second part of a call that uses the connection without HTTP.
+/// The response head and the handler for a hijacked connection.
 pub(super) struct Takeover {
     /// The head of the HTTP response, which the server sends first.
     pub(super) head: String,
@@ -98,8 +98,8 @@ impl Reply {
         Self { status: StatusCode::OK, headers: HeaderMap::new(), content: Content::Takeover(takeover) }
     }
 
-    /// Returns the answer for hyper, or an error with the [`Takeover`] if the call needs the
-    /// connection itself.
+    /// Returns the response for hyper. If the call hijacks the connection, returns the [`Takeover`]
+    /// as the error.
     pub(super) fn into_response(self) -> Result<Response<ReplyBody>, Takeover> {
         let body = match self.content {
             Content::Whole(content) => ReplyBody::Whole(content),

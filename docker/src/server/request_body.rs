@@ -11,13 +11,13 @@ use tokio_util::task::TaskTracker;
 
 use crate::error::ApiError;
 
-/// Maximum number of pieces of an archive that wait for the reader. hyper reads pieces of at most
-/// 400 KB. It stops reading while the maximum is reached.
+/// Maximum number of archive pieces that are queued for the reader. Each piece has at most 400 KB.
+/// hyper stops reading while the queue is full.
 const PIECES_MAX: usize = 4;
 
-/// Maximum number of bytes that the server reads and drops if a call does not need the rest of its
-/// body. Many clients read the answer only after they have sent the whole body. If the rest is
-/// longer, the server closes the connection.
+/// Maximum number of unneeded body bytes that the server reads and discards. The server drains the
+/// body because many clients read the answer only after they have sent everything. Beyond this
+/// limit, the server closes the connection.
 const IGNORED_BYTES_MAX: usize = 1 << 30;
 
 /// The body of a request. If this value is dropped early, the server reads and ignores the rest of
@@ -55,7 +55,7 @@ impl RequestBody {
         let mut body = Self { incoming: self.incoming.take(), tasks: self.tasks.clone() };
         self.tasks.spawn(async move {
             while let Some(piece) = body.next_piece().await {
-                // The reader was dropped, so nobody needs the rest of the body.
+                // The reader was dropped, so the rest of the body is not needed.
                 if sender.send(piece).await.is_err() {
                     return;
                 }

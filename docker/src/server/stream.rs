@@ -1,4 +1,4 @@
-//! Answers whose data are sent while a function produces them.
+//! Streaming responses.
 
 use std::fmt;
 use std::io::{self, BufWriter, Write};
@@ -15,8 +15,8 @@ use super::reply::{JSON, Reply};
 use crate::error::ApiError;
 use crate::model::ErrorLine;
 
-/// Maximum number of pieces of data that wait for a slow client. If it is reached, the producer of
-/// the data waits, too.
+/// Maximum number of data pieces that are queued for a slow client. While the queue is full, the
+/// producer waits.
 const PIECES_MAX: usize = 8;
 
 /// Size in bytes of the pieces of an archive.
@@ -25,8 +25,8 @@ const ARCHIVE_PIECE_BYTES: usize = 64 << 10;
 /// Content type of archives.
 const TAR: &str = "application/x-tar";
 
-/// The error for a stream that ends too early. It breaks the connection. Otherwise the client could
-/// mistake the first part of an archive for the whole archive.
+/// The error for a stream that ends too early. It aborts the connection, so that the client cannot
+/// mistake a truncated archive for a complete one.
 #[derive(Debug)]
 pub(super) struct Interrupted;
 
@@ -50,7 +50,7 @@ pub(crate) struct StreamSender {
 }
 
 impl StreamSender {
-    /// Sends data. Waits if too many data wait for the client.
+    /// Sends data. Waits while the queue for the client is full.
     ///
     /// # Errors
     /// If the client has disconnected.

@@ -29,7 +29,8 @@ pub(super) fn is_everything_read(socket: BorrowedFd<'_>) -> io::Result<bool> {
 /// # Errors
 /// If the kernel cannot watch the socket.
 pub(super) fn watch_writes(socket: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: the `AsyncFd` owns the descriptor, so it stays open and the same until the drop.
+    // SAFETY: the `AsyncFd` owns the descriptor, so the descriptor stays open and unchanged until
+    // the `AsyncFd` is dropped.
     Ok(unsafe { AsyncFd::register_with_interest(socket, Interest::WRITABLE) }?)
 }
 

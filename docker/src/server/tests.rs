@@ -70,8 +70,8 @@ async fn late_error(call: Call) -> Answer {
     call.progress(work).await
 }
 
-/// Sends 1 MiB of an archive, and then fails. hyper keeps less than this in memory, so it sends the
-/// beginning before it learns of the error.
+/// Sends 1 MiB of an archive, and then fails. hyper buffers less than 1 MiB, so it sends the
+/// beginning before it sees the error.
 async fn broken_archive(call: Call) -> Answer {
     let work = |sender: StreamSender| async move {
         let mut writer = sender.writer();
@@ -281,7 +281,7 @@ async fn crashed_call_does_not_end_the_connection() {
 }
 
 #[tokio::test]
-async fn stream_sends_its_status_at_once_and_ends_when_the_client_disconnects() {
+async fn stream_starts_at_once_and_ends_on_disconnect() {
     let mut session = Session::begin().await;
     session.send("GET /test/never HTTP/1.1\r\nHost: x\r\n\r\n").await;
     assert!(session.read_until("\r\n\r\n").await.starts_with("HTTP/1.1 200"));
@@ -327,7 +327,7 @@ async fn client_gets_the_answer_even_if_the_call_does_not_read_its_archive() {
 }
 
 #[tokio::test]
-async fn hijacked_connection_sends_output_in_frames_even_after_the_end_of_the_input() {
+async fn hijacked_connection_keeps_sending_frames_after_input_eof() {
     for (headers, expected) in [
         (
             "Connection: Upgrade\r\nUpgrade: tcp\r\n",
@@ -368,7 +368,7 @@ async fn output_is_sent_after_the_client_has_read_the_response_head() {
 }
 
 #[tokio::test]
-async fn answer_to_an_invalid_image_archive_has_the_status_200_and_an_error_line() {
+async fn invalid_image_archive_gets_status_200_and_an_error_line() {
     let mut session = Session::begin().await;
     session.send(post("/images/load", "", "abc")).await;
     let answer = session.read_until("\"}\n").await;
@@ -387,8 +387,8 @@ async fn terminal_output_has_no_frames_and_detach_keys_end_the_attachment() {
     assert!(ENDS.lock().unwrap().contains(&AttachEnd::Detached));
 }
 
-/// A client without input closes its sending side at once. So the server cannot use the end of the
-/// input to notice that the client has disconnected.
+/// A client without input closes its sending side at once. So the server cannot rely on EOF to
+/// detect a disconnect.
 #[tokio::test]
 async fn attachment_to_a_silent_program_ends_when_the_client_disconnects() {
     let mut session = Session::begin().await;
@@ -399,7 +399,7 @@ async fn attachment_to_a_silent_program_ends_when_the_client_disconnects() {
 }
 
 #[tokio::test]
-async fn close_ends_all_connections() {
+async fn closing_the_api_ends_all_connections() {
     let mut session = Session::begin().await;
     let (idle, idle_served) = connect(&session.api);
     let (mut attached, attached_served) = connect(&session.api);

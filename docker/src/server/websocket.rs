@@ -1,7 +1,7 @@
 //! Attaches clients over WebSockets. *Source:* RFC 6455.
 //!
-//! The data of the client goes through a pair of sockets. So the other files see a normal
-//! connection.
+//! This file unwraps the messages and passes their data through a socket pair. So the rest of the
+//! server sees a normal connection.
 
 use std::io;
 
@@ -42,8 +42,8 @@ const MASKED: u8 = 0x80;
 /// Returns the head of the answer that opens a WebSocket.
 ///
 /// # Errors
-/// If the request does not ask for a WebSocket, or if it comes from a web page of another server. A
-/// browser lets such a page open a WebSocket to any server, and uses the user's client certificate.
+/// If the request does not ask for a WebSocket, or if it is a cross-origin request. A browser lets
+/// any web page open a WebSocket to any server, and presents the user's client certificate there.
 pub(crate) fn websocket_head(headers: &HeaderMap) -> Result<String, ApiError> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let (key, origin, host) = (text(SEC_WEBSOCKET_KEY), text(ORIGIN), text(HOST));
@@ -59,8 +59,8 @@ pub(crate) fn websocket_head(headers: &HeaderMap) -> Result<String, ApiError> {
     ))
 }
 
-/// Returns a connection that carries only the data of the messages, and a future that forwards
-/// these data from and to the WebSocket.
+/// Returns a connection that carries only the payload of the messages, and a future that copies
+/// data between this connection and the WebSocket.
 ///
 /// # Errors
 /// If this process has no free file descriptor.
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn web_page_of_another_server_cannot_open_a_websocket() {
+    fn cross_origin_websocket_is_refused() {
         let mut headers = HeaderMap::new();
         assert!(websocket_head(&headers).is_err());
         headers.insert(SEC_WEBSOCKET_KEY, HeaderValue::from_static("dGhlIHNhbXBsZSBub25jZQ=="));

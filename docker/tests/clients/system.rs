@@ -36,7 +36,7 @@ fn events_command_shows_old_and_new_events(env: &TestEnv) {
     assert_eq!(lines.next().unwrap().unwrap(), "create after");
     following.kill().unwrap();
     following.wait().unwrap();
-    // Clients send whole seconds. So this time is rounded up, after the last event.
+    // Clients send whole seconds. Round the time up, so that it is later than the last event.
     let until = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() + 1;
     let filters = ["--filter", "volume=after", "--format", "{{.Type}} {{.Action}}"];
     let past = env.run(&[&["events", "--since", "10m", "--until", &until.to_string()], &filters[..]].concat());

@@ -28,8 +28,8 @@ fn volumes_can_be_created_listed_and_removed(env: &TestEnv) {
 fn invalid_volumes_are_refused(env: &TestEnv) {
     assert!(env.fail(&["volume", "create", "a/b"]).contains("includes invalid characters for a local volume name"));
     assert!(env.fail(&["volume", "create", "--driver", "nope", "data"]).contains("plugin \"nope\" not found"));
-    // Old versions of the `docker` command show their own message, with different upper and lower
-    // case.
+    // Old versions of the `docker` command show their own message, which is capitalised
+    // differently.
     for command in ["rm", "inspect"] {
         assert!(env.fail(&["volume", command, "data"]).to_lowercase().contains("no such volume"), "{command}");
     }

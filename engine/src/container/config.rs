@@ -77,8 +77,8 @@ pub struct VolumeMount {
     pub labels: BTreeMap<String, String>,
 }
 
-/// Decides whether a container starts again after its program has ended. If the policy cannot start
-/// the container, this counts as an end, too.
+/// Decides whether a container starts again after its program has ended. A failed automatic restart
+/// counts as another exit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartPolicy {
@@ -90,8 +90,7 @@ pub enum RestartPolicy {
         /// Maximum number of restarts in a row. 0 means no limit.
         tries: u32,
     },
-    /// Always, except after `docker stop`. But a reboot also starts a container that was stopped
-    /// before.
+    /// Always, except after `docker stop`. A reboot starts even a stopped container.
     Always,
     /// Always, except after `docker stop`. A reboot does not start a stopped container.
     UnlessStopped,

@@ -63,8 +63,7 @@ pub(super) fn signal_number(name: &str) -> Result<i32, ContainerError> {
     signal::number(name).ok_or_else(|| RuntimeError::UnknownSignal { name: name.to_owned() }.into())
 }
 
-/// Returns an error for invalid settings that would otherwise be noticed only at the start of the
-/// container.
+/// Rejects invalid settings early, so that they do not fail later when the container starts.
 pub(super) fn check(config: &ContainerConfig, is_transient: bool, image: &ImageConfig) -> Result<(), ContainerError> {
     let invalid = |reason: &str| Err(ContainerError::Invalid { reason: reason.to_owned() });
     let spec = &config.spec;

@@ -71,8 +71,7 @@ pub struct ContainerDetails {
     pub pid: u32,
     /// Last exit code.
     pub exit_code: i32,
-    /// The reason why the last start failed, or why the program did not end by itself. Empty if
-    /// neither has happened.
+    /// The reason why the last start failed, or why the program was terminated. Empty otherwise.
     pub error: String,
     /// Whether the kernel killed the program because it used too much memory.
     pub oom_killed: bool,

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-/// Maximum number of programs in the table. If it is reached, a new program replaces the oldest one
-/// that is not running. If all programs are running, the new one is refused.
+/// Maximum number of programs in the table. In a full table, a new program evicts the oldest
+/// program that is not running. If all programs are running, the new program is refused.
 const EXECS_MAX: usize = 4096;
 
 /// Time for which a program stays in the table after its end, in nanoseconds. Clients must read its
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn new_program_replaces_the_oldest_one_that_is_not_running_if_the_table_is_full() {
+    fn full_table_evicts_the_oldest_program_that_is_not_running() {
         let mut table = ExecTable::default();
         for number in 0..EXECS_MAX {
             let stage = if number == 1 { ExecStage::Prepared } else { ExecStage::Running };

@@ -195,7 +195,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn container_is_unhealthy_if_and_only_if_enough_consecutive_checks_have_failed(codes in prop::collection::vec(0i32..2, 1..30), retries in 1u32..5) {
+        fn only_consecutive_failures_make_a_container_unhealthy(codes in prop::collection::vec(0i32..2, 1..30), retries in 1u32..5) {
             let check = HealthCheck { retries, ..HealthCheck::default() };
             let mut state = HealthState::default();
             for code in &codes {

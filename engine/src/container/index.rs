@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn container_with_a_reserved_id_is_not_found_before_it_exists() {
+    fn lookup_ignores_reserved_ids() {
         let mut index = index();
         assert!(index.reserve_id("abc2") && !index.reserve_id("abc2") && !index.reserve_id("f0"));
         assert!(index.find("abc2").is_err());

@@ -34,9 +34,9 @@ pub(super) enum EndReason {
 /// The situation of a container at the time of a call that ends its run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RunFound {
-    /// The container was not running, and would not have started again by itself.
+    /// The container was not running, and no restart was pending.
     None,
-    /// The container was between two runs, so there is no program that the caller must end.
+    /// The container was between two runs, so the caller has no program to stop.
     BetweenRuns,
     /// The program runs. The caller must end it.
     Running,
@@ -49,7 +49,7 @@ pub(super) enum NextStep {
     Rest,
     /// The restart policy starts the container after this time.
     StartAfter(Duration),
-    /// The container was stopped by `docker restart`. This call also starts it again.
+    /// `docker restart` has stopped the container, and will also start it again.
     StartByCall,
     /// The program is running, or its exit was not recorded yet. The engine must wait for the exit.
     AwaitExit,
@@ -62,7 +62,7 @@ pub(super) struct Lifecycle {
     pub(super) state: ContainerState,
     /// Last exit code, or the code of a failed start.
     pub(super) exit_code: i32,
-    /// The reason why the last start failed, or why the program did not end by itself.
+    /// The reason why the last start failed, or why the program was terminated.
     pub(super) error: String,
     pub(super) oom_killed: bool,
     /// Time of the last start in Unix nanoseconds, or 0.
@@ -92,7 +92,7 @@ impl Lifecycle {
         matches!(self.state, ContainerState::Running | ContainerState::Paused)
     }
 
-    /// Returns whether the container is running or will start again without a new call of a user.
+    /// Returns whether the container is running or will restart automatically.
     pub(super) fn is_active(&self) -> bool {
         self.is_running() || self.state == ContainerState::Restarting
     }
@@ -108,7 +108,8 @@ impl Lifecycle {
     }
 
     /// Records that a user wants to end the run. If there are several calls, the last `stop` or
-    /// `restart` decides whether the container starts again. A later `kill` does not change this.
+    /// `restart` decides whether the container starts again. A later `kill` does not override that
+    /// decision.
     pub(super) fn request_end(&mut self, reason: EndReason) -> RunFound {
         match self.state {
             ContainerState::Running | ContainerState::Paused => {
@@ -202,8 +203,7 @@ impl Lifecycle {
     }
 
     /// Updates the state that the previous daemon has stored. `run` is the runtime's information
-    /// about the container. `is_first` says whether this is the first daemon since the machine has
-    /// started.
+    /// about the container. `is_first` is true for the first daemon after a reboot.
     pub(super) fn recover(
         &mut self,
         run: Option<&ContainerInfo>,
@@ -212,8 +212,8 @@ impl Lifecycle {
         now_ns: u64,
     ) -> NextStep {
         if matches!(self.state, ContainerState::Removing | ContainerState::Dead) {
-            // The previous daemon has not completed the removal, and has not confirmed it to a
-            // client. So the container stays, and a user can remove it again.
+            // The previous daemon ended during the removal, before it told a client that the
+            // container was removed. So the container stays, and a user can remove it again.
             (self.state, self.was_stopped) = (ContainerState::Exited, true);
         }
         match run.map(|run| (run.status, run.paused)) {

@@ -1,22 +1,23 @@
 //! The containers of this machine, as users know them.
 //!
-//! **A container is a record; a run is one execution of it.** The record ([`ContainerConfig`], the
-//! name, the last exit) and the home directory (writable layer and logs) exist until the container
-//! is removed. [`skep_runtime::Runtime`] carries out the runs. A run has a shim, namespaces,
-//! cgroups and an exit code, and it has the id of the container. `start` after an exit makes a new
-//! run on the same home directory.
+//! **A container is a record; a run is one execution of it.** The record holds the
+//! [`ContainerConfig`], the name and the last exit. The home directory holds the writable layer and
+//! the logs. Both exist until the container is removed. [`skep_runtime::Runtime`] executes the
+//! runs. A run has a shim, namespaces, cgroups and an exit code, and uses the id of the container.
+//! `start` after an exit makes a new run with the same home directory.
 //!
 //! **Durable containers** survive a reboot. Their records and home directories are in
 //! `DATA/engine/containers/ID`. Their runs are removed from the runtime as soon as the exit is
 //! recorded.
 //!
-//! **Transient containers** are the containers of swarm tasks, and containers that are removed at
-//! their end. Their records are in `RUN/engine`, which is empty after a reboot. The runtime
-//! provides a temporary home directory, so their creation does not wait for the disk. After the end
-//! of such a container, its run stays in the runtime until the container is removed, because the
-//! runtime deletes the files together with the run. If a user starts such a container again, its
-//! files move to `DATA/engine/transient/ID`. The run of a task's container is created together with
-//! the container, so that the start is fast.
+//! **Transient containers** are the containers of swarm tasks, and containers with `auto_remove`.
+//! Their records are in `RUN/engine`, which is empty after a reboot. The runtime gives them a
+//! temporary home directory, so creating them does not wait for the disk.
+//!
+//! The runtime deletes that directory together with the run. So an ended run stays in the runtime
+//! until the container is removed. If a user starts a transient container again, its files move to
+//! `DATA/engine/transient/ID`. For a swarm task, the run is created together with the container, so
+//! that the start is fast.
 //!
 //! **States** (`lifecycle.rs`): created → running ⇄ paused → exited → running …, and removing at
 //! the end. While a restart policy waits for its next try, the container is restarting.
@@ -41,15 +42,16 @@
 //! - Between two events `start`, there is exactly one event `die`.
 //! - A damaged record is skipped with a warning. The files of its container stay.
 //!
-//! **Difference to Docker.** If a restart policy cannot start a container, for example because
-//! another container does not run yet, the failure counts like an exit. The policy then tries
-//! again. Docker gives up, and the container stays down until somebody notices it.
+//! **Difference from Docker.** A restart can fail, for example because a required container does
+//! not run yet. Skep counts this failure as an exit, so the restart policy tries again. Docker
+//! gives up, and the container stays down.
 //!
 //! **Crash of the daemon**: containers continue to run. The next daemon reads the records, adopts
-//! the runs from the runtime, and handles exits that happened meanwhile. It also adopts runs
-//! without a record, which an older version of the daemon has started. **Reboot**: no run is left.
-//! The exit code is then 255, the restart policy decides whether the container starts, and all
-//! transient containers are gone.
+//! the runs from the runtime, and handles exits that happened meanwhile. It also adopts runs that
+//! have no record because an older version of Skep started them.
+//!
+//! **Reboot**: all runs and all transient containers are gone. Containers that were running get the
+//! exit code 255, and the restart policy decides whether they start.
 //!
 //! Read next: `config.rs` for the configuration of a container, `lifecycle.rs`, `policy.rs` and
 //! `health.rs` for the decisions, and `run/mod.rs` for the calls.

@@ -7,7 +7,7 @@ use skep_runtime::container::{MountAccess, MountSource, Propagation};
 use super::record::Record;
 use super::{ContainerConfig, ContainerError, MountKind, MountPoint, VolumeMount};
 
-/// Returns the path in absolute form, without empty parts, `.` and `..`.
+/// Returns the normalized absolute path, which has no empty, `.` or `..` components.
 pub(super) fn clean(path: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
     for part in path.split('/') {

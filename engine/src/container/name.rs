@@ -3,7 +3,7 @@
 /// Maximum length of a name in bytes. It is also the maximum length of a file name.
 const BYTES_MAX: usize = 255;
 
-/// Number of generated names without a number that are tried first. Later names also have a number.
+/// Number of attempts to generate a free name before a number is appended to the name.
 const PLAIN_TRIES: u32 = 3;
 
 const ADJECTIVES: [&str; 64] = [

@@ -14,8 +14,8 @@ use crate::network::NetworkRequest;
 const SHORT_ID: usize = 12;
 
 impl ContainerConfig {
-    /// Returns the networks of the container as users see them, including `host` and `none`. There are
-    /// none if the container uses the network of another container.
+    /// Returns the networks of the container as users see them, including `host` and `none`. The
+    /// result is empty if the container shares the network namespace of another container.
     #[must_use]
     pub fn network_requests(&self) -> Vec<NetworkRequest> {
         let given = |spec: &EndpointSpec| NetworkRequest {
@@ -47,9 +47,9 @@ pub fn dns_names(name: &str, id: &str, config: &ContainerConfig, request: &Netwo
     std::iter::once(name.to_owned()).chain(aliases).chain([short_id]).chain(config.spec.hostname.clone()).collect()
 }
 
-/// Applies a link on the default network, which has no DNS: the container `spec` gets a line in
-/// `/etc/hosts`, and environment variables with the ports and the environment of `target`.
-/// *Source:* Docker.
+/// Applies a link on the default network, which has no DNS. Adds to `spec` an `/etc/hosts` line for
+/// `target`, and environment variables with the ports and the environment of `target`. *Source:*
+/// Docker.
 pub(super) fn add_link(spec: &mut ContainerSpec, alias: &str, target: &Record, address: Ipv4Addr) {
     let hostname = target.config.spec.hostname.clone().unwrap_or_else(|| target.id.chars().take(SHORT_ID).collect());
     spec.hosts.push(format!("{address} {alias} {hostname} {}", target.name));
@@ -72,7 +72,7 @@ pub(super) fn add_link(spec: &mut ContainerSpec, alias: &str, target: &Record, a
     }
     let is_shared = |line: &&String| line.split_once('=').is_some_and(|(name, _)| name != "HOME" && name != "PATH");
     variables.extend(target.config.spec.env.iter().filter(is_shared).map(|line| format!("ENV_{line}")));
-    // The container's own variables come last, so that they win.
+    // The container's own variables come last, so that they override the variables of the link.
     let prefix = alias.to_ascii_uppercase().replace('-', "_");
     spec.env.splice(..0, variables.iter().map(|variable| format!("{prefix}_{variable}")));
 }

@@ -15,8 +15,7 @@ use super::{ContainerConfig, VolumeMount};
 /// Version of the stored records. A daemon skips records with a newer version.
 pub(super) const RECORD_VERSION: u32 = 1;
 
-/// The data of a container that changes if a user changes the container, but not if the container
-/// starts or ends.
+/// The persistent settings of a container. Only a user changes them; a start or an exit does not.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
@@ -35,7 +34,7 @@ pub(super) struct Record {
     /// Number of the signal that stops the program.
     pub(super) stop_signal: i32,
     /// Directories with the files of the volumes, in the order of `config.volumes`. They are not
-    /// stored, because each new daemon gets them from the volumes again.
+    /// stored, because the daemon looks them up again at each start.
     #[serde(skip)]
     pub(super) volume_dirs: Vec<PathBuf>,
     /// Generated names of the container's anonymous volumes.

@@ -73,7 +73,7 @@ impl ChangedConfig {
             }
             "ENTRYPOINT" => {
                 self.config.entrypoint = self.command(rest)?;
-                // Remove the old command, because it has the arguments for the old entrypoint.
+                // Remove the old command, because it contains the arguments for the old entrypoint.
                 if !self.has_command {
                     self.config.cmd.clear();
                 }

@@ -6,9 +6,8 @@ use skep_runtime::image::ImageError;
 /// Number of characters of a container id that the messages show.
 const ID_LENGTH: usize = 12;
 
-/// Returns Docker's error message if `error` says that an image cannot be removed, because it is
-/// still in use. Docker sends this message with the HTTP status 409. Returns `None` for other
-/// errors.
+/// Returns Docker's message for an image that cannot be removed because it is in use. Docker sends
+/// this message with the HTTP status 409. Returns `None` for other errors.
 #[must_use]
 pub fn conflict_text(error: &ImageError) -> Option<String> {
     let short = |container: &str| container.chars().take(ID_LENGTH).collect::<String>();

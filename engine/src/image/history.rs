@@ -8,8 +8,8 @@ use super::ImageHistoryEntry;
 /// `docker history`.
 const MISSING: &str = "<missing>";
 
-/// Returns the steps that have created an image, newest first. `parents` are the parent of the
-/// image, the parent of this parent, and so on. Each of them belongs to one earlier step.
+/// Returns the steps that have created an image, newest first. `parents` lists the ancestors of the
+/// image, nearest first. Each ancestor is the result of one earlier step.
 pub(super) fn history(image: &StoredImage, parents: &[StoredImage]) -> Vec<ImageHistoryEntry> {
     let mut sizes = image.layers.iter().map(|(_, size_bytes)| *size_bytes);
     let steps = image.history.iter().map(|step| ImageHistoryEntry {

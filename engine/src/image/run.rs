@@ -162,9 +162,8 @@ impl Images {
     }
 
     /// Regularly checks the free disk space, and removes unused images if the disk is almost full.
-    /// Never returns; drop the future to end it. Before this call, all containers must be
-    /// registered with [`ImageStore::keep_for_container`], because their images would otherwise be
-    /// removed.
+    /// Never returns; drop the future to end it. Register all containers with
+    /// [`ImageStore::keep_for_container`] before this call, or their images may be removed.
     pub async fn collect_garbage(&self, watermarks: DiskWatermarks) {
         let mut ticks = tokio::time::interval(COLLECT_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -308,7 +307,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn running_push_can_move_to_another_thread() {
+    async fn push_future_can_be_sent_to_another_thread() {
         let (_directory, images) = images();
         fn movable<T: Send>(future: T) -> T {
             future

@@ -5,20 +5,21 @@
 //! `bridge`, `host` and `none` have no record, because every machine has them. Networks across nodes
 //! belong to the managers, and this component does not know them.
 //!
-//! **Subnets.** A network without a subnet gets the first free one of a private pool (`plan.rs`). The
-//! choice avoids the machine's routes, so a new network never hides the local network or a VPN.
+//! **Subnets.** If the user gives no subnet, the network gets the first free subnet of a private
+//! pool (`plan.rs`). The choice avoids the machine's routes, so a new network never hides the local
+//! network or a VPN.
 //!
 //! **Invariants**
 //! - A name belongs to one network, and the subnets of two networks never overlap.
 //! - An acknowledged creation or removal survives a power loss.
 //! - A network cannot be removed while a container runs on it or is being started on it.
 //!
-//! **Containers refer to networks by name** ([`NetworkRequest`]). A stopped container does not keep
-//! its networks from being removed, as in Docker. Unlike in Docker, it starts again if a new network
-//! has the same name.
+//! **Containers refer to networks by name** ([`NetworkRequest`]). As in Docker, a network can be
+//! removed while stopped containers refer to it. Unlike in Docker, these containers can start again
+//! when a new network has the same name.
 //!
-//! **Crash.** The bridge is created before the record and removed after it. The runtime removes
-//! bridges that nobody asks for, so a crash between the two steps leaves nothing behind.
+//! **Crash.** The bridge is created before the record and removed after the record. The runtime
+//! removes bridges that have no record, so a crash between the two steps leaves nothing behind.
 //!
 //! Read next: `model.rs`, then `plan.rs` for the rules, and `run.rs` for the calls.
 

@@ -21,7 +21,7 @@ pub struct NewNetwork {
     pub subnets: Vec<WantedSubnet>,
     /// Whether the network has IPv6, even if `subnets` has no IPv6 subnet.
     pub has_ipv6: bool,
-    /// Whether the network gives its containers no way to the outside.
+    /// Whether the network blocks traffic to and from the outside.
     pub is_internal: bool,
     /// Docker's flag for networks across nodes. Containers can always connect to a local network.
     pub is_attachable: bool,

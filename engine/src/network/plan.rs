@@ -8,8 +8,8 @@ use skep_runtime::network::{MacvlanMode, NetworkDriver, NetworkSpec, Subnet};
 use super::model::RECORD_VERSION;
 use super::{LocalNetwork, NetworksError, NewNetwork, WantedSubnet};
 
-/// The beginning of the names of Docker's own options. Other options have no meaning for a driver, so
-/// they are only stored, like labels.
+/// The prefix of Docker's own option names. Options without this prefix have no effect, and are
+/// only stored.
 pub(super) const DOCKER_OPTIONS: &str = "com.docker.network.";
 
 /// The IPv4 pool. It leaves out Docker's default bridge (172.17.0.0/16), the addresses of overlay
@@ -129,7 +129,7 @@ fn apply_option(spec: &mut NetworkSpec, key: &str, value: &str) -> Result<(), St
         ("bridge.name", _) => spec.bridge_name = Some(value.to_owned()),
         ("bridge.enable_icc", _) => spec.isolates_containers = !flag()?,
         ("bridge.enable_ip_masquerade", _) => spec.keeps_source_address = !flag()?,
-        // These values describe what a network does anyway.
+        // These values are the default behaviour, so there is nothing to set.
         ("bridge.host_binding_ipv4", "0.0.0.0")
         | ("bridge.default_bridge", "false")
         | ("bridge.gateway_mode_ipv4" | "bridge.gateway_mode_ipv6", "nat") => {}
@@ -173,8 +173,9 @@ impl UsedAddresses<'_> {
         Ok(subnet(&WantedSubnet { net, ..WantedSubnet::default() }))
     }
 
-    /// Refuses a subnet that overlaps with another network, or whose bridge would compete with a route
-    /// of the machine. A part of a larger route is allowed, because the longer prefix wins.
+    /// Refuses a subnet that overlaps with another network, or whose bridge would conflict with a
+    /// route of the machine. A subnet inside a larger route is allowed, because routing prefers the
+    /// longer prefix.
     fn check(&self, subnet: IpNet, driver: &NetworkDriver) -> Result<(), NetworksError> {
         let network = self.network_at(&subnet).map(|network| format!("network {}", network.name));
         let route = self.routes.iter().find(|to| *driver == NetworkDriver::Bridge && subnet.contains(*to));

@@ -11,11 +11,11 @@ use super::plan::DOCKER_OPTIONS;
 /// The option that names the interface in the container. *Source:* Docker.
 const INTERFACE_OPTION: &str = "com.docker.network.endpoint.ifname";
 
-/// The wanted connection of a container to a network.
+/// The settings for connecting a container to a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkRequest {
-    /// Name of the network. In a new request, it can also be the id or its beginning.
+    /// Name of the network. In a new request, it can also be the id or an id prefix.
     pub network: String,
     /// Id that the network had when the engine stored the request. Empty if the network did not
     /// exist, and for the networks that every machine has.
@@ -45,9 +45,9 @@ impl NetworkRequest {
         Self { network: network.to_owned(), ..Self::default() }
     }
 
-    /// Returns whether the request names this network. A request for a network of the cluster can
-    /// contain its id, because the engine cannot look up the name. A request with a `network_id`
-    /// always contains a name.
+    /// Returns whether the request refers to this network. For an overlay network, the field
+    /// `network` may hold an id, because the engine cannot look up the name. If `network_id` is
+    /// set, `network` always holds a name.
     #[must_use]
     pub fn is_for(&self, network: &NetworkSpec) -> bool {
         let can_be_id = self.network_id.is_empty() && network.driver == NetworkDriver::Overlay;

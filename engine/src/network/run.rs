@@ -152,7 +152,8 @@ impl Networks {
         Ok(network.spec.clone())
     }
 
-    /// Records that a container no longer uses the network with this name, or any network.
+    /// Records that a container no longer uses the network with this name. `None` means all
+    /// networks.
     pub(crate) fn release(&self, user: &str, name: Option<&str>) {
         for network in self.0.by_name.lock().values_mut() {
             if name.is_none_or(|name| name == network.spec.name) {

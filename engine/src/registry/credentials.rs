@@ -109,8 +109,8 @@ impl DockerConfig {
         text
     }
 
-    /// Returns the name of the credential helper for a registry. The file can name one helper for
-    /// this registry and a default helper. The helper for this registry is preferred.
+    /// Returns the name of the credential helper for a registry. A helper that is configured for
+    /// this registry has priority over the default helper.
     pub(super) fn helper(&self, registry: &str) -> Option<&str> {
         let helpers = self.fields.get("credHelpers").and_then(Value::as_object);
         let own = helpers.and_then(|helpers| find(helpers, registry)).map(|(_, helper)| helper);
@@ -171,7 +171,7 @@ impl DockerConfig {
 /// An empty name means Docker's registry.
 ///
 /// # Errors
-/// If no image name can have this registry, so that the credentials would never be used.
+/// If the name is not a valid registry in an image name. Credentials for it could never be used.
 pub fn registry_name(server: &str) -> Result<String, ImageError> {
     let registry = if server.is_empty() { DOCKER_HUB } else { host(server) };
     let name = parse_reference(&format!("{registry}/x"))?;
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_found_for_every_registry_name_that_docker_writes() {
+    fn credentials_are_found_under_all_key_formats_of_docker() {
         let auth = STANDARD.encode("me:pass:word");
         for (key, registry) in [
             ("https://index.docker.io/v1/", "docker.io"),

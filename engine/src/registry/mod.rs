@@ -9,13 +9,13 @@
 //! layer ([`PullProgress`]). [`Registries`] contains the public calls.
 //!
 //! **Invariants**
-//! - Credentials are sent only to their own registry and to its token service. If the token service
-//!   is on another host, the registry must name it over TLS. Credentials are not sent to another
-//!   server after a redirect.
+//! - Credentials are sent only to their own registry and to its token service. A token service on
+//!   another host gets them only if the registry named that service over TLS. Credentials are not
+//!   sent to another server after a redirect.
 //! - Connections are encrypted, and certificates are verified. The only exceptions are registries
-//!   that the operator lists, and names whose addresses are all loopback addresses. The connector
-//!   checks the same addresses to which it then connects, so a second name lookup cannot return
-//!   other addresses.
+//!   that the operator lists, and names that resolve only to loopback addresses. The connector
+//!   resolves a name once, and connects to the addresses that it has checked. This prevents DNS
+//!   rebinding.
 //! - The image store verifies the digests of all content. So a registry can refuse to send content,
 //!   but it cannot send other content for the same digest.
 //! - A registry cannot cause unlimited work: there are limits for documents, redirects, retries and

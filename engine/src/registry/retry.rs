@@ -10,9 +10,8 @@ const ATTEMPTS_MAX: u32 = 5;
 /// Delay before the second attempt. Each further delay is twice as long.
 const DELAY_MIN: Duration = Duration::from_millis(500);
 
-/// Maximum delay that a registry can demand with the header `Retry-After`. After too many requests,
-/// Docker's registry demands a delay of hours. In this case, an immediate error is more useful than
-/// a long wait.
+/// Maximum delay that a registry can demand with the header `Retry-After`. Docker Hub demands hours
+/// when its rate limit is reached. An immediate error is more useful than such a long wait.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 /// Counts the attempts of one request.
@@ -22,10 +21,9 @@ pub(super) struct Backoff {
 }
 
 impl Backoff {
-    /// Returns the delay before the next attempt, or `None` if there must be no further attempt.
-    /// `demanded` is the delay that the registry demands. `chance` is a random number that
-    /// increases the delay. Without it, many nodes would send their next requests at the same
-    /// moment.
+    /// Returns the delay before the next attempt, or `None` if the caller must give up. `demanded`
+    /// is the delay that the registry demands. `chance` is a random number for jitter, so that many
+    /// nodes do not retry at the same moment.
     pub(super) fn next(&mut self, demanded: Option<Duration>, chance: u8) -> Option<Duration> {
         self.failures += 1;
         if self.failures >= ATTEMPTS_MAX || demanded.is_some_and(|demanded| demanded > RETRY_AFTER_MAX) {

@@ -134,9 +134,9 @@ impl RegistrySettings {
     /// Returns whether connections to a server may be unencrypted or have an invalid certificate.
     /// `server` is HOST or HOST:PORT, and `addresses` are the addresses of the next connection.
     ///
-    /// If the operator has not listed the server by name, all addresses must be loopback addresses
-    /// or belong to a listed network. Otherwise, a DNS server could switch off the encryption by
-    /// adding a loopback address to its answer.
+    /// Unless the operator has listed the server by name, *every* address must be a loopback
+    /// address or belong to a listed network. If one address were enough, a DNS server could switch
+    /// off the encryption by adding a loopback address to its answer.
     pub(super) fn is_insecure(&self, server: &str, addresses: &[IpAddr]) -> bool {
         let is_listed = |address: &IpAddr| {
             let address = address.to_canonical();
@@ -174,7 +174,7 @@ mod tests {
     /// If a name has a loopback address and another address, TLS is still required
     /// (CVE-2026-92543).
     #[test]
-    fn encryption_is_required_unless_the_registry_is_local_or_allowed_by_the_settings() {
+    fn only_local_or_listed_registries_may_be_unencrypted() {
         let settings = settings(&[], &["reg.lan:5000", "10.0.0.0/8"]).unwrap();
         let table = [
             ("localhost:5000", &["127.0.0.1"][..], true),

@@ -16,13 +16,12 @@ use super::url::{is_encrypted, same_host};
 /// Specification" of the distribution project.
 const LIFETIME_DEFAULT: Duration = Duration::from_secs(60);
 
-/// A token is no longer used if its remaining lifetime is shorter than this duration. The clock of
-/// the registry may differ, and a request takes some time.
+/// A token counts as expired this long before its real expiry. The margin allows for clock skew and
+/// for the duration of a request.
 const MARGIN: Duration = Duration::from_secs(10);
 
-/// Maximum number of stored tokens. Each token has a few kilobytes. If this number is reached, a
-/// new token replaces the one that expires first. A replaced token is requested again when it is
-/// needed.
+/// Maximum number of cached tokens. Each token has a few kilobytes. A full cache evicts the token
+/// that expires first.
 const TOKENS_MAX: usize = 256;
 
 /// Characters that must be encoded in the query of a URL.
@@ -41,10 +40,9 @@ pub(super) struct TokenRequest {
 /// Returns whether a token service may receive the credentials of a registry. `registry` is the URL
 /// of the registry that named the service.
 ///
-/// If the registry uses TLS, the service must use TLS, too. If the registry does not use TLS, an
-/// attacker in the network can change its answers, name another token service, and collect
-/// passwords (CVE-2026-33540). So this token service must be on the same host as the registry, and
-/// must not use TLS either.
+/// If the registry uses TLS, the service must use TLS, too. Otherwise, the service must be on the
+/// same host as the registry, and must also be unencrypted. Without TLS, an attacker in the network
+/// could name another token service and collect passwords (CVE-2026-33540).
 pub(super) fn may_get_credentials(registry: &Uri, service: &Uri) -> bool {
     let is_trusted = is_encrypted(registry) && is_encrypted(service);
     is_trusted || (same_host(registry, service) && is_encrypted(registry) == is_encrypted(service))
@@ -100,8 +98,8 @@ impl TokenReply {
     }
 }
 
-/// The requests for which a token is valid. A token that was requested with credentials is used
-/// only for callers with the same credentials.
+/// The cache key of a token. It includes the credentials, so that a token is never used for a
+/// caller with other credentials.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TokenKey {
     /// HOST or HOST:PORT of the registry.
@@ -197,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_token_expires_and_is_not_used_for_other_repositories_or_credentials() {
+    fn cached_token_needs_a_matching_key_and_expires() {
         let (mut cache, second) = (TokenCache::default(), Duration::from_secs(1));
         cache.insert(key("a", Some(&password())), "Bearer a".into(), second * 60, second);
         assert_eq!(cache.get(&key("a", Some(&password())), second * 50).as_deref(), Some("Bearer a"));

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_with_different_schemes_or_hosts_or_ports_belong_to_different_servers() {
+    fn server_is_identified_by_scheme_host_and_port() {
         let base = url("https://reg.io/v2/");
         assert!(same_server(&base, &url("https://REG.io:443/x")));
         for other in ["http://reg.io/", "https://reg.io:444/", "https://reg.io.evil/", "https://cdn.reg.io/"] {

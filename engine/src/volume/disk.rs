@@ -111,8 +111,8 @@ impl VolumesDir {
             file.sync_all()
         });
         written.map_err(file_error("write", &path))?;
-        // On most filesystems, the sync of the file has also written the directories. On other
-        // filesystems, each directory needs its own sync.
+        // Sync the directories too. Most filesystems have already written them with the file, but
+        // not all.
         sync_directory(&volume).and_then(|()| sync_directory(&self.root))
     }
 
@@ -143,8 +143,8 @@ impl VolumesDir {
             moved => moved.map_err(file_error("remove", &volume))?,
         }
         self.remover.remove(vec![TempPath { path }]);
-        // An anonymous volume needs no sync: if it exists again after a power loss, this does no
-        // harm.
+        // An anonymous volume needs no sync, because it does no harm if it reappears after a power
+        // loss.
         if is_anonymous { Ok(()) } else { sync_directory(&self.root) }
     }
 }

@@ -25,12 +25,13 @@
 //! **Removal.** The volume is first moved to `DATA/volumes/.trash`, and deleted there in the
 //! background.
 //!
-//! **Crash**: if the daemon crashes while it creates a volume, the directory of the volume may have
-//! no complete record. When the daemon starts again, it removes this directory if it is empty.
-//! Otherwise, it keeps the directory and logs a warning. Mounts stay, because containers can still
-//! use them. The restarted daemon calls [`Volumes::mount`] again for each running container. After
-//! that, [`Volumes::unmount_unused`] ends the mounts that no container uses. `run/fill.rs` explains
-//! how an interrupted copy of an image's files continues.
+//! **Crash**: a crash during the creation of a volume can leave a directory without a complete
+//! record. The next daemon removes this directory if it is empty, and otherwise keeps it and logs a
+//! warning. `run/fill.rs` explains what happens to an interrupted copy of an image's files.
+//!
+//! Mounts survive a crash, because containers may still use them. The next daemon calls
+//! [`Volumes::mount`] again for each running container. Then [`Volumes::unmount_unused`] removes
+//! the other mounts.
 //!
 //! Read next: `options.rs` for the options, and `run.rs` for the calls.
 

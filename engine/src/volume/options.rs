@@ -84,7 +84,7 @@ impl VolumeSource {
         self.data.iter().cloned().chain(server).collect::<Vec<_>>().join(",")
     }
 
-    /// Returns whether the volume shows another directory of this machine.
+    /// Returns whether the volume is a bind mount of another directory of this machine.
     pub(super) fn is_bind(&self) -> bool {
         self.flags.contains(MountFlags::BIND)
     }
@@ -148,9 +148,9 @@ fn add_option(source: &mut VolumeSource, option: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Finds the server of a network filesystem. The name of the server is in an option such as
-/// `addr=HOST`. If there is no such option, the name is in the device, for example `HOST:/PATH`.
-/// The program mount(8) leaves this task to helper programs, which the engine does not use.
+/// Finds the server of a network filesystem. Its name comes from an option such as `addr=HOST`, or
+/// else from the device, such as `HOST:/PATH`. mount(8) uses helper programs for this, but the
+/// engine does not.
 fn add_server(source: &mut VolumeSource) {
     let (names, option, host): (&[&str], _, _) = match source.filesystem.as_str() {
         "nfs" | "nfs4" => (&["addr="], "addr", nfs_host(&source.device)),

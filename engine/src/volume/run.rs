@@ -141,8 +141,8 @@ impl Volumes {
 
     /// Removes a volume and its files. With `force`, a missing volume is not an error.
     ///
-    /// If the volume shows the files of a file server or of another directory, these files are not
-    /// deleted, as in Docker.
+    /// If the volume is a network mount or a bind mount, the mounted files are not deleted, as in
+    /// Docker.
     ///
     /// # Errors
     /// If a container refers to the volume, or if another filesystem is mounted in it.
@@ -153,10 +153,9 @@ impl Volumes {
         }
     }
 
-    /// Removes the anonymous volumes to which no container refers. With `all`, also removes the
-    /// named volumes to which no container refers. Keeps the volumes for which `keep` returns true.
-    /// Returns the names of the removed volumes and the number of freed bytes. If a volume cannot
-    /// be removed, logs a warning and continues with the next one.
+    /// Removes unused anonymous volumes, and with `all` also unused named volumes. Keeps the
+    /// volumes for which `keep` returns true. Returns the names of the removed volumes and the
+    /// number of freed bytes. If a volume cannot be removed, logs a warning and continues.
     ///
     /// # Errors
     /// This function does not return errors yet.
@@ -172,8 +171,8 @@ impl Volumes {
                     removed.push(volume.name);
                     freed += bytes;
                 }
-                // After the volumes were listed, a container started to use the volume, or another
-                // client removed it.
+                // A race: since the listing, a container has begun to use the volume, or another
+                // client has removed it.
                 Err(VolumeError::InUse { .. } | VolumeError::NotFound { .. }) => {}
                 Err(error) => {
                     tracing::warn!(volume = volume.name, %error, source = ?std::error::Error::source(&error), "an unused volume cannot be removed");

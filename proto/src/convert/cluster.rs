@@ -15,9 +15,9 @@ const HEARTBEAT_MS_MIN: u64 = 100;
 /// Maximum heartbeat interval of agents. With a longer one, a dead node would stay undetected for
 /// too long.
 const HEARTBEAT_MS_MAX: u64 = 600_000;
-/// Minimum lifetime of certificates: one hour, as in Docker. A shorter one would cause constant
-/// renewals, and a certificate would expire during a short absence of its node. It would also be
-/// shorter than the hour by which certificates are backdated.
+/// Minimum lifetime of certificates: one hour, as in Docker. With a shorter lifetime, nodes would
+/// renew all the time, and a brief outage would let their certificates expire. The lifetime also
+/// should not be shorter than the hour by which certificates are backdated.
 const CERTIFICATE_MS_MIN: u64 = 3_600_000;
 /// Maximum lifetime of certificates: a hundred years.
 const CERTIFICATE_MS_MAX: u64 = 100 * 366 * 24 * 3_600_000;
@@ -25,8 +25,8 @@ const CERTIFICATE_MS_MAX: u64 = 100 * 366 * 24 * 3_600_000;
 /// Minimum heartbeat interval of Raft. With a shorter one, a busy machine would send most
 /// heartbeats too late.
 const RAFT_HEARTBEAT_MS_MIN: u64 = 10;
-/// Maximum heartbeat interval of Raft. Managers on different continents need one second. Ten
-/// seconds leave a reserve.
+/// Maximum heartbeat interval of Raft. Managers on different continents need one second, so ten
+/// seconds leave a safe margin.
 const RAFT_HEARTBEAT_MS_MAX: u64 = 10_000;
 /// Minimum number of heartbeats per election timeout. One or two lost heartbeats must not cause an
 /// election.

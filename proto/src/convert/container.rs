@@ -1,5 +1,6 @@
-//! Converts the container of a task between messages and validated values. A part with its default
-//! value is absent in the message, so a spec without it has the same bytes as in older versions.
+//! Converts the container of a task between messages and validated values. Options with default
+//! values are omitted from the message. So a spec that uses no new option is encoded as in older
+//! versions.
 
 use super::error::ConvertError;
 use super::fields::{each, in_range, span, span_ms};
@@ -253,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn container_with_all_options_is_unchanged_after_conversion_to_a_message_and_back() {
+    fn container_with_all_options_survives_a_round_trip() {
         let mount = |kind| Mount { kind, source: "s".into(), target: "/t".into(), read_only: true, ..Mount::default() };
         let hook =
             Hook { command: texts(&["a"]), user: "u".into(), dir: "/d".into(), env: texts(&["A=1"]), privileged: true };
@@ -296,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn health_check_without_a_known_kind_or_a_command_is_refused() {
+    fn health_check_needs_a_known_kind_and_a_command() {
         for test in [&["curl", "x"][..], &["CMD"], &["CMD-SHELL"], &["NONE", "x"]] {
             let check = pb::HealthCheck { test: texts(test), ..pb::HealthCheck::default() };
             assert!(HealthCheck::try_from(check).is_err(), "{test:?}");

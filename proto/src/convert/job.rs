@@ -12,8 +12,8 @@ use crate::pb;
 /// Maximum number of runs that a job keeps. Each change of a run writes all of them to the log.
 const HISTORY_MAX: u64 = 100;
 
-/// Bounds for the time until an ended job is removed. A waiting client needs some seconds to read
-/// the result.
+/// Bounds for the time until an ended job is removed. The minimum gives a waiting client some
+/// seconds to read the result.
 const REMOVE_AFTER_MS: std::ops::RangeInclusive<u64> = 5_000..=366 * 24 * 3_600_000;
 
 impl TryFrom<pb::JobSettings> for JobSettings {
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn job_settings_and_runs_are_unchanged_after_conversion_to_messages_and_back() {
+    fn job_settings_and_job_runs_survive_a_round_trip() {
         let zone = Zone::new("Asia/Tokyo", "JST-9").unwrap();
         let settings = JobSettings {
             backoff_limit: Some(0),

@@ -1,5 +1,5 @@
-//! Converts the confidential parts of services and objects. Only log entries and snapshots contain
-//! them: the messages for services and objects have no field for them.
+//! Converts the confidential parts of services and objects. Only Raft log entries and snapshots
+//! contain these parts. The API messages for services and objects have no field for them.
 
 use zeroize::Zeroizing;
 

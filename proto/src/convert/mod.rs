@@ -1,10 +1,10 @@
 //! Converts received messages into validated values, and values into messages. This is the only
 //! place where untrusted input becomes a value that decisions use.
 //!
-//! `TryFrom<pb::X> for model::X` checks everything that needs only the message: formats, ranges and
-//! known enum values. Checks that need the state, such as duplicate names and missing nodes, are
-//! elsewhere. `From<&model::X> for pb::X` cannot fail. A value that is converted to a message and
-//! back is equal to the original.
+//! `TryFrom<pb::X> for model::X` checks everything that can be checked from the message alone:
+//! formats, ranges and known enum values. Checks that need the cluster's state, such as duplicate
+//! names and missing nodes, are elsewhere. `From<&model::X> for pb::X` cannot fail. A value that is
+//! converted to a message and back is equal to the original.
 
 mod cluster;
 mod container;

@@ -114,7 +114,7 @@ impl TryFrom<pb::FileReference> for FileReference {
     }
 }
 
-/// Reads the number of a user or group. Names are not possible, because the node writes the file
+/// Reads a numeric user or group id. Names cannot be resolved, because the node writes the file
 /// before the container exists.
 fn owner(text: String, field: &'static str) -> Result<u32, ConvertError> {
     let number = if text.is_empty() { Some(0) } else { text.parse::<i32>().ok().and_then(|id| id.try_into().ok()) };
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn file_reference_gets_its_name_as_the_target_and_needs_a_numeric_owner() {
+    fn file_reference_has_a_default_target_and_needs_a_numeric_owner() {
         let read = |uid: &str| {
             FileReference::try_from(pb::FileReference {
                 name: "a".into(),

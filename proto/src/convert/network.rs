@@ -184,8 +184,8 @@ fn pool(text: &str, subnet_bits: u8) -> Result<Ipv4Net, ConvertError> {
     Ok(pool)
 }
 
-/// Returns the pools, the prefix length and the port for a message. A default value is written as
-/// absent, so a cluster without these settings has the same bytes as in older versions.
+/// Returns the pools, the prefix length and the port for a message. Default values are omitted, so
+/// a cluster without these settings is encoded as in older versions.
 pub(super) fn overlay_settings_out(settings: &OverlaySettings) -> (Vec<String>, u32, u32) {
     let pools = settings.pools.iter().flatten().map(Ipv4Net::to_string).collect();
     let bits = if settings.subnet_bits == SUBNET_BITS_DEFAULT { 0 } else { settings.subnet_bits };

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn path_of_a_metric_cannot_add_lines_to_the_request() {
+    fn metric_path_cannot_inject_http_headers() {
         let read =
             |path: &str| MetricTarget::try_from(pb::MetricTarget { port: 80, path: path.into(), target_millis: 1 });
         assert!(read("/load?unit=1").is_ok());

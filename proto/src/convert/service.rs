@@ -95,8 +95,8 @@ impl TryFrom<pb::UpdateStatus> for UpdateStatus {
                 pb::UpdateState::Unspecified if part.completed => UpdateState::Completed,
                 pb::UpdateState::Unspecified => UpdateState::Updating,
             },
-            // Older versions of Skep stored no state. They stored only updates that replaced tasks,
-            // so `replaces` is true for these updates.
+            // Older versions of Skep stored no update state. They stored an update only if it
+            // replaced tasks, so a missing state implies `replaces`.
             replaces: part.replaces || state == pb::UpdateState::Unspecified,
             started_at: Moment(part.started_at),
             completed_at: moment(part.completed_at),
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn update_status_of_an_older_skep_version_is_converted_to_a_state() {
+    fn update_state_is_derived_for_messages_of_older_versions() {
         for (completed, state) in [(true, UpdateState::Completed), (false, UpdateState::Updating)] {
             let old = pb::UpdateStatus { completed, started_at: 1, ..pb::UpdateStatus::default() };
             let read = UpdateStatus::try_from(old).unwrap();

@@ -15,8 +15,8 @@ use super::id::NodeId;
 /// Length of the secret in bytes.
 pub const ATTEMPT_LEN: usize = 32;
 
-/// Text that is hashed together with the secret, so that the digest differs from all other digests
-/// in Skep.
+/// Text that is hashed together with the secret for domain separation: the digest then differs from
+/// all other digests in Skep.
 const PURPOSE: &[u8] = b"skep join attempt";
 
 /// The secret of one join attempt. `Debug` does not print it.

@@ -14,9 +14,11 @@ pub struct Autoscale {
     pub min_replicas: u32,
     /// Maximum number of replicas.
     pub max_replicas: u32,
-    /// CPU use in percent of the task's reservation, or else of its limit, or else of one CPU.
+    /// Target CPU use in percent. 100% is the task's reservation, or its limit if it has no
+    /// reservation, or one CPU if it has neither.
     pub cpu_percent: Option<u32>,
-    /// Memory use in percent of the task's reservation, or else of its limit.
+    /// Target memory use in percent. 100% is the task's reservation, or its limit if it has no
+    /// reservation.
     pub memory_percent: Option<u32>,
     /// A number that each task serves over HTTP.
     pub metric: Option<MetricTarget>,
@@ -76,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metric_is_a_finite_number_that_is_not_negative() {
+    fn metric_must_be_finite_and_non_negative() {
         assert_eq!(["100\n", "0.25", "1e3"].map(parse_millis), [Some(100_000), Some(250), Some(1_000_000)]);
         assert_eq!(["", "-1", "NaN", "inf", "1 2"].map(parse_millis), [None; 5]);
         assert_eq!([100_000, 250, 0].map(millis_text), ["100", "0.25", "0"]);

@@ -11,12 +11,12 @@ use super::lock::Autolock;
 use super::moment::Moment;
 use super::subnet::OverlaySettings;
 
-/// Maximum number of stored former root certificates. After more replacements, the check for
-/// outdated managers no longer recognizes the oldest roots.
+/// Maximum number of former root certificates to store. They are used to recognize managers that
+/// missed a rotation. A manager with an even older root is not recognized.
 pub const PAST_ROOTS_MAX: usize = 8;
 
-/// The validity of a certificate begins this long before its creation, so that machines whose clock
-/// is behind accept it. The lifetime of the certificate is counted from its creation.
+/// The validity of a certificate begins this long before its creation, so that machines with a late
+/// clock accept it. The lifetime of the certificate is counted from its creation.
 pub const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// The cluster object. The managers' state contains exactly one.
@@ -47,8 +47,8 @@ pub struct Cluster {
     pub epoch: ClusterEpoch,
     /// HOST:PORT of managers of earlier epochs that have not connected in this epoch.
     pub former_managers: Vec<String>,
-    /// PEM of the replaced root certificates, newest first. If one of them signed the certificate
-    /// of a manager, this manager missed the replacement.
+    /// PEM of the replaced root certificates, newest first. A manager whose certificate was signed
+    /// by one of these roots has missed a rotation.
     pub past_roots: Vec<String>,
     /// The current feature level. It decides how managers apply log entries.
     pub feature_level: FeatureLevel,
@@ -75,8 +75,9 @@ impl std::fmt::Display for FeatureLevel {
 /// The epoch of a cluster. A new epoch begins when an operator recreates the cluster from one
 /// manager or from a backup. Nodes of an earlier epoch must not act any more.
 ///
-/// The number is the time of the operator's command in Unix milliseconds, or slightly more. So the
-/// latest command creates the highest epoch, and all nodes follow it.
+/// The number is the time of the operator's command in Unix milliseconds, raised if needed to
+/// exceed the previous epoch. So the latest command creates the highest epoch, and all nodes follow
+/// that epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClusterEpoch(pub u64);
 

@@ -70,7 +70,7 @@ impl Constraint {
         }
     }
 
-    /// Checks that a node can have the property and the values.
+    /// Checks that the key and the values of the constraint are valid.
     ///
     /// # Errors
     /// The rule that the constraint violates.
@@ -94,7 +94,7 @@ impl Constraint {
         }
     }
 
-    /// Returns whether this constraint allows only values that `other` forbids. Addresses and
+    /// Returns whether no node can satisfy both this constraint and `other`. Addresses and
     /// architectures are not compared, because different texts can match the same node.
     #[must_use]
     pub fn excludes(&self, other: &Self) -> bool {
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn constraint_ignores_the_difference_between_upper_and_lower_case() {
+    fn constraint_is_case_insensitive() {
         let id = NodeId::new(7).to_string();
         let table = [
             ("node.id", id.as_str()),
@@ -315,7 +315,7 @@ mod tests {
 
     /// Swarm weakness S2.
     #[test]
-    fn constraint_is_read_checked_and_written_with_every_operator() {
+    fn every_constraint_operator_can_be_parsed_checked_and_printed() {
         let table = [
             ("node.labels.zone==east", true),
             ("node.labels.zone!=a b", true),

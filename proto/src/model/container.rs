@@ -1,4 +1,4 @@
-//! The container of a task: its program, its files, and its separation from the node.
+//! The container of a task: its program, its files, and its isolation from the node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use super::object::ObjectKind;
 pub struct ContainerSpec {
     /// Image reference.
     pub image: String,
-    /// The content of the image when the spec was created: `NAME@DIGEST` if it is from a registry,
-    /// or the id of a loaded image. Empty if unknown. All nodes run this content, even if the image
-    /// name later refers to other content. If a node can neither find nor pull this content, it
-    /// uses the image name.
+    /// The pinned image: `NAME@DIGEST` for an image from a registry, or the id of a loaded image.
+    /// Empty if unknown. It is resolved when the spec is created, so all nodes run the same image
+    /// even if the tag moves later. A node that can neither find nor pull the pinned image falls
+    /// back to the image name.
     pub image_digest: String,
-    /// Command that replaces the image's entrypoint. One empty text removes the entrypoint.
+    /// Command that replaces the image's entrypoint. `[""]` removes the entrypoint.
     pub command: Vec<String>,
     /// Arguments that replace the image's command.
     pub args: Vec<String>,
@@ -72,7 +72,7 @@ pub struct ContainerSpec {
     /// A number from -1000 to 1000. If the node has no more memory, the kernel first kills
     /// processes with a high number.
     pub oom_score_adj: i32,
-    /// Settings that change how the container is separated from its node.
+    /// Settings that change how the container is isolated from its node.
     pub privileges: Privileges,
     /// Size of `/dev/shm` in bytes. Zero: 64 MiB.
     pub shm_bytes: u64,
@@ -148,8 +148,8 @@ impl ContainerSpec {
     }
 }
 
-/// A command that regularly checks a container. A field that is zero has the image's value, or else
-/// Docker's default.
+/// A command that regularly checks a container. A field that is zero takes its value from the
+/// image, or else from Docker's defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthCheck {
     /// The command.
@@ -194,12 +194,12 @@ pub struct Ulimit {
 /// The value of `seccomp` and `apparmor` that turns the protection off.
 pub const UNCONFINED: &str = "unconfined";
 
-/// Settings that change how a container is separated from its node.
+/// Settings that change how a container is isolated from its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Privileges {
     /// Whether the container has all capabilities and devices, and no system call filter.
     pub privileged: bool,
-    /// Whether the kernel prevents that programs gain privileges, for example from setuid files.
+    /// Whether the kernel prevents programs from gaining privileges, for example from setuid files.
     pub no_new_privileges: bool,
     /// A profile in Docker's JSON format, or [`UNCONFINED`]. Empty for the default profile.
     pub seccomp: String,

@@ -10,7 +10,7 @@ use super::spec::TaskSpec;
 /// A group of options that a cluster can deny.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DangerousOption {
-    /// A privileged container or hook, or another system call filter than the default one.
+    /// A privileged container or hook, or a non-default seccomp profile.
     Privileged,
     /// Capabilities in addition to the default set.
     Capabilities,
@@ -18,7 +18,7 @@ pub enum DangerousOption {
     Devices,
     /// The network, pid, IPC, UTS or cgroup namespace of the node.
     HostNamespaces,
-    /// Paths of the node, also through the options of a volume.
+    /// Bind mounts of the node's paths, including volumes whose options create such a mount.
     BindMounts,
 }
 
@@ -62,8 +62,8 @@ impl DangerousOption {
     }
 }
 
-/// Returns whether a mount shows files of the node. The driver `local` can mount any path or disk,
-/// so only network and memory filesystems count as harmless.
+/// Returns whether a mount gives access to files of the node. The volume driver `local` can mount
+/// any path or disk, so only network and memory filesystems count as harmless.
 fn reaches_the_node(mount: &Mount) -> bool {
     match &mount.kind {
         MountKind::Bind(_) => true,

@@ -8,29 +8,30 @@
 //!
 //! # Why two tasks never run at the same time
 //! If a node has tasks with [`OnDisconnect::StopAfter`], it numbers its heartbeats. The leader
-//! acknowledges a heartbeat only after three steps: it received the heartbeat, it confirmed with a
-//! majority of the managers that it still leads, and it sent the node every decision that was made
-//! until then.
+//! acknowledges a heartbeat only after three steps:
+//!
+//! 1. It has received the heartbeat.
+//! 2. It has confirmed with a majority of the managers that it still leads.
+//! 3. It has sent the node every decision that was made until then.
 //!
 //! The node remembers when it *sent* the heartbeat that was acknowledged last. Let `a` be this
 //! time, and `h` the time when the leader received the heartbeat. Then `a <= h`.
 //!
 //! *The node.* Let `T` be the time in [`OnDisconnect::StopAfter`]. The node starts the task only
-//! within `T` after `a`. It asks the task to stop at `a + T`, and kills it at the end of the stop
-//! grace period. If the daemon is dead or hangs, the task's shim does the same [`WATCHDOG_DELAY`]
-//! later.
+//! before `a + T`. It asks the task to stop at `a + T`, and kills it at the end of the stop grace
+//! period. If the daemon is dead or hangs, the task's shim does the same [`WATCHDOG_DELAY`] later.
 //!
 //! The daemon and the shim read `CLOCK_BOOTTIME`, which also advances while the machine sleeps. The
-//! node stores `a` in a file, so that it is still known after a restart of the daemon. After a
-//! reboot of the machine, the file is not needed, because no container runs. The program has ended
-//! at the latest `S = T + WATCHDOG_DELAY + grace + KILL_TIME` after `a`, by the node's clock.
+//! node stores `a` in a file, so that it survives a restart of the daemon. After a reboot, the file
+//! is not needed, because no container runs. Let `S = T + WATCHDOG_DELAY + grace + KILL_TIME`. By
+//! the node's clock, the program has ended at `a + S` at the latest.
 //!
-//! *The managers.* They start the replacement at the earliest `W = S * 41/40` after `h`, by the
-//! leader's monotonic clock ([`OnDisconnect::fence`]). Assume that the node's clock is at most 1%
-//! too slow and the leader's clock at most 1% too fast ([`CLOCK_ERROR_PERCENT_MAX`]). Then `S`
-//! takes at most `S / 0.99` in real time, and `W` takes at least `W / 1.01`. So `W` is longer,
-//! because `1.025 / 1.01 > 1 / 0.99`. A quartz clock is a hundred times more exact than 1%, and the
-//! kernel adjusts it by at most 0.05%.
+//! *The managers.* Let `W = S * 41/40` ([`OnDisconnect::fence`]). The managers start the
+//! replacement no earlier than `h + W`, by the leader's monotonic clock. Assume that the node's
+//! clock is at most 1% too slow and the leader's clock at most 1% too fast
+//! ([`CLOCK_ERROR_PERCENT_MAX`]). Then `S` takes at most `S / 0.99` in real time, and `W` takes at
+//! least `W / 1.01`. So `W` is longer, because `1.025 / 1.01 > 1 / 0.99`. The assumption is safe: a
+//! quartz clock errs by about 0.01%, and the kernel adjusts it by at most 0.05%.
 //!
 //! *A new leader.* A new leader counts `W` from the beginning of its term, `e`. A majority of the
 //! managers confirmed the old leader after `a`. At least one of them voted for the new leader
@@ -39,14 +40,15 @@
 //!
 //! *Decisions during the disconnection.* When the managers decide that a task has stopped, they
 //! write this decision to the log before the node counts as ready again. The leader acknowledges
-//! heartbeats only of nodes that are ready. So a task that was not started before this decision
-//! never starts: the node receives the order to remove it before the acknowledgement that a start
-//! requires.
+//! heartbeats only from ready nodes. A node needs such an acknowledgement to start a task, and it
+//! gets the order to remove the task first. So a task that was not started before the decision
+//! never starts.
 //!
 //! # Limits of timers
-//! A process that hangs in the kernel ends only when the kernel call returns. If a whole machine is
-//! paused, for example a virtual machine, its tasks run for a moment after it resumes, until the
-//! timer fires. A storage service that must reject even these writes needs its own fencing token.
+//! The guarantee has two limits. A process that hangs in the kernel ends only when the kernel call
+//! returns. And if a paused virtual machine resumes, its tasks run for a moment until the timer
+//! fires. A storage service that must reject writes even in these cases needs its own fencing
+//! token.
 
 use std::time::Duration;
 
@@ -60,8 +62,8 @@ pub const STOP_AFTER_MIN: Duration = Duration::from_secs(5);
 /// [`OnDisconnect::Keep`] is the better choice.
 pub const STOP_AFTER_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// If a node loses contact, the shim stops the task this long after the daemon should have stopped
-/// it. If the daemon is alive, it acts first, because it can report the reason.
+/// How much later than the daemon the shim stops a task on a disconnected node. The delay lets a
+/// working daemon act first, because only the daemon can report the reason.
 pub const WATCHDOG_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum time from the kill signal until the task has ended. It includes late timers, a busy
@@ -94,7 +96,7 @@ impl OnDisconnect {
         }
     }
 
-    /// Returns how long after the last contact with a node its task has certainly stopped.
+    /// Returns the time after the last contact with a node at which its task has certainly stopped.
     /// `stop_grace` is the stop grace period of the task. Returns `None` if the node never stops
     /// the task by itself.
     #[must_use]
@@ -123,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn task_that_continues_on_a_disconnected_node_has_no_stop_deadline() {
+    fn policy_keep_has_no_stop_deadline() {
         assert_eq!(OnDisconnect::Keep.fence(Duration::ZERO), None);
     }
 }

@@ -31,13 +31,14 @@ pub struct FileReference {
 /// What happens to running tasks when their secret or config gets a new version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum OnChange {
-    /// They keep the content with which they have started.
+    /// The tasks keep the content with which they have started.
     #[default]
     Nothing,
-    /// Their files get the new content, and their programs then get the signal with this name.
+    /// The files of the tasks get the new content. Then their programs get the signal with this
+    /// name.
     Signal(String),
-    /// An update of the service replaces them. The managers keep [`FileReference::version`] at the
-    /// newest version, so a rollback also returns to the earlier content.
+    /// A rolling update replaces the tasks. The managers set [`FileReference::version`] in the spec
+    /// to the newest version, so a rollback also restores the earlier content.
     Roll,
 }
 

@@ -1,8 +1,9 @@
 //! Expands secrets and configs that have the template driver `golang`.
 //!
-//! A template can contain the placeholders of [`template`](super::template), the functions `secret`,
-//! `config` and `env`, comments, and Go's markers `{{-` and `-}}`. As in Docker, `secret` and
-//! `config` take the target of another file of the same container, and insert its data unchanged.
+//! A template can contain comments, Go's trim markers `{{-` and `-}}`, the placeholders of
+//! [`template`](super::template), and the functions `secret`, `config` and `env`. As in Docker,
+//! `secret` and `config` insert the data of another file of the same container unchanged. Their
+//! argument is the target path of that file.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +15,8 @@ use super::template::{Placeholder, TaskValues, action_end, placeholder, quoted};
 /// Maximum size of an expanded template in bytes. The file reaches its node in one message.
 pub const EXPANDED_BYTES_MAX: usize = 2 << 20;
 
-/// Maximum number of characters that an error quotes from an action. The rest of a template can be
-/// secret.
+/// Maximum number of characters that an error quotes from a template action (`{{…}}`). The limit
+/// exists because a template can contain secrets.
 const SHOWN_MAX: usize = 40;
 
 /// The reason why a template cannot be expanded.
@@ -24,7 +25,7 @@ pub enum FileTemplateError {
     /// The data is not text.
     #[error("it is not UTF-8 text")]
     NotText,
-    /// An action has no end.
+    /// An action (`{{…}}`) is not closed.
     #[error("the {{{{ in line {line} has no }}}}")]
     Unclosed {
         /// Number of the line, from 1.
@@ -114,8 +115,8 @@ fn action(text: &str) -> Option<Action> {
     }
 }
 
-/// Appends the value of an action. `variables` keeps the expanded variables, because a template can
-/// use one large variable many thousand times.
+/// Appends the value of an action. `variables` caches the expanded variables, because a template
+/// can use one large variable thousands of times.
 fn append(
     out: &mut Vec<u8>,
     action: Action,

@@ -1,5 +1,5 @@
-//! Ids of 128 random bits. Their text form always has 25 characters of base 36. So ids have the
-//! same order as texts and as numbers.
+//! Ids of 128 random bits. Their text form always has 25 characters of base 36. So sorting ids as
+//! text gives the same order as sorting them as numbers.
 
 use std::fmt;
 use std::str::FromStr;
@@ -54,8 +54,8 @@ pub fn prefix_range(prefix: &str) -> Option<(u128, u128)> {
 }
 
 /// The bits of an id as two words. The upper word is first, so that the derived comparison gives
-/// the numeric order. A `u128` would add 40 bytes of padding to each task, because it needs an
-/// alignment of 16 bytes instead of 8. A cluster can have a million tasks.
+/// the numeric order. A `u128` needs an alignment of 16 bytes, and would add 40 bytes of padding to
+/// each task. That matters in a cluster with a million tasks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Halves(u64, u64);
 
@@ -167,7 +167,7 @@ mod tests {
         }
 
         #[test]
-        fn ids_have_the_same_order_as_texts_and_as_numbers(a: u128, b: u128) {
+        fn text_order_of_ids_equals_their_numeric_order(a: u128, b: u128) {
             prop_assert_eq!(to_text(a).cmp(&to_text(b)), a.cmp(&b));
         }
 

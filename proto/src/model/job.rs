@@ -7,11 +7,11 @@ use super::moment::Moment;
 use super::schedule::{Schedule, ScheduleError};
 use super::spec::{Mode, ServiceSpec};
 
-/// Number of runs that a job keeps, unless its settings name another number.
+/// Default number of runs that a job keeps.
 pub const JOB_HISTORY_DEFAULT: u32 = 5;
 
-/// Maximum number of runs of one job at the same time. A further run is refused or skipped, so
-/// that runs that never end cannot fill the cluster.
+/// Maximum number of concurrent runs of one job. Further runs are refused or skipped, so that
+/// endless runs cannot fill the cluster.
 pub const ACTIVE_RUNS_MAX: usize = 10;
 
 /// The settings that only jobs have.
@@ -25,13 +25,13 @@ pub struct JobSettings {
     pub remove_after: Option<Duration>,
     /// Number of runs that are kept with their tasks. `None`: [`JOB_HISTORY_DEFAULT`].
     pub history: Option<u32>,
-    /// What happens if a run should start while another one has not ended.
+    /// What happens if a run is due while another run is still active.
     pub concurrency: ConcurrencyPolicy,
     /// The times at which runs start. `None`: each change of the spec starts a run.
     pub schedule: Option<Schedule>,
 }
 
-/// What happens if a run should start while another one has not ended.
+/// What happens if a run is due while another run is still active.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ConcurrencyPolicy {
     /// The new run does not start.
@@ -50,7 +50,8 @@ pub struct JobStatus {
     pub runs: Vec<JobRun>,
     /// Time of the next scheduled run. `None` until the orchestrator has checked the schedule.
     pub next_run_at: Option<Moment>,
-    /// How often a scheduled run did not start. The runs of one outage count once.
+    /// Number of scheduled runs that were skipped. All runs that were missed during one outage
+    /// count as one.
     pub skipped: u64,
     /// Scheduled time and reason of the last run that did not start.
     pub last_skip: Option<(Moment, String)>,
@@ -169,8 +170,8 @@ impl JobStatus {
         Some(status)
     }
 
-    /// Returns the status after a change of the spec. The change starts a new run, unless the job
-    /// has or had a schedule.
+    /// Returns the status after a change of the spec. The change starts a new run only if neither
+    /// the old nor the new spec has a schedule.
     #[must_use]
     pub fn after_update(&self, before: &ServiceSpec, (after, version): (&ServiceSpec, u64), now: Moment) -> Self {
         let mut status = self.clone();
@@ -228,7 +229,7 @@ impl JobStatus {
     }
 
     /// Removes the oldest ended runs above the history limit. The newest run always stays, because
-    /// its number determines the next one.
+    /// the number of the next run is derived from it.
     fn forget_old_runs(&mut self, settings: &JobSettings) {
         let limit = usize::try_from(settings.history.unwrap_or(JOB_HISTORY_DEFAULT)).unwrap_or(usize::MAX);
         let (mut surplus, newest) = (self.runs.len().saturating_sub(limit), self.runs.last().map(|run| run.iteration));

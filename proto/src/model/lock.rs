@@ -17,9 +17,9 @@ pub const UNLOCK_PREFIX: &str = "SWMKEY-1-";
 /// Length of an unlock key in bytes.
 pub const UNLOCK_KEY_LEN: usize = 32;
 
-/// Maximum number of previous unlock keys that the swarm stores. If the key was replaced while a
-/// manager was offline, this manager needs the previous key. If there were more replacements than
-/// this, the operator must know the old key or let the manager join again.
+/// Maximum number of previous unlock keys that the swarm stores. A manager that was offline during
+/// a key rotation needs the previous key. If that key is no longer stored, the operator must
+/// remember it or let the manager join again.
 const PREVIOUS_KEYS_MAX: usize = 8;
 
 /// The key that unlocks managers. Its memory is wiped on drop. `Debug` prints only its id.
@@ -33,8 +33,8 @@ pub struct KeyId([u8; 4]);
 /// The autolock setting of a cluster and its unlock keys.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Autolock {
-    /// Number that grows with every change of the key. When a manager reads old log entries again,
-    /// it uses this number to ignore outdated settings.
+    /// Number that grows with every change of the key. A manager that replays old log entries uses
+    /// this number to ignore stale settings.
     pub version: u64,
     /// The current key. `None` if autolock is off.
     pub key: Option<UnlockKey>,
@@ -158,8 +158,8 @@ impl Autolock {
         Self { version: self.version + 1, key, previous_keys }
     }
 
-    /// Returns the setting with autolock on or off. `new_key` becomes the unlock key if autolock
-    /// was off and is switched on. If nothing changes, the version stays the same.
+    /// Returns the setting with autolock on or off. `new_key` is used only if this call switches
+    /// autolock on. If nothing changes, the version stays the same.
     #[must_use]
     pub fn with_enabled(&self, on: bool, new_key: UnlockKey) -> Self {
         match (on, self.key.is_some()) {

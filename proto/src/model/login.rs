@@ -4,8 +4,8 @@ use std::fmt;
 
 use zeroize::Zeroizing;
 
-/// Maximum number of registries for which a service keeps a login. The older ones are only needed
-/// for a rollback to an image of another registry.
+/// Maximum number of registries for which a service keeps a login. Older logins are needed only for
+/// a rollback to an image from another registry.
 const REGISTRIES_MAX: usize = 4;
 
 /// A user name with a password, or an identity token.
@@ -28,8 +28,8 @@ impl fmt::Debug for RegistryLogin {
     }
 }
 
-/// The logins of one service, the newest first. They are not part of the spec, so a new login
-/// replaces no task and appears in no reply.
+/// The registry logins of one service, newest first. They are not part of the spec. So changing a
+/// login does not replace tasks, and API replies never contain a login.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegistryLogins(pub Vec<RegistryLogin>);
 

@@ -94,8 +94,8 @@ pub use token::{JoinToken, RootDigest, TokenError, TokenSecret, TokenText};
 /// The metadata that all stored objects have, in addition to their id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
-    /// Raft index of the last write. An update names the version from which it was computed. The
-    /// update is refused if the object has changed since then.
+    /// Raft index of the last write. An update names the version on which it is based, and is
+    /// refused if the object has changed since then.
     pub version: u64,
     /// Time when the object was created, by the clock of the leader that proposed it.
     pub created_at: Moment,

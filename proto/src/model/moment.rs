@@ -39,15 +39,14 @@ impl fmt::Display for Moment {
     }
 }
 
-/// Returns a duration in whole milliseconds. A longer duration than `u64` can hold becomes the
-/// maximum.
+/// Returns a duration in whole milliseconds. Saturates at `u64::MAX`.
 #[must_use]
 pub fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// 128 random bits for one plan. The plan creates its ids and random choices from them, so the same
-/// seed gives the same plan.
+/// 128 random bits for one plan. The plan derives its ids and random choices from the seed, so the
+/// same seed gives the same plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seed(u128);
 

@@ -93,8 +93,8 @@ pub struct TmpfsOptions {
     pub options: Vec<String>,
 }
 
-/// Returns the path in absolute form, without empty parts, `.` and `..`. So two texts for the same
-/// place in a container are equal.
+/// Returns the normalized absolute path, which has no empty, `.` or `..` components. So different
+/// spellings of the same path compare as equal.
 #[must_use]
 pub fn clean_path(path: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();

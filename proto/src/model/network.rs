@@ -253,8 +253,8 @@ pub struct AttachedContainer {
 }
 
 impl AttachedContainer {
-    /// Returns the number that stands for the container where a task has its id. It is a digest, so
-    /// a node cannot choose the id of a task.
+    /// Returns the key that identifies the container in places where a task would use its task id.
+    /// The key is a digest, so a node cannot make it collide with a real task id.
     #[must_use]
     pub fn key(&self, node: NodeId) -> u128 {
         let digest = Sha256::new().chain_update(node.to_bytes()).chain_update(&self.id).finalize();

@@ -33,8 +33,8 @@ pub struct Node {
     pub manager: Option<ManagerStatus>,
     /// PEM of the certificate that was issued last.
     pub certificate: String,
-    /// Fingerprint of the key that the node used when it requested this certificate. If the node
-    /// did not receive the certificate, it still uses this key.
+    /// Fingerprint of the key that the node used when it requested the last certificate. If that
+    /// certificate was lost on the way, the node still uses this key.
     pub proven_key: Option<KeyFingerprint>,
 }
 
@@ -170,13 +170,14 @@ pub struct NodeStatus {
     pub message: String,
     /// Address from which the node connected last.
     pub address: String,
-    /// Time of the last state change, by the leader's clock. The store sets it and ignores the
-    /// value in a change.
+    /// Time of the last state change, by the leader's clock. The store sets this field, and ignores
+    /// the value that a transaction supplies.
     pub since: Moment,
-    /// Identifies the node in the traffic of ingress ports. The store sets it and ignores the value
-    /// in a change. 0: the node has no number.
+    /// Identifies the node in the traffic of ingress ports. 0: the node has no number. The store
+    /// sets this field, and ignores the value that a transaction supplies.
     pub number: u16,
-    /// The containers of users on attachable networks. The store ignores this list in a change.
+    /// The standalone containers on attachable networks. The store ignores this list in a status
+    /// change.
     pub containers: Vec<AttachedContainer>,
 }
 
@@ -209,8 +210,8 @@ pub struct ManagerStatus {
 pub const NODE_LEFT: &str = "the node has left the swarm";
 
 impl Node {
-    /// Returns whether the node has left the swarm for good. Its machine can join again, but as a
-    /// new node.
+    /// Returns whether the node has left the swarm permanently. Its machine can join again, but as
+    /// a new node.
     #[must_use]
     pub fn has_left(&self) -> bool {
         self.status.state == NodeState::Down && self.status.message == NODE_LEFT
@@ -237,8 +238,8 @@ impl Node {
         is_able && self.spec.availability == Availability::Active
     }
 
-    /// Returns whether the managers know what runs on the node. They do not know it if the node is
-    /// down, or if it has not connected since the cluster was recreated.
+    /// Returns whether the managers know what runs on the node. This is false if the node is down,
+    /// or if it has not connected since the cluster was recreated.
     #[must_use]
     pub fn has_contact(&self) -> bool {
         !matches!(self.status.state, NodeState::Down | NodeState::Unknown)

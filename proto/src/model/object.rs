@@ -104,7 +104,8 @@ impl fmt::Debug for ContentVersions {
 }
 
 impl Object {
-    /// Returns the data of a version if it is still kept. `None` as the version means the newest.
+    /// Returns the data of a version if it is still kept. If `version` is `None`, returns the
+    /// newest data.
     #[must_use]
     pub fn data_of(&self, version: Option<u32>) -> Option<&[u8]> {
         match version.filter(|version| *version != self.versions.newest()) {
@@ -307,7 +308,7 @@ pub enum ObjectError {
         /// Maximum size in bytes.
         max: usize,
     },
-    /// A request contains the object of a stack, which only the managers write.
+    /// A request contains a stack object, but only the managers may write stack objects.
     #[error("create the object of a stack: only a deploy can create it; use `skep stack deploy`")]
     Stack,
     /// The settings of a network are not valid.

@@ -35,13 +35,13 @@ pub struct Placement {
     pub affinities: Vec<Affinity>,
     /// Whether the tasks go to empty nodes or to full nodes.
     pub strategy: Strategy,
-    /// A task that fits on no node stops tasks with a lower priority.
+    /// If a task fits on no node, it can preempt tasks with a lower priority.
     pub priority: u32,
-    /// Time after which a slot gives up its volumes on a node that is away, and starts with empty
-    /// volumes on another node. `None`: the slot waits for the node.
+    /// How long a slot waits for the unavailable node that has its volumes. After this time, the
+    /// slot starts on another node with empty volumes. `None`: the slot waits forever.
     pub volume_move_after: Option<Duration>,
-    /// Minimum time between two automatic moves that even out the tasks. `None`: tasks are not
-    /// moved automatically.
+    /// Minimum time between two automatic rebalancing moves. `None`: tasks are not moved
+    /// automatically.
     pub rebalance_every: Option<Duration>,
 }
 
@@ -78,12 +78,12 @@ pub struct GenericResource {
     pub names: Vec<String>,
 }
 
-/// The placement decisions that a service keeps after the tasks that caused them are deleted.
+/// The placement decisions that a service remembers even after the affected tasks are deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlacementStatus {
     /// The node that has the volumes of each slot, by slot number.
     pub volume_nodes: BTreeMap<u32, VolumeNode>,
-    /// The last move that should even out the tasks.
+    /// The last move of a task for rebalancing.
     pub last_move: Option<MoveStatus>,
 }
 
@@ -92,11 +92,12 @@ pub struct PlacementStatus {
 pub struct VolumeNode {
     /// The node.
     pub node: NodeId,
-    /// The first task of the slot on this node. If the node has rejected it, there is no data yet.
+    /// The first task of the slot on this node. If the node has rejected this task, the volumes
+    /// contain no data yet.
     pub first_task: TaskId,
 }
 
-/// A move that should even out the tasks of a service.
+/// A move of a task that should spread the tasks of a service more evenly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveStatus {
     /// Time when the move began or failed.
@@ -143,8 +144,8 @@ impl TaskSpec {
     }
 }
 
-/// Returns whether all tasks of one slot use the same volume, and no other slot uses it. Every node
-/// can mount a volume on a file server, so such a volume does not count.
+/// Returns whether all tasks of one slot use the same volume, and no other slot uses it. A volume
+/// on a file server does not count, because every node can mount it.
 fn is_slot_volume(mount: &Mount) -> bool {
     let MountKind::Volume(options) = &mount.kind else { return false };
     let is_remote = options.driver_options.get("type").is_some_and(|kind| REMOTE_FILESYSTEMS.contains(&kind.as_str()));
@@ -219,7 +220,7 @@ mod tests {
 
     /// Swarm rule 51.
     #[test]
-    fn platform_matches_the_names_of_images_and_of_the_kernel() {
+    fn platform_accepts_architecture_names_of_images_and_of_the_kernel() {
         let node = Platform { os: "linux".into(), architecture: "x86_64".into() };
         let table = [
             ("linux", true),

@@ -1,4 +1,4 @@
-//! The reaction of an update to failed tasks, and the earlier specs to which a service can return.
+//! How an update reacts to failed tasks, and the earlier specs to which a service can roll back.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use super::spec::{RestartPolicy, ServiceSpec, UpdateConfig};
 /// Default time in which a new task must start to run. It is long enough to pull a large image.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(600);
 
-/// Default limit of the restart delay. A program that waits for its database is back at most one
-/// minute after the database.
+/// Default limit of the restart delay. So a program that crashes while its database is down
+/// restarts at most one minute after the database is back.
 pub const RESTART_MAX_DELAY_DEFAULT: Duration = Duration::from_secs(60);
 
 /// A task that has run for this time resets the restart delay of its slot.
 pub const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
 
-/// The value that is doubled if the restart delay is shorter. A delay of zero would never grow.
+/// Minimum base for the exponential backoff. Without it, a restart delay of zero would never grow.
 const BACKOFF_BASE_MIN: Duration = Duration::from_millis(50);
 
 /// The reaction of an update when too many of its new tasks fail.
@@ -32,8 +32,8 @@ pub enum FailureAction {
     Rollback,
 }
 
-/// The share of a service's slots in which new tasks may fail. It is stored in millionths, so that
-/// 7 of 10 slots are exactly 0.7.
+/// The share of a service's slots in which new tasks may fail. It is stored in millionths to avoid
+/// rounding errors: 7 of 10 slots are exactly 0.7.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FailureRatio(u32);
 
@@ -60,10 +60,10 @@ impl FailureRatio {
     }
 }
 
-/// A return to an earlier spec. The service gets a new spec version with a copy of that spec.
+/// A rollback to an earlier spec. The service gets a new spec version with a copy of that spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rollback {
-    /// The spec version that was given up.
+    /// The spec version that was rolled back.
     pub from: u64,
     /// The spec version that was copied.
     pub to: u64,
@@ -123,8 +123,8 @@ pub enum SpecOutcome {
 }
 
 impl RestartPolicy {
-    /// Returns the delay before the next task of a slot in which this number of tasks has failed in
-    /// a row. The first failure has the configured delay, and each further one doubles it.
+    /// Returns the delay before a slot's next task, after this number of consecutive failures. The
+    /// first failure gets the configured delay, and each further failure doubles the delay.
     #[must_use]
     pub fn delay_after(&self, failures_in_a_row: u32) -> Duration {
         if failures_in_a_row <= 1 {
@@ -175,9 +175,10 @@ impl Service {
         record.map(|record| &record.spec).or(previous)
     }
 
-    /// Returns the version to which a failed update returns: the newest spec with the same tasks as
-    /// the last completed one. So a rollback skips earlier failed updates, but keeps a recent
-    /// change of the replicas. Without a completed spec, returns the previous version.
+    /// Returns the version to which a failed update rolls back. This is the newest spec that has
+    /// the same tasks as the last completed spec. So a rollback skips earlier failed updates, but
+    /// keeps a recent change of the replica count. If no spec was completed, returns the previous
+    /// version.
     #[must_use]
     pub fn last_good_version(&self) -> Option<u64> {
         let newest_first = || self.history.past.iter().rev();

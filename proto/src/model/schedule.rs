@@ -16,14 +16,15 @@ use jiff::tz::{AmbiguousOffset, TimeZone};
 
 use super::moment::Moment;
 
-/// Number of days that the search for the next time covers. Each date falls on each weekday within
-/// 40 years, even February 29.
+/// Number of days to search for the next scheduled time. Within 40 years, every date falls on every
+/// weekday, even February 29.
 const SEARCHED_DAYS: usize = 41 * 366;
 
 /// Upper bound for the number of hours by which a time zone changes its clocks.
 const SHIFT_HOURS_MAX: i8 = 3;
 
-/// Maximum length of an expression or a rule in bytes. A list of all minutes is shorter.
+/// Maximum length of an expression or a rule in bytes. It is enough even for a list of all 60
+/// minutes.
 const TEXT_BYTES_MAX: usize = 512;
 
 const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
@@ -37,11 +38,11 @@ pub struct Schedule {
     pub cron: Cron,
     /// The time zone of the expression.
     pub zone: Zone,
-    /// What happens after times at which the cluster had no leader.
+    /// What happens to runs that were missed because the cluster had no leader.
     pub missed: MissedRuns,
 }
 
-/// What happens after scheduled times at which the cluster had no leader.
+/// What happens to runs that were missed because the cluster had no leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MissedRuns {
     /// One run starts for all missed times together.
@@ -73,8 +74,8 @@ struct Calendar {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// Whether a date must match only one of `days` and `weekdays`. This is the case if neither
-    /// field begins with `*`.
+    /// Whether it is enough for a date to match either `days` or `weekdays`. As in cron, this is
+    /// the case if neither field begins with `*`.
     is_either_day: bool,
 }
 
@@ -103,9 +104,8 @@ impl ScheduleError {
 impl Schedule {
     /// Returns the first scheduled time after `after`, or `None` if the calendar ends before it.
     ///
-    /// If the clocks skip a scheduled time, the run starts as much later as the clocks have
-    /// skipped. If they repeat a scheduled time, only the first one counts, unless the job runs in
-    /// every hour.
+    /// Daylight saving time: a run in a skipped hour is delayed by the length of the gap. A run in
+    /// a repeated hour starts only the first time, unless the job runs every hour.
     #[must_use]
     pub fn next_after(&self, after: Moment) -> Option<Moment> {
         match self.cron.times {
@@ -267,7 +267,7 @@ impl Zone {
     /// Reads the rule from the last line of a file of the time zone database.
     ///
     /// # Errors
-    /// If the file has no rule that gives the right times for a year after `now`.
+    /// If the file has no rule that is correct for the year after `now`.
     pub fn from_database_file(name: &str, file: &[u8], now: Timestamp) -> Result<Self, ScheduleError> {
         let refuse = |rule| ScheduleError::new("a time zone", name, rule);
         let exact = TimeZone::tzif(name, file).map_err(|_| refuse("its file in the time zone database is damaged"))?;
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_schedule_and_schedule_that_never_fires_are_refused() {
+    fn schedule_is_refused_if_it_is_malformed_or_never_fires() {
         let refusal = |text: &str| text.parse::<Cron>().unwrap_err().to_string();
         assert_eq!(
             refusal("0 0 30 2 *"),
@@ -370,7 +370,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn next_time_is_later_and_no_time_lies_before_it(
+        fn next_time_is_the_earliest_scheduled_time_in_the_future(
             cron in "(\\*|[0-5]?[0-9](/[1-9])?) (\\*|[0-9]|1-3) (\\*|[1-3][0-1]) (\\*|[1-9]) (\\*|[0-7])",
             after in 0_u64..4_000_000_000_000,
             part in 0_u64..100,

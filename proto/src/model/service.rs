@@ -63,7 +63,7 @@ pub struct Revision {
     pub ports: Vec<PortConfig>,
 }
 
-/// Decides which tasks of a service are up to date. Compares the revisions only once, and then uses
+/// Decides which tasks of a service are up to date. Compares the revisions only once, and reuses
 /// the result for all tasks.
 #[derive(Clone, Debug)]
 pub struct Freshness<'a> {
@@ -116,8 +116,8 @@ pub enum UpdateState {
     /// New tasks have failed, or a user has paused the update. No further task is replaced until a
     /// user resumes the update or changes the spec.
     Paused,
-    /// Every slot has a task with the newest spec. Each of these tasks has run for the monitor
-    /// time, unless the status has a failure.
+    /// Every slot has a task with the newest spec. If the status has no failure, each of these
+    /// tasks has also run for the monitor time.
     Completed,
 }
 
@@ -201,8 +201,8 @@ impl Service {
 
 impl Freshness<'_> {
     /// Returns whether the task is up to date. If only the placement rules have changed, the task
-    /// is up to date if its node satisfies the new rules. Only in this case, `node` is called and
-    /// must return the node of the task.
+    /// is up to date if its node satisfies the new rules. `node` returns the node of the task, and
+    /// is called only in that case.
     pub fn is_current<'n>(&self, task: &Task, node: impl FnOnce() -> Option<&'n Node>) -> bool {
         match self.by_spec_version.get(&task.spec_version) {
             Some(Difference::Same) => true,

@@ -93,8 +93,8 @@ pub enum Mode {
     GlobalJob,
 }
 
-/// Specification of a task: its container, its placement, and what follows when it ends. Tasks
-/// refer to this specification by service and spec version.
+/// Specification of a task: its container, its placement, and its restart policy. Tasks refer to
+/// this specification by service and spec version.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TaskSpec {
     /// The container.
@@ -126,8 +126,8 @@ impl TaskSpec {
         self.on_disconnect != OnDisconnect::Keep
     }
 
-    /// Returns how long after the last contact with a node its task has certainly stopped. Returns
-    /// `None` if this is never certain.
+    /// Returns the time after the last contact with a node at which its task has certainly stopped.
+    /// Returns `None` if the task keeps running on a disconnected node.
     #[must_use]
     pub fn fence(&self) -> Option<Duration> {
         self.on_disconnect.fence(self.container.stop_grace)
@@ -149,7 +149,7 @@ pub struct Resources {
 /// Whether and when an ended task is replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestartPolicy {
-    /// Decides after which results a task is restarted.
+    /// Decides which kinds of exit cause a restart.
     pub condition: RestartCondition,
     /// Delay before the replacement starts. It doubles with each failure in a row.
     pub delay: Duration,
@@ -177,7 +177,7 @@ impl Default for RestartPolicy {
     }
 }
 
-/// Decides after which results a task is restarted.
+/// Decides which kinds of exit cause a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestartCondition {
     /// No restart.
@@ -241,7 +241,8 @@ impl fmt::Display for Protocol {
 pub enum PublishMode {
     /// All nodes. No other service in the cluster can use the same port number.
     Ingress,
-    /// The nodes that run a task of the service. Two such tasks cannot run on the same node.
+    /// Only the nodes that run a task of the service. Two tasks with the same published port cannot
+    /// run on the same node.
     Host,
 }
 

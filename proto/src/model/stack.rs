@@ -7,10 +7,10 @@ use prost::Message;
 use super::id::ServiceId;
 use crate::pb;
 
-/// The label that contains the name of the stack to which something belongs. *Source:* Docker.
+/// The label that names the stack of a service or object. *Source:* Docker.
 pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 
-/// The label of a service that contains its image as the file has named it. *Source:* Docker.
+/// The service label that contains the image name as written in the Compose file. *Source:* Docker.
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";
 
 /// Maximum number of revisions in the history of a stack. Older ones are dropped.
@@ -20,7 +20,7 @@ pub const REVISIONS_MAX: usize = 10;
 /// completed one stays, because a rollback needs it.
 pub const HISTORY_BYTES_MAX: usize = 2 << 20;
 
-/// Returns the name of the stack that the labels name.
+/// Returns the stack name from the label [`NAMESPACE_LABEL`].
 #[must_use]
 pub fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(NAMESPACE_LABEL).map(String::as_str)
@@ -36,7 +36,7 @@ pub struct StackContent {
     pub rollout: pb::StackRollout,
 }
 
-// The messages contain no floating-point numbers.
+// `Eq` is valid, because the messages contain no floating-point numbers.
 impl Eq for StackContent {}
 
 impl StackContent {
@@ -118,8 +118,8 @@ impl pb::StackService {
     }
 }
 
-/// Returns the positions of services that wait for each other, if there are such services. The last
-/// position repeats the first one.
+/// Returns the positions of services that form a dependency cycle, if there is one. The last
+/// position repeats the first.
 #[must_use]
 pub fn find_cycle(services: &[pb::StackService]) -> Option<Vec<usize>> {
     let positions: BTreeMap<&str, usize> = services.iter().map(pb::StackService::name).zip(0..).collect();

@@ -27,8 +27,8 @@ pub struct Subnet {
     pub range: Option<IpNet>,
     /// Addresses that are never given out, by name.
     pub reserved: BTreeMap<String, IpAddr>,
-    /// The address that was given out last. The next search begins behind it, so a released address
-    /// is used again only after all other free addresses.
+    /// The address that was allocated last. The next search begins after it, so a released address
+    /// is reused only after all other free addresses.
     pub last_given: Option<IpAddr>,
 }
 
@@ -49,8 +49,8 @@ impl Subnet {
         size - reserved.len() as u128
     }
 
-    /// Returns how many addresses can still be given out. A user can choose an address outside the
-    /// range, and such an address in `taken` does not count.
+    /// Returns how many addresses can still be allocated. `taken` may contain addresses that a user
+    /// has chosen outside the range. These do not reduce the result.
     #[must_use]
     pub fn free(&self, taken: &BTreeSet<IpAddr>) -> u128 {
         let (first, size) = self.span();
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn subnet_gives_out_neither_its_ends_nor_reserved_addresses() {
+    fn allocation_skips_the_first_and_last_and_reserved_addresses() {
         let mut subnet = Subnet::new(net("10.0.0.0/29"));
         subnet.reserved.insert("printer".into(), "10.0.0.4".parse().unwrap());
         assert_eq!(give_all(subnet), ["10.0.0.2", "10.0.0.3", "10.0.0.5", "10.0.0.6"]);
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn range_limits_the_addresses() {
+    fn addresses_are_allocated_only_from_the_range() {
         let with_range = |range| Subnet { range: Some(net(range)), ..Subnet::new(net("10.0.0.0/24")) };
         assert_eq!(give_all(with_range("10.0.0.8/31")), ["10.0.0.8", "10.0.0.9"]);
         assert_eq!(give_all(with_range("10.0.0.254/31")), ["10.0.0.254"]);
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn free_subnet_lies_beside_larger_and_smaller_ones() {
+    fn free_subnet_overlaps_no_used_subnet_of_any_size() {
         let settings = OverlaySettings::default();
         let taken = [net("10.0.4.7/32"), net("10.0.0.0/22"), net("10.0.6.0/24"), net("fd00::/64")];
         assert_eq!(settings.free_ipv4(&taken), Some(net("10.0.5.0/24")));

@@ -10,8 +10,8 @@ use super::network::NetworkAddress;
 use super::rollout::SlotFailures;
 use super::spec::PortConfig;
 
-/// The state of a task. The variants are in the order of a task's life. An observed state never
-/// goes back.
+/// The state of a task. The variants are in the order of a task's life. A task never returns to an
+/// earlier observed state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u16)]
 pub enum TaskState {
@@ -109,8 +109,8 @@ impl TaskState {
     }
 }
 
-/// The state that the managers want for a task. It never goes back. If an agent receives an earlier
-/// state, it ignores this state.
+/// The state that the managers want for a task. It never returns to an earlier value, so an agent
+/// ignores an earlier value if it receives one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DesiredState {
     /// The task is prepared but not started.
@@ -168,8 +168,8 @@ pub struct Task {
     pub spec_version: u64,
     /// The run of the job to which the task belongs. Zero for other services.
     pub job_iteration: u64,
-    /// Whether the task replaces a running task to even out the service. Such a task is created for
-    /// one node.
+    /// Whether the task replaces a running task in order to rebalance the service. Such a task is
+    /// created for a specific node.
     pub is_move: bool,
     /// Whether the scheduler has stopped the task to make room for a task with a higher priority.
     pub is_preempted: bool,
@@ -185,8 +185,8 @@ pub struct Task {
     pub status: TaskStatus,
     /// While `desired` is `Ready`: the task must not run before this time.
     pub start_after: Option<Moment>,
-    /// The task that this one replaces. While `desired` is `Ready`, this task must not run before
-    /// the replaced one has stopped.
+    /// The predecessor of this task. While `desired` is `Ready`, this task must not run before its
+    /// predecessor has stopped.
     pub replaces: Option<TaskId>,
     /// Times of the slot's restarts under this spec version, oldest first. Only restarts within the
     /// window of the restart policy are kept.

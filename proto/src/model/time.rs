@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::moment::Moment;
 
-/// Minimum difference at which [`SteadyTime`] jumps forward to the wall clock. The wall clock of a
-/// machine can jump by years when it gets the correct time after the boot. Smaller differences are
-/// not important.
+/// Minimum difference at which [`SteadyTime`] jumps forward to the wall clock. Smaller differences
+/// are ignored. A jump is needed because the wall clock can move by years when it is first
+/// synchronized after the boot.
 const STEP_MIN: Duration = Duration::from_secs(1);
 
 /// A clock that follows the machine's wall clock forward, but not back. If the wall clock is set

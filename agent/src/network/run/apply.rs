@@ -1,4 +1,4 @@
-//! Gives the changes of the view to the runtime, and stores the view.
+//! Applies the changes of the network view to the runtime, and stores the view.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the stored view, and applies it outside the agent's loop")]
 
 use std::path::PathBuf;
@@ -31,24 +31,24 @@ pub(super) struct SharedNetworks {
     /// The file with the stored view.
     path: PathBuf,
     pub(super) wanted: Mutex<WantedTraffic>,
-    /// Locked during all I/O, and before `wanted`.
+    /// Held during all I/O. Lock order: this mutex first, then `wanted`.
     applied: Mutex<AppliedTraffic>,
     pub(super) attachments: ContainerAttachments,
 }
 
-/// The traffic that the node must carry.
+/// The desired network configuration of this node.
 #[derive(Debug, Default)]
 pub(super) struct WantedTraffic {
     pub(super) view: NetworkView,
     pub(super) local: LocalTasks,
-    /// Whether the managers have described the networks, to this daemon or to an earlier one.
-    /// Until then, the kernel stays as it is.
+    /// Whether this daemon or an earlier one has received the networks from the managers. Until
+    /// then, the kernel's configuration is not changed.
     is_known: bool,
     is_apply_scheduled: bool,
     is_store_scheduled: bool,
 }
 
-/// The traffic that the runtime carries.
+/// The network configuration that was applied to the runtime.
 #[derive(Debug, Default)]
 struct AppliedTraffic {
     settings: GivenSettings,
@@ -57,8 +57,8 @@ struct AppliedTraffic {
 }
 
 impl NodeNetworks {
-    /// Creates the networks of a node that knows none yet. `path` must be in a directory that a
-    /// restart of the machine empties, like the containers and the kernel's rules.
+    /// Creates an empty network state. `path` must be in a directory that is emptied at reboot,
+    /// because the containers and the kernel's rules do not survive a reboot either.
     #[must_use]
     pub fn new(runtime: Arc<Runtime>, path: PathBuf) -> Self {
         let (wanted, applied, attachments) = Default::default();
@@ -79,7 +79,8 @@ impl NodeNetworks {
         }
     }
 
-    /// Takes a page from the managers. The runtime and the file get the changes soon afterwards.
+    /// Accepts one page of an update from the managers. The changes are applied and stored in the
+    /// background.
     pub(crate) fn receive(&self, page: pb::NetworkUpdate) {
         if !self.take_page(page) {
             return;
@@ -102,7 +103,7 @@ impl NodeNetworks {
         is_last
     }
 
-    /// Gives all changes to the runtime, without waiting.
+    /// Applies all pending changes to the runtime in the background.
     pub(super) fn apply_soon(&self) {
         if !std::mem::replace(&mut self.0.wanted.lock().is_apply_scheduled, true) {
             let shared = Arc::clone(&self.0);
@@ -110,13 +111,13 @@ impl NodeNetworks {
         }
     }
 
-    /// Waits until the kernel has all changes so far.
+    /// Waits until all pending changes are applied to the kernel.
     pub(super) async fn apply(&self) {
         self.blocking(SharedNetworks::apply).await;
     }
 
-    /// Writes the changes of the view that still wait for their write. Call this before the daemon
-    /// ends, so that the next daemon continues with the newest view.
+    /// Writes the pending changes of the view to its file. Call this before the daemon ends, so
+    /// that the next daemon continues with the newest view.
     pub async fn store_now(&self) {
         self.blocking(SharedNetworks::store).await;
     }
@@ -135,7 +136,7 @@ impl NodeNetworks {
         match tokio::task::spawn_blocking(move || work(&shared)).await {
             Ok(result) => result,
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // The daemon is ending, and drops the caller, too.
+            // The daemon is shutting down, and will drop the caller's future too.
             Err(_) => std::future::pending().await,
         }
     }
@@ -197,7 +198,8 @@ impl SharedNetworks {
         Ok(())
     }
 
-    /// Gives a network the MTU that the path between the nodes allows, unless it has one.
+    /// Sets the MTU of a network to what the path between the nodes allows, unless the user has set
+    /// an MTU.
     pub(super) fn with_mtu(&self, spec: NetworkSpec, is_encrypted: bool) -> NetworkSpec {
         NetworkSpec { mtu: spec.mtu.or_else(|| Some(self.runtime.mesh().overlay_mtu(is_encrypted))), ..spec }
     }

@@ -1,7 +1,7 @@
 //! Connects containers of users to attachable overlay networks.
 //!
-//! The managers store the attachments of each node. This node compares them with the containers
-//! that hold one, and releases the others. So a crash of the daemon leaks no address.
+//! The managers store the attachments of each node. This node releases every attachment that none
+//! of its containers uses. So a crash of the daemon leaks no address.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -24,7 +24,8 @@ use tonic::{Code, Status};
 use super::apply::NodeNetworks;
 use crate::executor::container::task_id;
 
-/// Maximum time for an attachment. It includes an election. After it, the container does not start.
+/// Timeout for an attachment, long enough for a leader election. If it expires, the container does
+/// not start.
 const ATTACH_TIME_MAX: Duration = Duration::from_secs(15);
 /// Delay before a call is repeated after the leader was lost.
 const RETRY_DELAY: Duration = Duration::from_millis(250);

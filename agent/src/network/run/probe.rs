@@ -11,7 +11,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::network::sockets::{self, FAMILIES, TcpSocket};
 
-/// The kernel sends no larger datagram in a netlink dump.
+/// Maximum size of a datagram in a netlink dump from the kernel.
 const DATAGRAM_LEN_MAX: usize = 32 << 10;
 
 /// Reads the state of one container's network namespace.
@@ -25,8 +25,8 @@ impl SocketProbe {
     /// Opens a probe in the namespace of a process. Returns `None` if the process has ended, or if
     /// the kernel cannot describe sockets.
     pub(super) async fn open(pid: u32) -> Option<Self> {
-        // A socket stays in the namespace in which it was created. The thread ends afterwards, so
-        // no other work runs in the container's namespace.
+        // A socket stays in the namespace in which it was created. So a short-lived thread enters
+        // the container's namespace only to create the socket.
         let open = move || -> io::Result<OwnedFd> {
             let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;

@@ -17,16 +17,17 @@ use crate::network::drain::OpenRequests;
 use crate::network::routes::LocalTask;
 use crate::order::TaskOrder;
 
-/// Label of a task's container with its ingress ports, such as `8080:80/tcp,53:53/udp`. An old task
-/// keeps its target ports during an update, also after a restart of the daemon.
+/// The container label that lists a task's ingress ports, such as `8080:80/tcp,53:53/udp`. With
+/// this label, an old task keeps its target ports during an update, even if the daemon restarts.
 const PORTS_LABEL: &str = "skep.ingress-ports";
-/// Maximum time that a new task gets to listen on a published port. After this time, it counts as
-/// running nevertheless. A program that needs longer should have a health check.
+/// Maximum time to wait until a new task listens on a published port. After this time, the task
+/// counts as running anyway. A program that needs longer should have a health check.
 const LISTEN_TIME_MAX: Duration = Duration::from_secs(5);
-/// If no connection has arrived for this time, the agent assumes that all nodes know of the stop.
+/// If no connection has arrived for this time, the agent assumes that all nodes know that the task
+/// is stopping.
 const QUIET_TIME: Duration = Duration::from_millis(500);
-/// Maximum time to wait until no more connections arrive, as in Docker. Health checks, and clients
-/// that know the task's own address, never stop connecting.
+/// Maximum time to wait until no more connections arrive, as in Docker. A limit is needed, because
+/// health checks and clients that use the task's own address never stop connecting.
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Maximum delay between two reads of the sockets of a task.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -51,8 +52,8 @@ impl NodeNetworks {
             Some("none") => spec.namespaces.network = NetworkMode::None,
             _ => {}
         }
-        // Managers before feature level 3 describe no data path. The task's own node then publishes
-        // its ingress ports.
+        // Managers below feature level 3 send no data path, so there is no mesh. In that case, the
+        // task's own node publishes the ingress ports.
         let has_mesh = self.0.wanted.lock().view.data_path.is_some();
         let (ingress, own): (Vec<PortConfig>, _) =
             ports.iter().copied().partition(|port| has_mesh && port.mode == PublishMode::Ingress);
@@ -81,8 +82,8 @@ impl NodeNetworks {
         Ok(())
     }
 
-    /// Waits until a started task listens on one of its published TCP ports. Then lets the ingress
-    /// ports of this node lead to it.
+    /// Waits until a started task listens on one of its published TCP ports. Then adds the task to
+    /// the targets of this node's ingress ports.
     pub(crate) async fn open_ports(&self, task: TaskId) {
         let Ok(info) = self.0.runtime.inspect(&container_id(task)) else { return };
         let tcp = targets(&info).into_iter().filter(|((protocol, _), _)| *protocol == Protocol::Tcp);
@@ -126,8 +127,8 @@ impl NodeNetworks {
         has_ports
     }
 
-    /// Takes a task out of the ingress ports, and waits until it has answered its open requests.
-    /// Returns after `grace` at the latest. Does not wait for the task of a removed service.
+    /// Removes a task from the targets of the ingress ports, and waits at most `grace` for its
+    /// in-flight requests. Does not wait if the task's service was removed.
     pub(crate) async fn drain(&self, task: TaskId, grace: Duration) {
         let Ok(info) = self.0.runtime.inspect(&container_id(task)) else { return };
         let Some((service, pid)) = service_id(&info).zip(info.pid).filter(|_| info.exit.is_none()) else { return };
@@ -163,8 +164,9 @@ impl SharedNetworks {
         Ok(EndpointSpec { network: self.with_mtu(spec.network, is_encrypted), ..spec })
     }
 
-    /// Refuses a task whose ingress port another program holds. A task that an older version of
-    /// skep has created holds its port itself, and the new task must be able to replace it.
+    /// Refuses a task if another program uses its ingress port. The exception is a task from an
+    /// older version of Skep: it binds the port itself, and the new task must be able to replace
+    /// it.
     fn check_port(&self, port: &PortConfig) -> Result<(), ConnectTaskError> {
         let Some(problem) = self.runtime.mesh().port_problem(runtime_protocol(port.protocol), port.published) else {
             return Ok(());
@@ -196,7 +198,8 @@ async fn listens(pid: u32, ports: &[u16]) {
     }
 }
 
-/// Waits until no more connections arrive. Returns immediately if the process never had one.
+/// Waits until no more connections arrive. Returns immediately if the process never had a
+/// connection.
 async fn becomes_quiet(pid: u32, with_udp: bool) {
     let (mut seen, mut since) = (0, Instant::now());
     while let Some(arrivals) = SocketProbe::arrivals(pid, with_udp).filter(|arrivals| *arrivals > 0) {

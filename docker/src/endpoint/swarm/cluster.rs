@@ -90,7 +90,8 @@ async fn leave(call: Call) -> Answer {
     }
 }
 
-/// Changes the settings, and then replaces the tokens, the key and the root that the client names.
+/// Changes the settings of the swarm. Then rotates the join tokens, the unlock key and the root
+/// certificate, if the client asks for that.
 async fn update(mut call: Call) -> Answer {
     let body: ClusterSpecBody = call.json_or_default().await?;
     let version = requested_version(&call, "swarm")?;

@@ -88,7 +88,7 @@ pub(super) fn refusal(call: &Call) -> ApiError {
     })
 }
 
-/// Returns the version of the object from which the client has computed its update.
+/// Returns the object version on which the client's update is based.
 ///
 /// # Errors
 /// If the version is missing or not a number.
@@ -119,10 +119,10 @@ pub(super) fn object_reply(object: Value) -> Answer {
 }
 
 /// Answers with a JSON array of the entries for which `convert` returns an object. The array is
-/// sent while the entries arrive, because a million tasks do not fit into memory as JSON.
+/// streamed, because a million tasks do not fit into memory as JSON.
 ///
 /// # Errors
-/// If the managers fail before the first piece is full. After a later error, the array has no end.
+/// If the managers fail before the first piece is sent. A later error truncates the array.
 pub(super) async fn list_reply<T: Send + 'static>(
     call: &Call,
     mut entries: Streaming<T>,

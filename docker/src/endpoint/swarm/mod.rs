@@ -1,12 +1,12 @@
 //! The calls for the swarm.
 //!
-//! Each function translates a request into gRPC calls on the daemon's own socket, the same calls
-//! that the `skep` command makes. So the managers' rules exist once, and a manager that does not
-//! lead forwards the calls as usual.
+//! Each function translates a request into gRPC calls on the daemon's own socket. The `skep`
+//! command makes the same calls. So the managers' rules are not duplicated here, and a follower
+//! forwards the calls to the leader as usual.
 //!
-//! **Invariant**: each HTTP call has its own connection to the socket. With a shared connection, a
-//! few clients that do not read their logs would use up its flow control window, and all other
-//! calls would wait.
+//! **Invariant**: each HTTP call has its own connection to the socket. On a shared connection, a
+//! few clients that stop reading their logs would fill the flow control window and block all other
+//! calls.
 //!
 //! Read next: `daemon.rs` for the connection, and `model/swarm` for the JSON.
 

@@ -1,5 +1,5 @@
-//! The part of the calls of `/networks` that concerns the networks of the swarm. Only managers know
-//! these networks. `endpoint/network.rs` has the paths, and calls this file.
+//! Handles the networks of the swarm for the `/networks` calls. Only managers know these networks.
+//! The routes are in `endpoint/network.rs`, which calls this file.
 
 use std::collections::BTreeSet;
 
@@ -45,9 +45,9 @@ fn not_found(call: &Call) -> ApiError {
     ApiError::not_found(format!("network {} not found", call.name))
 }
 
-/// Returns the networks of the swarm that pass the filters. The networks of this node must stay
-/// usable while the swarm has no leader. So an error of the managers counts only if the client has
-/// asked for networks of the swarm by their scope or driver.
+/// Returns the networks of the swarm that pass the filters. Errors of the managers are ignored, so
+/// that local networks can be listed while the swarm has no leader. The exception is a client that
+/// explicitly filters for swarm networks by scope or driver.
 pub(in crate::endpoint) async fn list(call: &Call, filters: &Filters) -> Result<Vec<Value>, ApiError> {
     if !wants_overlays(filters) || !is_manager(call) {
         return Ok(Vec::new());
@@ -74,7 +74,8 @@ async fn selected(call: &Call, filters: &Filters) -> Result<Vec<Value>, ApiError
     Ok(networks.iter().map(overlay).collect())
 }
 
-/// Returns a network with the tasks of this node. With `verbose`, it also has all its services.
+/// Returns a network with the tasks of this node. With `verbose`, the result also lists all
+/// services on the network.
 pub(in crate::endpoint) async fn inspect(call: &Call) -> Answer {
     if !is_manager(call) || call.query.text("scope") == "local" {
         return Err(not_found(call));

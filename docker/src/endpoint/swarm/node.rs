@@ -19,8 +19,9 @@ routes! {
     POST "/nodes/{}/update" => update,
 }
 
-/// Returns the value of a node's `TLSInfo`. `docker swarm ca --rotate` waits until each node has
-/// the root of the cluster there. The value is null during a rotation, because it is then unknown.
+/// Returns the value of a node's `TLSInfo`. `docker swarm ca --rotate` waits until this field
+/// contains the cluster's root certificate on every node. The value is null during a rotation,
+/// because the node's root is then unknown.
 fn trusted_root(call: &Call) -> Value {
     let cluster = call.api.config.node.swarm().cluster.filter(|cluster| cluster.rotation.is_none());
     cluster.map_or(Value::Null, |cluster| json!({"TrustRoot": cluster.root_certificate}))

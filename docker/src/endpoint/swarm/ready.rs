@@ -14,19 +14,19 @@ use crate::error::ApiError;
 use crate::model::swarm::{id_text, meta_id};
 use crate::server::Call;
 
-/// Time for which a call waits for a change, unless the client chooses another one.
+/// Default timeout for a call that waits for a change.
 const WAIT_DEFAULT: Duration = Duration::from_secs(60);
-/// Maximum time for which a call waits. A client that asks for more gets its answer after this time.
+/// Maximum timeout that a client can choose. Longer values are capped.
 const WAIT_MAX: Duration = Duration::from_secs(600);
-/// The list is read again after this time, even if the progress of the service is the same.
+/// Interval at which the list is read again, even if the service reports no progress.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 routes! {
     GET "/services/{}/endpoints" => list,
 }
 
-/// Answers as soon as the list differs from the one with the client's `index`, or after `wait`
-/// seconds.
+/// Long-polls the list of ready tasks. Answers when the list no longer matches the client's
+/// `index`, or after `wait` seconds.
 async fn list(call: Call) -> Answer {
     let wait = match call.query.text("wait") {
         "" => WAIT_DEFAULT,

@@ -18,8 +18,9 @@ use crate::request::ApiVersion;
 use crate::server::{Call, Reply, now_ns};
 use crate::status::{lookup_error, out_of_sequence};
 
-/// Maximum number of attempts to write a spec while the managers write the status of the service.
-/// After the last attempt, the client gets the error for an outdated version.
+/// Maximum number of attempts to write a spec. An attempt fails if the managers write the status of
+/// the service at the same time. After the last attempt, the client gets the error for an outdated
+/// version.
 const TRIES_MAX: u32 = 20;
 
 routes! {
@@ -88,9 +89,8 @@ fn container_of(spec: &mut pb::ServiceSpec) -> Option<&mut pb::ContainerSpec> {
     spec.task.as_mut()?.container.as_mut()
 }
 
-/// Stores the content of the image in the spec, unless the client has already put a digest into its
-/// name. Returns a warning if the content is unknown. From version 1.30 of the API, the client
-/// decides this: a name without a digest then means the image that each node has.
+/// Pins the image of the spec to a digest. Returns a warning if the digest cannot be found. Does
+/// nothing since API version 1.30, because newer clients pin the image themselves if they want to.
 async fn pin_image(call: &Call, spec: &mut pb::ServiceSpec) -> Vec<String> {
     let Some(container) = container_of(spec).filter(|_| call.version < ApiVersion(1, 30)) else { return Vec::new() };
     let credentials = call.registry_credentials();
@@ -109,7 +109,8 @@ fn write_error(status: Status) -> ApiError {
     if status.code() == Code::AlreadyExists { ApiError::invalid(status.message()) } else { status.into() }
 }
 
-/// Returns the login in the header `X-Registry-Auth`. Without one, a service keeps its login.
+/// Returns the registry login from the header `X-Registry-Auth`. Without this header, a service
+/// keeps its stored login.
 fn registry_login(call: &Call) -> Option<pb::RegistryLogin> {
     Some(match call.registry_credentials()? {
         Credentials::Password { username, password } => pb::RegistryLogin { username, password, ..Default::default() },
@@ -117,8 +118,8 @@ fn registry_login(call: &Call) -> Option<pb::RegistryLogin> {
     })
 }
 
-/// Replaces the spec, or returns to the previous spec. The client names the version of the spec,
-/// so a new status of the service is no conflict.
+/// Replaces the spec, or rolls back to the previous spec. The client sends the version of the spec,
+/// not of the whole service. So a status change does not cause a conflict.
 async fn update(mut call: Call) -> Answer {
     let body: ServiceBody = call.json().await?;
     let spec_version = requested_version(&call, "service")?;

@@ -76,8 +76,8 @@ async fn logs(call: &Call, daemon: &DaemonConnection, id: String, format: Servic
     }))
 }
 
-/// Sends the lines until they end. Returns the reason if lines are missing. Docker's format can
-/// report this only at the end, because a client stops to read after an error.
+/// Sends all log lines. Returns the reason if some lines are missing. The reason must be sent last,
+/// because a Docker client stops reading after an error.
 async fn send_lines(
     mut replies: Streaming<pb::ServiceLogsReply>,
     format: &ServiceLogFormat,

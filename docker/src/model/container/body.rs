@@ -94,8 +94,7 @@ pub(crate) struct EndpointAddresses {
     pub(crate) link_local_ips: Vec<String>,
 }
 
-/// Reads a list of texts. As in Docker, the JSON value can also be a single text, which means a
-/// list with this element.
+/// Reads a list of strings. As in Docker, a single string is accepted as a list with one element.
 pub(crate) fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]

@@ -18,7 +18,7 @@ use crate::error::ApiError;
 /// Docker.
 const HEALTH_TIME_MIN: Duration = Duration::from_millis(1);
 
-/// The facts about the machine, its images and its containers that the translation needs.
+/// Data about the machine, its images and its containers that is needed to translate a request.
 pub(crate) struct CreateContext<'a> {
     /// Address of the machine in the container network.
     pub(crate) gateway: Ipv4Addr,

@@ -9,12 +9,12 @@ use super::ContainerBody;
 use super::body::EndpointConfig;
 use crate::error::ApiError;
 
-/// The error message if a container should have `none` and another network.
+/// The error message for a request that combines the network `none` with another network.
 pub(crate) const PRIVATE_NETWORK: &str =
     "container cannot be connected to multiple networks with one of the networks in private (none) mode";
 
-/// Returns the networks of a new container, or `None` if its network mode says everything. The
-/// network of the mode comes first. The request must contain names, not ids.
+/// Returns the networks of a new container, or `None` if the network mode alone describes them. The
+/// network that the mode names comes first. The request must contain names, not ids.
 pub(super) fn network_requests(body: &ContainerBody) -> Result<Option<Vec<NetworkRequest>>, ApiError> {
     let (host, endpoints) = (&body.host_config, &body.networking_config.endpoints_config);
     let is_default = |name: &str| matches!(name, "" | "default");
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn network_of_the_mode_comes_first_and_gets_the_links() {
+    fn primary_network_comes_first_and_gets_the_links() {
         let endpoints =
             r#""a":{"GwPriority":2},"b":{"MacAddress":"02:00:00:00:00:0A","IPAMConfig":{"IPv4Address":"10.0.0.9"}}"#;
         let requests = translate("b", endpoints, r#","Links":["/db:/web/sql"]"#).unwrap().unwrap();

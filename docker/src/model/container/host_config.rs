@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::body::words;
 
-/// The settings for the connection between a container and its machine, for example mounts, ports
-/// and limits.
+/// The host-specific settings of a container, for example mounts, ports and limits.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct HostConfig {

@@ -134,7 +134,7 @@ impl ContainerInspect {
             args: container.command.iter().skip(1).cloned().collect(),
             state: state(container),
             image: container.image_id.clone(),
-            // These files are in the container itself, and not on the machine.
+            // These files exist only inside the container, so they have no path on the host.
             resolv_conf_path: String::new(),
             hostname_path: String::new(),
             hosts_path: String::new(),

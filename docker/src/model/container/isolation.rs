@@ -96,9 +96,8 @@ fn namespaces(body: &ContainerBody, context: &CreateContext<'_>) -> Result<Names
     Ok(Namespaces { network, pid, ipc, uts, cgroup })
 }
 
-/// Returns the network of a container. As in Docker, an unknown network is not an error here: only
-/// the start of the container fails. If this request failed with the status 404, clients would
-/// believe that the image is missing.
+/// Returns the network of a container. As in Docker, an unknown network makes the start fail, not
+/// the creation. Clients would interpret a status 404 from the create call as a missing image.
 fn network(body: &ContainerBody, shared: Option<ContainerId>) -> Result<NetworkMode, ApiError> {
     let host = &body.host_config;
     if let Some(id) = shared {

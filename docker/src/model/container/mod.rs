@@ -6,10 +6,10 @@
 //! `limits.rs` and `log.rs`. A request with an option that the engine does not support is refused.
 //! No field is ignored silently, except fields that affect only Windows or only the client.
 //!
-//! **Stored request.** Clients expect that `inspect` returns what they sent. `stored.rs` converts
-//! the request to a text, and the engine stores this text with the container. Containers that were
-//! not created through this API, such as the containers of swarm tasks, have no such text.
-//! `stored.rs` then computes the request from the engine's configuration.
+//! **Stored request.** Clients expect that `inspect` returns what they sent. So `stored.rs`
+//! serialises the request, and the engine stores it with the container. Containers that were not
+//! created through this API, such as those of swarm tasks, have no stored request. For them,
+//! `stored.rs` computes one from the engine's configuration.
 //!
 //! **Answers**: `summary.rs` for `ps`, `inspect.rs`, `top.rs` and `stats.rs`.
 

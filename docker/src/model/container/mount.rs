@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn mount_in_the_short_form_has_a_path_or_a_volume_as_its_source() {
+    fn short_form_mount_accepts_a_path_or_a_volume_as_source() {
         let text = r#"{"HostConfig":{"Binds":["/a:/b:ro,rshared","data:/d:nocopy","/anonymous"],"VolumeDriver":"local"},
             "Volumes":{"/b/":{},"/v":{}}}"#;
         let mounts = translate(text).unwrap();

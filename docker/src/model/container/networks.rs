@@ -49,8 +49,8 @@ pub(super) fn is_connected(container: &ContainerDetails) -> bool {
     matches!(container.state, ContainerState::Running | ContainerState::Paused)
 }
 
-/// Returns the networks of a container by name. There are none if the container uses the network of
-/// another container.
+/// Returns the networks of a container by name. The result is empty if the container shares the
+/// network namespace of another container.
 pub(super) fn endpoints(container: &ContainerDetails, settings: &DaemonSettings) -> BTreeMap<String, Endpoint> {
     let entry = |request: NetworkRequest| {
         let mut endpoint = Endpoint::requested(&request);

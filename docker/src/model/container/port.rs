@@ -71,8 +71,8 @@ pub(super) fn exposed(body: &ContainerBody) -> Result<Vec<String>, ApiError> {
 }
 
 /// Returns the published ports of a request. As in Docker, only exposed ports are published. `used`
-/// contains the machine's ports that other containers have published. If the client sends a range
-/// of machine ports, the function skips used ones.
+/// contains the host ports that other containers have published. These ports are skipped if the
+/// client sends a range of host ports.
 pub(super) fn published(
     body: &ContainerBody,
     image_ports: &[String],

@@ -21,8 +21,8 @@ pub(super) fn status_text(container: &ContainerDetails, now_ns: u64) -> String {
     }
 }
 
-/// Returns a duration as text, for example `3 minutes`. *Source:* Docker, also for the durations at
-/// which the unit changes.
+/// Returns a duration as text, for example `3 minutes`. *Source:* Docker, including the thresholds
+/// between the units.
 fn duration_text(seconds: u64) -> String {
     let minutes = seconds / 60;
     // Hours are rounded to the nearest number.

@@ -142,7 +142,7 @@ fn add_image(body: &mut ContainerBody, image: &ImageConfig) {
             body.entrypoint = Some(image.entrypoint.clone()).filter(|words| !words.is_empty());
         }
     }
-    // An empty list and a list with one empty text both remove the entrypoint of the image.
+    // Both `[]` and `[""]` remove the entrypoint of the image.
     body.entrypoint =
         body.entrypoint.take().filter(|words| !matches!(&words[..], [] | [_] if words.concat().is_empty()));
     let mut env = body.env.take().unwrap_or_default();
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn update_keeps_the_values_that_it_does_not_set() {
+    fn update_keeps_unspecified_values() {
         let mut request = StoredRequest::default();
         request.host_config.nano_cpus = 5;
         request.host_config.restart_policy.name = "always".to_owned();

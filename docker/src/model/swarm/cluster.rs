@@ -9,7 +9,7 @@ use skep_proto::pb;
 use super::parts::{nanos, with_meta};
 use crate::node::SwarmStatus;
 
-/// The range from which overlay networks get their subnets, if the cluster has no other.
+/// The default address pool for the subnets of overlay networks.
 const ADDRESS_POOL_DEFAULT: &str = "10.0.0.0/8";
 /// The default prefix length of these subnets.
 const SUBNET_BITS_DEFAULT: u32 = 24;

@@ -135,7 +135,7 @@ pub(crate) fn wants_object(filters: &Filters, object: &pb::Object) -> bool {
         && filters.allows_labels(&spec.labels)
 }
 
-/// Returns whether the filter `name` is missing or contains the beginning of this name.
+/// Returns whether the filter `name` is missing or has a value that is a prefix of this name.
 fn allows_name(filters: &Filters, name: &str) -> bool {
     let is_prefix = |wanted: &str| name.get(..wanted.len()).is_some_and(|start| start.eq_ignore_ascii_case(wanted));
     !filters.has("name") || filters.values("name").any(is_prefix)
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn services_are_selected_by_the_beginning_of_their_name_and_by_labels_and_mode() {
+    fn services_can_be_filtered_by_name_prefix_or_label_or_mode() {
         let labels = [("a".to_owned(), "b".to_owned())].into();
         let spec = pb::ServiceSpec { name: "shop_web".into(), labels, ..Default::default() };
         let service = pb::Service { spec: Some(spec), ..Default::default() };
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_of_a_node_and_of_its_daemon_have_separate_filters() {
+    fn node_labels_and_daemon_labels_have_separate_filters() {
         let labels = [("zone".to_owned(), "a".to_owned())].into();
         let spec = pb::NodeSpec { labels, role: pb::NodeRole::Worker.into(), ..Default::default() };
         let node = pb::Node { spec: Some(spec), description: Some(Default::default()), ..Default::default() };

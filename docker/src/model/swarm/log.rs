@@ -25,7 +25,7 @@ impl ServiceLogFormat {
     /// Reads the query of a request for the logs of a service or of one of its tasks.
     ///
     /// # Errors
-    /// If a time is invalid, or if the client wants none of the two streams.
+    /// If a time is invalid, or if the client selects neither standard output nor standard error.
     pub(crate) fn new(query: &Query, service_id: String, spec: Option<&pb::TaskSpec>) -> Result<Self, ApiError> {
         let options = pb::LogOptions {
             follow: query.flag("follow"),

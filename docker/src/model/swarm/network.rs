@@ -54,8 +54,8 @@ pub(super) fn subnet(part: &pb::Subnet) -> Value {
 }
 
 /// Returns `host`, `bridge` or `none` as a network of the swarm, or `None` for another name. The
-/// `docker` command writes the id of a network into the spec of a service. So the id is the name,
-/// which is the same on all nodes.
+/// name also serves as the id. The `docker` command writes this id into the spec of a service, so
+/// it must be the same on all nodes.
 pub(crate) fn built_in(name: &str) -> Option<Value> {
     let (_, driver) = [("host", "host"), ("bridge", "bridge"), ("none", "null")].into_iter().find(|it| it.0 == name)?;
     let mut shown = overlay(&pb::Object::default());
@@ -120,7 +120,7 @@ fn without_prefix(address: &str) -> &str {
     address.split('/').next().unwrap_or_default()
 }
 
-/// Returns the value of `Containers`: those of these tasks that run on the network.
+/// Returns the value of `Containers`, which lists the given tasks that run on the network.
 pub(crate) fn containers(tasks: &[pb::TaskEntry], network_id: &str) -> Value {
     let running = tasks.iter().filter_map(|entry| running_task(entry, network_id));
     let container = |task: NetworkTask<'_>| {

@@ -9,9 +9,9 @@ use super::spec::{port_list, spec_or_null};
 
 /// Returns a service as `service inspect` shows it.
 ///
-/// Its version is the version of its spec. The managers often write the status of a service. With
-/// the version of the whole object, each of these writes could make the update of a Docker client
-/// fail, and these clients do not try again.
+/// The reported version is the version of the spec, not of the whole object. The object's version
+/// changes with every status write. That would make updates from Docker clients fail with a
+/// conflict, and these clients do not retry.
 pub fn service(service: &pb::Service) -> Value {
     let spec = spec_or_null(service.spec.as_ref());
     let address = |part: &pb::NetworkAddress| json!({"NetworkID": id_text(&part.network_id), "Addr": part.address});

@@ -83,8 +83,8 @@ pub(super) fn task_spec(spec: &pb::TaskSpec) -> Value {
     })
 }
 
-/// An amount that is not set is null. `inspect` leaves out null fields, so like Docker, it shows
-/// `{}` if no amount is set.
+/// An unset amount is null. `inspect` omits null fields, so it shows `{}` if no amount is set, as
+/// Docker does.
 fn resources(part: pb::Resources) -> Value {
     json!({
         "NanoCPUs": number_or_null(part.nano_cpus),
@@ -93,7 +93,8 @@ fn resources(part: pb::Resources) -> Value {
     })
 }
 
-/// Returns one entry for each unit with a name, and one entry for each kind without names.
+/// Returns one entry for each named unit, and one entry for each kind of resource that is only
+/// counted.
 pub(super) fn generic_resources(resources: &[pb::GenericResource]) -> Value {
     let entries = |part: &pb::GenericResource| -> Vec<Value> {
         if part.names.is_empty() {
@@ -154,7 +155,8 @@ fn mode(mode: Option<&Mode>) -> Value {
         Some(Mode::Replicated(part)) => shown["Replicated"] = json!({"Replicas": part.replicas}),
         Some(Mode::Global(_)) => shown["Global"] = json!({}),
         Some(Mode::ReplicatedJob(job)) => {
-            // Docker has no value that means "all at once".
+            // Docker has no value for unlimited concurrency, so report the number of completions
+            // instead.
             let concurrent = if job.max_concurrent == 0 { job.total_completions } else { job.max_concurrent };
             shown["ReplicatedJob"] = json!({"MaxConcurrent": concurrent, "TotalCompletions": job.total_completions});
         }

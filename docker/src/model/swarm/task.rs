@@ -33,8 +33,8 @@ pub fn task(entry: &pb::TaskEntry) -> Value {
 }
 
 /// Returns a task for Docker's clients. It differs from [`task`] in four points:
-/// - Some clients refuse a whole list if it contains the state `unknown`. So a task on a lost node
-///   has its last reported state, and only its error says that the node is lost.
+/// - A task on a lost node shows its last reported state, and only its error says that the node is
+///   lost. Some clients refuse the whole list if a task has the state `unknown`.
 /// - The slots of a job count from 0, and its tasks have the desired state `complete`.
 /// - The networks have their names and settings.
 /// - An ended task has no addresses, because monitoring programs connect to each listed address.

@@ -93,7 +93,7 @@ fn stop_between_two_runs_cancels_the_restart() {
 }
 
 #[test]
-fn container_that_has_never_run_stays_created_after_a_failed_start() {
+fn failed_first_start_leaves_the_container_in_state_created() {
     let mut lifecycle = Lifecycle::default();
     lifecycle.start_failed(127, "not found".to_owned());
     assert_eq!((lifecycle.state, lifecycle.exit_code), (ContainerState::Created, 127));
@@ -104,7 +104,7 @@ fn container_that_has_never_run_stays_created_after_a_failed_start() {
 }
 
 #[test]
-fn container_that_ran_before_a_reboot_has_exit_code_255() {
+fn container_killed_by_a_reboot_has_exit_code_255() {
     for (policy, was_stopped, expected) in [
         (RestartPolicy::No, false, NextStep::Rest),
         (RestartPolicy::UnlessStopped, false, NextStep::StartAfter(Duration::ZERO)),
@@ -119,7 +119,7 @@ fn container_that_ran_before_a_reboot_has_exit_code_255() {
 }
 
 #[test]
-fn reboot_starts_a_stopped_container_if_it_has_the_policy_always() {
+fn policy_always_starts_a_stopped_container_after_a_reboot() {
     let mut stopped = running();
     stopped.request_end(EndReason::Stop);
     stopped.exited(&exit(0), RestartPolicy::Always);

@@ -13,8 +13,7 @@ use super::containers::Containers;
 use super::engine::Engine;
 use crate::container::ContainerError;
 
-/// The places of a container's files. If the container does not run, it cannot start while this
-/// value exists.
+/// The locations of a container's files. A stopped container cannot start while this value exists.
 #[derive(Debug)]
 pub struct FoundFiles {
     /// Process id of the container's first process, as the machine sees it. `/proc/PID/root` shows
@@ -33,8 +32,8 @@ pub struct FoundFiles {
     _reservation: Option<FilesReservation>,
 }
 
-/// Holds the lock for changes of a container, and keeps its volumes mounted. Both end when this
-/// value is dropped.
+/// Holds the change lock of a container, and keeps its volumes mounted, until this value is
+/// dropped.
 #[derive(Debug)]
 struct FilesReservation {
     engine: Arc<Engine>,
@@ -106,7 +105,7 @@ impl Containers {
     /// Returns the runtime that runs the containers.
     ///
     /// # Panics
-    /// In tests with a scripted machine, because this machine has no runtime.
+    /// In tests that use a scripted machine, which has no runtime.
     #[must_use]
     pub fn runtime(&self) -> &Arc<Runtime> {
         self.engine.machine.runtime()

@@ -112,8 +112,8 @@ impl Engine {
     }
 }
 
-/// Returns the text `action` of an event about an exec program in a container, for example
-/// `exec_start: /bin/sh -c true`. *Source:* Docker.
+/// Returns the `action` field of an exec event, for example `exec_start: /bin/sh -c true`.
+/// *Source:* Docker.
 pub(super) fn exec_action(action: &str, command: &[String]) -> String {
     let (program, arguments) = command.split_first().map_or(("", &[][..]), |(first, rest)| (first.as_str(), rest));
     format!("{action}: {program} {}", arguments.join(" "))
@@ -146,14 +146,14 @@ pub(super) async fn finish(running: RunningExec, limit: Duration) -> (Option<i32
     (code, text)
 }
 
-/// Returns a file descriptor for the process `pid`. Must be called directly after the start of this
-/// process, because the id can belong to another process later.
+/// Returns a pidfd for the process `pid`. Must be called directly after the process has started,
+/// because the kernel can reuse the id later.
 fn pidfd(pid: u32) -> Option<OwnedFd> {
     pidfd_open(Pid::from_raw(i32::try_from(pid).ok()?)?, PidfdFlags::empty()).ok()
 }
 
-/// Reads a stream until its end, so that the program never waits for a reader. Stores only the
-/// first [`OUTPUT_BYTES_MAX`] bytes in `output`.
+/// Reads a stream until EOF, so that the program never blocks on a full pipe. Stores only the first
+/// [`OUTPUT_BYTES_MAX`] bytes in `output`.
 async fn read_output(stream: Option<OwnedFd>, output: &Mutex<Vec<u8>>) {
     let Some(mut pipe) = stream.and_then(|stream| pipe::Receiver::from_owned_fd(stream).ok()) else { return };
     let mut buffer = [0; OUTPUT_BYTES_MAX];

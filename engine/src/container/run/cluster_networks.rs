@@ -12,7 +12,7 @@ use skep_runtime::network::{EndpointSpec, NetworkSpec};
 use super::containers::Containers;
 use crate::network::{NetworkRequest, NetworksError};
 
-/// Gives containers of users their addresses on networks across nodes.
+/// Allocates addresses on overlay networks for standalone containers.
 #[async_trait]
 pub trait ClusterNetworks: Debug + Send + Sync {
     /// Reserves the addresses of a container on the network that `request` names. Returns the network,
@@ -20,11 +20,11 @@ pub trait ClusterNetworks: Debug + Send + Sync {
     /// such network.
     ///
     /// # Errors
-    /// The reason why the container cannot use the network, and what the user can do.
+    /// A message that says why the container cannot use the network, and what the user can do.
     async fn attach(&self, id: &str, name: &str, request: &NetworkRequest) -> Result<Option<EndpointSpec>, String>;
 
-    /// Frees the addresses of a container on a network. Clients learn of the container's exit only
-    /// after this call, so it must not wait for the managers.
+    /// Frees the addresses of a container on a network. Must not wait for the managers, because
+    /// clients are told of the container's exit only after this call.
     async fn detach(&self, id: &str, network_id: &str);
 }
 

@@ -21,9 +21,9 @@ use crate::container::{ContainerDetails, ContainerError, HealthState, WaitedExit
 #[derive(Debug)]
 pub(super) struct Container {
     pub(super) id: ContainerId,
-    /// The lock for changes. A call holds it while it changes the container or its run, but not
-    /// while it waits until a program ends by itself. So a slow `stop` does not block a `kill`. The
-    /// record, the lifecycle and the stage of the run must not be changed without this lock.
+    /// The change lock. It protects changes to the record, the lifecycle and the stage of the run.
+    /// A call does not hold it while it waits for the program to exit, so a slow `stop` does not
+    /// block a `kill`.
     pub(super) change: Arc<tokio::sync::Mutex<()>>,
     /// Wakes its waiters when a health check has changed the status.
     pub(super) health_changed: Notify,
@@ -49,8 +49,8 @@ pub(super) struct CurrentState {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Run {
     pub(super) stage: RunStage,
-    /// Number of times that this daemon has started the container. A background task compares this
-    /// number to notice that its run is over and that a new run has begun.
+    /// Number of times that this daemon has started the container. A background task uses this
+    /// number to detect that a newer run has replaced its run.
     pub(super) number: u64,
     pub(super) pid: u32,
     pub(super) address: Option<Ipv4Addr>,
@@ -60,17 +60,17 @@ pub(super) struct Run {
     pub(super) checks: CancellationToken,
 }
 
-/// The parts of a run that exist in the runtime.
+/// How far a run has progressed in the runtime.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum RunStage {
-    /// No part exists.
+    /// The runtime has no run for the container.
     #[default]
     None,
-    /// All parts exist, but the program was not started yet.
+    /// The run is created, but the program was not started yet.
     Prepared,
     /// The program runs.
     Running,
-    /// The program has ended, but the other parts still exist.
+    /// The program has ended, but the run still exists in the runtime.
     Ended,
 }
 
@@ -85,7 +85,7 @@ pub(super) enum Awaited {
     Removal,
 }
 
-/// A client that waits for the next start of the container, to be attached to its program.
+/// A client that waits to be attached at the next start of the container.
 #[derive(Debug)]
 pub(super) struct WaitingClient {
     pub(super) streams: StreamSelection,

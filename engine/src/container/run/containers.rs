@@ -40,8 +40,8 @@ pub struct ContainersConfig {
     pub events: Events,
 }
 
-/// All containers of this machine. All clones have the same containers. A `reference` is the id of
-/// a container, a unique prefix of this id, or the name with or without a leading slash.
+/// All containers of this machine. Clones share their state. In the methods, `reference` is the id
+/// of a container, a unique prefix of the id, or the name with or without a leading slash.
 #[derive(Clone, Debug)]
 pub struct Containers {
     pub(super) engine: Arc<Engine>,
@@ -99,7 +99,7 @@ impl Containers {
         Self::open_on(Arc::new(LocalMachine { runtime, volumes }), data_dir, run_dir, events).await
     }
 
-    /// Does the same as [`Self::open`], but with a machine that a test can replace.
+    /// Like [`Self::open`], but takes the machine as a parameter, so that tests can pass a fake.
     pub(super) async fn open_on(
         machine: Arc<dyn Machine>,
         data_dir: PathBuf,

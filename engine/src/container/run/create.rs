@@ -78,8 +78,8 @@ impl Engine {
         let mut config = request.config;
         self.add_volumes_from(&mut config)?;
         defaults::add(&mut config, &image.config);
-        // An image can declare volumes. The tasks of a swarm use normal directories instead,
-        // because new volumes would have to be synced to disk.
+        // Create the volumes that the image declares, except for swarm tasks. Tasks use normal
+        // directories instead, because new volumes would have to be synced to disk.
         if !request.is_transient {
             mounts::add_image_volumes(&mut config, &image.config.volumes);
         }
@@ -152,9 +152,9 @@ pub(super) fn valid_name(text: &str) -> Result<&str, ContainerError> {
     })
 }
 
-/// Returns the wanted id, or a random id. The short form of a random id contains at least one
-/// letter. The reason is that it can be the hostname of the container, and some programs read a
-/// hostname of digits as an IP address. *Source:* Docker.
+/// Returns the wanted id, or a random id. The short form of a random id always contains a letter.
+/// It becomes the default hostname, and some programs read a hostname of only digits as an IP
+/// address. *Source:* Docker.
 fn container_id(wanted: Option<&str>) -> Result<ContainerId, ContainerError> {
     let has_letter = |id: &String| id[..SHORT_ID].bytes().any(|byte| !byte.is_ascii_digit());
     let id = match wanted {
@@ -166,8 +166,8 @@ fn container_id(wanted: Option<&str>) -> Result<ContainerId, ContainerError> {
     })
 }
 
-/// Gives a random name to each volume without a name. Returns the names of all anonymous volumes,
-/// including the anonymous volumes of other containers.
+/// Gives a random name to each volume without a name. Returns the names of all anonymous volumes in
+/// `config`, including those taken from other containers.
 fn name_volumes(config: &mut ContainerConfig) -> Vec<String> {
     for volume in config.volumes.iter_mut().filter(|volume| volume.name.is_empty()) {
         volume.name = random_id();

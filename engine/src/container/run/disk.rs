@@ -50,10 +50,10 @@ pub(super) struct FoundRecords {
     pub(super) containers: Vec<StoredContainer>,
     /// Transient containers whose removal was interrupted.
     pub(super) removing: Vec<StoredContainer>,
-    /// Transient containers that have parts on the disk, but no record any more. Each entry has the
-    /// id of the container and the names of its anonymous volumes.
+    /// Transient containers that still have files on disk, but no record. Each entry has the id of
+    /// the container and the names of its anonymous volumes.
     pub(super) leftovers: Vec<(String, Vec<String>)>,
-    /// Whether this is the first daemon since the last start of the machine.
+    /// Whether this is the first daemon since the machine has booted.
     pub(super) is_first: bool,
 }
 
@@ -78,8 +78,8 @@ impl RecordStore {
         Ok(store)
     }
 
-    /// Creates the directory for transient containers. Its existence shows later daemons that the
-    /// machine has not been restarted.
+    /// Creates the directory for transient containers. If a later daemon finds this directory, it
+    /// knows that there was no reboot.
     pub(super) fn mark_opened(&self) -> Result<(), ContainerError> {
         make_private_dir(&self.run)
     }
@@ -165,10 +165,10 @@ impl RecordStore {
         let (dir, home) = (self.transient_dir(id), self.transient_home(id));
         fs::create_dir_all(&dir).map_err(file_error("create", &dir))?;
         fs::rename(temporary_home, &home).map_err(file_error("move", temporary_home))?;
-        // The work directory contains a mark that the layer was not synced to disk. The kernel
-        // would refuse to mount the layer again because of this mark. It is safe to remove the
-        // mark: the missing sync matters only after a crash of the machine, and the container is
-        // then removed anyway.
+        // The overlay's work directory contains a marker which says that the layer is not synced to
+        // disk. With this marker, the kernel refuses to mount the layer again. Removing it is safe:
+        // the missing sync matters only after a crash of the machine, and a reboot removes the
+        // container anyway.
         let work = home.join("work");
         match fs::remove_dir_all(&work) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("remove", &work)(error)),

@@ -22,8 +22,8 @@ use crate::container::{ContainerError, RestartPolicy};
 use crate::event::{EventKind, Events};
 use crate::network::Networks;
 
-/// Maximum number of containers that restart policies start at the same time. After a reboot, the
-/// other containers wait. Otherwise, the machine would be too busy for its users.
+/// Maximum number of containers that restart policies start at the same time. The limit keeps the
+/// machine responsive after a reboot.
 const STARTS_MAX: usize = 16;
 
 /// All containers of this machine, with everything that calls for containers need.
@@ -93,8 +93,8 @@ impl Engine {
         }
     }
 
-    /// Protects the image of a container from removal. Does nothing if the run was prepared at the
-    /// creation of the container, because the runtime then protects the image.
+    /// Protects the image of a container from removal. Does nothing if the run was prepared when
+    /// the container was created, because the runtime then protects the image.
     pub(super) async fn keep_image(&self, record: &Record, is_running: bool) {
         if record.has_early_run() {
             return;

@@ -134,7 +134,7 @@ impl Containers {
         let image = self.make_image(&container, request).await;
         if pauses
             && let Err(error) = self.unpause(&container.id).await
-            // Log no warning if the container has ended meanwhile, because it is then not paused.
+            // A container that has ended meanwhile is no longer paused, so it needs no warning.
             && self.get(&container.id).is_ok_and(|container| container.state == ContainerState::Paused)
         {
             tracing::warn!(container.id = container.id, %error, "a container is still paused after its commit");
@@ -224,7 +224,7 @@ fn add_layer(files: &ContainerFiles, images: &ImageStore, new: NewLayer) -> Resu
     thread::scope(|scope| {
         let writing = scope.spawn(move || files.write_layer(&mut BufWriter::with_capacity(BUFFER_BYTES, writer)));
         let image = images.commit_layer(LayerFiles::Archive(&mut reader), new);
-        // If the image store has failed, the writer must not wait for it. So close the pipe.
+        // Close the pipe, so that the writer does not block forever if the image store has failed.
         drop(reader);
         let written = writing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         match written {

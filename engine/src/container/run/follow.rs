@@ -41,7 +41,7 @@ impl Engine {
                 self.restart_after(container, delay).await;
             }
             NextStep::Rest => self.remove_at_end(container, is_lost).await,
-            // Do nothing: the call that has ended the run also starts the next one.
+            // Do nothing: `docker restart` has ended this run, and starts the next run itself.
             NextStep::StartByCall | NextStep::AwaitExit => {}
         }
     }

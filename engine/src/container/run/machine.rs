@@ -236,7 +236,7 @@ impl Machine for LocalMachine {
 }
 
 /// Reserves a volume for a container. Creates the volume if it does not exist. Fails if `mount` has
-/// options, and the volume exists with other options.
+/// options that differ from those of the existing volume.
 fn reserve(volumes: &Volumes, container: &str, mount: &VolumeMount) -> Result<Volume, VolumeError> {
     if mount.driver.is_empty() && mount.driver_options.is_empty() {
         match volumes.reserve(&mount.name, container) {

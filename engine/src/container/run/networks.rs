@@ -22,7 +22,7 @@ impl Containers {
         &self.engine.networks
     }
 
-    /// Connects a container to one more network, now and in all later runs.
+    /// Connects a container to an additional network, now and in all later runs.
     ///
     /// # Errors
     /// If the network does not exist, the request does not fit it, or the container cannot have more
@@ -32,7 +32,8 @@ impl Containers {
         self.engine.complete(async move { engine.connect(&container, request).await }).await
     }
 
-    /// Disconnects a container from the network with this name, which need not exist any more.
+    /// Disconnects a container from the network with this name, even if the network no longer
+    /// exists.
     ///
     /// # Errors
     /// If the container is not connected to this network.
@@ -100,7 +101,8 @@ impl Engine {
         Ok(request.endpoint(network, dns_names(&record.name, &record.id, &record.config, request))?)
     }
 
-    /// Records that a container no longer uses the network of a request, or any network.
+    /// Releases the container's reservation of the network in `request`, or of all networks if
+    /// `request` is `None`.
     pub(super) async fn release_networks(&self, id: &str, request: Option<&NetworkRequest>) {
         self.networks.release(id, request.map(|request| request.network.as_str()));
         self.attachments.detach(id, request).await;
@@ -127,7 +129,8 @@ impl Engine {
         let connected = async {
             // A stopped container needs no endpoint now, but the request must be valid.
             let endpoint = self.endpoint(&old, &request).await?;
-            // The record comes first. After a crash, the next run then has all networks of this one.
+            // Store the record first. After a crash, the next run then has every network that the
+            // current run had.
             self.replace_record(container, with_networks(&old, requests)).await?;
             if is_running
                 && let Err(error) = update_run(container, self.machine.runtime().connect(&container.id, endpoint).await)
@@ -186,7 +189,7 @@ impl Engine {
         Ok((record, requests))
     }
 
-    /// Replaces the DNS name of a renamed container that runs.
+    /// Replaces the DNS name of a running container after a rename.
     pub(super) async fn rename_on_networks(&self, container: &Container, old: &str, new: &str) {
         let has_names = {
             let run = &container.current().run;
@@ -222,8 +225,8 @@ impl Engine {
     }
 }
 
-/// Stores the endpoints and ports of a run after a change. A run that has just ended is no error,
-/// because only the next run needs the change then.
+/// Stores the endpoints and ports of a run after a change. It is not an error if the run has just
+/// ended, because the next run gets the change from the record.
 fn update_run(container: &Container, changed: Result<ContainerInfo, RuntimeError>) -> Result<(), ContainerError> {
     let info = match changed {
         Err(RuntimeError::WrongState { .. }) => return Ok(()),

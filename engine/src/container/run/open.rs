@@ -52,8 +52,8 @@ impl Engine {
             self.remove_leftover(&id, volumes).await;
         }
         self.machine.unmount_unused_volumes().await;
-        // After a reboot, this daemon also starts some stopped containers. Later daemons see this
-        // mark, and do not start them again.
+        // The first daemon after a reboot also starts some stopped containers. This marker keeps
+        // later daemons from starting them again.
         self.records.mark_opened()?;
         for (container, next) in adopted.into_iter().flatten() {
             match next {
@@ -131,8 +131,8 @@ impl Engine {
         }
     }
 
-    /// Reserves the name, the image and the volumes of a container again, because these
-    /// reservations were in the memory of the previous daemon.
+    /// Reserves the name, the image and the volumes of a container again. The previous daemon had
+    /// these reservations only in memory.
     async fn reserve_again(&self, id: &ContainerId, record: &mut Record, is_running: bool) {
         let reserved = self.index.lock().reserve_name(&record.name, id.as_str());
         if let Err(error) = reserved {
@@ -199,15 +199,15 @@ impl Engine {
 }
 
 /// Returns whether the creation of a container was completed. A transient container without
-/// `auto_remove` has a run since its creation. If this run is missing, the creation was
+/// `auto_remove` gets its run when it is created. So a missing run means that the creation was
 /// interrupted.
 fn is_complete(record: &Record, has_run: bool) -> bool {
     has_run || !record.is_transient || record.config.auto_remove
 }
 
-/// Returns the lifecycle of a transient container from the state of its run. If the container has
-/// the option `auto_remove`, an earlier exit is ignored here. The daemon then handles this exit
-/// like a new one, and removes the container.
+/// Derives the lifecycle of a transient container from the state of its run. With `auto_remove`, a
+/// past exit is not recorded here. The daemon later handles it as a new exit, and removes the
+/// container.
 fn transient_lifecycle(run: Option<&ContainerInfo>, auto_remove: bool) -> Lifecycle {
     let mut lifecycle = Lifecycle::default();
     let Some(run) = run.filter(|run| run.status != ContainerStatus::Created) else { return lifecycle };

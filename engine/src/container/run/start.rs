@@ -9,8 +9,8 @@ use super::engine::Engine;
 use crate::container::record::Record;
 use crate::container::{ContainerError, ContainerState, HealthState};
 
-/// Exit code of a container that could not be started for another reason than its program, for
-/// example because a volume cannot be mounted. *Source:* Docker.
+/// Exit code for a failed start that was not caused by the program, for example if a volume cannot
+/// be mounted. *Source:* Docker.
 const NOT_STARTED: i32 = 128;
 
 impl Engine {
@@ -189,9 +189,8 @@ impl Engine {
         self.start_checks(container);
     }
 
-    /// Removes the parts of a run whose program could not be started. If the container is
-    /// transient, these parts stay until its next start or its removal, because its files belong to
-    /// them.
+    /// Removes a run whose program could not be started. A transient container keeps the run until
+    /// its next start or its removal, because the run owns its files.
     async fn undo_start(&self, container: &Container) {
         let (record, was_prepared) = {
             let mut current = container.current();

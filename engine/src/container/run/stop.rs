@@ -136,8 +136,8 @@ impl Engine {
         self.publish(&record, "kill", &[("signal", libc::SIGKILL.to_string())]);
         let is_paused = container.current().lifecycle.state == ContainerState::Paused;
         if is_paused {
-            // A suspended process cannot end until it continues. Ignore an error here, because the
-            // program may have ended before it was suspended.
+            // A frozen process cannot exit, so the container must be unpaused. Ignore an error,
+            // because the program may have exited before the pause.
             let _ = self.machine.signal(&container.id, libc::SIGKILL).await;
             self.continue_for_signal(container).await;
         }
@@ -207,7 +207,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Continues all processes of a paused container.
+    /// Resumes all processes of a paused container.
     pub(super) async fn unpause(self: Arc<Self>, container: Arc<Container>) -> Result<(), ContainerError> {
         let _change = container.change.lock().await;
         let state = container.current().lifecycle.state;
@@ -217,7 +217,7 @@ impl Engine {
         self.continue_processes(&container).await
     }
 
-    /// Continues all processes of a container if it is paused. The caller must hold the lock
+    /// Resumes all processes of a container if it is paused. The caller must hold the lock
     /// [`Container::change`].
     async fn continue_processes(&self, container: &Container) -> Result<(), ContainerError> {
         let state = container.current().lifecycle.state;
@@ -228,12 +228,12 @@ impl Engine {
         Ok(())
     }
 
-    /// Continues the processes of a paused container, so that they handle a signal.
+    /// Resumes the processes of a paused container, so that they can handle a signal.
     async fn continue_for_signal(&self, container: &Container) {
         let state = container.current().lifecycle.state;
         if state == ContainerState::Paused {
             if let Err(error) = self.machine.unpause(&container.id).await {
-                // The signal may have ended or continued the processes already.
+                // The signal may already have ended or resumed the processes.
                 tracing::debug!(container.id = %container.id, %error, "the processes of a paused container do not continue");
             }
             self.set_paused(container, ContainerState::Running, "unpause");

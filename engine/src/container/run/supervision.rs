@@ -1,5 +1,5 @@
-//! Calls for a program that supervises a container: it waits for the health of the container, and
-//! runs short commands in it.
+//! Calls that let a supervisor, such as the agent, wait for the health of a container and run short
+//! commands in it.
 
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ impl Containers {
         self.engine.find(reference).is_ok_and(|container| container.current().record.check_command().is_some())
     }
 
-    /// Waits until the health of a container has one of the `wanted` values, and returns it. Returns
-    /// `None` immediately if the container does not exist or has no health check. The end of the
-    /// program does not end the wait.
+    /// Waits until the health of a container has one of the `wanted` values, and returns that
+    /// value. Returns `None` immediately if the container does not exist or has no health check.
+    /// The wait continues even if the program exits.
     pub async fn wait_for_health(&self, reference: &str, wanted: &[HealthStatus]) -> Option<HealthState> {
         let container = self.engine.find(reference).ok()?;
         container.current().record.check_command()?;

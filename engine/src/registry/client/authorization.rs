@@ -21,8 +21,8 @@ use crate::registry::url::resolve;
 /// Maximum size of an answer of a token service in bytes. Tokens have a few kilobytes.
 const TOKEN_REPLY_BYTES_MAX: usize = 256 << 10;
 
-/// Duration for which each request contains the password after the registry has demanded it. Later
-/// requests do not contain the password until the registry demands it again.
+/// How long the client keeps sending the password after the registry has demanded it. After this
+/// time, the client waits for a new challenge before it sends the password again.
 const BASIC_LIFETIME: Duration = Duration::from_secs(300);
 
 /// The stored tokens, which all pulls share.

@@ -18,9 +18,8 @@ use tokio::time::timeout;
 /// Number of bytes that are read from a file at once.
 const PIECE_BYTES: usize = 128 << 10;
 
-/// After a whole file was sent, the maximum time to wait for the answer is multiplied by this
-/// factor. The registry needs this time to check the digest, and perhaps to copy the file to
-/// another storage.
+/// Factor by which the response timeout grows after a whole file was sent. The registry needs the
+/// extra time to check the digest, and perhaps to copy the file to another storage.
 const SLOW_ANSWER: u32 = 10;
 
 pub(super) type RequestBody = UnsyncBoxBody<Bytes, io::Error>;

@@ -16,9 +16,9 @@ use crate::registry::retry::Backoff;
 /// Maximum size of a manifest or a configuration in bytes. Registries accept no larger manifests.
 const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 
-/// Minimum number of bytes that a connection must deliver to count as progress. After progress, the
-/// number of failed attempts is set to zero. Without this minimum, a download from a server that
-/// sends one byte for each connection would never fail.
+/// Minimum number of bytes that a connection must deliver to count as progress. Progress resets the
+/// count of failed attempts. Without this minimum, a server that sends one byte per connection
+/// would be retried forever.
 const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
 impl Session {
@@ -88,8 +88,8 @@ impl Session {
         while transfer.offset < size_bytes && !pieces.is_closed() {
             let before = transfer.offset;
             let Err(error) = self.continue_download(layer, &mut transfer).await else { continue };
-            // If some bytes have arrived before, the registry was reachable a moment ago. So it is
-            // worth another attempt.
+            // Retry if some bytes have already arrived, because the registry was reachable a moment
+            // ago.
             let is_away = before > 0 && matches!(error, RegistryError::Unreachable { .. });
             if !error.is_temporary() && !is_away {
                 return Err(error);

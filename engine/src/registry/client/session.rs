@@ -204,8 +204,8 @@ impl Session {
         self.follow(url, call, response).await
     }
 
-    /// Sends the request with HTTPS. If HTTPS is impossible, tries HTTP. The connector allows HTTP
-    /// only for registries that may be unencrypted.
+    /// Sends the request with HTTPS, and falls back to HTTP. The connector allows the fallback only
+    /// for insecure registries.
     async fn first_answer(&self, path: &str, call: &Call) -> Result<(Uri, Response<Incoming>), RegistryError> {
         let authorization = self.cached_authorization();
         if let Some(scheme) = self.scheme.get() {
@@ -372,8 +372,7 @@ pub(super) fn innermost(error: &(dyn Error + 'static)) -> String {
 /// Returns a random number for the delay before the next attempt.
 pub(super) fn chance() -> u8 {
     let mut byte = [0];
-    // Ignore an error. Without random numbers, the only disadvantage is that all nodes wait equally
-    // long.
+    // Ignore an error. Without random numbers, the retry delay only loses its jitter.
     let _ = ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut byte);
     byte[0]
 }

@@ -43,7 +43,7 @@ pub(in crate::registry) enum UploadContent {
     File(PathBuf),
 }
 
-/// How the content came to the repository.
+/// How the content got into the repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::registry) enum UploadOutcome {
     /// The repository already had the content.
@@ -95,8 +95,8 @@ impl Session {
         match self.retried(|| self.call(&path, &call)).await {
             Ok(_) => Ok(true),
             Err(RegistryError::NotFound { .. }) => Ok(false),
-            // Some registries allow a user to write, but not to read. If the user has no right to
-            // write either, the registry refuses the upload later.
+            // Some registries allow a user to write but not to read, so try the upload anyway. If
+            // the user may not write either, the upload fails later.
             Err(RegistryError::Denied { .. }) => Ok(false),
             Err(error) => Err(error),
         }

@@ -60,8 +60,8 @@ impl TlsSettings {
     /// operator has stored for this server.
     fn roots(&self, server: &str) -> Result<RootCertStore, ConnectError> {
         let mut roots = self.machine_roots.get_or_init(machine_roots).clone();
-        // The server name comes from an image name or a redirect. With a slash, it could lead to
-        // another folder, so such a name is ignored.
+        // The server name is untrusted, because it comes from an image name or a redirect. Ignore a
+        // name with a slash, to prevent path traversal.
         for folder in self.folders.iter().filter(|_| !server.contains('/')).map(|folder| folder.join(server)) {
             for path in certificate_files(&folder) {
                 add_file(&mut roots, &path).map_err(|source| ConnectError::Certificate { path, source })?;

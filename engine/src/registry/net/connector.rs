@@ -31,9 +31,9 @@ use super::certificates::TlsSettings;
 use crate::registry::settings::RegistrySettings;
 use crate::registry::url::{is_encrypted, port};
 
-/// Maximum duration of one name lookup. The C library would wait up to 10 seconds for each name
-/// server that does not answer. On a node without a connection to the internet, each task that
-/// needs a registry waits for this time, so it must be short.
+/// Timeout for one name lookup. The C library would wait up to 10 seconds for each name server that
+/// does not answer. The timeout must be short: on a node without internet access, it delays every
+/// task that needs a registry.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum time until a server accepts a connection, for all addresses of the server together.
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unencrypted_connection_through_a_proxy_is_refused_unless_the_settings_allow_it() {
+    async fn proxy_does_not_bypass_the_encryption_requirement() {
         for (insecure, is_allowed) in [("reg.test", true), ("other.test", false)] {
             let (address, served) = proxy().await;
             let settings = RegistrySettings::new(&[], &[insecure.to_owned()]).unwrap();

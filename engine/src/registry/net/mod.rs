@@ -1,5 +1,5 @@
-//! Connections to registries: name lookup, proxies, TLS, and the check that refuses most
-//! unencrypted connections.
+//! Connections to registries: name lookup, proxies, TLS, and the check whether a connection may be
+//! unencrypted.
 //!
 //! [`connector`] opens the connections, [`certificates`] chooses the trusted root certificates, and
 //! [`sys`] prevents the C library from loading modules for the name lookup.

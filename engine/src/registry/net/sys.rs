@@ -1,4 +1,4 @@
-//! Configures the name lookup of the C library, which a static binary needs.
+//! Configures the name lookup of the C library so that it is safe in a static binary.
 
 /// Limits the name lookup of this process to `/etc/hosts` and DNS. Call this function once, before
 /// the process starts other threads.

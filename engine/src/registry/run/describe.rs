@@ -10,7 +10,7 @@ use crate::registry::client::Session;
 use crate::registry::credentials::Credentials;
 use crate::registry::error::{RegistryError, SearchError};
 
-/// Operating system of index entries for attestations, which are not images.
+/// The operating system name that marks an index entry as an attestation instead of an image.
 const UNKNOWN: &str = "unknown";
 
 /// The document that an image name refers to in its registry.

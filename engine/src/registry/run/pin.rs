@@ -1,5 +1,5 @@
-//! Finds the content to which an image name refers now, so that it can be used later even if the
-//! name then refers to other content.
+//! Pins an image name to its current content. The pinned content can still be used after the tag
+//! has moved to another image.
 
 use std::error::Error;
 use std::time::Duration;
@@ -25,9 +25,8 @@ pub struct PinnedImage {
 }
 
 impl Registries {
-    /// Returns the content to which an image name refers now. Uses the image of this machine if it
-    /// was not pulled from a registry, if `ask_registry` is false, or if the registry gives no
-    /// answer.
+    /// Returns the content to which an image name refers now. Uses the local image if it did not
+    /// come from a registry, if `ask_registry` is false, or if the registry does not answer.
     pub async fn pin(&self, image: &str, credentials: Option<&Credentials>, ask_registry: bool) -> PinnedImage {
         let Some(name) = ImageReference::parse(image).ok().filter(|name| name.digest().is_none()) else {
             return PinnedImage::default();

@@ -16,9 +16,9 @@ use crate::registry::error::RegistryError;
 use crate::registry::progress::{LayerProgress, LayerState, PullProgress};
 use crate::registry::search::{ManifestSearch, SearchStep};
 
-/// Maximum number of downloaded pieces of one layer that wait for the disk. If there are so many,
-/// the download pauses. The HTTP client returns pieces of up to 400 KiB, so a layer needs at most a
-/// few megabytes of memory.
+/// Maximum number of downloaded pieces of one layer that are queued for the disk. The download
+/// pauses while the queue is full. A piece has at most 400 KiB, so a layer needs only a few
+/// megabytes of memory.
 const WAITING_PIECES_MAX: usize = 8;
 
 /// The documents of the chosen image.

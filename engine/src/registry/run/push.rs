@@ -91,7 +91,7 @@ async fn push(
     Ok(pushed)
 }
 
-/// Replaces the error for denied access by an error that says how to get the right to push.
+/// Replaces an "access denied" error with one that tells the user how to get push access.
 fn denied(error: RegistryError) -> RegistryError {
     match error {
         RegistryError::Denied { server, repository, detail } => {

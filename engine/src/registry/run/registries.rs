@@ -22,9 +22,8 @@ use crate::registry::progress::PullProgress;
 use crate::registry::settings::{RegistrySettings, registry_endpoint};
 
 /// Maximum number of layers that this machine downloads and unpacks at the same time, for all pulls
-/// together. Several layers are faster than one, because one layer is unpacked by one processor,
-/// and one download rarely uses the whole network. More than four layers would only compete for the
-/// disk.
+/// together. Parallel layers are faster, because one layer uses only one processor and rarely the
+/// whole bandwidth. More than four layers would only compete for the disk.
 const LAYERS_MAX: usize = 4;
 
 /// Pulls images from registries. All clones share the running pulls, the tokens and the limits.
@@ -58,8 +57,7 @@ pub struct PulledImage {
     pub image: Image,
     /// Digest of the document that the name refers to in the registry.
     pub digest: Digest,
-    /// Whether the name now refers to another image on this machine than before the pull. This is
-    /// also true if the name did not exist before.
+    /// Whether the pull has created the local name or moved it to another image.
     pub is_new: bool,
 }
 

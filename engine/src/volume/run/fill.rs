@@ -22,7 +22,7 @@ const INCOMPLETE: &str = ".skep-incomplete";
 const COMPLETE: &str = ".skep-complete";
 
 impl Volumes {
-    /// Copies the files that an image has at `path` to a volume without files. `layers` are the
+    /// Copies the files that an image has at `path` to an empty volume. `layers` are the
     /// directories of the image's layers, lowest first. The volume also gets the owner and the mode
     /// of the directory in the image. Copies nothing and returns false if the volume contains files
     /// or is read-only, or if the image has no such directory.
@@ -65,9 +65,9 @@ impl Volumes {
         Ok(true)
     }
 
-    /// Returns the directory for the copy. It must be on the filesystem of the volume, because the
-    /// files are moved from there to the volume. If the volume is a plain directory, containers
-    /// cannot see the copy.
+    /// Returns the staging directory for the copy. It must be on the filesystem of the volume, so
+    /// that the files can be moved with a rename. If the volume is a plain directory, containers
+    /// cannot see the staging directory.
     fn staging(&self, name: &str, data: &Path) -> Result<PathBuf, VolumeError> {
         Ok(if self.existing(name)?.is_plain() { self.inner.dir.volume(name) } else { data.to_owned() })
     }
@@ -86,12 +86,13 @@ impl Volumes {
     pub(super) fn complete_filling(&self, name: &str, data: &Path) -> Result<(), VolumeError> {
         let staging = self.staging(name, data)?;
         let complete = staging.join(COMPLETE);
-        // Check that this is a directory. If the copy is in the volume itself, a container can
-        // create a link with the same name.
+        // Do not follow symbolic links. If the staging directory is inside the volume, a container
+        // can create a link with this name.
         if fs::symlink_metadata(&complete).is_ok_and(|found| found.is_dir()) {
             move_content(&complete, data).map_err(|source| VolumeError::Fill { name: name.to_owned(), source })?;
         }
-        // Skip missing directories, because on a read-only volume their removal fails.
+        // Skip missing directories. On a read-only volume, removing them would fail with another
+        // error than "not found".
         for rest in [complete, staging.join(INCOMPLETE)].iter().filter(|rest| fs::symlink_metadata(rest).is_ok()) {
             remove_tree(rest).map_err(file_error("remove", rest))?;
         }

@@ -88,8 +88,8 @@ impl Volumes {
 
     /// Unmounts a volume with options. The caller must hold the lock of the volume.
     ///
-    /// The mount point becomes free immediately. The kernel releases the device or the server after
-    /// the last program has closed its files there.
+    /// The unmount is lazy: the mount point becomes free immediately. The kernel releases the
+    /// device or the server after the last open file there is closed.
     pub(super) fn unmount_data(&self, name: &str, volume: &StoredVolume) -> Result<(), VolumeError> {
         let data = self.inner.dir.data(name);
         if self.source(name, volume)?.is_none() || !is_mounted(&data)? {
@@ -118,7 +118,7 @@ fn mount_once(name: &str, source: &VolumeSource, data: &Path) -> Result<(), Volu
         })?),
         None => None,
     };
-    // The options of the filesystem can contain a password, so the error does not contain them.
+    // Leave the options of the filesystem out of the error, because they can contain a password.
     make_mount(source, &source.data(address), data).map_err(|error| VolumeError::Mount {
         name: name.to_owned(),
         filesystem: source.filesystem.clone(),

@@ -83,7 +83,7 @@ fn volumes_survive_a_restart_of_the_daemon() {
 }
 
 #[test]
-fn volume_without_a_complete_record_is_removed_unless_it_contains_files() {
+fn half_created_volume_is_removed_only_if_it_is_empty() {
     let machine = Machine::new();
     drop(machine.open());
     let volumes_dir = machine.dir.path().join("volumes");
@@ -97,10 +97,10 @@ fn volume_without_a_complete_record_is_removed_unless_it_contains_files() {
     assert!(volumes_dir.join("full/_data/files").exists());
 }
 
-/// The directory with the files is empty if the files are on another filesystem, for example on a
-/// server, and this filesystem is not mounted.
+/// A volume can look empty although it has files, for example if they are on a server that is not
+/// mounted.
 #[test]
-fn volume_with_a_record_of_a_newer_version_is_kept_without_files() {
+fn empty_volume_from_a_newer_version_is_kept() {
     let machine = Machine::new();
     drop(machine.open().create(named("db")).unwrap());
     let record = machine.dir.path().join("volumes/db/volume.json");
@@ -134,7 +134,7 @@ fn used_volume_cannot_be_removed() {
 }
 
 #[test]
-fn prune_removes_unused_anonymous_volumes_and_on_request_also_named_ones() {
+fn prune_removes_named_volumes_only_on_request() {
     let machine = Machine::new();
     let volumes = machine.open();
     let anonymous = [(); 3].map(|()| volumes.create(NewVolume::default()).unwrap());
@@ -254,7 +254,7 @@ fn volume_cannot_be_removed_while_a_disk_is_mounted_in_it() {
 }
 
 #[test]
-fn files_of_the_image_are_copied_to_a_volume_if_it_is_empty() {
+fn only_an_empty_volume_is_filled_from_the_image() {
     needs_root!();
     let machine = Machine::new();
     let volumes = machine.open();
@@ -295,7 +295,7 @@ fn volume_has_all_files_of_the_image_or_none_after_a_crash() {
 }
 
 #[test]
-fn volume_with_options_is_mounted_while_it_is_filled_with_image_files() {
+fn volume_with_options_is_mounted_for_the_copy_of_image_files() {
     needs_root!();
     let machine = Machine::new();
     let volumes = machine.open();

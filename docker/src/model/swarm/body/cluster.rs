@@ -48,7 +48,7 @@ pub(crate) struct UnlockBody {
     pub(crate) unlock_key: String,
 }
 
-/// The settings of a swarm. A missing setting keeps its value.
+/// The settings of a swarm. An omitted setting keeps its current value.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ClusterSpecBody {
@@ -207,8 +207,8 @@ impl ClusterSpecBody {
         refuse_if(has_driver, "TaskDefaults.LogDriver", "each service has its own log driver")
     }
 
-    /// Returns the request for a new root certificate, if the client wants one. A client raises
-    /// `ForceRotate` for this, and it always reads 0.
+    /// Returns the request for a new root certificate, if the client wants one. Skep always reports
+    /// `ForceRotate` as 0, and the client increments it to request a rotation.
     pub(crate) fn into_rotation(self) -> Option<pb::RotateRootRequest> {
         let AuthorityBody { signing_ca_cert: certificate, signing_ca_key: key, force_rotate, .. } = self.ca_config;
         let is_wanted = force_rotate != 0 || !certificate.is_empty() || !key.is_empty();

@@ -81,7 +81,7 @@ struct PrivilegesBody {
     no_new_privileges: bool,
 }
 
-/// The field `Disable` is missing, because Skep never gives containers a label.
+/// The field `Disable` is omitted, because Skep never gives containers a security label.
 #[derive(Debug, Default, Deserialize, PartialEq)]
 #[serde(rename_all = "PascalCase", default)]
 struct SelinuxBody {
@@ -132,8 +132,9 @@ impl ContainerSpecBody {
     }
 }
 
-/// Returns whether a client names the image of the stored spec. The `docker` command adds the tag
-/// `latest` to each name without a tag, and it may add the digest that Skep stores separately.
+/// Returns whether the client's image name means the image of the stored spec. The names can
+/// differ: the `docker` command adds the tag `latest` to a name without a tag. It may also add the
+/// digest, which Skep stores separately.
 fn is_same_image(stored: &pb::ContainerSpec, image: &str) -> bool {
     let (Ok(old), Ok(new)) = (ImageReference::parse(&stored.image), ImageReference::parse(image)) else { return false };
     let pinned = stored.image_digest.split_once('@').map(|(_, digest)| digest);

@@ -24,7 +24,7 @@ pub(super) fn refuse_if(is_set: bool, field: &str, reason: &str) -> Result<(), A
     if is_set { Err(ApiError::invalid(format!("{field} is not supported: {reason}; leave it out"))) } else { Ok(()) }
 }
 
-/// Returns the value that a word stands for. An empty word stands for the first value.
+/// Looks up a keyword in `choices`. An empty keyword selects the first choice.
 pub(super) fn choice<T: Copy>(field: &str, word: &str, choices: &[(&str, T)]) -> Result<T, ApiError> {
     let found = choices.iter().find(|(name, _)| word.is_empty() || name.eq_ignore_ascii_case(word));
     found.map(|(_, value)| *value).ok_or_else(|| {
@@ -48,8 +48,8 @@ pub(super) fn unless_default<T: Default + PartialEq>(message: T) -> Option<T> {
     (message != T::default()).then_some(message)
 }
 
-/// Replaces a list whose order has no meaning, unless only the order differs. The `docker` command
-/// sorts some lists in each update, and a new order would replace all tasks.
+/// Replaces an unordered list, but only if its elements have changed. The `docker` command sorts
+/// some lists in each update, and storing the new order would replace all tasks.
 pub(super) fn replace_set<T: PartialEq>(stored: &mut Vec<T>, new: Vec<T>) {
     let has_all = |list: &[T], items: &[T]| items.iter().all(|item| list.contains(item));
     if stored.len() != new.len() || !has_all(stored, &new) || !has_all(&new, stored) {

@@ -6,7 +6,7 @@
 //!
 //! **Invariants**
 //! - A field that Skep cannot honor is refused with the reason.
-//! - A body that means the same as the stored spec leaves it unchanged, so no task is replaced.
+//! - A body that is equivalent to the stored spec does not change the spec, so no task is replaced.
 //! - The managers check all values. These files only refuse what the messages cannot express.
 
 mod cluster;

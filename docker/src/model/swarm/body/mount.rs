@@ -58,7 +58,8 @@ struct TmpfsBody {
 }
 
 impl ServiceMountBody {
-    /// Returns the mount. It starts from the stored mount with the same target.
+    /// Converts the mount. Fields that Docker does not know come from the stored mount with the
+    /// same target.
     pub(super) fn apply(self, stored: &[pb::Mount]) -> Result<pb::Mount, ApiError> {
         use pb::MountKind::{Bind, Image, Tmpfs, Volume};
         let kinds = [("bind", Bind), ("volume", Volume), ("tmpfs", Tmpfs), ("image", Image)];
@@ -90,7 +91,8 @@ impl ServiceMountBody {
     }
 }
 
-/// Replaces the options unless they mean the same. Missing options mean the defaults.
+/// Replaces the stored options unless the new options are equivalent. Missing options mean the
+/// defaults.
 fn replace_options<T: Clone + Default + PartialEq>(stored: &mut Option<T>, new: T) {
     if stored.clone().unwrap_or_default() != new {
         *stored = unless_default(new);
@@ -119,7 +121,8 @@ struct FileBody {
 }
 
 impl FileReferenceBody {
-    /// Returns the reference. It starts from the stored reference with the same name and target.
+    /// Converts the reference. Fields that Docker does not know come from the stored reference with
+    /// the same name and target.
     pub(super) fn apply(self, stored: &[pb::FileReference]) -> Result<pb::FileReference, ApiError> {
         refuse_if(self.runtime.is_some(), "a config with the target Runtime", "only Windows uses it")?;
         let (id, name) = (self.secret_id + &self.config_id, self.secret_name + &self.config_name);

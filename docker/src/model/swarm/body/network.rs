@@ -7,7 +7,7 @@ use skep_proto::pb::object_spec::Content;
 use super::fields::{TextMap, refuse_if};
 use crate::error::ApiError;
 
-/// The body of `/networks/create`, as far as it concerns the swarm.
+/// The fields of a `/networks/create` body that apply to swarm networks.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct OverlayBody {

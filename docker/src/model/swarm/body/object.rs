@@ -31,8 +31,8 @@ impl ObjectBody {
         Ok(pb::ObjectSpec { name: self.name, labels: self.labels, content: Some(content) })
     }
 
-    /// Returns the request that changes the labels of a stored object. The managers compare the
-    /// data, because they never send the data of a secret.
+    /// Returns the request that changes the labels of a stored object. Only the managers can check
+    /// that the data is unchanged, because they never reveal the data of a secret.
     ///
     /// # Errors
     /// If the body changes the name or the template driver.

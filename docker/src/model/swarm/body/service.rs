@@ -267,7 +267,9 @@ impl ModeBody {
             (None, None, Some(counts), None) => {
                 let concurrent = counts.max_concurrent.unwrap_or(1);
                 let total_completions = counts.total_completions.unwrap_or(concurrent);
-                // The client has read "all at once" as the number of completions.
+                // Docker has no value for unlimited concurrency, so the client was shown the number
+                // of completions instead. If the client sends that number back, keep the
+                // concurrency unlimited.
                 let is_unlimited = matches!(stored, Some(Mode::ReplicatedJob(job))
                     if job.max_concurrent == 0 && job.total_completions == concurrent);
                 let max_concurrent = if is_unlimited { 0 } else { concurrent };
@@ -297,8 +299,9 @@ fn apply_update(body: Option<UpdateBody>, stored: &mut Option<pb::UpdateConfig>)
 }
 
 impl PortBody {
-    /// Returns the port. It starts from the stored port with the same target, so that a new number
-    /// does not open a port on all addresses that was bound to one address.
+    /// Converts the port. Fields that Docker does not know come from the stored port with the same
+    /// target. So a port that is bound to one address stays bound to it when its published number
+    /// changes.
     fn apply(self, stored: &[pb::PortConfig]) -> Result<pb::PortConfig, ApiError> {
         refuse_if(!self.name.is_empty(), "the name of a port", "Skep does not store it")?;
         let protocols = [("tcp", pb::Protocol::Tcp), ("udp", pb::Protocol::Udp), ("sctp", pb::Protocol::Sctp)];

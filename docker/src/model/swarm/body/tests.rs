@@ -163,7 +163,7 @@ fn fields_that_skep_cannot_honor_are_refused() {
 }
 
 #[test]
-fn missing_settings_of_the_swarm_keep_their_values() {
+fn omitted_swarm_settings_keep_their_values() {
     let mut spec = pb::ClusterSpec { autolock: true, heartbeat_ms: 7, task_history_limit: 5, ..Default::default() };
     let body = json!({"Orchestration": {"TaskHistoryRetentionLimit": 0}, "Raft": {"SnapshotInterval": 10_000}});
     parse::<ClusterSpecBody>(&body).apply(&mut spec).unwrap();

@@ -21,7 +21,7 @@ async fn restarted_daemon_finds_running_containers_and_notices_their_exit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restarted_daemon_handles_exits_that_happened_before_its_start() {
+async fn restarted_daemon_handles_exits_that_it_missed() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     run(&containers, "c1", config("exit 5 1000")).await;
@@ -113,9 +113,9 @@ async fn calls_until_crash(containers: &Containers, config: ContainerConfig) -> 
     done
 }
 
-/// Repeats [`calls_until_crash`], and lets the daemon crash one step later each time. After each
-/// crash, the next daemon must find a container that works, or no container. After the removal of
-/// this container, nothing must be left.
+/// Repeats [`calls_until_crash`], and crashes the daemon one step later each time. After each
+/// crash, the next daemon must find either a working container or none. Removing the container must
+/// leave nothing behind.
 async fn crash_at_each_step(config: ContainerConfig, is_reboot: bool) {
     let auto_remove = config.auto_remove;
     for steps in 0.. {

@@ -126,7 +126,7 @@ fn last_event(bed: &TestBed, action: &str) -> Event {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_start_and_lack_of_memory_publish_the_same_events_as_in_docker() {
+async fn events_for_a_failed_start_and_an_oom_kill_match_docker() {
     let bed = TestBed::new(1);
     let mut events = bed.events.subscribe(None);
     let containers = bed.open().await;

@@ -61,7 +61,7 @@ async fn failed_creation_leaves_no_files_and_no_volumes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn container_stays_in_the_created_state_if_its_program_cannot_be_executed() {
+async fn container_with_a_missing_program_stays_in_state_created() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     create(&containers, "c1", config("missing")).await;
@@ -341,7 +341,7 @@ async fn containers_are_listed_newest_first_and_have_different_names() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn container_keeps_its_networks_from_being_removed_only_while_it_runs() {
+async fn only_a_running_container_blocks_the_removal_of_its_networks() {
     use crate::network::{NetworkRequest, NewNetwork};
     let bed = TestBed::new(0);
     let containers = bed.open().await;

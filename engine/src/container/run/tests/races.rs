@@ -45,7 +45,7 @@ async fn container_runs_after_two_simultaneous_restarts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn close_interrupts_a_slow_stop_and_leaves_the_container_running() {
+async fn closing_the_engine_during_a_slow_stop_leaves_the_container_running() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     run(&containers, "c1", config("ignore")).await;
@@ -57,10 +57,10 @@ async fn close_interrupts_a_slow_stop_and_leaves_the_container_running() {
     assert!(bed.world.is_running(&containers.get("c1").unwrap().id));
 }
 
-/// Three clients make random calls. Afterwards, the state in the engine must match the state of the
-/// machine, and the events must match this state.
+/// Three clients make random calls. Afterwards, the engine's state, the machine's state and the
+/// published events must agree.
 #[test]
-fn container_state_matches_the_machine_and_the_events_after_random_calls() {
+fn random_calls_leave_engine_and_machine_and_events_consistent() {
     for seed in 0..300 {
         let tokio = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
         tokio.block_on(random_calls(seed));

@@ -54,8 +54,8 @@ pub(super) struct SeenRequest {
 pub(super) struct FakeState {
     /// Content by path.
     pub(super) content: BTreeMap<String, Vec<u8>>,
-    /// Faults, each with the end of the path for which it is used. Each fault is used for one
-    /// request, the oldest one first.
+    /// Faults to inject, each with the path suffix to which it applies. Each fault is used once,
+    /// oldest first.
     pub(super) faults: Vec<(String, Fault)>,
     /// Value of `Authorization` that requests need, and the challenge for requests without it.
     pub(super) guard: Option<(String, String)>,

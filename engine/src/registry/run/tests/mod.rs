@@ -320,7 +320,7 @@ async fn cancelled_pull_removes_its_files() {
 }
 
 #[tokio::test]
-async fn mirrors_are_tried_before_the_registry_but_never_receive_credentials() {
+async fn mirrors_are_tried_first_and_get_no_credentials() {
     let (broken, mirror) = (FakeRegistry::start().await, FakeRegistry::start().await);
     mirror.add_image("library/web", "latest", &[tar(1, 10)]);
     let mirrors = [&broken, &mirror].map(|registry| format!("http://{}", registry.address));
