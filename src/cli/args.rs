@@ -9,6 +9,7 @@ use super::backup::{self, BackupFlags, RestoreFlags};
 use super::completion::{self, CompleteFlags, CompletionFlags};
 use super::connect::{Daemon, HOST_DEFAULT, docker_client};
 use super::container::{self, ContainerAction, ContainerCommand, ContainersFlags};
+use super::deferred::Deferred;
 use super::docker::DockerClient;
 use super::image::{
     self, HistoryFlags, ImageCommand, ImageRemoveFlags, ImagesFlags, ImportFlags, LoadFlags, PullFlags, PushFlags,
@@ -48,7 +49,7 @@ pub(crate) struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a node in the foreground
-    Daemon(DaemonOptions),
+    Daemon(Deferred<DaemonOptions>),
     /// Start a swarm on this machine, with an example service
     Up(UpOptions),
     /// Remove everything that `up` created
@@ -64,10 +65,10 @@ enum Command {
     Version(VersionFlags),
     /// Manage networks
     #[command(subcommand)]
-    Network(NetworkGroup),
+    Network(Deferred<NetworkGroup>),
     /// Manage stacks: groups of services from Compose files
     #[command(subcommand)]
-    Stack(StackCommand),
+    Stack(Deferred<StackCommand>),
     #[command(flatten)]
     Docker(DockerCommand),
     #[command(flatten)]
@@ -92,10 +93,10 @@ enum DockerCommand {
     Ps(ContainersFlags),
     /// Manage containers
     #[command(subcommand)]
-    Container(ContainerCommand),
+    Container(Deferred<ContainerCommand>),
     /// Manage volumes
     #[command(subcommand)]
-    Volume(VolumeCommand),
+    Volume(Deferred<VolumeCommand>),
     /// Get real time events from the server
     Events(EventFlags),
     /// Show the history of an image
@@ -111,13 +112,13 @@ enum DockerCommand {
 enum ClientCommand {
     /// Manage services
     #[command(subcommand)]
-    Service(ServiceCommand),
+    Service(Deferred<ServiceCommand>),
     /// Manage swarm nodes
     #[command(subcommand)]
-    Node(NodeCommand),
+    Node(Deferred<NodeCommand>),
     /// Manage the swarm
     #[command(subcommand)]
-    Swarm(SwarmCommand),
+    Swarm(Deferred<SwarmCommand>),
     /// Manage configs
     #[command(subcommand, mut_subcommands(object::help_for(ObjectKind::Config)))]
     Config(ObjectCommand),
@@ -130,10 +131,10 @@ enum ClientCommand {
     Restore(RestoreFlags),
     /// Manage images
     #[command(subcommand)]
-    Image(ImageCommand),
+    Image(Deferred<ImageCommand>),
     /// Manage this machine
     #[command(subcommand)]
-    System(SystemCommand),
+    System(Deferred<SystemCommand>),
     /// Return low-level information on objects
     Inspect(InspectArguments),
     /// List images
@@ -170,9 +171,11 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Complete(flags) => block_on(completion::complete(&flags)),
         Command::Logout(flags) => login::logout(&flags),
         Command::Version(flags) => block_on(version::run(&host, &flags)),
-        Command::Network(NetworkGroup::Docker(command)) => block_on(network::run(&docker_client(&host)?, command)),
-        Command::Network(NetworkGroup::Doctor(flags)) => block_on(network::doctor(&host, &flags)),
-        Command::Stack(command) => block_on(stack::run(&host, command)),
+        Command::Network(group) => match group.into_inner() {
+            NetworkGroup::Docker(command) => block_on(network::run(&docker_client(&host)?, command)),
+            NetworkGroup::Doctor(flags) => block_on(network::doctor(&host, &flags)),
+        },
+        Command::Stack(command) => block_on(stack::run(&host, command.into_inner())),
         Command::Docker(command) => block_on(call_docker(&docker_client(&host)?, command)),
         Command::Client(command) => block_on(call(&host, command)),
     }
@@ -193,8 +196,8 @@ async fn call_docker(client: &DockerClient, command: DockerCommand) -> anyhow::R
     match command {
         DockerCommand::Action(action) => container::act(client, action).await,
         DockerCommand::Ps(flags) => container::list(client, &flags).await,
-        DockerCommand::Container(command) => container::run(client, command).await,
-        DockerCommand::Volume(command) => volume::run(client, command).await,
+        DockerCommand::Container(command) => container::run(client, command.into_inner()).await,
+        DockerCommand::Volume(command) => volume::run(client, command.into_inner()).await,
         DockerCommand::Events(flags) => system::events(client, &flags).await,
         DockerCommand::History(flags) => image::history(client, &flags).await,
         DockerCommand::Push(flags) => image::push(client, &flags).await,
@@ -205,15 +208,15 @@ async fn call_docker(client: &DockerClient, command: DockerCommand) -> anyhow::R
 async fn call(host: &str, command: ClientCommand) -> anyhow::Result<Exit> {
     let daemon = &Daemon::connect(host).await?;
     match command {
-        ClientCommand::Service(command) => service::run(daemon, command).await,
-        ClientCommand::Node(command) => node::run(daemon, command).await,
-        ClientCommand::Swarm(command) => swarm::run(daemon, command).await,
+        ClientCommand::Service(command) => service::run(daemon, command.into_inner()).await,
+        ClientCommand::Node(command) => node::run(daemon, command.into_inner()).await,
+        ClientCommand::Swarm(command) => swarm::run(daemon, command.into_inner()).await,
         ClientCommand::Config(command) => object::run(daemon, ObjectKind::Config, command).await,
         ClientCommand::Secret(command) => object::run(daemon, ObjectKind::Secret, command).await,
         ClientCommand::Backup(flags) => backup::take(daemon, &flags).await,
         ClientCommand::Restore(flags) => backup::restore(daemon, &flags).await,
-        ClientCommand::Image(command) => image::run(daemon, command).await,
-        ClientCommand::System(command) => system::run(daemon, command).await,
+        ClientCommand::Image(command) => image::run(daemon, command.into_inner()).await,
+        ClientCommand::System(command) => system::run(daemon, command.into_inner()).await,
         ClientCommand::Inspect(flags) => inspect::run(daemon, &flags).await,
         ClientCommand::Images(flags) => image::list(daemon, &flags).await,
         ClientCommand::Pull(flags) => image::pull(daemon, &flags).await,

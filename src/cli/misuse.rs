@@ -131,8 +131,9 @@ mod tests {
 
     fn message_for(line: &[&str]) -> String {
         let words: Vec<OsString> = line.iter().map(OsString::from).collect();
-        let tree = allow_hyphen_values(Arguments::command());
+        let mut tree = allow_hyphen_values(Arguments::command());
         let error = tree.clone().try_get_matches_from([&["skep".into()], words.as_slice()].concat()).unwrap_err();
+        tree.build();
         message(&error, &tree, &words)
     }
 
@@ -197,7 +198,9 @@ mod tests {
     fn wrong_usage_of_run_has_the_same_exit_code_as_in_docker() {
         let code = |line: &str| {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            exit(&Arguments::command(), &words).number()
+            let mut tree = Arguments::command();
+            tree.build();
+            exit(&tree, &words).number()
         };
         assert_eq!((code("run --nope x"), code("container exec"), code("service create")), (125, 125, 2));
     }

@@ -28,6 +28,7 @@ pub(crate) mod completion;
 pub(crate) mod connect;
 pub(crate) mod container;
 pub(crate) mod convergence;
+mod deferred;
 pub(crate) mod docker;
 pub(crate) mod error;
 pub(crate) mod flags;
@@ -95,7 +96,8 @@ fn usage(error: &clap::Error) -> ExitCode {
             let _ = error.print();
         }
         _ => {
-            let (words, tree) = (env::args_os().skip(1).collect::<Vec<OsString>>(), args::Arguments::command());
+            let (words, mut tree) = (env::args_os().skip(1).collect::<Vec<OsString>>(), args::Arguments::command());
+            tree.build();
             eprintln!("skep: {}", misuse::message(error, &tree, &words));
             return misuse::exit(&tree, &words).into();
         }

@@ -11,6 +11,7 @@ use super::life::{
 use super::run::{AttachCommandFlags, RunFlags, StartFlags};
 use super::show::{ContainerLogsFlags, PortFlags, TopFlags};
 use super::{ContainersFlags, copy, create, exec, files, list, run as session, show, stats};
+use crate::cli::deferred::Deferred;
 use crate::cli::docker::{ApiRequest, DockerClient};
 use crate::cli::list::{InspectFlags, NullFields};
 use crate::cli::prune::{PruneFlags, prune_containers};
@@ -22,10 +23,10 @@ use crate::exit::Exit;
 pub(crate) enum ContainerAction {
     /// Create and run a new container from an image
     #[command(disable_help_flag = true)]
-    Run(Box<RunFlags>),
+    Run(Deferred<RunFlags>),
     /// Create a new container
     #[command(disable_help_flag = true, override_usage = "skep create [OPTIONS] IMAGE [COMMAND] [ARG...]")]
-    Create(Box<create::CreateFlags>),
+    Create(Deferred<create::CreateFlags>),
     /// Execute a command in a running container
     Exec(exec::ExecFlags),
     /// Attach local standard input, output, and error streams to a running container
@@ -50,7 +51,7 @@ pub(crate) enum ContainerAction {
     /// Rename a container
     Rename(RenameFlags),
     /// Update configuration of one or more containers
-    Update(UpdateFlags),
+    Update(Deferred<UpdateFlags>),
     /// Fetch the logs of a container
     Logs(ContainerLogsFlags),
     /// Copy files/folders between a container and the local filesystem

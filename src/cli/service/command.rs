@@ -10,6 +10,7 @@ use super::pretty::pretty;
 use super::rebalance;
 use super::{create, list, logs, scale, tasks, update};
 use crate::cli::connect::Daemon;
+use crate::cli::deferred::Deferred;
 use crate::cli::error::{all, split_results};
 use crate::cli::json::{self, meta_id};
 use crate::cli::list::PrettyFlags;
@@ -21,7 +22,7 @@ use crate::exit::Exit;
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServiceCommand {
     /// Create a new service
-    Create(Box<create::CreateFlags>),
+    Create(Deferred<create::CreateFlags>),
     /// Show the differences between two versions of a service
     Diff(super::history::ServiceDiffFlags),
     /// List the versions of a service
@@ -49,7 +50,7 @@ pub(crate) enum ServiceCommand {
     /// Scale one or multiple replicated services
     Scale(scale::ScaleFlags),
     /// Update a service
-    Update(Box<update::ServiceUpdateFlags>),
+    Update(Deferred<update::ServiceUpdateFlags>),
 }
 
 /// Flags of `service inspect`.
