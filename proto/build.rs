@@ -34,6 +34,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".skep.v1.SnapshotChunk.cluster")
         .boxed(".skep.v1.AgentMessage.message.hello")
         .boxed(".skep.v1.BackupPart.part.chunk")
+        // A log entry can have thousands of small changes. Each one would be as large as these.
+        .boxed(".skep.v1.Change.change.put_cluster")
+        .boxed(".skep.v1.Change.change.put_node")
+        .boxed(".skep.v1.Change.change.create_service")
+        .boxed(".skep.v1.Change.change.update_service")
+        .boxed(".skep.v1.Change.change.change_stack")
+        // Each layer of the gRPC server would copy the spec, which has about two kilobytes.
+        .boxed(".skep.v1.CreateServiceRequest.spec")
         .btree_map(".")
         .compile_fds(descriptors)?;
     Ok(())

@@ -165,7 +165,7 @@ impl Bench {
             autoscale: None,
             min_available: MinAvailable::default(),
         };
-        let request = pb::CreateServiceRequest { spec: Some((&spec).into()), ..Default::default() };
+        let request = pb::CreateServiceRequest { spec: Some(Box::new((&spec).into())), ..Default::default() };
         ControlClient::new(self.manager.control()).create_service(request).await.context("create a service")?;
         Ok(())
     }

@@ -30,7 +30,9 @@ impl Writer {
 
     pub(crate) async fn write(&mut self, key: String) -> anyhow::Result<()> {
         let spec = pb::ServiceSpec { name: key, ..self.spec.clone() };
-        self.control.create_service(pb::CreateServiceRequest { spec: Some(spec), ..Default::default() }).await?;
+        self.control
+            .create_service(pb::CreateServiceRequest { spec: Some(Box::new(spec)), ..Default::default() })
+            .await?;
         Ok(())
     }
 }

@@ -5,7 +5,7 @@
 //! election does not interrupt the events. But several quick changes of one object can be merged
 //! into one event.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use skep_docker::json::node::{availability_word, role_word, state_word};
 use skep_docker::json::service::update_word;
@@ -65,7 +65,7 @@ impl SwarmEvents {
 async fn publish(
     store: Store,
     mut subscription: Subscription,
-    mut seen: BTreeMap<ObjectKey, ObjectSummary>,
+    mut seen: HashMap<ObjectKey, ObjectSummary>,
     events: Events,
 ) {
     loop {

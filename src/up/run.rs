@@ -322,7 +322,7 @@ async fn deploy(plan: &UpPlan, manager: &Daemon) -> anyhow::Result<pb::Service> 
     if let Ok(earlier) = service::get(manager, SERVICE).await {
         return Ok(earlier);
     }
-    let request = pb::CreateServiceRequest { spec: Some(hello_spec(free_port(plan))), ..Default::default() };
+    let request = pb::CreateServiceRequest { spec: Some(Box::new(hello_spec(free_port(plan)))), ..Default::default() };
     manager.control().create_service(request).await?;
     service::get(manager, SERVICE).await
 }

@@ -230,7 +230,7 @@ impl Control for FakeService {
         &self,
         request: Request<pb::CreateServiceRequest>,
     ) -> Result<Response<pb::CreateServiceReply>, Status> {
-        let spec = request.into_inner().spec.unwrap_or_default();
+        let spec = *request.into_inner().spec.unwrap_or_default();
         let made = service(&spec.name.clone(), Some(spec));
         self.state().services.insert(name(&made), made.clone());
         Ok(Response::new(pb::CreateServiceReply { meta: made.meta, warnings: Vec::new() }))

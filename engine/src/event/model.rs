@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 pub const KEPT_EVENTS_MAX: usize = 256;
 
 /// The kind of object that has changed. The names are Docker's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EventKind {
     /// A container.
     Container,

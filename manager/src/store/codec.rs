@@ -68,9 +68,9 @@ impl From<&Change> for Wire {
     #[expect(clippy::too_many_lines, reason = "a table with one entry for each kind of change")]
     fn from(change: &Change) -> Self {
         match change {
-            Change::PutCluster(cluster) => Self::PutCluster((&**cluster).into()),
+            Change::PutCluster(cluster) => Self::PutCluster(Box::new((&**cluster).into())),
             Change::UseToken(token) => Self::UseToken(pb::TokenUse { token: token.0.clone() }),
-            Change::PutNode(node) => Self::PutNode((&**node).into()),
+            Change::PutNode(node) => Self::PutNode(Box::new((&**node).into())),
             Change::SetNodeSpec { node, if_version, spec } => Self::SetNodeSpec(pb::NodeSpecChange {
                 r#ref: some_ref(node.to_bytes(), *if_version),
                 spec: Some(spec.into()),
@@ -82,10 +82,10 @@ impl From<&Change> for Wire {
             }),
             Change::RemoveNode { node, if_version } => Self::RemoveNode(new_ref(node.to_bytes(), *if_version)),
             Change::CreateService { service, spec } => Self::CreateService(create_service(*service, spec)),
-            Change::UpdateService { service, if_version, spec } => Self::UpdateService(pb::ServiceUpdate {
+            Change::UpdateService { service, if_version, spec } => Self::UpdateService(Box::new(pb::ServiceUpdate {
                 r#ref: some_ref(service.to_bytes(), *if_version),
                 spec: Some((&**spec).into()),
-            }),
+            })),
             Change::RollbackService { service, if_version, to, cause } => Self::RollbackService(pb::ServiceRollback {
                 r#ref: some_ref(service.to_bytes(), *if_version),
                 to: *to,
@@ -143,10 +143,10 @@ impl From<&Change> for Wire {
                 r#ref: Some(new_ref(id.to_bytes(), *if_version)),
                 labels: labels.clone(),
             }),
-            Change::ChangeStack { id, if_version, change } => Self::ChangeStack(pb::StackUpdate {
+            Change::ChangeStack { id, if_version, change } => Self::ChangeStack(Box::new(pb::StackUpdate {
                 r#ref: Some(new_ref(id.to_bytes(), *if_version)),
                 change: Some(pb::StackChange::clone(change)),
-            }),
+            })),
             Change::RemoveObject { id, if_version } => Self::RemoveObject(new_ref(id.to_bytes(), *if_version)),
         }
     }
@@ -157,7 +157,7 @@ impl TryFrom<Wire> for Change {
 
     fn try_from(wire: Wire) -> Result<Self, ConvertError> {
         Ok(match wire {
-            Wire::PutCluster(cluster) => Self::PutCluster(Box::new(cluster.try_into()?)),
+            Wire::PutCluster(cluster) => Self::PutCluster(Box::new((*cluster).try_into()?)),
             Wire::UseToken(wire) => Self::UseToken(TokenText(wire.token)),
             Wire::SetAttachment(change) => set_attachment(change)?,
             Wire::SetRegistryLogin(stored) => Self::SetRegistryLogin {
@@ -165,14 +165,14 @@ impl TryFrom<Wire> for Change {
                 login: Box::new(stored.into()),
             },
             Wire::AddObjectVersion(change) => add_object_version(change)?,
-            Wire::PutNode(node) => Self::PutNode(Box::new(node.try_into()?)),
+            Wire::PutNode(node) => Self::PutNode(Box::new((*node).try_into()?)),
             Wire::SetNodeSpec(change) => set_node_spec(change)?,
             Wire::SetNodeStatus(change) => set_node_status(change)?,
             Wire::RemoveNode(node) => {
                 Self::RemoveNode { node: NodeId::from_bytes(&node.id)?, if_version: node.if_version }
             }
-            Wire::CreateService(service) => read_new_service(service)?,
-            Wire::UpdateService(update) => update_service(update)?,
+            Wire::CreateService(service) => read_new_service(*service)?,
+            Wire::UpdateService(update) => update_service(*update)?,
             Wire::RollbackService(rollback) => rollback_service(rollback)?,
             Wire::ScaleService(scale) => scale_service(scale)?,
             Wire::RemoveService(service) => {
@@ -196,7 +196,7 @@ impl TryFrom<Wire> for Change {
                 spec: Box::new(required(object.spec, "object", "spec")?.try_into()?),
             },
             Wire::SetObjectLabels(change) => set_object_labels(change)?,
-            Wire::ChangeStack(update) => change_stack(update)?,
+            Wire::ChangeStack(update) => change_stack(*update)?,
             Wire::RemoveObject(object) => {
                 Self::RemoveObject { id: ObjectId::from_bytes(&object.id)?, if_version: object.if_version }
             }
@@ -205,12 +205,12 @@ impl TryFrom<Wire> for Change {
 }
 
 /// Encodes a new service, which consists only of an id and a spec.
-fn create_service(id: ServiceId, spec: &ServiceSpec) -> pb::Service {
+fn create_service(id: ServiceId, spec: &ServiceSpec) -> Box<pb::ServiceCreation> {
     let meta = pb::Meta { id: id.to_bytes(), ..pb::Meta::default() };
-    pb::Service { meta: Some(meta), spec: Some(spec.into()), ..pb::Service::default() }
+    Box::new(pb::ServiceCreation { meta: Some(meta), spec: Some(spec.into()) })
 }
 
-fn read_new_service(wire: pb::Service) -> Result<Change, ConvertError> {
+fn read_new_service(wire: pb::ServiceCreation) -> Result<Change, ConvertError> {
     let id = required(wire.meta, "service", "meta")?.id;
     let spec = Box::new(required(wire.spec, "service", "spec")?.try_into()?);
     Ok(Change::CreateService { service: ServiceId::from_bytes(&id)?, spec })

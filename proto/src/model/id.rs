@@ -21,9 +21,16 @@ pub struct ParseIdError {
 #[must_use]
 pub fn to_text(mut number: u128) -> String {
     let mut text = [b'0'; ID_TEXT_LEN];
-    for place in text.iter_mut().rev() {
-        *place = usize::try_from(number % 36).map_or(b'0', |digit| DIGITS[digit]);
-        number /= 36;
+    // A division of 128 bits is slow. So each one splits off as many digits as fit into 64 bits.
+    const CHUNK_DIGITS: usize = 12;
+    const CHUNK_BASE: u128 = 36u128.pow(12);
+    for chunk in text.rchunks_mut(CHUNK_DIGITS) {
+        let mut rest = u64::try_from(number % CHUNK_BASE).unwrap_or_default();
+        number /= CHUNK_BASE;
+        for place in chunk.iter_mut().rev() {
+            *place = usize::try_from(rest % 36).map_or(b'0', |digit| DIGITS[digit]);
+            rest /= 36;
+        }
     }
     text.iter().map(|&b| char::from(b)).collect()
 }

@@ -181,7 +181,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &CreateFlags) -> anyhow::Result<
     spec.task.container.image_digest = image_content(daemon, &spec.task.container.image, &flags.registry).await?;
     let registry_login = flags.registry.login(&spec.task.container.image)?;
     let spec = pb::ServiceSpec::from(&spec);
-    let request = pb::CreateServiceRequest { spec: Some(spec.clone()), registry_login };
+    let request = pb::CreateServiceRequest { spec: Some(Box::new(spec.clone())), registry_login };
     let reply = daemon.control().create_service(request).await?.into_inner();
     for warning in &reply.warnings {
         print_to_stderr(&format!("WARNING: {warning}"))?;

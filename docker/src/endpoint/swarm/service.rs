@@ -69,7 +69,7 @@ async fn create(mut call: Call) -> Answer {
     let name = spec.name.clone();
     let daemon = DaemonConnection::to_manager(&call).await?;
     let unpinned = pin_image(&call, &mut spec).await;
-    let request = pb::CreateServiceRequest { spec: Some(spec), registry_login: registry_login(&call) };
+    let request = pb::CreateServiceRequest { spec: Some(Box::new(spec)), registry_login: registry_login(&call) };
     match daemon.control().create_service(request).await.map(tonic::Response::into_inner) {
         Ok(reply) => {
             let created =

@@ -28,15 +28,17 @@ const PAUSE_FACTOR: u32 = 10;
 
 impl ControlService {
     pub(super) async fn create(&self, request: pb::CreateServiceRequest) -> Result<pb::CreateServiceReply, ApiError> {
-        let spec = Box::new(self.check_spec(request.spec, "create service request")?);
+        let spec = Box::new(self.check_spec(request.spec.map(|spec| *spec), "create service request")?);
+        let is_global = spec.mode.is_global();
         let service = ServiceId::new(sys::random_bits());
         let at = sys::now();
         let login = login_change(service, &spec, request.registry_login)?;
         let changes = [Change::CreateService { service, spec }].into_iter().chain(login).collect();
         let version = self.store.propose(Transaction { changes, at }).await?;
         let meta = pb::Meta { id: service.to_bytes(), version, created_at: at.0, updated_at: at.0 };
-        let state = self.store.read();
-        let warnings = state.service(service).map(|service| warnings(&state, service)).unwrap_or_default();
+        // Only global services have warnings. Other services must not wait for the lock again.
+        let state = is_global.then(|| self.store.read());
+        let warnings = state.and_then(|state| Some(warnings(&state, state.service(service)?))).unwrap_or_default();
         Ok(pb::CreateServiceReply { meta: Some(meta), warnings })
     }
 
@@ -109,8 +111,13 @@ impl ControlService {
     fn check_spec(&self, spec: Option<pb::ServiceSpec>, message: &'static str) -> Result<ServiceSpec, ApiError> {
         let mut spec = ServiceSpec::try_from(required(spec, message, "spec")?)?;
         validate::service(&spec)?;
-        network::resolve(&self.store.read(), &mut spec)?;
-        validate::hostnames(&spec, self.store.read().nodes().map(AsRef::as_ref))?;
+        // Most specs do not refer to the state. They must not wait for the lock while Raft applies
+        // other changes.
+        if !spec.task.networks.is_empty() || !spec.ports.is_empty() || !spec.task.container.hostname.is_empty() {
+            let state = self.store.read();
+            network::resolve(&state, &mut spec)?;
+            validate::hostnames(&spec, state.nodes().map(AsRef::as_ref))?;
+        }
         Ok(spec)
     }
 

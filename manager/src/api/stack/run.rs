@@ -85,7 +85,8 @@ async fn run_round(store: &Store, changed: &ChangedObjects) -> Result<(), Propos
 /// Returns the names of the stacks that must be checked. If a service was deleted, its stack label
 /// is gone too, so all stacks must be checked.
 fn concerned(state: &State, changed: &ChangedObjects) -> BTreeSet<String> {
-    if changed.all || changed.services.iter().any(|id| state.service(*id).is_none()) {
+    let has_no_stacks = state.objects(ObjectKind::Stack).next().is_none();
+    if has_no_stacks || changed.all || changed.services.iter().any(|id| state.service(*id).is_none()) {
         return state.objects(ObjectKind::Stack).map(|object| object.spec.name.clone()).collect();
     }
     let by_service = changed.services.iter().filter_map(|id| stack_of(&state.service(*id)?.spec.labels));

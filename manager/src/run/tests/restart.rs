@@ -43,7 +43,7 @@ fn config(state_dir: &Path, advertise: &str, identity: NodeIdentity) -> ManagerC
 }
 
 async fn create(manager: &Manager, name: &str) -> Result<(), tonic::Status> {
-    let request = pb::CreateServiceRequest { spec: Some(replicated(name, 2)), ..Default::default() };
+    let request = pb::CreateServiceRequest { spec: Some(Box::new(replicated(name, 2))), ..Default::default() };
     ControlClient::new(manager.control()).create_service(request).await.map(|_| ())
 }
 

@@ -50,7 +50,7 @@ fn running(store: &Store) -> usize {
 }
 
 async fn create(manager: &Manager, name: &str, replicas: u32) {
-    let request = pb::CreateServiceRequest { spec: Some(replicated(name, replicas)), ..Default::default() };
+    let request = pb::CreateServiceRequest { spec: Some(Box::new(replicated(name, replicas))), ..Default::default() };
     ControlClient::new(manager.control()).create_service(request).await.unwrap();
 }
 
@@ -112,7 +112,10 @@ async fn new_service_starts_quickly_among_five_thousand_services() {
     let before = world.store.read().index();
     let mut control = ControlClient::new(world.connect(Some(&world.first_manager())).await);
     control
-        .create_service(pb::CreateServiceRequest { spec: Some(replicated("one-more", 1)), ..Default::default() })
+        .create_service(pb::CreateServiceRequest {
+            spec: Some(Box::new(replicated("one-more", 1))),
+            ..Default::default()
+        })
         .await
         .unwrap();
     wait_for("the new service to run", || running(&world.store) == 5_001).await;
@@ -134,7 +137,10 @@ async fn new_leader_does_not_write_log_entries_for_waiting_tasks() {
         let placement = pb::Placement { constraints: vec![nowhere], ..Default::default() };
         spec.task.as_mut().unwrap().placement = Some(placement);
         let mut control = ControlClient::new(host.manager().control());
-        control.create_service(pb::CreateServiceRequest { spec: Some(spec), ..Default::default() }).await.unwrap();
+        control
+            .create_service(pb::CreateServiceRequest { spec: Some(Box::new(spec)), ..Default::default() })
+            .await
+            .unwrap();
     }
     wait_for("all tasks to be created", || host.manager().store().read().task_count() == 600).await;
     host.stop().await;

@@ -34,7 +34,7 @@ pub(super) async fn create(world: &World, spec: pb::ServiceSpec) -> pb::CreateSe
 async fn try_create(world: &World, spec: pb::ServiceSpec) -> Result<pb::CreateServiceReply, Status> {
     let reply = control_client(world)
         .await
-        .create_service(pb::CreateServiceRequest { spec: Some(spec), ..Default::default() })
+        .create_service(pb::CreateServiceRequest { spec: Some(Box::new(spec)), ..Default::default() })
         .await?;
     Ok(reply.into_inner())
 }

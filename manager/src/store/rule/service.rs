@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
-    JobStatus, PlacementStatus, PortConfig, Protocol, Revision, Service, ServiceId, ServiceSpec, UpdateState,
+    JobStatus, Mode, PlacementStatus, PortConfig, Protocol, Revision, Service, ServiceId, ServiceSpec, UpdateState,
     UpdateStatus,
 };
 
@@ -21,6 +22,7 @@ impl ApplyContext<'_> {
         self.admit_container(&mut spec, None)?;
         let ports = resolve_ports(&spec.ports, &[]);
         let revision = Revision { task: spec.task.clone(), ports: ports.clone() };
+        let update_status = self.first_update_status(&spec);
         let mut service = Service {
             id,
             meta: self.new_meta(None),
@@ -36,13 +38,27 @@ impl ApplyContext<'_> {
             virtual_addresses: Vec::new(),
             revisions: BTreeMap::from([(1, Arc::new(revision))]),
             removing: false,
-            update_status: None,
+            update_status,
         };
         self.check_name_is_free(&service)?;
         self.check_ports_are_free(&service)?;
         self.connect_service(&mut service)?;
         self.write_service(id, Some(service));
         Ok(())
+    }
+
+    /// Returns the update status of a new service. A service without replicas has no task to
+    /// monitor, so its start is complete immediately. This saves the orchestrator a second write.
+    /// Services with ports or with a stack may still have to wait.
+    fn first_update_status(&self, spec: &ServiceSpec) -> Option<UpdateStatus> {
+        let may_wait = !spec.ports.is_empty() || stack_of(&spec.labels).is_some();
+        let is_complete = spec.mode == Mode::Replicated { replicas: 0 } && !may_wait;
+        (is_complete && self.state.feature_level() >= crate::feature::WORKLOADS).then(|| UpdateStatus {
+            state: UpdateState::Completed,
+            completed_at: Some(self.at),
+            message: "update completed".to_owned(),
+            ..UpdateStatus::begun(false, 0, self.at)
+        })
     }
 
     pub(in super::super) fn update_service(

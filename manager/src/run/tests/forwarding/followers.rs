@@ -32,7 +32,7 @@ async fn services_can_be_created_and_listed_through_any_manager() {
     for (at, name) in [(1, "one"), (2, "two"), (3, "three")] {
         let spec = Some(replicated(name, 0));
         ControlClient::new(group.local(at))
-            .create_service(pb::CreateServiceRequest { spec, ..Default::default() })
+            .create_service(pb::CreateServiceRequest { spec: spec.map(Box::new), ..Default::default() })
             .await
             .unwrap();
     }
@@ -45,7 +45,10 @@ async fn services_can_be_created_and_listed_through_any_manager() {
         }
         assert_eq!(count, 3, "at manager {at}");
         let taken = control
-            .create_service(pb::CreateServiceRequest { spec: Some(replicated("one", 0)), ..Default::default() })
+            .create_service(pb::CreateServiceRequest {
+                spec: Some(Box::new(replicated("one", 0))),
+                ..Default::default()
+            })
             .await;
         assert_eq!(taken.unwrap_err().code(), Code::AlreadyExists);
     }
@@ -116,7 +119,7 @@ async fn logs_can_be_read_through_a_manager_that_does_not_lead() {
     super::super::client::wait_for_node(&group.cluster.store, worker.id, NodeState::Ready).await;
     let mut control = ControlClient::new(group.local(2));
     control
-        .create_service(pb::CreateServiceRequest { spec: Some(replicated("web", 1)), ..Default::default() })
+        .create_service(pb::CreateServiceRequest { spec: Some(Box::new(replicated("web", 1))), ..Default::default() })
         .await
         .unwrap();
     let agent = tokio::spawn(super::super::services::run_agent(session));
