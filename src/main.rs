@@ -5,6 +5,7 @@ mod cli;
 mod daemon;
 mod exit;
 mod hello;
+mod sys;
 mod telemetry;
 mod up;
 
@@ -12,11 +13,8 @@ use std::env;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-/// The allocator of the whole program. On a manager, one thread often frees memory that another
-/// thread has allocated. With the allocator of libc, these frees would take a fifth of the time of
-/// each write. Huge pages are off, because they would add megabytes even to the smallest process.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: sys::Allocator = sys::Allocator;
 
 /// First argument that starts the shim of a container. A shim must stay small and single-threaded.
 /// So `main` checks for this word before it touches the command line parser or the async runtime.

@@ -1,0 +1,76 @@
+//! Chooses the allocator of the process.
+//!
+//! The daemon uses mimalloc. On a manager, one thread often frees memory that another thread has
+//! allocated. With the allocator of libc, these frees would take a fifth of the time of each write.
+//! Huge pages are off, because they would add megabytes even to the smallest process.
+//!
+//! Shims and commands use the allocator of libc, which puts small objects of all sizes on the same
+//! page. mimalloc uses other pages for each size, and the first write to a page is a page fault.
+//! With mimalloc, each container would need 80 KiB more memory and 40 more page faults.
+#![expect(unsafe_code, reason = "an allocator is unsafe, and it must be chosen before `main`")]
+
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use mimalloc::MiMalloc;
+
+/// Whether this process uses the allocator of libc. The value is set before the first allocation
+/// and never changes afterwards.
+static USES_LIBC: AtomicBool = AtomicBool::new(false);
+
+/// Sets [`USES_LIBC`]. This cannot wait for `main`, because the standard library allocates earlier.
+/// Only glibc passes the arguments of the program to such a function. A process counts as a daemon
+/// if any argument is `daemon`. A wrong guess is harmless, because it changes only the speed.
+#[cfg(target_env = "gnu")]
+#[used]
+#[unsafe(link_section = ".init_array")]
+static CHOOSE: unsafe extern "C" fn(std::ffi::c_int, *const *const std::ffi::c_char) = {
+    unsafe extern "C" fn choose(count: std::ffi::c_int, arguments: *const *const std::ffi::c_char) {
+        // SAFETY: glibc passes a list of `count` pointers.
+        let arguments = unsafe { std::slice::from_raw_parts(arguments, usize::try_from(count).unwrap_or(0)) };
+        // SAFETY: each of these pointers points to a text that ends with a zero byte.
+        let is_daemon = arguments.iter().any(|word| unsafe { std::ffi::CStr::from_ptr(*word) } == c"daemon");
+        USES_LIBC.store(!is_daemon, Ordering::Relaxed);
+    }
+    choose
+};
+
+/// Passes each call to the allocator of this process.
+pub(crate) struct Allocator;
+
+/// Calls a method of the chosen allocator.
+macro_rules! forward {
+    ($method:ident($($argument:ident),*)) => {
+        if USES_LIBC.load(Ordering::Relaxed) {
+            // SAFETY: the caller follows the rules of `GlobalAlloc`, and all blocks are from libc.
+            unsafe { System.$method($($argument),*) }
+        } else {
+            // SAFETY: the caller follows the rules of `GlobalAlloc`, and all blocks are from mimalloc.
+            unsafe { MiMalloc.$method($($argument),*) }
+        }
+    };
+}
+
+// The methods are not inlined, because each allocation in the program would get a copy of both calls.
+// SAFETY: all calls of one process go to the same allocator.
+unsafe impl GlobalAlloc for Allocator {
+    #[inline(never)]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        forward!(alloc(layout))
+    }
+
+    #[inline(never)]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        forward!(alloc_zeroed(layout))
+    }
+
+    #[inline(never)]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        forward!(realloc(block, layout, size))
+    }
+
+    #[inline(never)]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        forward!(dealloc(block, layout));
+    }
+}
