@@ -207,6 +207,13 @@ pub fn close_inherited(first: u32) {
     unsafe { libc::close_range(first, libc::c_uint::MAX, 0) };
 }
 
+/// Ends the process with the exit code 0. Skips the exit handlers of the libraries, because they have
+/// nothing to do in a shim, but the kernel would have to map their code.
+pub fn exit_at_once() -> ! {
+    // SAFETY: the call has no pointers and does not return.
+    unsafe { libc::_exit(0) }
+}
+
 /// Moves the calling process into new namespaces.
 ///
 /// # Errors

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 
+use super::output::READ_MAX;
 use super::process::{failed, send};
 use crate::security::seccomp::{FilterInstruction, filter};
 use crate::security::{self, CapabilitySet};
@@ -33,6 +34,9 @@ pub(super) struct ShimDefaults {
     pub(super) is_protected: bool,
     /// The system call filter for the default capabilities.
     filter: (CapabilitySet, Vec<FilterInstruction>),
+    /// Buffer for the configuration, and later for the output of the program. The fork server fills
+    /// it with zeros, so that a shim needs its own copy only of the pages that it really uses.
+    pub(super) buffer: Vec<u8>,
 }
 
 impl ShimDefaults {
@@ -41,7 +45,7 @@ impl ShimDefaults {
         // If the file cannot be read, assume that this process is protected. Each container then
         // resets its `oom_score_adj`, which is harmless even if the assumption is wrong.
         let is_protected = fs::read("/proc/self/oom_score_adj").map_or(true, |score| score != b"0\n");
-        Self { is_protected, filter: (capabilities, filter(capabilities)) }
+        Self { is_protected, filter: (capabilities, filter(capabilities)), buffer: vec![0; READ_MAX] }
     }
 
     /// Returns the system call filter for a container with these capabilities.

@@ -15,7 +15,7 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use super::fork_server::{self, ShimDefaults, SpawnRequest};
 use super::init::Init;
 use super::options::{self, OpenedMounts};
-use super::output::output_pipe;
+use super::output::{READ_MAX, output_pipe};
 use super::supervise::{InitProcess, Shim};
 use crate::cgroup::{self, Group, Version};
 use crate::container::{StdinMode, TerminalSize};
@@ -34,20 +34,25 @@ const STAT_MAX: usize = 1024;
 /// Runs the fork server. Standard input is the socket for its requests. This function returns after
 /// the daemon has disconnected.
 ///
-/// Forked processes also return from this function: a shim after the end of its container, and an
-/// init process if it could not execute the program.
+/// Forked processes also return from this function if they fail, for example an init process that
+/// could not execute the program.
 #[must_use]
 pub fn main(args: &[OsString]) -> ExitCode {
     let ([], Ok(requests)) = (args, fork_server::open()) else { return ExitCode::from(2) };
-    fork_server::serve(requests).map_or(ExitCode::SUCCESS, |(request, defaults)| run_shim(request, defaults))
+    let Some((request, defaults)) = fork_server::serve(requests) else { return ExitCode::SUCCESS };
+    let code = run_shim(request, defaults);
+    if code == ExitCode::SUCCESS {
+        sys::exit_at_once();
+    }
+    code
 }
 
-fn run_shim(request: SpawnRequest, defaults: ShimDefaults) -> ExitCode {
+fn run_shim(request: SpawnRequest, mut defaults: ShimDefaults) -> ExitCode {
     let SpawnRequest { dir, control } = request;
     sys::restore_child_exits();
     let _ = rustix::process::setsid();
     let _ = rustix::thread::set_name(c"skep:shim");
-    match receive_config(&control)
+    match receive_config(&control, &mut defaults.buffer)
         .map_err(failed("receive the configuration"))
         .and_then(|config| create_container(&dir, config, defaults))
     {
@@ -73,8 +78,9 @@ pub(super) fn failed(what: &str) -> impl Fn(io::Error) -> Failure {
 }
 
 /// Receives the configuration, which is the first message of the daemon.
-fn receive_config(control: &OwnedFd) -> io::Result<ShimConfig> {
-    let (mut config, mut datagram) = (Vec::new(), vec![0; PIECE_MAX + 1]);
+fn receive_config(control: &OwnedFd, datagram: &mut [u8]) -> io::Result<ShimConfig> {
+    const { assert!(PIECE_MAX < READ_MAX, "the buffer must hold a piece and its tag") };
+    let mut config = Vec::new();
     loop {
         let receive = || rustix::net::recv(control, &mut datagram[..], RecvFlags::empty());
         let (length, _) = rustix::io::retry_on_intr(receive)?;

@@ -15,7 +15,7 @@ use super::exec::{ExecEvent, Execs};
 use super::fork_server::ShimDefaults;
 use super::log::ContainerLog;
 use super::options::end_processes;
-use super::output::{OutputEvent, OutputStream, READ_MAX};
+use super::output::{OutputEvent, OutputStream};
 use super::process::{now_ms, send};
 use super::watchdog::WatchdogTimer;
 use crate::cgroup;
@@ -97,7 +97,8 @@ impl Shim {
         ids: (ProcessId, ProcessId),
         sockets: (OwnedFd, OwnedFd),
     ) -> Self {
-        let (config, defaults) = settings;
+        let (config, mut defaults) = settings;
+        let buffer = std::mem::take(&mut defaults.buffer);
         Self {
             log: ContainerLog::open(&config.log, &config.log_dir),
             config,
@@ -112,7 +113,7 @@ impl Shim {
             connections: Connections::new(sockets.0, sockets.1),
             execs: None,
             failure: None,
-            buffer: vec![0; READ_MAX],
+            buffer,
             watchdog: None,
         }
     }
