@@ -90,7 +90,50 @@ pub fn filter(capabilities: CapabilitySet) -> Vec<FilterInstruction> {
     let rules = call_rules(capabilities);
     let newest = u32::try_from(NEWEST).unwrap_or(u32::MAX - 1);
     let native = CallTable { actions: actions_by_number(&rules), newest, refused: REFUSED, unknown: UNKNOWN };
-    for_architectures(&number_filter(&native, &action_code), &other_architecture(&rules))
+    share_returns(&for_architectures(&number_filter(&native, &action_code), &other_architecture(&rules)))
+}
+
+/// Returns an equivalent program in which the jumps share a few return instructions. The kernel
+/// compiles the filter at each start of a container, and the time grows with the number of
+/// instructions.
+fn share_returns(program: &[FilterInstruction]) -> Vec<FilterInstruction> {
+    // For each instruction, the last position that all of its predecessors can reach.
+    let mut reach = vec![usize::MAX; program.len()];
+    for (at, i) in program.iter().enumerate() {
+        let (skips, skip_max) = match i.code {
+            RETURN | JUMP => continue,
+            JUMP_EQUAL | JUMP_AT_LEAST | JUMP_SET => ([i.jump_true, i.jump_false], u8::MAX),
+            _ => ([0, 0], 0),
+        };
+        for target in skips.map(|skip| at + 1 + usize::from(skip)) {
+            reach[target] = reach[target].min(at + 1 + usize::from(skip_max));
+        }
+    }
+    // Build the result backwards. `kept` has the old position of each of its instructions, and
+    // `moved` has the index in `kept` for each old position.
+    let mut kept: Vec<(usize, FilterInstruction)> = Vec::new();
+    let mut moved = vec![0; program.len()];
+    for (at, mut i) in program.iter().copied().enumerate().rev() {
+        let is_same_return = |(old, other): &(usize, FilterInstruction)| *other == i && *old <= reach[at];
+        if i.code == RETURN
+            && let Some(index) = kept.iter().rposition(is_same_return)
+        {
+            moved[at] = index;
+            continue;
+        }
+        let distance = |skip: usize| kept.len() - 1 - moved[at + 1 + skip];
+        let short = |skip: u8| u8::try_from(distance(skip.into())).expect("the target is within reach");
+        match i.code {
+            JUMP => i.operand = u32::try_from(distance(i.operand as usize)).expect("a filter is short"),
+            JUMP_EQUAL | JUMP_AT_LEAST | JUMP_SET => {
+                (i.jump_true, i.jump_false) = (short(i.jump_true), short(i.jump_false));
+            }
+            _ => {}
+        }
+        moved[at] = kept.len();
+        kept.push((at, i));
+    }
+    kept.into_iter().rev().map(|(_, i)| i).collect()
 }
 
 /// Joins the parts of a filter. `native` is for the calls of 64-bit programs, and `compat` for the

@@ -145,8 +145,26 @@ fn seccomp_filter_refuses_forbidden_system_calls_of_32_bit_programs() {
 }
 
 #[test]
-fn seccomp_filter_has_fewer_than_500_instructions() {
-    assert!(filter(CapabilitySet::default()).len() < 500, "{}", filter(CapabilitySet::default()).len());
+fn seccomp_filter_has_fewer_than_300_instructions() {
+    assert!(filter(CapabilitySet::default()).len() < 300, "{}", filter(CapabilitySet::default()).len());
+}
+
+#[test]
+fn shared_return_instructions_change_no_result() {
+    for capabilities in [CapabilitySet::default(), CapabilitySet::ALL] {
+        let rules = call_rules(capabilities);
+        let native = CallTable { actions: actions_by_number(&rules), newest: 470, refused: REFUSED, unknown: UNKNOWN };
+        let long = for_architectures(&number_filter(&native, &action_code), &other_architecture(&rules));
+        let short = share_returns(&long);
+        for architecture in [ARCHITECTURE, COMPAT_ARCHITECTURE.unwrap_or(1), 0] {
+            for number in 0..600 {
+                for argument in [0, 1, 8, 38, 40, 0x2_0000, 0x1000_0000, 0xffff_ffff] {
+                    let call = Call { architecture, ..Call::native(number, &[argument]) };
+                    assert_eq!(run(&short, &call), run(&long, &call), "call {number} with {argument:#x}");
+                }
+            }
+        }
+    }
 }
 
 proptest! {
