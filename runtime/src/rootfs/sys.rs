@@ -98,8 +98,8 @@ pub fn run_step(step: &RootStep, files: &[OwnedFd]) -> io::Result<()> {
         RootStep::Mount { kind, at, options, restrict } => mount_filesystem(kind, at, options, *restrict),
         RootStep::Device { at, numbers } => make_device(at, *numbers),
         RootStep::Node(node) => devices::make_node(node),
-        // Skip the link if its target does not exist in `/proc` of this kernel.
-        RootStep::Link { to, .. } if to.starts_with("/proc/") && !Path::new(to).exists() => Ok(()),
+        // Some kernels do not have this file. The targets of all other links always exist.
+        RootStep::Link { to, .. } if to == "/proc/kcore" && !Path::new(to).exists() => Ok(()),
         RootStep::Link { at, to } => Ok(symlink(to, at)?),
         RootStep::Parameter { at, value } => set_parameter(at, value),
         RootStep::Sysctl { path, value } => fs::write(Path::new("/proc/sys").join(path), value),
@@ -127,7 +127,7 @@ fn mount_filesystem(kind: &str, at: &str, options: &str, restrict: MountRestrict
             return Err(io::Error::other("the image has a link or a file there, but a directory is needed"));
         }
         Ok(_) => {}
-        Err(e) if e.kind() == io::ErrorKind::NotFound => drop(paths::open_directory(Path::new(at))?),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => paths::make_directory(Path::new(at))?,
         Err(e) => return Err(e),
     }
     let text = CString::new(options)?;

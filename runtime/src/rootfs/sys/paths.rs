@@ -46,6 +46,21 @@ pub(super) fn open_directory(path: &Path) -> io::Result<OwnedFd> {
     }
 }
 
+/// Creates a missing directory like [`open_directory`]. Needs only one lookup if the parent exists
+/// and its path has no links.
+///
+/// # Errors
+/// Returns the errors of [`open_directory`].
+pub(super) fn make_directory(path: &Path) -> io::Result<()> {
+    if let (Some(parent), Some(name)) = (path.parent(), path.file_name())
+        && let Ok(parent) = openat2(CWD, parent, DIRECTORY, Mode::empty(), ResolveFlags::NO_SYMLINKS)
+        && mkdirat(&parent, name, Mode::from_raw_mode(0o755)).is_ok()
+    {
+        return Ok(());
+    }
+    open_directory(path).map(drop)
+}
+
 /// Opens a directory.
 ///
 /// # Errors
