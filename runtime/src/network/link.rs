@@ -66,9 +66,10 @@ pub(crate) fn header(index: u32, up: bool) -> [u8; 16] {
     bytes
 }
 
-/// Creates a request for the interface with this name.
+/// Creates a request for the interface with this name, without its packet counters.
 pub(crate) fn get(name: &str) -> Message {
-    Message::new(RTM_GETLINK, 0, &header(0, false), &Attributes::new().text(IFLA_IFNAME, name))
+    let attributes = Attributes::new().text(IFLA_IFNAME, name).u32(IFLA_EXT_MASK, RTEXT_FILTER_SKIP_STATS);
+    Message::new(RTM_GETLINK, 0, &header(0, false), &attributes)
 }
 
 /// Creates a request for the interface with this index.

@@ -3,12 +3,13 @@
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn6, recvmsg, sendmsg, setsockopt, sockopt,
 };
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::net::netlink::{GENERIC, NETFILTER, SocketAddrNetlink};
 use rustix::net::sockopt::{
@@ -61,17 +62,47 @@ pub(super) fn netlink(family: Family) -> io::Result<OwnedFd> {
 }
 
 /// Runs `work` in the network namespace `netns`. Returns a netlink socket for links and routes of
-/// this namespace, and the result of `work`. Uses a new, short-lived thread. An existing thread
-/// would have to switch back afterwards, and if that failed, it would run other work in the wrong
-/// namespace.
+/// this namespace, and the result of `work`. The calling thread enters the namespace and returns
+/// from it, which is much cheaper than a new thread. If it would not be allowed to return, a new,
+/// short-lived thread does the work instead.
 pub(super) fn netlink_in<T: Send>(netns: BorrowedFd<'_>, work: impl FnOnce() -> T + Send) -> io::Result<(OwnedFd, T)> {
-    std::thread::scope(|scope| {
-        let enter = || {
-            move_into_link_name_space(netns, Some(LinkNameSpaceType::Network))?;
-            Ok((netlink(Family::Route)?, work()))
-        };
-        scope.spawn(enter).join().unwrap_or_else(|_| Err(io::Error::other("the thread in the namespace panicked")))
-    })
+    let enter = || -> io::Result<(OwnedFd, T)> {
+        enter_namespace(netns)?;
+        Ok((netlink(Family::Route)?, work()))
+    };
+    match HomeNamespace::open() {
+        Ok(_home) => enter(),
+        Err(_) => std::thread::scope(|scope| {
+            scope.spawn(enter).join().unwrap_or_else(|_| Err(io::Error::other("the thread in the namespace panicked")))
+        }),
+    }
+}
+
+fn enter_namespace(netns: BorrowedFd<'_>) -> rustix::io::Result<()> {
+    move_into_link_name_space(netns, Some(LinkNameSpaceType::Network))
+}
+
+/// The network namespace of the calling thread. The thread returns to it when this value is
+/// dropped, even after a panic.
+struct HomeNamespace(OwnedFd);
+
+impl HomeNamespace {
+    /// Opens the namespace, and checks that the thread may enter it.
+    fn open() -> rustix::io::Result<Self> {
+        let home = rustix::fs::open("/proc/thread-self/ns/net", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+        enter_namespace(home.as_fd())?;
+        Ok(Self(home))
+    }
+}
+
+impl Drop for HomeNamespace {
+    /// Tries until it succeeds, because the thread must never run other work in the namespace of a
+    /// container. After the check in [`Self::open`], only a lack of memory can cause an error.
+    fn drop(&mut self) {
+        while enter_namespace(self.0.as_fd()).is_err() {
+            std::thread::yield_now();
+        }
+    }
 }
 
 /// Opens a socket that receives all changes of the given multicast groups in the thread's

@@ -26,6 +26,8 @@ pub(super) struct Inside<'a> {
     id: &'a ContainerId,
     netns: BorrowedFd<'a>,
     socket: Socket,
+    /// Name and index of the interface that was configured last.
+    configured: Option<(String, u32)>,
 }
 
 impl<'a> Inside<'a> {
@@ -33,7 +35,7 @@ impl<'a> Inside<'a> {
     pub(super) fn enter(id: &'a ContainerId, netns: BorrowedFd<'a>) -> Result<Self, NetworkError> {
         let entered = sys::netlink_in(netns, disk::harden_namespace);
         let (fd, hardened) = entered.map_err(failed("enter the network namespace", id))?;
-        hardened.map(|()| Self { id, netns, socket: Socket::from_fd(fd) })
+        hardened.map(|()| Self { id, netns, socket: Socket::from_fd(fd), configured: None })
     }
 
     pub(super) fn switch_on_loopback(&mut self) -> Result<(), NetworkError> {
@@ -46,6 +48,7 @@ impl<'a> Inside<'a> {
         if name != endpoint.interface {
             self.request("rename the interface", &veth::rename(index, &endpoint.interface))?;
         }
+        self.configured = Some((endpoint.interface.clone(), index));
         if endpoint.ipv6.is_some() {
             let entered = sys::netlink_in(self.netns, || disk::enable_ipv6(&endpoint.interface));
             entered.map_err(failed("enter the network namespace", self.id))?.1?;
@@ -79,6 +82,7 @@ impl<'a> Inside<'a> {
 
     /// Removes an interface. Does nothing if it does not exist.
     pub(super) fn remove(&mut self, name: &str) -> Result<(), NetworkError> {
+        self.configured = None;
         match self.socket.request(&veth::delete(name)) {
             Err(error) if !super::super::net::is_missing(&error) => Err(failed("remove the interface", self.id)(error)),
             _ => Ok(()),
@@ -86,6 +90,9 @@ impl<'a> Inside<'a> {
     }
 
     fn index(&mut self, name: &str) -> Result<u32, NetworkError> {
+        if let Some((_, index)) = self.configured.as_ref().filter(|(configured, _)| configured == name) {
+            return Ok(*index);
+        }
         let found = self.socket.get(&link::get(name), link::parse);
         let found = found.and_then(|link| link.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV)));
         found.map(|link| link.index).map_err(failed("find the interface", self.id))
