@@ -105,7 +105,7 @@ mod tests {
     const AFTER: Duration = Duration::from_secs(30);
 
     #[test]
-    fn contact_time_is_the_time_when_the_confirmed_heartbeat_was_sent() {
+    fn last_contact_is_the_send_time_of_the_confirmed_heartbeat() {
         let mut contact = LeaderContact::restored(None, SECOND * 100);
         let seq = contact.next_heartbeat();
         contact.advance(SECOND * 120);
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn task_needs_a_new_leader_contact_to_start_after_a_daemon_restart() {
+    fn task_start_needs_new_leader_contact_after_a_daemon_restart() {
         let mut contact = LeaderContact::restored(Some(SECOND * 90), SECOND * 100);
         assert!(contact.allows_running(AFTER) && !contact.allows_start(AFTER));
         let seq = contact.next_heartbeat();

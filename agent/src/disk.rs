@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn new_task_list_reuses_the_disk_space_of_an_old_one() {
+    fn new_task_list_reuses_the_disk_space_of_an_old_list() {
         use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tasks");

@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn description_is_sent_again_if_it_changed_after_the_hello_message() {
+    fn node_description_is_resent_after_a_change_during_the_handshake() {
         let (now, managers) = (Moment(0), vec!["a:1".to_owned()]);
         let mut machine = NodeMachine::new(NodeId::new(1), String::new(), managers, Seed::new(1), now);
         machine.set_description(description("old"));
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn description_is_resent_if_the_data_path_arrives_during_a_session() {
+    fn node_description_is_resent_after_the_data_path_settings_arrive() {
         let mut machine = NodeMachine::new(NodeId::new(1), String::new(), Vec::new(), Seed::new(1), Moment(0));
         let mut sends = |complete| {
             let change = Some(pb::network_change::Change::DataPath(pb::DataPath::default()));
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn task_can_be_stopped_while_its_start_waits_for_a_disk_write() {
+    fn task_can_be_stopped_during_a_pending_disk_write() {
         let (mut machine, task) = prepared();
         machine.step(Moment(0), task, TaskInput::Prepared(Ok(())));
         assert!(machine.written(Moment(0), false).is_empty());
@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn agent_does_not_start_new_work_while_it_shuts_down() {
+    fn agent_starts_no_new_work_during_shutdown() {
         let now = Moment(0);
         let mut machine = NodeMachine::new(NodeId::new(1), String::new(), Vec::new(), Seed::new(1), now);
         let unclaimed = vec![(TaskId::new(1), Recovered::Created)];
@@ -540,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn task_with_a_disconnect_time_limit_shortens_the_heartbeat_interval() {
+    fn disconnect_time_limit_shortens_the_heartbeat_interval() {
         let (mut machine, effects) = fenced();
         assert_eq!(heartbeats(&effects), [1], "immediately, because a task waits for the confirmation");
         machine.receive(Moment(0), FromManager::Heartbeat(pb::HeartbeatPeriod { heartbeat_ms: 600_000 }));

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_tasks_are_not_lost_if_their_template_is_invalid() {
+    fn invalid_template_does_not_cause_the_loss_of_stored_tasks() {
         let mut list = list();
         Arc::make_mut(&mut list.templates[0]).spec = TaskSpec::default();
         let read = decode(&encoded(&list), &KEY).unwrap();

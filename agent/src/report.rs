@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn new_session_reports_all_task_statuses_that_are_stored_on_disk() {
+    fn all_stored_task_statuses_are_reported_in_a_new_session() {
         let mut reporter = Reporter::default();
         reporter.status_changed(id(1), 0);
         reporter.status_changed(id(2), 9);

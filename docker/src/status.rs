@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_unknown_to_docker_list_all_their_causes() {
+    fn skep_specific_errors_contain_all_their_causes() {
         let source = std::io::Error::other("disk is gone");
         let error = VolumeError::File { action: "create", path: "/x".into(), source };
         check(error, 500, "failed to create /x: disk is gone");

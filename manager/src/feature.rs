@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn managers_work_together_if_both_support_the_current_feature_level() {
+    fn managers_are_compatible_if_both_support_the_current_feature_level() {
         assert_eq!(check_peer(levels(1, 2), levels(1, 1)), Ok(()), "the old version is not yet replaced");
         assert_eq!(check_peer(levels(1, 1), levels(1, 2)), Ok(()));
         assert_eq!(check_peer(levels(2, 2), levels(1, 2)), Ok(()), "the other manager has not yet applied the change");
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn manager_that_does_not_send_feature_levels_counts_as_the_oldest_version() {
+    fn manager_without_feature_levels_is_treated_as_the_oldest_version() {
         let silent = ManagerLevels::from(None);
         assert_eq!(silent, ManagerLevels { current: None, newest: OLDEST });
         assert!(check_peer(levels(2, 2), silent).is_err());

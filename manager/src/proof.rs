@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn proof_of_one_claim_does_not_confirm_other_claims() {
+    fn proof_is_valid_only_for_its_own_claim() {
         let (ours, other) = (cluster(u64::MAX), cluster(7));
         let (own, another) = (NodeId::new(1), NodeId::new(2));
         let epoch = |epoch| epoch_name(ours.id, ClusterEpoch(epoch));
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn proof_is_valid_for_the_old_and_the_new_root_certificate_during_a_rotation() {
+    fn proof_is_valid_for_both_roots_during_a_rotation() {
         let before = cluster(7);
         let (certificate, key) = generate_root().unwrap();
         let cross_signed = cross_sign(&Root::of(&before), &certificate, &key, sys::now()).unwrap();

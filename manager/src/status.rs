@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_status_contains_the_reason_that_the_caller_is_not_a_manager() {
+    fn grpc_error_says_that_the_caller_is_not_a_manager() {
         let node = NodeId::new(7);
         let refused = Status::from(ApiError::Caller(CallerError::NotAManager { node }));
         assert_eq!((refused.code(), Reason::of(&refused)), (Code::PermissionDenied, Some(Reason::NotAManager)));

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn merge_does_not_wait_for_a_source_that_has_caught_up() {
+    fn merge_does_not_wait_for_an_up_to_date_source() {
         let mut merge = Merge::default();
         merge.open(1, true);
         merge.open(2, true);

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changed_encrypted_data_cannot_be_decrypted() {
+    fn modified_ciphertext_cannot_be_decrypted() {
         let sealed = seal(&[1; KEY_LEN], "tls", [9; NONCE_LEN], b"secret");
         assert_eq!(open(&[1; KEY_LEN], "tls", &sealed).unwrap().as_slice(), b"secret");
         assert!(!sealed.windows(6).any(|part| part == b"secret"));

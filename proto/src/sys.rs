@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn process_ends_when_an_essential_thread_or_task_panics() {
+    fn panic_in_an_essential_thread_or_task_ends_the_process() {
         for part in ["thread", "task"] {
             let child = Command::new(std::env::current_exe().unwrap())
                 .args(["--exact", "sys::tests::child_process_panics_in_the_requested_part", "--ignored", "--nocapture"])

@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn definitions_of_all_commands_are_valid() {
+    fn all_command_definitions_are_valid() {
         Arguments::command().debug_assert();
     }
 

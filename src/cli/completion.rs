@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn completion_joins_words_that_bash_has_split() {
+    fn completion_rejoins_words_split_by_bash() {
         let joined = |pieces: &[&str]| {
             let pieces: Vec<String> = pieces.iter().map(|piece| (*piece).to_owned()).collect();
             let (words, shown_from) = joined(&pieces);

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_option_is_refused_if_it_is_not_an_absolute_path() {
+    fn host_option_must_be_an_absolute_path() {
         assert_eq!(socket_path(HOST_DEFAULT).unwrap(), PathBuf::from("/run/skep/skep.sock"));
         assert_eq!(socket_path("/x/y.sock").unwrap(), PathBuf::from("/x/y.sock"));
         for bad in ["", "skep.sock", "tcp://1.2.3.4:1"] {

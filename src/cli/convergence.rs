@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn convergence_of_an_older_version_does_not_end_the_wait() {
+    fn command_ignores_convergence_of_an_older_spec_version() {
         let converged = pb::ServiceProgress { converged: true, spec_version: 2, ..Default::default() };
         assert!(target(2, false).is_met(&converged) && target(1, false).is_met(&converged));
         assert!(!target(3, false).is_met(&converged));
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn command_waits_for_the_monitor_time_after_all_tasks_run() {
+    fn command_waits_for_the_monitor_time_after_all_tasks_have_started() {
         let watched = pb::ServiceProgress { desired: 4, running: 4, spec_version: 2, ..Default::default() };
         assert_eq!(phase(&watched, &target(2, false)), WaitPhase::Verifying(Duration::from_secs(4)));
         assert_eq!(phase(&watched, &target(3, false)), WaitPhase::Working, "the progress is of an older version");
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_message_contains_the_task_and_the_reason_and_the_remedy() {
+    fn failure_message_contains_task_and_cause_and_advice() {
         let mut failed = progress();
         assert_eq!(failure_message(&failed, &target(2, false)), None);
         let failure = slot(3, pb::TaskState::Failed, "it ended after 1.0s: task: non-zero exit (1)");
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_above_the_replica_count_uses_a_free_progress_line() {
+    fn slot_with_a_high_number_uses_a_free_progress_line() {
         let slots = [4, 2].map(|number| slot(number, pb::TaskState::Running, "")).to_vec();
         let progress = pb::ServiceProgress { desired: 2, running: 2, slots, ..Default::default() };
         let drawn = lines(&snapshot(&progress, &target(0, false), WaitPhase::Working));

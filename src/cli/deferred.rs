@@ -83,7 +83,7 @@ mod tests {
     use crate::cli::args::Arguments;
 
     #[test]
-    fn command_gets_its_flags_late_and_keeps_its_description() {
+    fn lazily_defined_command_has_its_flags_and_description() {
         let mut tree = Arguments::command();
         assert!(!tree.find_subcommand("service").unwrap().has_subcommands());
         tree.build();

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn error_message_contains_the_error_and_its_causes_in_one_sentence() {
+    fn error_and_causes_are_printed_as_one_sentence() {
         let error = Err::<(), _>(std::io::Error::other("gone")).context("read the archive x.tar").unwrap_err();
         assert_eq!(message(&error), "failed to read the archive x.tar: gone");
     }
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_error_returns_the_exit_code_for_wrong_usage() {
+    fn usage_error_has_its_own_exit_code() {
         let error = usage("give a name");
         assert_eq!((message(&error).as_str(), exit(&error)), ("give a name", Exit::Usage));
     }

@@ -189,14 +189,14 @@ mod tests {
     }
 
     #[test]
-    fn log_time_has_nine_digits_after_the_decimal_point() {
+    fn log_time_has_nine_decimal_places() {
         let line = formatted_line(Some(1_795_455_852_330), "p | ", b"tick");
         assert_eq!(String::from_utf8(line).unwrap(), "2026-11-23T17:44:12.330000000Z p | tick\n");
         assert_eq!(formatted_line(None, "", b""), b"\n");
     }
 
     #[test]
-    fn tail_flag_accepts_a_number_or_all() {
+    fn tail_flag_accepts_a_number_or_the_word_all() {
         assert_eq!((tail("all").unwrap(), tail("10").unwrap(), tail("0").unwrap()), (-1, 10, 0));
         assert!(tail("some").is_err());
     }

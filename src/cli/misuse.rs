@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_usage_of_run_has_the_same_exit_code_as_in_docker() {
+    fn usage_error_of_the_run_command_has_dockers_exit_code() {
         let code = |line: &str| {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             let mut tree = Arguments::command();

@@ -101,7 +101,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_name_is_a_valid_service_name(bits: u128) {
+        fn every_generated_name_is_a_valid_service_name(bits: u128) {
             prop_assert!(ServiceName::new(name(bits)).is_ok());
         }
     }

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn warning_lists_what_will_be_removed() {
+    fn prune_warning_shows_what_will_be_removed() {
         let question = "Are you sure you want to continue? [y/N] ";
         assert_eq!(warning(&["all x"]), format!("WARNING! This will remove all x.\n{question}"));
         assert_eq!(warning(&["a", "b"]), format!("WARNING! This will remove:\n  - a\n  - b\n\n{question}"));

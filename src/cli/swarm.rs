@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn force_new_cluster_accepts_addresses_but_not_settings() {
+    fn forced_new_cluster_accepts_addresses_but_not_settings() {
         let SwarmCommand::Init(flags) = parsed("init --force-new-cluster --advertise-addr 10.0.0.9") else { panic!() };
         assert!(flags.request().force_new_cluster);
         for flag in ["--autolock", "--cert-expiry 2h", "--availability drain", "--task-history-limit 3"] {

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_volume_create_are_converted_to_a_request() {
+    fn volume_creation_flags_are_converted_to_a_request() {
         let line = ["create", "-l", "a=b", "-o", "type=tmpfs", "v1"];
         let sent = serde_json::to_value(body(&TestCommand::try_parse_from(line).unwrap().flags).unwrap()).unwrap();
         let wanted = json!({"Name": "v1", "Driver": "local", "DriverOpts": {"type": "tmpfs"}, "Labels": {"a": "b"}});

@@ -230,13 +230,13 @@ mod tests {
     }
 
     #[test]
-    fn machine_with_one_usable_address_advertises_this_address() {
+    fn single_usable_address_is_advertised() {
         let one = [candidate("lo", "127.0.0.1"), candidate("eth0", "10.0.0.5"), candidate("eth0", "fe80::1")];
         assert_eq!(advertise("", any(), &one).unwrap().to_string(), "10.0.0.5:2377");
     }
 
     #[test]
-    fn error_for_several_usable_addresses_lists_them_all() {
+    fn error_for_an_ambiguous_address_contains_all_candidates() {
         let two = [candidate("eth0", "10.0.0.5"), candidate("eth1", "10.0.1.5")];
         let error = advertise("", any(), &two).unwrap_err().to_string();
         assert!(error.contains("10.0.0.5 on eth0") && error.contains("--advertise-addr"), "{error}");
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_address_is_not_advertised_unless_the_user_requests_it() {
+    fn loopback_address_is_advertised_only_on_request() {
         let loopback_only = [candidate("lo", "127.0.0.1"), candidate("lo", "::1"), candidate("eth0", "fe80::1")];
         let error = advertise("", any(), &loopback_only).unwrap_err().to_string();
         assert!(error.contains("it has none") && error.contains("--advertise-addr"), "{error}");
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn node_advertises_only_an_address_that_it_listens_on() {
+    fn advertised_address_must_match_the_listen_address() {
         let both = [candidate("eth0", "10.0.0.5"), candidate("eth0", "fd96::14"), candidate("eth1", "10.0.1.5")];
         for (asked, on) in [("fd96::14", "0.0.0.0"), ("10.0.1.5", "10.0.0.5"), ("10.0.0.5", "fd96::14")] {
             let error = advertise(asked, listen(on).unwrap(), &both).unwrap_err().to_string();

@@ -272,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn docker_socket_can_be_moved_or_switched_off() {
+    fn docker_socket_can_be_moved_or_disabled() {
         let options = |socket: Option<&str>| DockerOptions {
             docker_socket: socket.map(PathBuf::from),
             docker_host: None,
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn group_id_is_read_from_the_text_of_etc_group() {
+    fn group_id_is_read_from_the_group_file() {
         let groups = "root:x:0:\ndocker-old:x:7:\ndocker:x:998:ann,bob\n";
         assert_eq!(group_id(groups, "docker"), Some(998));
         assert_eq!(group_id("root:x:0:\n", "docker"), None);

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_of_a_manager_contain_the_number_of_tasks_by_state() {
+    fn manager_metrics_contain_task_counts_per_state() {
         let cluster =
             ClusterSample { leader: true, tasks: BTreeMap::from([("failed", 2)]), ..ClusterSample::default() };
         let text = page(&Sample { cluster: Some(cluster), ..Sample::default() });

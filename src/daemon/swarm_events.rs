@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn update_event_contains_only_the_values_that_have_changed() {
+    fn update_event_contains_only_changed_values() {
         let (action, attributes) = event(Some(&web(1, "1")), Some(&web(2, "3"))).unwrap();
         let attributes: Vec<String> = attributes.iter().map(|(name, value)| format!("{name}={value}")).collect();
         assert_eq!((action, attributes.join(" ").as_str()), ("update", "name=web replicas.new=3 replicas.old=1"));

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn client_gets_an_answer_even_if_it_closes_its_sending_side_early() {
+    async fn client_gets_a_response_after_an_early_half_close() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let client = tokio::spawn(ask(listener.local_addr().unwrap()));
         let (stream, _) = listener.accept().await.unwrap();
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn server_answers_all_connected_clients_before_it_stops() {
+    async fn server_answers_all_connected_clients_before_stopping() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
         let (mut silent, server) = (TcpStream::connect(address).await.unwrap(), Server::default());

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn skep_down_needs_a_flag_to_delete_named_volumes() {
+    fn down_command_needs_a_flag_to_delete_named_volumes() {
         let dir = tempfile::tempdir().unwrap();
         let check = || check_volumes([dir.path()].into_iter());
         fs::create_dir_all(dir.path().join("volumes").join("0a".repeat(32))).unwrap();
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn skep_up_detects_an_existing_node() {
+    fn up_command_detects_an_existing_node() {
         let (data, run) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (data, run) = (data.path(), run.path());
         assert!(refusal(data, run).is_none());

@@ -79,7 +79,7 @@ const CREATED: (&str, u16, &str) =
     ("POST /containers/create", 201, r#"{"Id":"ab12","Warnings":["Your kernel is old."]}"#);
 
 #[test]
-fn run_command_prints_both_output_streams_and_returns_the_exit_code() {
+fn run_command_forwards_output_and_exit_code() {
     let fake = fake(&[
         CREATED,
         ("POST /containers/ab12/attach", 101, "\x01\0\0\0\0\0\0\x04out\n\x02\0\0\0\0\0\0\x04err\n"),
@@ -117,7 +117,7 @@ fn run_command_pulls_a_missing_image() {
 }
 
 #[test]
-fn run_command_returns_dockers_exit_code_if_the_container_cannot_start() {
+fn run_command_returns_dockers_exit_code_after_a_failed_start() {
     let result = fake(&[]).run("run --pull never nosuch");
     assert_exit_code(&result, 125);
     assert_eq!(result.err, "skep: no such object\n");
@@ -137,7 +137,7 @@ fn failed_push_is_reported_with_the_error_of_the_registry() {
 }
 
 #[test]
-fn each_container_that_cannot_be_removed_is_reported() {
+fn each_failed_container_removal_is_reported() {
     let fake = fake(&[("DELETE /containers/a", 204, ""), ("DELETE /containers/c", 204, "")]);
     let result = fake.run("rm -f a b c");
     assert_exit_code(&result, 1);

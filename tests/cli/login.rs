@@ -20,7 +20,7 @@ fn run(fake: &FakeDaemon, line: &str, input: &str) -> CommandResult {
 }
 
 #[test]
-fn login_stores_only_credentials_that_the_registry_accepts() {
+fn login_stores_only_accepted_credentials() {
     let fake = FakeDaemon::start(DaemonState::default());
     let config = fake.path("docker/config.json");
     let refused = run(&fake, "login -u me --password-stdin reg.io", "wrong\n");

@@ -67,7 +67,7 @@ fn create_command_prints_the_service_id_and_waits_for_convergence() {
 }
 
 #[test]
-fn create_command_prints_only_the_id_if_it_is_quiet_or_detached() {
+fn quiet_or_detached_create_command_prints_only_the_id() {
     for flag in ["-q", "-d", "--detach=true"] {
         let fake = FakeDaemon::start(state(&[], vec![running(1)]));
         let result = fake.run(&format!("service create {flag} --name web busybox"));
@@ -87,7 +87,7 @@ fn command_exits_with_code_4_after_its_timeout() {
 }
 
 #[test]
-fn interrupted_command_says_that_the_work_continues_in_the_background() {
+fn interrupted_command_says_that_the_operation_continues() {
     let fake = FakeDaemon::start(state(&[], vec![stuck()]));
     let mut child = fake.command("service create --name web busybox").stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
@@ -165,7 +165,7 @@ fn service_list_supports_formats_and_filters() {
 }
 
 #[test]
-fn inspect_command_prints_the_found_services_even_if_one_is_missing() {
+fn inspect_command_prints_found_services_despite_a_missing_service() {
     let fake = FakeDaemon::start(state(&["web"], Vec::new()));
     let result = fake.run("service inspect web nosuch");
     assert_exit_code(&result, 1);
@@ -230,7 +230,7 @@ fn stderr_lines_of_a_task_are_printed_to_stderr() {
 }
 
 #[test]
-fn followed_logs_continue_after_a_change_of_the_leader() {
+fn log_stream_continues_after_a_change_of_the_leader() {
     let reply = |texts: &[(&str, u64)]| {
         let line = |(text, at): &(&str, u64)| pb::LogLine {
             task: vec![0; 16],

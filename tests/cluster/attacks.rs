@@ -244,7 +244,7 @@ fn certificate_of_a_removed_manager_is_rejected() {
 }
 
 #[test]
-fn huge_texts_from_a_worker_do_not_slow_down_the_managers() {
+fn huge_strings_from_a_worker_do_not_slow_down_the_managers() {
     if !can_run() {
         return;
     }
@@ -262,7 +262,7 @@ fn huge_texts_from_a_worker_do_not_slow_down_the_managers() {
 }
 
 #[test]
-fn frequent_node_descriptions_from_a_worker_do_not_slow_down_the_managers() {
+fn flood_of_node_descriptions_does_not_slow_down_the_managers() {
     if !can_run() {
         return;
     }
@@ -317,7 +317,7 @@ fn silent_clients_of_the_local_socket_do_not_block_other_clients() {
 }
 
 #[test]
-fn containers_do_not_inherit_a_low_open_file_limit_from_the_shell() {
+fn containers_do_not_inherit_a_low_file_descriptor_limit() {
     if !can_run() {
         return;
     }

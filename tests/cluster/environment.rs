@@ -45,7 +45,7 @@ fn refusal(machine: &Machine, flags: &[&str]) -> String {
 }
 
 #[test]
-fn daemon_mounts_the_cgroups_if_they_are_not_mounted() {
+fn daemon_mounts_missing_cgroup_filesystems() {
     if !can_run() {
         return;
     }

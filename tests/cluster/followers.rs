@@ -140,7 +140,7 @@ fn every_command_works_on_every_manager() {
 }
 
 #[test]
-fn tasks_and_logs_continue_after_the_leader_is_killed() {
+fn tasks_and_log_streams_survive_a_kill_of_the_leader() {
     if !can_run() {
         return;
     }
@@ -185,7 +185,7 @@ fn tasks_and_logs_continue_after_the_leader_is_killed() {
 }
 
 #[test]
-fn no_quorum_error_names_the_missing_managers() {
+fn error_about_a_lost_quorum_contains_the_missing_managers() {
     if !can_run() {
         return;
     }
@@ -221,7 +221,7 @@ fn no_quorum_error_names_the_missing_managers() {
 /// A silent machine closes no connections, so only timeouts can detect its failure. Managers,
 /// agents and waiting clients must all detect it.
 #[test]
-fn silent_leader_is_replaced_and_tasks_do_not_move() {
+fn silent_leader_is_replaced_without_moving_tasks() {
     if !can_run() {
         return;
     }

@@ -122,7 +122,7 @@ fn manager_finishes_an_interrupted_join_after_a_restart() {
 }
 
 #[test]
-fn join_is_finished_or_undone_after_a_loss_of_power() {
+fn join_is_atomic_across_a_power_failure() {
     if !can_run() {
         return;
     }
@@ -155,7 +155,7 @@ fn join_is_finished_or_undone_after_a_loss_of_power() {
 }
 
 #[test]
-fn unfinished_join_can_be_replaced_by_a_join_to_another_swarm() {
+fn node_with_an_unfinished_join_can_join_another_swarm() {
     if !can_run() {
         return;
     }

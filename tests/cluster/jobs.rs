@@ -18,7 +18,7 @@ fn sorted_logs(machine: &Machine, service: &str) -> Vec<String> {
 }
 
 #[test]
-fn exit_code_of_service_create_shows_the_result_of_the_job() {
+fn exit_code_of_the_create_command_shows_the_job_result() {
     if !can_run() {
         return;
     }
@@ -74,7 +74,7 @@ fn backup_example_of_the_documentation_works() {
 }
 
 #[test]
-fn task_with_a_higher_priority_preempts_a_task_to_get_its_cdi_device() {
+fn high_priority_task_gets_a_cdi_device_by_preemption() {
     if !can_run() {
         return;
     }
@@ -115,7 +115,7 @@ fn task_with_a_higher_priority_preempts_a_task_to_get_its_cdi_device() {
 }
 
 #[test]
-fn rebalance_moves_a_task_to_a_node_that_has_joined_later() {
+fn rebalancing_moves_a_task_to_a_new_node() {
     if !can_run() {
         return;
     }

@@ -52,7 +52,7 @@ fn failed_join_does_not_change_the_node_or_the_swarm() {
 }
 
 #[test]
-fn join_continues_with_the_new_leader_if_the_old_leader_fails() {
+fn join_survives_a_failure_of_the_leader() {
     if !can_run() {
         return;
     }

@@ -17,7 +17,7 @@ fn on_own_dirs(machine: &Machine, words: &[&str]) -> (i32, String) {
 }
 
 #[test]
-fn skep_down_keeps_a_swarm_that_skep_up_did_not_create() {
+fn down_command_keeps_a_manually_created_swarm() {
     if !can_run() {
         return;
     }
@@ -40,7 +40,7 @@ fn skep_down_keeps_a_swarm_that_skep_up_did_not_create() {
 }
 
 #[test]
-fn skep_down_keeps_a_daemon_that_skep_up_did_not_start() {
+fn down_command_keeps_a_manually_started_daemon() {
     if !can_run() {
         return;
     }
@@ -61,7 +61,7 @@ fn skep_down_keeps_a_daemon_that_skep_up_did_not_start() {
 }
 
 #[test]
-fn restore_needs_force_while_the_old_managers_run() {
+fn restore_needs_force_while_the_old_managers_are_running() {
     if !can_run() {
         return;
     }
@@ -110,7 +110,7 @@ fn dead_manager_can_be_removed_without_a_demotion() {
 }
 
 #[test]
-fn forced_leave_warns_about_the_lost_quorum() {
+fn leaving_by_force_warns_about_the_lost_quorum() {
     if !can_run() {
         return;
     }

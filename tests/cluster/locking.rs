@@ -306,7 +306,7 @@ fn disabling_autolock_resumes_after_a_crash() {
 }
 
 #[test]
-fn managers_encrypt_their_keys_but_workers_do_not() {
+fn only_managers_encrypt_their_keys() {
     if !can_run() {
         return;
     }

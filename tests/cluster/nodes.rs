@@ -17,7 +17,7 @@ fn label(manager: &Machine, node: &str, label: &str) {
 }
 
 #[test]
-fn drain_command_waits_until_all_tasks_run_on_other_nodes() {
+fn drain_command_waits_until_all_tasks_have_moved() {
     if !can_run() {
         return;
     }
@@ -37,7 +37,7 @@ fn drain_command_waits_until_all_tasks_run_on_other_nodes() {
 }
 
 #[test]
-fn drain_command_keeps_the_minimum_number_of_tasks_running() {
+fn drain_command_respects_the_availability_minimum() {
     if !can_run() {
         return;
     }
@@ -56,7 +56,7 @@ fn drain_command_keeps_the_minimum_number_of_tasks_running() {
 }
 
 #[test]
-fn drain_command_warns_if_no_other_node_can_run_the_tasks() {
+fn drain_command_warns_about_tasks_that_cannot_move() {
     if !can_run() {
         return;
     }
@@ -97,7 +97,7 @@ fn tasks_of_a_silent_node_are_shown_as_unknown() {
 }
 
 #[test]
-fn node_is_shown_as_down_immediately_after_it_leaves_the_swarm() {
+fn node_is_shown_as_down_immediately_after_leaving() {
     if !can_run() {
         return;
     }

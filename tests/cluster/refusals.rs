@@ -39,7 +39,7 @@ fn invalid_service_options_are_refused_with_one_sentence() {
 }
 
 #[test]
-fn error_names_the_port_that_is_in_use() {
+fn error_contains_the_conflicting_port() {
     if !can_run() {
         return;
     }
@@ -59,7 +59,7 @@ fn error_names_the_port_that_is_in_use() {
 }
 
 #[test]
-fn error_names_the_command_that_the_image_lacks() {
+fn error_contains_the_name_of_the_missing_program() {
     if !can_run() {
         return;
     }

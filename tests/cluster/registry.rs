@@ -125,7 +125,7 @@ fn pulled_image_can_run_in_a_service() {
 }
 
 #[test]
-fn node_pulls_a_private_image_with_the_login_of_its_service() {
+fn node_pulls_a_private_image_with_the_credentials_of_the_service() {
     if !can_run_registry() {
         return;
     }
@@ -154,7 +154,7 @@ fn node_pulls_a_private_image_with_the_login_of_its_service() {
 }
 
 #[test]
-fn pull_to_a_full_disk_leaves_no_files() {
+fn no_files_remain_after_a_pull_to_a_full_disk() {
     if !can_run_registry() {
         return;
     }
@@ -208,7 +208,7 @@ fn nodes_pull_the_images_of_their_tasks() {
 }
 
 #[test]
-fn unencrypted_registry_is_refused_unless_a_daemon_option_allows_it() {
+fn unencrypted_registry_must_be_allowed_explicitly() {
     if !can_run_registry() {
         return;
     }

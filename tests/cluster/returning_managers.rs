@@ -24,7 +24,7 @@ fn wait_until_back(machine: &Machine, at: &Machine, managers: usize) {
 }
 
 #[test]
-fn manager_rejoins_after_it_missed_its_demotion_and_promotion() {
+fn manager_rejoins_after_missing_its_demotion_and_promotion() {
     if !can_run() {
         return;
     }

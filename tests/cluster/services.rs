@@ -87,7 +87,7 @@ fn tasks_are_updated_one_after_the_other() {
 }
 
 #[test]
-fn logs_show_the_task_of_each_line() {
+fn each_log_line_shows_its_task() {
     if !can_run() {
         return;
     }

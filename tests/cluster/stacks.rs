@@ -27,7 +27,7 @@ fn stack(machine: &Machine, (verb, example): (&str, &str), services: [&str; 2], 
 }
 
 #[test]
-fn shop_example_starts_in_dependency_order_and_is_removed_completely() {
+fn shop_example_can_be_deployed_in_order_and_removed() {
     if !can_run() {
         return;
     }
@@ -53,7 +53,7 @@ fn shop_example_starts_in_dependency_order_and_is_removed_completely() {
 }
 
 #[test]
-fn stack_with_a_secret_is_updated_and_rolled_back_together() {
+fn services_and_secret_of_a_stack_are_updated_and_rolled_back_together() {
     if !can_run() {
         return;
     }

@@ -42,7 +42,7 @@ fn containers_survive_a_kill_of_the_daemon() {
 }
 
 #[test]
-fn exit_during_daemon_downtime_is_reported_after_the_restart() {
+fn restarted_daemon_reports_a_missed_container_exit() {
     if !can_run() {
         return;
     }

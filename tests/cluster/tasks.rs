@@ -20,7 +20,7 @@ fn wait_for_state(machine: &Machine, service: &str, state: &str) -> String {
 }
 
 #[test]
-fn remote_task_gets_its_secrets_and_accepts_exec_from_the_manager() {
+fn remote_task_supports_secrets_and_exec() {
     if !can_run() {
         return;
     }
@@ -52,7 +52,7 @@ fn remote_task_gets_its_secrets_and_accepts_exec_from_the_manager() {
 
 /// Swarm rule 11.
 #[test]
-fn health_check_controls_the_task_state_across_a_daemon_restart() {
+fn health_check_keeps_working_after_a_daemon_restart() {
     if !can_run() {
         return;
     }

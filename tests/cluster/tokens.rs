@@ -13,7 +13,7 @@ fn try_join(machine: &Machine, manager: &Machine, token: &str) -> crate::support
 }
 
 #[test]
-fn invalid_token_is_refused_with_the_reason() {
+fn invalid_token_is_refused_with_an_explanation() {
     if !can_run() {
         return;
     }
@@ -47,7 +47,7 @@ fn invalid_token_is_refused_with_the_reason() {
 }
 
 #[test]
-fn failed_join_with_a_wrong_address_does_not_use_up_the_token() {
+fn join_with_a_wrong_address_does_not_use_up_the_token() {
     if !can_run() {
         return;
     }

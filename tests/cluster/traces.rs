@@ -43,7 +43,7 @@ fn files(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn all_traces_of_a_swarm_are_removed_when_the_machine_leaves() {
+fn leaving_machine_removes_all_traces_of_the_swarm() {
     if !can_run() {
         return;
     }

@@ -29,7 +29,7 @@ fn update_state(machine: &Machine, name: &str) -> String {
 }
 
 #[test]
-fn create_command_fails_if_the_program_does_not_keep_running() {
+fn create_command_fails_if_the_program_exits_early() {
     if !can_run() {
         return;
     }
@@ -68,7 +68,7 @@ fn update_to_a_crashing_program_is_paused() {
 }
 
 #[test]
-fn start_first_update_falls_back_to_stop_first_on_a_port_conflict() {
+fn port_conflict_makes_an_update_stop_the_old_task_first() {
     if !can_run() {
         return;
     }
@@ -82,7 +82,7 @@ fn start_first_update_falls_back_to_stop_first_on_a_port_conflict() {
 }
 
 #[test]
-fn running_task_is_updated_although_another_task_has_no_node() {
+fn unschedulable_task_does_not_block_the_update_of_other_tasks() {
     if !can_run() {
         return;
     }
@@ -104,7 +104,7 @@ fn running_task_is_updated_although_another_task_has_no_node() {
 
 /// Swarm rule 48.
 #[test]
-fn node_chooses_a_host_port_if_the_user_gives_none() {
+fn node_chooses_an_unspecified_host_port() {
     if !can_run() {
         return;
     }

@@ -83,7 +83,7 @@ fn report(problems: &[String]) {
 }
 
 #[test]
-fn only_files_with_allowed_names_do_io() {
+fn io_happens_only_in_files_with_allowed_names() {
     let mut problems = Vec::new();
     for name in CRATES {
         let crate_root = root().join(name).join("src");
@@ -162,7 +162,7 @@ fn components_of_the_manager_do_not_use_each_other() {
 }
 
 #[test]
-fn code_outside_the_raft_folder_does_not_use_the_raft_crate() {
+fn raft_crate_is_used_only_in_the_raft_folder() {
     let mut problems = Vec::new();
     for name in CRATES {
         for path in crate_files(name).iter().filter(|p| !p.starts_with(root().join("manager/src/raft"))) {

@@ -61,7 +61,7 @@ fn number_from_env(name: &str) -> Option<u64> {
 
 /// `SKEP_SIM_SEEDS` sets the number of seeds, and `SKEP_SIM_FIRST` the first seed.
 #[test]
-fn simulation_with_every_seed_keeps_all_invariants() {
+fn simulation_keeps_all_invariants_for_every_seed() {
     let first = number_from_env("SKEP_SIM_FIRST").unwrap_or(1);
     run::run_seeds(first, number_from_env("SKEP_SIM_SEEDS").unwrap_or(SEEDS_DEFAULT));
 }
@@ -73,6 +73,6 @@ fn replay_prints_the_events_of_one_seed() {
 }
 
 #[test]
-fn same_seed_leads_to_the_same_simulation_run() {
+fn same_seed_gives_the_same_simulation() {
     run::run_twice(1..4);
 }

@@ -159,7 +159,7 @@ containerEdits:
 ";
 
     #[test]
-    fn two_devices_of_one_file_add_their_common_parts_once() {
+    fn shared_settings_of_two_cdi_devices_are_added_once() {
         let (devices, mut spec) = (read_devices(TWO_CARDS).unwrap(), ContainerSpec::default());
         assert_eq!(devices.iter().map(|device| device.is_alias).collect::<Vec<_>>(), [true, false, false, true]);
         devices[1..3].iter().for_each(|device| device.add_to(&mut spec));

@@ -259,7 +259,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn node_reports_the_port_numbers_that_it_has_chosen() {
+    fn node_reports_automatically_chosen_port_numbers() {
         let port = |published| PublishedPort { published, target: 80, ..PublishedPort::default() };
         let spec = ContainerSpec { ports: vec![port(8080), port(0)], ..ContainerSpec::default() };
         let running =

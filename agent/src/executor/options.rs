@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn each_slot_gets_its_own_volume_and_a_bind_mount_gets_its_options() {
+    fn volumes_and_bind_mounts_of_a_task_are_translated() {
         let volume =
             model::Mount { source: "data-{{.Task.Slot}}".into(), target: "/data".into(), ..Default::default() };
         let options = BindOptions { propagation: "rslave".into(), read_only_non_recursive: true, ..Default::default() };

@@ -394,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failed_fork_counts_as_a_temporary_error() {
+    fn failed_fork_is_a_temporary_error() {
         let id = ContainerId::new("a").unwrap();
         let execute = RuntimeError::Execute { id: id.clone(), reason: "not found".into(), code: 127 };
         assert_eq!(failed("start", execute).kind, FaultKind::Task);
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn image_with_a_known_registry_digest_is_pulled_by_this_digest() {
+    fn image_is_pulled_by_digest_if_the_digest_is_known() {
         let digest = format!("sha256:{}", "0".repeat(64));
         let pulled = |image: &str, image_digest: &str, has_name| {
             let container =

@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn option_replaces_the_discovered_devices_of_its_kind() {
+    fn configured_resources_replace_discovered_devices_of_the_same_kind() {
         let counts = |options: &[&str]| {
             units(options).unwrap().resources.iter().map(|it| format!("{}={}", it.kind, it.count)).collect::<Vec<_>>()
         };
@@ -228,7 +228,7 @@ mod tests {
 
     /// Swarm weakness S10.
     #[test]
-    fn task_gets_only_units_that_no_other_container_uses() {
+    fn task_gets_only_unused_units_of_a_generic_resource() {
         let (units, mut spec) = (units(&["licence=4"]).unwrap(), ContainerSpec::default());
         let used = BTreeSet::from(["gpu=example.com/gpu=0".to_owned()]);
         let wanted = |gpus| [GenericResource::counted("GPU", gpus), GenericResource::counted("licence", 2)];

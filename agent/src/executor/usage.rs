@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metric_is_the_whole_body_of_a_successful_answer() {
+    fn metric_is_read_from_the_body_of_a_successful_response() {
         let read = |text: &str| read_number(text.as_bytes()).map_err(|error| error.to_string());
         assert_eq!(read("HTTP/1.1 200 OK\r\nServer: x\r\n\r\n12.5\n"), Ok(12_500));
         assert_eq!(read("HTTP/1.0 404 Not Found\r\n\r\n404"), Err("the answer has the status 404".to_owned()));

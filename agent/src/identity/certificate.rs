@@ -153,7 +153,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn renewal_is_between_50_and_80_percent_of_the_lifetime(seed: u128, from in 0u64..1 << 41, validity in 0u64..1 << 40) {
+        fn certificate_is_renewed_between_50_and_80_percent_of_its_lifetime(seed: u128, from in 0u64..1 << 41, validity in 0u64..1 << 40) {
             let validity = Validity { from: Moment(from), until: Moment(from + validity) };
             let at = validity.renew_at(Seed::new(seed));
             let part = |percent: u32| validity.from + validity.length() / 100 * percent;

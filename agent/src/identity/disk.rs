@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn exposed_key_stays_marked_until_it_is_replaced() {
+    fn key_that_was_stored_unencrypted_is_marked_as_exposed() {
         let dir = tempfile::tempdir().unwrap();
         let vault = Vault::at(dir.path());
         store(&vault, &identity("one", "a")).unwrap();
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_file_is_reported_with_its_name_and_a_remedy() {
+    fn error_for_a_damaged_identity_file_contains_the_path_and_advice() {
         let dir = tempfile::tempdir().unwrap();
         let vault = Vault::at(dir.path());
         let key = rcgen::KeyPair::generate().unwrap();

@@ -64,20 +64,20 @@ mod tests {
     }
 
     #[test]
-    fn slow_request_is_open_until_its_answer_has_ended() {
+    fn connection_is_busy_until_a_slow_response_has_ended() {
         let samples = [((90, 0), (50_000, 50_000)), ((90, 700), (60_000, 10)), ((90, 700), (61_000, 1_000))];
         assert_eq!(remain(&samples.map(|(bytes, since)| connection(bytes, since))), [true, true, false]);
         assert_eq!(remain(&[connection((180, 700), (5_000, 9_000))]), [true], "second request of a connection");
     }
 
     #[test]
-    fn busy_keep_alive_connection_does_not_delay_the_signal() {
+    fn busy_keep_alive_connection_does_not_delay_the_stop_signal() {
         let samples = [(90, 700), (180, 1_400), (270, 2_100)].map(|bytes| connection(bytes, (0, 0)));
         assert_eq!(remain(&samples), [true, true, false]);
     }
 
     #[test]
-    fn idle_and_outgoing_and_local_connections_do_not_delay_the_signal() {
+    fn only_active_incoming_connections_delay_the_stop_signal() {
         let waiting = connection((90, 0), (900, 900));
         let others = [TcpSocket { port: 40_000, ..waiting }, TcpSocket { is_loopback: true, ..waiting }];
         for socket in others.into_iter().chain([connection((90, 700), (901, 900)), connection((0, 0), (900, 900))]) {

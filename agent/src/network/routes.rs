@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn names_resolve_only_to_ready_tasks_on_live_nodes() {
+    fn dns_names_resolve_only_to_ready_tasks_on_live_nodes() {
         let mut view = view();
         assert_eq!([answer(&view, "web"), answer(&view, "www")], [["10.0.0.9"], ["10.0.0.9"]]);
         assert_eq!(answer(&view, "tasks.web"), ["10.0.0.1", "10.0.0.2"]);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn new_session_replaces_the_view_only_after_the_last_page() {
+    fn network_view_is_replaced_only_after_the_last_page_arrives() {
         let mut view = view();
         assert!(!view.receive(pb::NetworkUpdate { complete: true, more: true, ..page(vec![peer(1, false)]) }));
         assert_eq!(answer(&view, "web"), ["10.0.0.9"]);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_view_gives_the_same_answers() {
+    fn network_view_is_unchanged_after_storing_and_loading() {
         let (before, mut after) = (view(), NetworkView::default());
         after.receive(before.to_update());
         assert_eq!(answer(&after, "tasks.web"), answer(&before, "tasks.web"));
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn leaving_task_gets_connections_only_if_its_node_has_no_other_task() {
+    fn stopping_task_gets_connections_only_as_the_last_local_backend() {
         let targets = BTreeMap::from([((Protocol::Tcp, 8080), 8000)]);
         let old = LocalTask { address: [172, 16, 0, 2].into(), targets, is_leaving: true };
         let new = LocalTask { address: [172, 16, 0, 3].into(), targets: BTreeMap::new(), is_leaving: false };

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arrivals_are_read_by_the_names_of_their_columns() {
+    fn traffic_counters_are_found_by_column_name() {
         let snmp =
             "Tcp: ActiveOpens PassiveOpens\nTcp: 5 7\nUdp: InDatagrams NoPorts\nUdp: 20 1\nUdpLite: InDatagrams\n";
         assert_eq!([arrivals(snmp, false), arrivals(snmp, true), arrivals("", true)], [7, 27, 0]);

@@ -89,7 +89,7 @@ fn agent_tries_each_manager_once_per_round() {
 }
 
 #[test]
-fn agent_also_tries_its_initial_address_if_all_known_managers_fail() {
+fn agent_tries_its_initial_address_after_all_known_managers() {
     let mut session = session(&["given:1"]);
     let mut now = NOW;
     session.step(now, AgentSessionInput::Tick);
@@ -134,7 +134,7 @@ fn new_manager_addresses_are_stored_during_a_session() {
 }
 
 #[test]
-fn connection_times_out_if_the_manager_sends_no_welcome_message() {
+fn connection_times_out_without_a_welcome_message() {
     let mut session = session(&["a:1"]);
     session.step(NOW, AgentSessionInput::Tick);
     assert_eq!(session.step(NOW, AgentSessionInput::Tick), []);
@@ -174,7 +174,7 @@ fn removed_node_does_not_reconnect() {
 }
 
 #[test]
-fn connected_manager_is_the_first_in_the_stored_manager_list() {
+fn connected_manager_is_stored_first_in_the_manager_list() {
     let mut session = session(&["b:1"]);
     session.step(NOW, AgentSessionInput::Tick);
     let effects = session.step(NOW, welcome(&["c:1", "a:1", "b:1"]));
@@ -223,7 +223,7 @@ proptest! {
     }
 
     #[test]
-    fn session_ends_if_the_manager_does_not_answer_several_heartbeats(
+    fn session_ends_after_several_unanswered_heartbeats(
         seed: u128,
         period_ms in 50u64..60_000,
         asleep_ms in 0u64..600_000,

@@ -136,7 +136,7 @@ fn new_task_is_prepared_and_then_started() {
 
 /// Swarm rule 4.
 #[test]
-fn task_is_not_started_while_its_desired_state_is_ready() {
+fn task_with_desired_state_ready_is_not_started() {
     let mut task = TaskMachine::new(DesiredState::Ready, 1, NOW);
     task.step(NOW, TaskInput::Tick);
     assert_eq!(task.step(NOW, TaskInput::Prepared(Ok(()))), [TaskEffect::Report]);
@@ -146,7 +146,7 @@ fn task_is_not_started_while_its_desired_state_is_ready() {
 }
 
 #[test]
-fn task_can_be_stopped_in_every_state_that_is_not_final() {
+fn task_can_be_stopped_in_every_non_final_state() {
     for state in STATES.into_iter().filter(|s| !s.is_terminal()) {
         let mut task = at(state);
         let mut effects = task.step(NOW, TaskInput::Desired(DesiredState::Shutdown, 6));
@@ -163,7 +163,7 @@ fn task_can_be_stopped_in_every_state_that_is_not_final() {
 }
 
 #[test]
-fn preparation_is_cancelled_when_the_managers_stop_or_remove_the_task() {
+fn stop_or_removal_of_a_task_cancels_the_preparation() {
     for input in [TaskInput::Desired(DesiredState::Shutdown, 6), TaskInput::Forget(false)] {
         let mut task = at(TaskState::Preparing);
         assert_eq!(task.step(NOW, input.clone()).first(), Some(&TaskEffect::CancelStep), "{input:?}");
@@ -174,14 +174,14 @@ fn preparation_is_cancelled_when_the_managers_stop_or_remove_the_task() {
 }
 
 #[test]
-fn task_that_waits_for_its_health_check_can_be_stopped() {
+fn task_can_be_stopped_before_its_first_health_check() {
     let mut task = at(TaskState::Starting);
     assert_eq!(task.step(NOW, TaskInput::Desired(DesiredState::Shutdown, 6)).first(), Some(&TaskEffect::CancelStep));
     assert_eq!(task.step(NOW, TaskInput::Started(Err(fault(FaultKind::Temporary)))), [TaskEffect::Stop(false)]);
 }
 
 #[test]
-fn task_that_ends_before_it_is_ready_never_counts_as_running() {
+fn task_that_exits_before_readiness_is_never_reported_as_running() {
     let unhealthy = Exited { error: Some("unhealthy container".into()), ..exit(0) };
     for (exit, state) in [(exit(0), TaskState::Complete), (unhealthy, TaskState::Failed)] {
         let mut task = at(TaskState::Starting);
@@ -191,7 +191,7 @@ fn task_that_ends_before_it_is_ready_never_counts_as_running() {
 }
 
 #[test]
-fn program_that_exits_after_a_stop_request_does_not_count_as_failed() {
+fn exit_after_a_stop_request_is_not_a_failure() {
     let mut task = at(TaskState::Running);
     task.step(NOW, TaskInput::Desired(DesiredState::Shutdown, 6));
     task.step(NOW, TaskInput::Exited(exit(137)));
@@ -220,7 +220,7 @@ fn task_is_stopped_before_its_container_is_removed() {
 }
 
 #[test]
-fn ended_task_keeps_its_container_until_the_task_is_removed() {
+fn container_is_kept_until_its_ended_task_is_removed() {
     let mut task = at(TaskState::Failed);
     assert_eq!(task.step(NOW, TaskInput::Desired(DesiredState::Shutdown, 6)), [TaskEffect::Persist(false)]);
     assert_eq!(task.step(NOW, TaskInput::Forget(false)), [TaskEffect::Remove]);
@@ -326,7 +326,7 @@ fn restored_task_gets_its_state_from_its_container() {
 }
 
 #[test]
-fn restored_task_stops_if_its_desired_state_is_shutdown() {
+fn restored_task_with_desired_state_shutdown_is_stopped() {
     let status = TaskStatus::new(TaskState::Running, NOW, "");
     let mut task = TaskMachine::restored(DesiredState::Shutdown, 5, &status);
     let effects = task.step(NOW, TaskInput::Recovered(Some(Recovered::Running(started()))));

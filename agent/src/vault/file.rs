@@ -138,7 +138,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decoded_hexadecimal_text_is_equal_to_the_original_bytes(bytes: Vec<u8>, text in "\\PC{0,20}") {
+        fn bytes_survive_a_round_trip_through_hexadecimal_text(bytes: Vec<u8>, text in "\\PC{0,20}") {
             prop_assert_eq!(unhex(&hex(&bytes)), Some(bytes));
             let _ = unhex(&text);
             let _ = LockFile::decode(text.as_bytes());

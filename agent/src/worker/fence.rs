@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn fenced_task_stops_when_its_node_is_disconnected_for_too_long() {
+    fn fenced_task_stops_after_a_long_disconnection() {
         let mut worker = running();
         assert_eq!((worker.shortest_stop_after(), worker.next_stop_in()), (Some(SECOND * 30), Some(SECOND * 30)));
         assert!(worker.advance_uptime(NOW, SECOND * 129).is_empty());
@@ -225,13 +225,13 @@ mod tests {
     }
 
     #[test]
-    fn late_stop_of_a_disconnected_task_has_a_shorter_grace_period() {
+    fn late_stop_of_a_fenced_task_shortens_the_grace_period() {
         assert_eq!(stops(&running().advance_uptime(NOW, SECOND * 134)), [SECOND * 6]);
         assert_eq!(stops(&running().advance_uptime(NOW, SECOND * 9_000)), [Duration::ZERO]);
     }
 
     #[test]
-    fn fenced_task_is_stopped_if_its_time_limit_expires_while_it_starts() {
+    fn disconnect_time_limit_also_stops_a_starting_task() {
         let mut worker = prepared(true);
         worker.step(NOW, TASK, TaskInput::Prepared(Ok(())));
         assert!(stops(&worker.advance_uptime(NOW, SECOND * 131)).is_empty(), "one step at a time");
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_of_the_daemon_does_not_extend_the_disconnect_time_limit_of_a_task() {
+    fn daemon_restart_does_not_extend_the_disconnect_time_limit() {
         let (mut worker, effects) = restarted(Some(SECOND * 100), SECOND * 120);
         assert!(stops(&effects).is_empty());
         assert_eq!(
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn error_message_is_empty_if_the_managers_stopped_the_task() {
+    fn task_stopped_by_the_managers_has_no_error_message() {
         let mut worker = running();
         worker.receive(NOW, assignments(DesiredState::Shutdown));
         worker.advance_uptime(NOW, SECOND * 200);

@@ -83,7 +83,7 @@ fn new_task_is_written_to_disk_before_it_is_reported() {
 }
 
 #[test]
-fn agent_stops_a_running_task_if_the_managers_have_marked_it_as_ended() {
+fn agent_stops_a_running_task_that_is_marked_as_ended() {
     let mut worker = running(&[task(1, 1)]);
     worker.begin_session();
     let set = Assignments { kept: vec![TaskId::new(1)], ..page(1, &[], true) };
@@ -112,7 +112,7 @@ fn complete_set_of_assignments_removes_unlisted_tasks() {
 }
 
 #[test]
-fn agent_keeps_an_ended_task_while_the_managers_keep_it() {
+fn agent_keeps_an_ended_task_until_the_managers_delete_the_task() {
     let mut worker = running(&[task(1, 1), task(2, 1)]);
     worker.step(NOW, TaskId::new(1), TaskInput::Exited(Exited::default()));
     worker.begin_session();
@@ -230,7 +230,7 @@ fn reassigned_task_waits_until_its_old_container_is_removed() {
 }
 
 #[test]
-fn reassigned_task_can_be_removed_before_its_old_container_is_gone() {
+fn reassigned_task_can_be_removed_while_its_old_container_exists() {
     let id = TaskId::new(1);
     let mut worker = Worker::new(NODE);
     let stop = worker.restore(NOW, TaskList::default(), vec![(id, Recovered::Created)]);

@@ -243,7 +243,7 @@ async fn join_token_is_not_sent_to_another_cluster() {
 }
 
 #[tokio::test]
-async fn each_reason_for_a_failed_join_has_its_own_error_message() {
+async fn each_kind_of_join_failure_has_its_own_error_message() {
     let authority = Authority::new();
     let address = authority.serve().await;
     let digest = authority.token.parse::<JoinToken>().unwrap().digest;

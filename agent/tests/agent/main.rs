@@ -168,7 +168,7 @@ async fn manager_receives_all_task_statuses_again_in_a_new_session() {
 }
 
 #[tokio::test]
-async fn task_that_ends_during_a_disconnection_is_reported_to_the_next_manager() {
+async fn task_exit_during_a_disconnection_is_reported_to_the_next_manager() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor = Arc::default();
     let (agent, session) = running(dir.path(), &mut manager, &executor, &ids(1..3)).await;
@@ -208,7 +208,7 @@ async fn agent_remembers_the_leader_after_a_redirect() {
 }
 
 #[tokio::test]
-async fn agent_connects_to_a_manager_that_was_added_during_a_session() {
+async fn agent_connects_to_a_newly_added_manager() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let mut other = Manager::start().await;
     let executor: Arc<SimExecutor> = Arc::default();
@@ -249,7 +249,7 @@ async fn restarted_daemon_continues_with_the_existing_containers() {
 }
 
 #[tokio::test]
-async fn agent_removes_containers_of_unknown_tasks_when_it_starts() {
+async fn starting_agent_removes_containers_of_unknown_tasks() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     let (agent, session) = running(dir.path(), &mut manager, &executor, &ids(1..3)).await;
@@ -262,7 +262,7 @@ async fn agent_removes_containers_of_unknown_tasks_when_it_starts() {
 }
 
 #[tokio::test]
-async fn task_is_removed_if_the_complete_assignment_set_omits_it() {
+async fn task_missing_from_the_complete_assignment_set_is_removed() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     let (agent, session) = running(dir.path(), &mut manager, &executor, &ids(1..4)).await;
@@ -275,7 +275,7 @@ async fn task_is_removed_if_the_complete_assignment_set_omits_it() {
 }
 
 #[tokio::test]
-async fn containers_survive_a_daemon_stop_but_are_removed_when_the_node_leaves() {
+async fn containers_are_removed_on_swarm_leave_but_not_on_daemon_stop() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     for leaving in [false, true] {
@@ -332,7 +332,7 @@ async fn newer_epoch_without_a_valid_proof_is_ignored() {
 }
 
 #[tokio::test]
-async fn agent_renews_its_certificate_after_a_change_of_its_role() {
+async fn agent_renews_its_certificate_after_a_role_change() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     let (agent, session) = running(dir.path(), &mut manager, &executor, &ids(1..3)).await;

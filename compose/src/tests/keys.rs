@@ -20,7 +20,7 @@ fn names_and_labels_are_the_same_as_in_docker() {
 }
 
 #[test]
-fn single_machine_keys_are_converted_to_swarm_settings() {
+fn keys_for_a_single_machine_become_swarm_settings() {
     let keys = "restart: on-failure:3\ncontainer_name: shop-web\nmem_limit: 1g\ncpu_quota: 50000\nscale: 2\ngpus: [{count: 2}]\n\
                 devices: ['/dev/a:r']\npid: host\nsecurity_opt: ['no-new-privileges:true']\nentrypoint: ''\n\
                 extra_hosts: {a: ['::1']}\ntmpfs: /run:size=1k,exec\nulimits: {nofile: 5}\npost_start: [{command: a b}]\n\
@@ -57,7 +57,7 @@ fn ports_are_read_in_short_and_long_syntax() {
 }
 
 #[test]
-fn secrets_and_configs_come_from_files_or_variables_or_inline_text() {
+fn secrets_and_configs_can_have_three_kinds_of_sources() {
     let text = web("secrets: [a, {source: b, target: /b, mode: 0440}, {source: c, mode: '440'}]\nconfigs: [d]")
         + "secrets:\n  a: {file: a.txt}\n  b: {environment: TAG, name: own}\n  c: {external: true}\n\
            configs:\n  d: {content: v$TAG}\n";
@@ -73,7 +73,7 @@ fn secrets_and_configs_come_from_files_or_variables_or_inline_text() {
 }
 
 #[test]
-fn keys_without_an_effect_cause_notices() {
+fn ignored_compose_keys_are_reported_as_notices() {
     let stack =
         stack(&(web("build: .\ndevelop: {}\nnetwork_mode: host\nports: [80]\nx-other: 1") + "networks: {unused: }"));
     let keys: Vec<&str> = stack.remarks.notices.iter().filter_map(|notice| notice.message.split('"').nth(1)).collect();
@@ -82,7 +82,7 @@ fn keys_without_an_effect_cause_notices() {
 }
 
 #[test]
-fn awaited_service_is_not_restarted_after_success() {
+fn dependency_that_must_complete_is_not_restarted_after_success() {
     let stack =
         stack(&(web("depends_on: {init: {condition: service_completed_successfully}}") + "  init: {image: i}\n"));
     let condition = |key| stack.task(key).restart.as_ref().unwrap().condition();
@@ -95,7 +95,7 @@ fn awaited_service_is_not_restarted_after_success() {
 }
 
 #[test]
-fn x_skep_key_sets_schedules_and_placement_rules() {
+fn skep_extension_defines_schedules_and_placement_rules() {
     let keys = "deploy: {mode: replicated-job}\nx-skep:\n  job: {schedule: '@daily', timezone: Asia/Tokyo}\n  \
                 placement: {anti_affinity: ['web:soft'], volume_move: after=1s}";
     let stack = stack(&web(keys));

@@ -25,7 +25,7 @@ fn variables_are_replaced_in_all_forms() {
 }
 
 #[test]
-fn missing_input_is_listed_and_the_rest_is_converted() {
+fn missing_files_and_variables_do_not_stop_the_conversion() {
     let text = web(
         "user: ${WHO:?name a user}\nenv_file: [a.env, {path: b.env, required: false}]\nsecrets: [key]\nhostname: $H",
     );
@@ -37,7 +37,7 @@ fn missing_input_is_listed_and_the_rest_is_converted() {
 }
 
 #[test]
-fn env_files_are_parsed_and_the_service_overrides_their_values() {
+fn environment_of_a_service_overrides_its_env_files() {
     let lines =
         "\u{feff}# note\r\nexport A=1 # note\r\nB='$A #'\nC=\"$A\\n\\$A\"\nD=\"two\nlines\"\nE=file\nTAG\nUNSET\n";
     let text =
@@ -50,7 +50,7 @@ fn env_files_are_parsed_and_the_service_overrides_their_values() {
 }
 
 #[test]
-fn yaml_merge_prefers_own_keys_and_then_the_first_anchor() {
+fn yaml_merge_prefers_local_keys_and_then_the_first_anchor() {
     let text = "x-a: &a {image: a, user: a}\nx-b: &b {image: b, user: b, hostname: b}\n\
                 services:\n  web:\n    user: own\n    <<: [*a, *b]\n";
     let stack = stack(&format!("\u{feff}{}", text.replace('\n', "\r\n")));
@@ -59,7 +59,7 @@ fn yaml_merge_prefers_own_keys_and_then_the_first_anchor() {
 }
 
 #[test]
-fn later_file_is_merged_by_the_rules_of_each_key() {
+fn compose_files_are_merged_with_a_rule_for_each_key() {
     let first = web(
         "command: [a, b]\nenvironment: [A=1, B=1]\ndns: 1.1.1.1\nvolumes: ['/a:/data', '/b:/b']\nports: ['80:80']\n\
          user: me\ncap_add: [CHOWN]",
@@ -79,7 +79,7 @@ fn later_file_is_merged_by_the_rules_of_each_key() {
 }
 
 #[test]
-fn extended_and_included_files_use_their_own_folders() {
+fn paths_in_extended_and_included_files_are_relative_to_those_files() {
     let main =
         "include: [db/db.yaml]\nservices:\n  web:\n    extends: {file: lib/base.yaml, service: b}\n    user: me\n";
     let base = "services:\n  a: {image: a, user: a, volumes: ['./x:/x']}\n  b: {extends: a, hostname: b}\n";
@@ -116,7 +116,7 @@ fn printed_project_describes_the_same_stack() {
 }
 
 #[test]
-fn variables_can_stay_in_the_printed_project() {
+fn project_can_be_printed_without_replacing_variables() {
     let text = web("ports: ['${PORT:-80}:80']");
     let files = [("compose.yaml", &*text)];
     let options = LoadOptions { keeps_variables: true, ..options(&files) };
@@ -124,7 +124,7 @@ fn variables_can_stay_in_the_printed_project() {
 }
 
 #[test]
-fn small_files_cannot_exhaust_the_memory_or_the_stack() {
+fn small_files_cannot_exhaust_the_heap_or_the_call_stack() {
     let levels = (1..12).map(|level| format!("x-{level}: &a{level} [{}]\n", format!("*a{},", level - 1).repeat(9)));
     let aliases = format!("x-0: &a0 {}\n{}", "x".repeat(10_000), levels.collect::<String>());
     let chain = (1..100).map(|level| format!("x-{level}: &a{level} [*a{}]\n", level - 1));

@@ -7,7 +7,7 @@ fn refusal(files: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn error_for_a_wrong_service_key_names_the_line() {
+fn error_for_a_wrong_service_key_contains_the_line_number() {
     let cases = [
         ("enviroment: {}", 4, "\"web\" has no key \"enviroment\"; write \"environment\""),
         ("deploy:\n  replica: 2", 5, "\"deploy\" has no key \"replica\"; write \"replicas\""),
@@ -41,7 +41,7 @@ fn error_for_a_wrong_service_key_names_the_line() {
 }
 
 #[test]
-fn error_for_a_cycle_lists_its_members() {
+fn error_for_a_cycle_contains_all_members_of_the_cycle() {
     let waiting = "services:\n  a: {image: a, depends_on: [b]}\n  b: {image: b, links: [a]}\n";
     assert!(refusal(&[("compose.yaml", waiting)]).contains(":2: \"depends_on\" has a cycle: a -> b -> a"));
     let extending = "services:\n  a: {extends: b}\n  b: {extends: a}\n";
@@ -56,7 +56,7 @@ fn error_for_a_cycle_lists_its_members() {
 }
 
 #[test]
-fn error_names_the_file_from_which_the_value_came() {
+fn error_contains_the_source_file_of_the_wrong_value() {
     let base = "services:\n  base:\n    image: a\n    tty: maybe\n";
     let files = [("compose.yaml", &*web("extends: {file: base.yaml, service: base}")), ("base.yaml", base)];
     assert_eq!(refusal(&files), "read base.yaml:4: \"tty\" must be true or false, not \"maybe\"");

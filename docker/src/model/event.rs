@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_select_events() {
+    fn events_can_be_filtered() {
         let start = event(EventKind::Container, "start", "9dd5", &[("name", "web"), ("image", "x:5/bb:1"), ("a", "b")]);
         let health = event(EventKind::Container, "health_status: healthy", "9dd5", &[("name", "web")]);
         let tag = event(EventKind::Image, "tag", "sha256:12", &[("name", "bb:1")]);

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_subnet_has_the_message_of_docker() {
+    fn invalid_subnet_gives_the_same_error_as_in_docker() {
         let error = translate(r#"{"IPAM":{"Config":[{"Subnet":"x"}]}}"#).unwrap_err();
         assert_eq!(error, "invalid network config: invalid subnet x: invalid CIDR block notation");
     }

@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn volume_without_labels_and_options_has_null_in_these_fields() {
+    fn missing_labels_and_options_of_a_volume_are_null() {
         let text = |volume: Volume| serde_json::to_string(&volume).unwrap();
         assert_eq!(
             text(volume("v1", "", &[]).into()),
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn prune_removes_named_volumes_only_with_the_all_filter() {
+    fn prune_removes_named_volumes_only_if_requested() {
         let filters = Filters::parse(r#"{"label!":["keep"]}"#).unwrap();
         let (named, anonymous) = (volume("v1", "", &[]), volume("12ab", ANONYMOUS, &[]));
         assert!(is_prunable(&filters, true, &named) && !is_prunable(&filters, false, &named));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_select_volumes() {
+    fn volumes_can_be_filtered() {
         let wants =
             |text: &str, dangling| wants_volume(&Filters::parse(text).unwrap(), dangling, &volume("web", "a", &[]));
         assert!(wants("", None) && wants(r#"{"name":["we"],"label":["a"]}"#, Some(true)));

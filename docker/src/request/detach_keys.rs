@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn detach_keys_are_found_even_if_they_arrive_in_separate_reads() {
+    fn detach_keys_are_found_across_separate_reads() {
         let mut keys = DetachKeys::parse("").unwrap();
         assert_eq!(keys.filter(b"ab\x10"), (b"ab".to_vec(), false));
         assert_eq!(keys.filter(b"c"), (b"\x10c".to_vec(), false), "the held key follows");

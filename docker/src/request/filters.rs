@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn yes_or_no_filter_with_several_values_is_refused() {
+    fn boolean_filter_with_several_values_is_refused() {
         assert_eq!(filters(r#"{"dangling":["1"]}"#).flag("dangling").unwrap(), Some(true));
         assert_eq!(filters(r#"{"dangling":{"false":true}}"#).flag("dangling").unwrap(), Some(false));
         assert_eq!(filters("").flag("dangling").unwrap(), None);

@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn placeholder_matches_names_with_slashes() {
+    fn path_placeholder_accepts_a_name_with_slashes() {
         let name = |pattern, path| match_path(pattern, path);
         let found = |text: &str| Some(text.to_owned());
         assert_eq!(name("/images/{}/json", "/images/127.0.0.1:5000/me/bb:1/json"), found("127.0.0.1:5000/me/bb:1"));

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn glob_matches_whole_names() {
+    fn glob_must_match_the_whole_name() {
         for (pattern, text, expected) in [
             ("busybox*", "busybox:latest", true),
             ("busy", "busybox", false),

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_header_counts_as_no_credentials() {
+    fn invalid_auth_header_is_treated_as_no_credentials() {
         for header in ["", "e30=", "!", "bm8ganNvbg=="] {
             assert_eq!(registry_credentials(header), None);
         }

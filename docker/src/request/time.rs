@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn event_time_limits_are_parsed_as_unix_seconds() {
+    fn time_bounds_of_events_are_parsed_as_unix_seconds() {
         for (text, expected) in [
             ("", None),
             ("0", Some(0)),
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn until_filter_accepts_durations_and_times() {
+    fn time_filter_accepts_durations_and_timestamps() {
         let now_ns = 7_200_000_000_000;
         for (text, expected) in [
             ("1h", 3_600_000_000_000),

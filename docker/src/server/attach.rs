@@ -217,7 +217,7 @@ mod tests {
 
     /// The test has one thread for all tasks, so it would hang if a write blocked this thread.
     #[tokio::test]
-    async fn full_terminal_does_not_block_other_tasks() {
+    async fn full_terminal_buffer_does_not_block_other_async_tasks() {
         let terminal = nix::pty::openpty(None, None).unwrap();
         let mut mode = tcgetattr(&terminal.slave).unwrap();
         cfmakeraw(&mut mode);

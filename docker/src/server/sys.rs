@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unread_data_is_noticed() {
+    fn unread_data_in_a_socket_is_detected() {
         let (mut near, mut far) = UnixStream::pair().unwrap();
         assert!(is_everything_read(near.as_fd()).unwrap());
         near.write_all(b"head").unwrap();

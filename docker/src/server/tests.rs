@@ -272,7 +272,7 @@ async fn invalid_json_bodies_are_refused() {
 }
 
 #[tokio::test]
-async fn crashed_call_does_not_end_the_connection() {
+async fn panic_in_a_handler_does_not_close_the_connection() {
     let mut session = Session::begin().await;
     session.send(post("/test/panic", "", "")).await;
     assert!(session.read_until("the daemon has a bug").await.starts_with("HTTP/1.1 500"));
@@ -281,7 +281,7 @@ async fn crashed_call_does_not_end_the_connection() {
 }
 
 #[tokio::test]
-async fn stream_starts_at_once_and_ends_on_disconnect() {
+async fn stream_starts_immediately_and_ends_when_the_client_disconnects() {
     let mut session = Session::begin().await;
     session.send("GET /test/never HTTP/1.1\r\nHost: x\r\n\r\n").await;
     assert!(session.read_until("\r\n\r\n").await.starts_with("HTTP/1.1 200"));
@@ -293,7 +293,7 @@ async fn stream_starts_at_once_and_ends_on_disconnect() {
 }
 
 #[tokio::test]
-async fn client_that_closes_its_sending_side_gets_its_answer() {
+async fn client_gets_the_response_after_a_half_close() {
     let mut session = Session::begin().await;
     session.send("GET /info HTTP/1.1\r\nHost: x\r\n\r\n").await;
     session.client.shutdown().await.unwrap();
@@ -302,7 +302,7 @@ async fn client_that_closes_its_sending_side_gets_its_answer() {
 }
 
 #[tokio::test]
-async fn error_after_the_first_data_does_not_change_the_status() {
+async fn error_in_a_started_response_does_not_change_the_http_status() {
     let mut session = Session::begin().await;
     session.send(post("/test/early-error", "", "")).await;
     assert!(session.read_until("{\"message\":\"no such thing\"}\n").await.starts_with("HTTP/1.1 404"));
@@ -315,7 +315,7 @@ async fn error_after_the_first_data_does_not_change_the_status() {
 }
 
 #[tokio::test]
-async fn client_gets_the_answer_even_if_the_call_does_not_read_its_archive() {
+async fn client_gets_the_response_even_if_its_upload_is_not_read() {
     let mut session = Session::begin().await;
     let archive = "x".repeat(20 << 20);
     session.send(post("/test/upload", "", &archive)).await;
@@ -376,7 +376,7 @@ async fn invalid_image_archive_gets_status_200_and_an_error_line() {
 }
 
 #[tokio::test]
-async fn terminal_output_has_no_frames_and_detach_keys_end_the_attachment() {
+async fn terminal_attachment_is_unframed_and_ends_with_the_detach_keys() {
     let mut session = Session::begin().await;
     session.send(post("/test/attach?tty=1", "Connection: Upgrade\r\nUpgrade: tcp\r\n", "")).await;
     session.send("typed\x10ignored").await;
@@ -390,7 +390,7 @@ async fn terminal_output_has_no_frames_and_detach_keys_end_the_attachment() {
 /// A client without input closes its sending side at once. So the server cannot rely on EOF to
 /// detect a disconnect.
 #[tokio::test]
-async fn attachment_to_a_silent_program_ends_when_the_client_disconnects() {
+async fn idle_attachment_ends_when_the_client_disconnects() {
     let mut session = Session::begin().await;
     session.send(post("/test/attach", "Connection: Upgrade\r\nUpgrade: tcp\r\n", "")).await;
     session.read_until("ready\n").await;

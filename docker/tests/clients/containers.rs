@@ -6,12 +6,12 @@ use crate::Test;
 use crate::support::TestEnv;
 
 pub(crate) const TESTS: &[Test] = &[
-    ("run_returns_the_exit_code_and_the_output", run_returns_the_exit_code_and_the_output),
+    ("run_command_returns_the_exit_code_and_the_output", run_command_returns_the_exit_code_and_the_output),
     ("run_forwards_the_input", run_forwards_the_input),
     ("run_uses_the_terminal", run_uses_the_terminal),
     ("containers_have_the_same_life_cycle_as_in_docker", containers_have_the_same_life_cycle_as_in_docker),
     ("ps_lists_and_filters_containers", ps_lists_and_filters_containers),
-    ("options_of_logs_select_lines", options_of_logs_select_lines),
+    ("log_options_select_the_printed_lines", log_options_select_the_printed_lines),
     ("stats_and_top_show_the_resource_usage", stats_and_top_show_the_resource_usage),
     ("client_can_detach_from_a_container_and_attach_again", client_can_detach_from_a_container_and_attach_again),
     ("restart_policy_restarts_a_failed_container", restart_policy_restarts_a_failed_container),
@@ -34,7 +34,7 @@ pub(crate) fn wait_for(env: &TestEnv, args: &[&str], expected: &str) {
     }
 }
 
-fn run_returns_the_exit_code_and_the_output(env: &TestEnv) {
+fn run_command_returns_the_exit_code_and_the_output(env: &TestEnv) {
     env.import(IMAGE);
     let shell = |text| env.run_with_input(&["run", "--rm", IMAGE, "sh", "-c", text], "");
     assert_eq!(shell("echo out; echo err >&2; exit 3"), (3, "out\nerr".to_owned()));
@@ -110,7 +110,7 @@ fn ps_lists_and_filters_containers(env: &TestEnv) {
     assert_eq!(info, "3 1 2");
 }
 
-fn options_of_logs_select_lines(env: &TestEnv) {
+fn log_options_select_the_printed_lines(env: &TestEnv) {
     env.import(IMAGE);
     env.run(&["run", "--name", "log", IMAGE, "sh", "-c", "echo one; echo two; echo err >&2; echo -n three"]);
     assert_eq!(env.run(&["logs", "log"]), "one\ntwo\nthree");

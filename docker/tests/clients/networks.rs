@@ -7,7 +7,10 @@ const IMAGE: &str = "busybox";
 
 pub(crate) const TESTS: &[Test] = &[
     ("containers_find_each_other_by_name_only_on_a_common_network", containers_find_each_other_by_name),
-    ("published_port_follows_a_container_to_its_next_network", published_port_follows_a_container),
+    (
+        "published_port_follows_a_container_to_its_next_network",
+        published_port_survives_a_change_of_the_container_network,
+    ),
 ];
 
 /// Returns the IPv4 addresses that the name server gives a container for a name.
@@ -36,7 +39,7 @@ fn containers_find_each_other_by_name(env: &TestEnv) {
     assert_eq!(env.run(&["network", "prune", "--force"]), "Deleted Networks:\nback");
 }
 
-fn published_port_follows_a_container(env: &TestEnv) {
+fn published_port_survives_a_change_of_the_container_network(env: &TestEnv) {
     env.import(IMAGE);
     env.run(&["network", "create", "next"]);
     env.run(&["run", "--detach", "--name", "web", "--publish", "127.0.0.1:18080:80", IMAGE, "sleep", "1000"]);

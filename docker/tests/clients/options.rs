@@ -9,7 +9,7 @@ use crate::containers::wait_for;
 use crate::support::TestEnv;
 
 pub(crate) const TESTS: &[Test] = &[
-    ("run_options_change_the_container", run_options_change_the_container),
+    ("options_of_the_run_command_are_applied", options_of_the_run_command_are_applied),
     ("directories_of_the_machine_can_be_mounted", directories_of_the_machine_can_be_mounted),
     ("published_port_can_be_reached", published_port_can_be_reached),
     ("inspect_shows_the_options_of_the_create_command", inspect_shows_the_options_of_the_create_command),
@@ -18,7 +18,7 @@ pub(crate) const TESTS: &[Test] = &[
 
 const IMAGE: &str = "busybox";
 
-fn run_options_change_the_container(env: &TestEnv) {
+fn options_of_the_run_command_are_applied(env: &TestEnv) {
     env.import(IMAGE);
     let run =
         |options: &[&str], shell: &str| env.run(&[&["run", "--rm"], options, &[IMAGE, "sh", "-c", shell]].concat());

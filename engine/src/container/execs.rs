@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn ended_program_stays_in_the_table_for_five_minutes() {
+    fn ended_exec_program_is_remembered_for_five_minutes() {
         let mut table = ExecTable::default();
         table.insert("old".into(), entry("a", ExecStage::Ended(10), 0));
         table.insert("new".into(), entry("a", ExecStage::Prepared, 10 + KEPT_NS));
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn full_table_evicts_the_oldest_program_that_is_not_running() {
+    fn full_exec_table_evicts_the_oldest_inactive_program() {
         let mut table = ExecTable::default();
         for number in 0..EXECS_MAX {
             let stage = if number == 1 { ExecStage::Prepared } else { ExecStage::Running };

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_are_more_frequent_during_the_start_period() {
+    fn health_checks_are_more_frequent_during_the_start_period() {
         let check = HealthCheck { start_period: SECOND * 10, interval: SECOND * 60, ..HealthCheck::default() };
         let table = [
             (HealthStatus::Starting, 9, 5),
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn command_line_runs_in_the_shell_of_the_image() {
+    fn health_check_command_is_run_by_the_shell_of_the_image() {
         let check = of_image(&ImageHealthCheck {
             test: ["CMD-SHELL", "exit 1"].map(str::to_owned).to_vec(),
             ..ImageHealthCheck::default()

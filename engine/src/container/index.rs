@@ -138,7 +138,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_prefix_finds_the_container_or_is_ambiguous(ids in prop::collection::btree_set("[ab]{3,5}", 1..8)) {
+        fn every_id_prefix_is_either_found_or_ambiguous(ids in prop::collection::btree_set("[ab]{3,5}", 1..8)) {
             let mut index = Index::default();
             ids.iter().for_each(|id| index.insert(id, id.clone()));
             for id in &ids {

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_paths_have_the_same_clean_form() {
+    fn equivalent_paths_are_normalized_to_the_same_path() {
         let table = [("/", "/"), ("/a/", "/a"), ("//a/./b", "/a/b"), ("/a/../b", "/b"), ("/../..", "/"), ("a", "/a")];
         for (path, expected) in table {
             assert_eq!(clean(path), expected);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn mounts_with_invalid_paths_in_the_container_are_refused() {
+    fn invalid_mount_targets_are_refused() {
         assert!(check(&config(vec![volume("v", "/a")], vec![bind("/b"), bind("/a/b")])).is_ok());
         for (volumes, mounts, reason) in [
             (vec![volume("v", "a")], vec![], "must be absolute"),
@@ -181,14 +181,14 @@ mod tests {
     }
 
     #[test]
-    fn mount_of_the_container_replaces_the_image_volume_at_the_same_path() {
+    fn explicit_mount_replaces_the_image_volume_at_the_same_path() {
         let mut config = config(vec![volume("data", "/data/")], vec![bind("/etc/app")]);
         add_image_volumes(&mut config, &["/data", "/etc/app/", "/cache/"].map(str::to_owned));
         assert_eq!(config.volumes[1..], [volume("", "/cache")]);
     }
 
     #[test]
-    fn volumes_from_adds_the_mounts_of_another_container() {
+    fn container_can_inherit_the_mounts_of_another_container() {
         let other = config(vec![volume("data", "/data"), volume("logs", "/logs")], vec![bind("/etc/app")]);
         let mut own = config(vec![volume("mine", "/logs")], vec![]);
         let (name, read_only) = parse_volumes_from("db:ro");
@@ -214,7 +214,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn clean_path_has_no_special_parts(path in "[a./]{0,20}") {
+        fn normalized_path_has_no_special_components(path in "[a./]{0,20}") {
             let cleaned = clean(&path);
             prop_assert!(cleaned.starts_with('/'));
             prop_assert!(cleaned == "/" || cleaned[1..].split('/').all(|part| !["", ".", ".."].contains(&part)));

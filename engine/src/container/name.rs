@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_follow_the_rules_of_docker() {
+    fn container_names_follow_the_rules_of_docker() {
         let long = "a".repeat(BYTES_MAX);
         for name in ["ab", "/web", "web.1.x_y-z", "0a", &long] {
             assert_eq!(valid(name), Some(name.trim_start_matches('/')));
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn each_word_occurs_once_in_its_list() {
+    fn word_lists_for_generated_names_have_no_duplicates() {
         for words in [ADJECTIVES, SURNAMES] {
             assert_eq!(BTreeSet::from(words).len(), words.len());
         }

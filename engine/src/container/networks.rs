@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn link_on_the_default_network_gives_a_host_name_and_variables() {
+    fn container_link_adds_a_hostname_and_environment_variables() {
         let env = vec!["PATH=/bin".to_owned(), "USER=me".to_owned()];
         let config = ContainerConfig {
             spec: ContainerSpec { env, ..ContainerSpec::default() },

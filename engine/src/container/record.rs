@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn events_have_the_labels_of_the_container() {
+    fn events_contain_the_labels_of_the_container() {
         let attributes = record().attributes();
         let expected = [("image", "web:1"), ("k", "v"), ("name", "web")];
         assert_eq!(attributes, expected.map(|(key, value)| (key.to_owned(), value.to_owned())).into());

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn subscriber_sees_kept_and_new_events_without_a_gap() {
+    async fn subscriber_gets_past_and_new_events_without_a_gap() {
         let events = Events::default();
         let publish = |id: usize| events.publish(EventKind::Container, "start", id.to_string(), BTreeMap::new());
         (0..KEPT_EVENTS_MAX + 3).for_each(publish);

@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn each_dockerfile_instruction_sets_its_field_in_the_image_configuration() {
+    fn dockerfile_instructions_change_the_image_configuration() {
         let config = change(
             ImageConfig::default(),
             &[
@@ -378,7 +378,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn instruction_with_any_arguments_does_not_cause_a_panic(
+        fn instruction_parser_does_not_panic_on_any_arguments(
             word in prop::sample::select(vec!["CMD", "ENV", "LABEL", "EXPOSE", "HEALTHCHECK", "VOLUME", "WORKDIR", "ONBUILD"]),
             rest in "[ a=$\"'\\\\{}\\[\\]0-9/,-]{0,30}|\\PC{0,30}"
         ) {

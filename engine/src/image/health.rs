@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_word_of_an_image_health_check_defines_its_kind() {
+    fn kind_of_an_image_health_check_depends_on_the_first_word() {
         let test = |words: &[&str]| {
             let test = words.iter().map(|&word| word.to_owned()).collect();
             HealthCheck::from(&ImageHealthCheck { test, ..ImageHealthCheck::default() }).test

@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn history_that_does_not_match_the_layers_is_accepted() {
+    fn mismatch_between_image_history_and_layers_is_tolerated() {
         let more = history(&image("web", &[("ADD", false), ("RUN", false)], &[10]), &[]);
         assert_eq!(more.iter().map(|step| step.size_bytes).collect::<Vec<_>>(), [0, 10]);
         let none = history(&image("web", &[], &[10, 20]), &[]);

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn push_future_can_be_sent_to_another_thread() {
+    async fn future_of_an_image_push_can_move_to_another_thread() {
         let (_directory, images) = images();
         fn movable<T: Send>(future: T) -> T {
             future
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn details_and_history_come_from_the_stored_configuration() {
+    fn image_details_and_history_come_from_the_stored_configuration() {
         let (_directory, images) = images();
         let base = import(&images, b"12345", "base");
         let new = skep_runtime::image::NewLayer {

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn chosen_subnets_avoid_other_networks_and_the_routes_of_the_machine() {
+    fn chosen_subnets_overlap_no_other_network_or_host_route() {
         let spec = planned(NewNetwork { has_ipv6: true, ..request(&[], &[]) }).unwrap();
         let texts: Vec<_> =
             spec.subnets().map(|subnet| format!("{} {}", subnet.net, subnet.gateway.unwrap())).collect();
@@ -225,21 +225,21 @@ mod tests {
     }
 
     #[test]
-    fn exhausted_pool_is_reported() {
+    fn exhausted_address_pool_is_reported() {
         let routes = ["172.16.0.0/12".parse().unwrap(), "192.168.0.0/16".parse().unwrap()];
         let result = plan(request(&[], &[]), "0".into(), &UsedAddresses { networks: &[], routes: &routes });
         assert!(matches!(result, Err(NetworksError::PoolExhausted)));
     }
 
     #[test]
-    fn options_of_docker_are_applied() {
+    fn docker_network_options_are_applied() {
         let options = [("driver.mtu", "1400"), ("bridge.enable_icc", "false"), ("bridge.name", "br7")];
         let spec = planned(request(&["10.5.0.0/16"], &options)).unwrap();
         assert_eq!((spec.mtu, spec.isolates_containers, spec.bridge().as_str()), (Some(1400), true, "br7"));
     }
 
     #[test]
-    fn bad_request_is_refused_with_the_reason() {
+    fn invalid_network_request_is_refused_with_an_explanation() {
         for (bad, reason) in [
             (request(&["172.18.1.0/24"], &[]), "overlaps with network old"),
             (request(&["172.18.4.0/22"], &[]), "route to 172.18.5.0/24"),

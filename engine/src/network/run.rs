@@ -232,7 +232,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn networks_and_their_removal_survive_a_reboot() {
+    fn creation_and_removal_of_networks_survive_a_reboot() {
         let dir = tempfile::tempdir().unwrap();
         let (networks, _) = open(dir.path());
         let (a, b) = (networks.create(named("net-a")).unwrap(), networks.create(named("net-b")).unwrap());
@@ -246,7 +246,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn network_cannot_be_removed_while_a_container_uses_it() {
+    fn network_in_use_cannot_be_removed() {
         let dir = tempfile::tempdir().unwrap();
         let (networks, host) = open(dir.path());
         networks.create(named("net-a")).unwrap();
@@ -259,7 +259,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn network_whose_record_cannot_be_written_leaves_no_bridge() {
+    fn bridge_is_removed_if_the_network_cannot_be_stored() {
         let dir = tempfile::tempdir().unwrap();
         let (networks, host) = open(dir.path());
         std::fs::write(dir.path().join("networks"), "").unwrap();

@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn credential_helper_of_a_registry_is_preferred_to_the_default_helper() {
+    fn registry_specific_credential_helper_is_preferred() {
         let text = r#"{"credsStore": "pass", "credHelpers": {"ecr.aws": "ecr-login", "x.io": "../evil"}}"#;
         let config = DockerConfig::parse(text).unwrap();
         assert_eq!((config.helper("ecr.aws"), config.helper("docker.io")), (Some("ecr-login"), Some("pass")));

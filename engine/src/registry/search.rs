@@ -221,14 +221,14 @@ mod tests {
     }
 
     #[test]
-    fn image_is_found_if_the_registry_has_no_index_for_it() {
+    fn image_without_an_index_is_found() {
         let mut documents = Documents::default();
         let manifest = documents.manifest(7);
         assert_eq!(documents.search(&manifest, "linux/amd64").unwrap(), (7, 1));
     }
 
     #[test]
-    fn nested_index_is_searched_after_the_other_entries_of_an_index() {
+    fn nested_index_is_searched_last() {
         let mut documents = Documents::default();
         let (deep, near) = (documents.manifest(1), documents.manifest(2));
         let inner = documents.add(&json!({"manifests": [entry(&deep, "linux/arm64")]}));

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn mirrors_are_used_for_docker_hub_but_not_for_other_registries() {
+    fn mirrors_are_used_only_for_docker_hub() {
         let settings = settings(&["https://m1.io/proxy/", "http://m2.io:80"], &[]).unwrap();
         let servers = |registry| settings.endpoints(registry).into_iter().map(|it| it.prefix + "@" + &it.server);
         assert_eq!(servers("docker.io").collect::<Vec<_>>(), ["/proxy@m1.io", "@m2.io:80", "@registry-1.docker.io"]);

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn token_service_can_return_the_token_in_two_different_fields() {
+    fn token_is_read_from_either_of_two_response_fields() {
         let read = |text: &str| serde_json::from_str::<TokenReply>(text).unwrap().authorization();
         assert_eq!(read(r#"{"token":"a","expires_in":300}"#), Some(("Bearer a".into(), Duration::from_secs(300))));
         assert_eq!(read(r#"{"access_token":"b"}"#), Some(("Bearer b".into(), LIFETIME_DEFAULT)));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_token_needs_a_matching_key_and_expires() {
+    fn cached_token_is_returned_only_for_its_key_until_it_expires() {
         let (mut cache, second) = (TokenCache::default(), Duration::from_secs(1));
         cache.insert(key("a", Some(&password())), "Bearer a".into(), second * 60, second);
         assert_eq!(cache.get(&key("a", Some(&password())), second * 50).as_deref(), Some("Bearer a"));

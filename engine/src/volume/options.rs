@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn mount_flags_are_separated_from_the_options_of_the_filesystem() {
+    fn mount_flags_are_separated_from_filesystem_options() {
         let source = parsed("tmpfs", "tmpfs", "size=1m,ro,nodev,uid=1000,rw,rshared,nofail,x-a=b").unwrap().unwrap();
         assert_eq!((source.flags, source.data(None).as_str()), (MountFlags::NODEV, "size=1m,uid=1000"));
         assert_eq!(source.propagation, Some(MountPropagationFlags::SHARED | MountPropagationFlags::REC));

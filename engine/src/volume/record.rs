@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn record_of_a_newer_version_is_not_used() {
+    fn volume_record_from_a_newer_version_is_not_used() {
         let record = VolumeRecord::new(request("v", &[]), 7);
         let text = serde_json::to_string(&record).unwrap();
         assert_eq!(VolumeRecord::parse(text.as_bytes()), Some(record));

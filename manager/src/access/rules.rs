@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn node_gets_a_secret_only_for_its_own_live_task() {
+    fn node_gets_secrets_only_for_its_own_active_tasks() {
         let (mut world, task) = world();
         let own = task.node.unwrap();
         let other = (0..3).map(node_id).find(|id| *id != own && world.state.node(*id).is_some()).unwrap();
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn task_is_found_by_its_slot_its_node_and_its_id() {
+    fn task_can_be_found_by_slot_or_node_or_id() {
         let (world, task) = world();
         let name = &world.service(task.service).spec.name;
         let node = task.node.unwrap();

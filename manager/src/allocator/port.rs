@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn updated_service_keeps_its_port_if_the_port_is_still_free() {
+    fn updated_service_keeps_its_port_if_possible() {
         let before = [ingress(80, 31_234)];
         assert_eq!(assign(&[ingress(80, 0)], &before, |_, _| false).unwrap(), before);
         let given = assign(&[ingress(80, 0)], &before, |_, number| number == 31_234).unwrap();

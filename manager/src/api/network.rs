@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_networks_become_ids() {
+    fn network_names_are_resolved_to_ids() {
         let mut world = World::with_networks(1);
         let id = world.network("back", &[]).to_string();
         assert_eq!(resolved(&world, &["BACK"], &[]), Ok(vec![id]));
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_and_ports_that_cannot_work_are_refused() {
+    fn invalid_networks_and_ports_are_refused() {
         let mut world = World::with_networks(1);
         let id = world.network("back", &[]).to_string();
         let web = [port(80, 8080, PublishMode::Ingress)];

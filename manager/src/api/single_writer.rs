@@ -68,7 +68,7 @@ mod tests {
     use crate::fixture::{World, node_id, pending, replicated};
 
     #[test]
-    fn manager_cannot_be_removed_while_it_runs() {
+    fn running_manager_cannot_be_removed() {
         let mut world = World::new(1);
         world.edit_node(1, |node| node.role = NodeRole::Manager);
         let may =
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_task_shows_which_node_blocks_it() {
+    fn waiting_task_shows_the_blocking_node() {
         let mut world = World::new(2);
         let mut spec = replicated(1);
         spec.task.on_disconnect = OnDisconnect::StopAfter(Duration::from_secs(30));

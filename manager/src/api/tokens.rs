@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn join_token_rotation_makes_all_old_tokens_of_the_role_invalid() {
+    fn rotation_invalidates_all_old_join_tokens_of_the_role() {
         let mut cluster = cluster();
         let manager = TokenOptions { role: NodeRole::Manager, life: None, uses: Some(1) };
         manager.create(&mut cluster, TokenSecret::new(11), NOW).unwrap();
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn standard_join_token_can_have_a_time_limit_and_a_use_limit() {
+    fn standard_join_token_can_be_limited_by_time_and_usage_count() {
         let mut cluster = cluster();
         options(1_000, 2).unwrap().rotate(&mut cluster, TokenSecret::new(13), NOW).unwrap();
         let grant = cluster.grants.iter().find(|grant| grant.token == cluster.worker_token).unwrap();
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn join_token_limits_out_of_range_are_refused() {
+    fn out_of_range_limits_of_a_join_token_are_refused() {
         assert!(matches!(options(u64::MAX, 0), Err(ApiError::TokenLife)));
         assert!(matches!(options(0, USES_MAX + 1), Err(ApiError::TokenUses { .. })));
         assert!(TokenOptions::new(&pb::TokenRequest::default()).is_err(), "the role is missing");

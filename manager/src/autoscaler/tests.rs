@@ -93,7 +93,7 @@ fn serving(millis: u64) -> pb::TaskUsage {
 
 /// Weakness O18.
 #[test]
-fn service_grows_after_two_rounds_and_shrinks_after_the_quiet_period() {
+fn autoscaler_scales_up_quickly_and_down_slowly() {
     let mut scaled = ScaledWorld::with_metric(2);
     assert_eq!([50, 20, 50, 50, 50].map(|load| scaled.round_with_load(load)), [2, 2, 2, 5, 5]);
     let event = scaled.world.service(scaled.service).last_scale.clone().unwrap();
@@ -105,13 +105,13 @@ fn service_grows_after_two_rounds_and_shrinks_after_the_quiet_period() {
 }
 
 #[test]
-fn one_step_at_most_doubles_a_service() {
+fn one_scaling_step_at_most_doubles_the_replicas() {
     let mut scaled = ScaledWorld::with_metric(2);
     assert_eq!([(); 6].map(|()| scaled.round_with_load(9_000)), [2, 6, 6, 12, 12, 20]);
 }
 
 #[test]
-fn load_near_the_target_changes_nothing() {
+fn load_near_the_target_causes_no_scaling() {
     for load in [90, 110] {
         let mut scaled = ScaledWorld::with_metric(10);
         assert!((0..10).all(|_| scaled.round_with_load(load) == 10), "{load}");
@@ -131,7 +131,7 @@ fn tasks_without_a_measurement_cause_no_change() {
 }
 
 #[test]
-fn new_leader_waits_for_a_whole_quiet_period() {
+fn new_leader_waits_a_whole_quiet_period_before_scaling_down() {
     let mut scaled = ScaledWorld::with_metric(6);
     for _ in 0..3 {
         assert!((0..4).all(|_| scaled.round_with_load(0) == 6));
@@ -140,7 +140,7 @@ fn new_leader_waits_for_a_whole_quiet_period() {
 }
 
 #[test]
-fn autoscaler_follows_the_target_that_needs_most_replicas() {
+fn autoscaler_uses_the_highest_replica_count_of_all_targets() {
     let autoscale = Autoscale { cpu_percent: Some(50), memory_percent: Some(50), metric: None, ..settings() };
     let mut spec = ServiceSpec { autoscale: Some(autoscale), ..replicated(2) };
     (spec.task.reservations.nano_cpus, spec.task.limits.memory_bytes) = (200_000_000, 1000);
@@ -168,7 +168,7 @@ fn agents_measure_only_tasks_of_autoscaled_services() {
 }
 
 #[test]
-fn rollback_keeps_the_replicas_that_the_autoscaler_has_chosen() {
+fn rollback_keeps_the_autoscaled_replica_count() {
     let mut scaled = ScaledWorld::with_metric(2);
     scaled
         .world

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn node_renews_its_certificate_after_it_trusts_the_new_root() {
+    fn node_trusts_the_new_root_before_renewing_its_certificate() {
         let plan = plan(&[node(1), trusting(2), certified(3)], &BTreeMap::new(), NOW);
         assert_eq!(plan.renewing, BTreeMap::from([(NodeId::new(2), NOW)]));
         assert!(!plan.is_done);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn root_rotation_waits_for_a_down_node_unless_it_is_abandoned() {
+    fn root_rotation_waits_for_down_nodes_that_are_not_abandoned() {
         let down = RotationNode { is_down: true, ..node(2) };
         let waiting = plan(&[certified(1), down], &BTreeMap::new(), NOW);
         assert_eq!((waiting.is_done, waiting.progress.waiting), (false, vec![(NodeId::new(2), true)]));
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn list_of_past_root_certificates_does_not_contain_the_current_one() {
+    fn current_root_certificate_is_not_listed_as_a_past_root() {
         let state = crate::fixture::manager_state(&[(1, "a:1")]);
         let mut world = crate::fixture::World { state, ..crate::fixture::World::new(0) };
         world.create_cluster(5);
@@ -213,7 +213,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rotation_ends_when_all_nodes_have_renewed(count in 1usize..200, down in 0usize..3) {
+        fn root_rotation_ends_when_all_certificates_are_renewed(count in 1usize..200, down in 0usize..3) {
             let mut nodes: Vec<RotationNode> = (1..=count).map(|id| node(u128::try_from(id).unwrap())).collect();
             (0..down.min(count - 1)).for_each(|i| (nodes[i].is_down, nodes[i].is_abandoned) = (true, true));
             let (mut renewing, mut now, mut turns) = (BTreeMap::new(), NOW, 0);

@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_status_of_a_node_replaces_the_older_status_in_a_batch() {
+    fn batch_keeps_only_the_newest_status_of_a_node() {
         let mut batch = Batch::default();
         batch.add(node(1, NodeState::Ready, true));
         batch.add(node(1, NodeState::Down, false));
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_of_reports_is_split_if_it_is_too_large() {
+    fn oversized_batch_of_reports_is_split() {
         let mut batch = Batch::default();
         let huge = |write| match write {
             PendingWrite::Report { from, mut reported } => {

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_check_that_is_more_than_a_second_late_counts_as_too_late() {
+    fn lag_of_more_than_one_second_is_too_long() {
         let quick = ClockLag::measured(Moment(3_000), Moment(3_001), Moment(3_002));
         assert_eq!((quick.as_of, quick.is_too_long()), (Moment(3_001), false));
         let busy = ClockLag::measured(Moment(3_000), Moment(3_100), Moment(4_000));

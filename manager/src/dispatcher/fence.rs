@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn task_of_a_silent_node_counts_as_stopped_after_its_fence_time() {
+    fn task_of_a_silent_node_is_considered_stopped_after_its_fence_time() {
         let (world, task) = world();
         let (mut fences, heard) = (FenceTimers::default(), world.now);
         fences.start(&world.state, node_id(1), heard);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_of_a_returned_node_are_not_reported_as_stopped() {
+    fn tasks_of_a_reconnected_node_are_not_reported_as_stopped() {
         let (mut world, _) = world();
         let (mut fences, heard) = (FenceTimers::default(), world.now);
         fences.start(&world.state, node_id(1), heard);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_of_a_leaving_node_are_reported_as_stopped_at_once() {
+    fn tasks_of_a_leaving_node_are_immediately_reported_as_stopped() {
         let (world, task) = world();
         let left = tasks(&tasks_of_leaving_node(&world.state, node_id(1), world.now));
         assert!(left.contains(&task) && left.len() == 2, "tasks of every service: {left:?}");

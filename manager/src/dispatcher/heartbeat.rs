@@ -179,7 +179,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn node_counts_as_silent_after_three_heartbeat_periods_without_a_message() {
+    fn node_is_considered_silent_after_three_missed_heartbeats() {
         let mut deadlines = Deadlines::default();
         deadlines.set(NodeId::new(1), Moment(0) + grace(SECOND));
         assert!(deadlines.expire(ClockLag::none(Moment(2_899)), grace(SECOND), |_| Some(Moment(0))).is_empty());
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn every_message_of_a_node_restarts_its_grace_period() {
+    fn every_message_restarts_the_grace_period_of_the_node() {
         let mut deadlines = Deadlines::default();
         deadlines.set(NodeId::new(1), Moment(3_000));
         let now = ClockLag::none(Moment(3_000));
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn node_does_not_count_as_silent_while_its_message_is_unread() {
+    fn node_with_an_unread_message_is_not_considered_silent() {
         let mut deadlines = Deadlines::default();
         [1, 2, 3]
             .into_iter()
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn shorter_grace_period_applies_after_the_longer_one_has_ended() {
+    fn shorter_grace_period_applies_after_the_old_period_has_ended() {
         let mut settings = HeartbeatSettings::new(SECOND * 10);
         settings.set_period(SECOND, Moment(1_000));
         assert_eq!(settings.period(), SECOND);

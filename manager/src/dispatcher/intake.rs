@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn huge_texts_in_a_hello_message_are_shortened() {
+    fn huge_strings_in_a_hello_message_are_shortened() {
         let labels = [("a", "1".to_owned()), ("b", huge()), ("z", "9".to_owned())];
         let said = pb::NodeDescription {
             hostname: huge(),

@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn node_is_marked_as_down_if_it_does_not_connect_to_the_new_leader() {
+    fn new_leader_marks_nodes_that_never_connect_as_down() {
         let (mut world, mut monitor) = two_nodes();
         world.wait(Duration::from_millis(2_800));
         assert!(monitor.check_deadlines(&world.state, ClockLag::none(world.now), |_| None).is_empty());
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_before_the_election_shortens_the_previous_leaders_grace_period() {
+    fn grace_period_of_the_former_leader_includes_its_earlier_silence() {
         let (mut world, _) = two_nodes();
         world.edit_node(1, |node| node.manager = Some(ManagerStatus { raft_id: 7, address: "a:1".into() }));
         for (silent, left) in [(0, 2_910), (2_000, 910), (60_000, 500)] {
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn shortening_the_heartbeat_period_marks_no_node_as_down() {
+    fn shorter_heartbeat_period_does_not_mark_nodes_as_down() {
         let (mut world, mut monitor) = two_nodes();
         for (node, heartbeat) in [(1, 10), (2, 1)] {
             let mut cluster = skep_proto::model::Cluster::clone(world.state.cluster().unwrap());
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_gives_a_disconnected_node_time_to_return() {
+    fn new_leader_waits_for_a_disconnected_node() {
         let (mut world, _) = two_nodes();
         world.set_node_state(1, NodeState::Disconnected);
         let mut monitor = NodeMonitor::new(&world.state, world.now, None);
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn node_is_marked_as_down_immediately_when_it_leaves() {
+    fn leaving_node_is_immediately_marked_as_down() {
         let (mut world, mut monitor) = two_nodes();
         let left = SessionEvent::Ended { node: node_id(1), end: SessionEnd::Leaving, heard: world.now };
         assert_eq!(written(&monitor.handle_event(&world.state, world.now, left)), [(node_id(1), NodeState::Down)]);
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn new_tasks_of_a_node_that_is_leaving_are_reported_as_stopped() {
+    fn new_tasks_of_a_leaving_node_are_reported_as_stopped() {
         let (mut world, mut monitor, _) = nodes_with_fenced_tasks();
         let left = SessionEvent::Ended { node: node_id(1), end: SessionEnd::Leaving, heard: world.now };
         assert_eq!(stopped_count(&monitor.handle_event(&world.state, world.now, left)), 1);
@@ -603,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_of_a_silent_node_count_as_stopped_after_their_fence_time() {
+    fn tasks_of_a_silent_node_are_considered_stopped_after_their_fence_time() {
         let (mut world, mut monitor, fence) = nodes_with_fenced_tasks();
         let heard = world.now + SECOND;
         while world.state.nodes().any(|node| node.status.state != NodeState::Down) {
@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_measures_the_silence_of_nodes_from_the_start_of_its_term() {
+    fn new_leader_measures_node_silence_from_the_start_of_the_term() {
         let (mut world, _, fence) = nodes_with_fenced_tasks();
         world.set_node_state(1, NodeState::Down);
         world.wait(fence);
@@ -628,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_of_a_returned_node_are_not_reported_as_stopped() {
+    fn tasks_of_a_reconnected_node_are_not_reported_as_stopped() {
         let (mut world, mut monitor, fence) = nodes_with_fenced_tasks();
         while world.state.nodes().any(|node| node.status.state != NodeState::Down) {
             advance(&mut world, &mut monitor, None);
@@ -647,7 +647,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_of_a_leaving_node_are_reported_as_stopped_at_once() {
+    fn tasks_of_a_leaving_node_are_immediately_reported_as_stopped() {
         let (world, mut monitor, _) = nodes_with_fenced_tasks();
         let left = SessionEvent::Ended { node: node_id(1), end: SessionEnd::Leaving, heard: world.now };
         assert_eq!(stopped_count(&monitor.handle_event(&world.state, world.now, left)), 1);

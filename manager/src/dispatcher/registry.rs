@@ -197,7 +197,7 @@ mod tests {
     use crate::limits::ALLOWANCE;
 
     #[test]
-    fn second_session_of_a_node_ends_its_first_session() {
+    fn new_session_of_a_node_ends_the_old_session() {
         let registry = Registry::default();
         let node = NodeId::new(1);
         let handle = |id| Arc::new(SessionHandle::new(SessionId::new(id), Moment(1)));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn node_counts_as_alive_while_the_leader_pauses_reading() {
+    fn node_is_considered_alive_while_the_leader_pauses_reading() {
         let handle = SessionHandle::new(SessionId::new(1), Moment(1));
         handle.pause_silence();
         assert_eq!(handle.last_heard(Moment(99)), Moment(99));

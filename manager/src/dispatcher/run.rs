@@ -239,7 +239,7 @@ mod tests {
     use crate::store::ObservedStatus;
 
     #[test]
-    fn reports_wait_in_the_channel_while_the_batch_is_full() {
+    fn reports_stay_queued_while_the_batch_is_full() {
         let (writes, mut waiting) = mpsc::channel(8);
         let (node, session) = (NodeId::new(1), SessionId::new(1));
         let status = TaskStatus::new(TaskState::Running, Moment(1), "started");

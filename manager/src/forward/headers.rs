@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn caller_identity_is_unchanged_after_conversion_to_a_header_and_back() {
+    fn caller_identity_survives_a_round_trip_through_a_header() {
         let place = Some(PeerAddress("10.0.0.9:4711".parse().unwrap()));
         let lapsed = Caller::Expired(identity(NodeRole::Manager));
         for caller in [Caller::Local, Caller::Anonymous, lapsed, node(NodeRole::Worker), node(NodeRole::Manager)] {
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn caller_header_is_ignored_if_it_does_not_come_from_a_manager() {
+    fn caller_header_is_accepted_only_from_managers() {
         let forged = RequestOrigin { caller: Caller::Local, peer: None, via: None }.header();
         for by in [Caller::Anonymous, Caller::Local, node(NodeRole::Worker)] {
             let (came, headers) = read_origin(by, Some(forged.clone())).unwrap();

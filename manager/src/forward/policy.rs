@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_confirms_its_leadership_before_it_answers_calls_of_users() {
+    fn leader_confirms_leadership_before_answering_users() {
         for path in ["/skep.v1.Control/GetNode", "/skep.v1.Control/UpdateNode", "/skep.v1.Authority/GetRoot"] {
             assert!(needs_linearizable_read(path), "{path}");
         }
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn unlock_key_can_be_read_without_a_leader_but_other_data_cannot() {
+    fn only_the_unlock_key_can_be_read_without_a_leader() {
         assert!(allows_stale_read("/skep.v1.Control/GetUnlockKey"));
         for path in ["/skep.v1.Control/RotateUnlockKey", "/skep.v1.Control/GetCluster", "/skep.v1.Ca/GetUnlockKey"] {
             assert!(!allows_stale_read(path), "{path}");

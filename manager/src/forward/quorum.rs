@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn manager_with_an_outdated_root_certificate_is_told_to_join_again() {
+    fn manager_with_an_outdated_root_certificate_is_told_to_rejoin() {
         let state = manager_state(&[(1, "10.0.0.1:2377"), (2, "10.0.0.2:2377"), (3, "10.0.0.3:2377")]);
         let status = QuorumStatus::new(&state, &BTreeSet::from([1])).trust_mismatch(true, &BTreeSet::new());
         for text in [status.explain(), status.to_string()] {
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn status_lists_managers_with_an_outdated_root_certificate() {
+    fn status_shows_managers_with_an_outdated_root_certificate() {
         let state = manager_state(&[(1, "10.0.0.1:2377"), (2, "10.0.0.2:2377"), (3, "10.0.0.3:2377")]);
         let status = QuorumStatus::new(&state, &BTreeSet::from([1])).trust_mismatch(false, &BTreeSet::from([3]));
         for text in [status.explain(), status.to_string()] {
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn error_message_lists_at_most_five_missing_managers() {
+    fn error_message_contains_at_most_five_missing_managers() {
         let text = status_text(&[1, 2, 3, 4, 5, 6, 7, 8, 9], &[1]);
         assert!(text.contains("8 of its 9") && text.contains(", ...)"), "{text}");
     }

@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn log_reader_uses_one_subscription_for_all_tasks_of_a_node() {
+    fn log_reader_has_one_subscription_per_node() {
         let (world, service) = running();
         let mut progress = follow(service, 10);
         let next = progress.next(&world.state);
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn log_is_requested_again_with_the_same_options_if_no_line_has_arrived() {
+    fn log_request_is_repeated_unchanged_if_no_line_has_arrived() {
         let (world, service) = running();
         let mut progress = follow(service, 0);
         let first = progress.next(&world.state).subscriptions.remove(0);

@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn feature_level_rises_when_every_manager_supports_it() {
+    fn feature_level_rises_when_all_managers_support_the_new_level() {
         let all = |newest: [u32; 3]| (1..).zip(newest).map(|(id, newest)| member(id, true, Some(newest))).collect();
         assert_eq!(next(1, all([2, 2, 2])), Some(2));
         assert_eq!(next(1, all([2, 1, 2])), None, "an old manager is left");

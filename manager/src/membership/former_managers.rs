@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delay_between_calls_to_a_silent_former_manager_grows() {
+    fn calls_to_a_silent_former_manager_are_retried_with_backoff() {
         let former = ["a:1".to_owned(), "b:1".to_owned()];
         let (mut calls, mut now) = (CallSchedule::default(), Moment(0));
         assert_eq!(calls.due(&former, now), former);

@@ -56,7 +56,7 @@ mod tests {
     use crate::group::MemberView;
 
     #[test]
-    fn manager_counts_as_removed_if_neither_state_nor_group_has_its_raft_id() {
+    fn manager_with_an_unknown_raft_id_is_considered_removed() {
         let mut state = manager_state(&[(1, "a:1"), (2, "b:1")]);
         let member = |id| MemberView { id, is_voter: true, matched: 0, is_reachable: true, newest_level: None };
         let group = Group { members: vec![member(1), member(3)], ..Group::default() };

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_has_one_manager_after_force_new_cluster() {
+    fn forced_new_cluster_has_one_manager() {
         let state = manager_state(&[(1, "10.0.0.1:2377"), (2, "10.0.0.2:2377"), (3, "10.0.0.3:2377")]);
         let mut world = World { state, ..World::new(0) };
         world.create_cluster(5);
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_have_the_state_unknown_in_a_new_epoch_until_they_connect() {
+    fn node_states_are_unknown_at_the_start_of_a_new_epoch() {
         let mut world = World::new(3);
         world.create_cluster(5);
         world.set_node_state(2, NodeState::Disconnected);
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn new_epoch_cannot_start_if_the_state_does_not_contain_this_node() {
+    fn node_missing_from_the_state_cannot_start_a_new_epoch() {
         let state = manager_state(&[(1, "10.0.0.1:2377")]);
         assert_eq!(force_new_cluster(&state, node_id(99), &status(), Moment(1)), None);
         assert_eq!(force_new_cluster(&State::default(), node_id(1), &status(), Moment(1)), None);

@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_host_of_an_address_is_taken_from_the_connection() {
+    fn address_without_a_host_gets_the_host_of_the_connection() {
         let peer = Some(PeerAddress("10.0.0.7:41234".parse().unwrap()));
         for (given, expected) in [
             (":2377", "10.0.0.7:2377"),

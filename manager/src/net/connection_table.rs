@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_connection_of_a_client_is_closed_when_the_client_exceeds_its_limit() {
+    fn client_above_its_connection_limit_loses_its_oldest_connection() {
         let mut table = ConnectionTable::new(100, 2);
         assert_eq!(table.add(&"m1", 1), (0, None));
         assert_eq!(table.add(&"m1", 2), (1, None));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_in_the_same_ipv6_network_count_as_one_client() {
+    fn addresses_in_one_ipv6_network_are_treated_as_one_client() {
         let of = |text: &str| network(text.parse().unwrap());
         assert_eq!(of("fd96::1:2"), of("fd96::9:9:9"));
         assert_ne!(of("fd96:0:0:1::1"), of("fd96:0:0:2::1"));

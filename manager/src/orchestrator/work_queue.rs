@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn time_between_two_plans_of_a_service_does_not_exceed_its_limit() {
+    fn time_between_two_plans_of_a_service_is_limited() {
         let (mut queue, now) = (WorkQueue::default(), Moment(1_000_000));
         (0..100).for_each(|id| queue.start_cooldown(ServiceId::new(id), Duration::from_millis(200), now));
         assert!(queue.cooling_down.values().all(|until| *until <= now + COOLDOWN_MAX));

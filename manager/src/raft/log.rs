@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn new_entry_replaces_entries_with_the_same_or_a_higher_index() {
+    fn new_entry_replaces_all_entries_from_its_index_onwards() {
         let mut log = Log::new(new_cluster_base(1));
         assert!(log.append(vec![entry(2, 1), entry(3, 1), entry(4, 1)]));
         assert!(log.append(vec![entry(3, 2)]));
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn compaction_keeps_recent_entries_before_the_snapshot() {
+    fn compaction_keeps_some_entries_older_than_the_snapshot() {
         let mut log = Log::new(new_cluster_base(1));
         let last = TRAILING_MAX as u64 + 11;
         assert!(log.append((2..=last).map(|index| entry(index, 1)).collect()));
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_a_snapshot_replaced_do_not_return_after_a_restart() {
+    fn entries_replaced_by_a_snapshot_stay_deleted_after_a_restart() {
         let mut log = Log::new(new_cluster_base(1));
         assert!(log.append(vec![entry(2, 1), entry(3, 1)]));
         log.reset_to(SnapshotMetadata { index: 9, term: 4, ..SnapshotMetadata::default() });

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn proposer_gets_an_error_if_another_leader_replaced_its_entry() {
+    fn proposal_fails_if_another_leader_overwrites_the_entry() {
         let mut pending = PendingEntries::default();
         let (ours, mut taken) = (oneshot::channel(), oneshot::channel());
         pending.push(5, 1, one(taken.0, 1));
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn read_is_answered_after_all_entries_up_to_its_index_are_applied() {
+    fn read_request_waits_until_its_index_is_applied() {
         let mut reads = PendingReads::default();
         let (first, mut seen_first) = oneshot::channel();
         let (second, mut seen_second) = oneshot::channel();

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_transfers_its_leadership_after_three_slow_writes_in_a_row() {
+    fn leader_transfers_leadership_after_three_consecutive_slow_writes() {
         let (mut counter, election) = (SlowWriteCounter::default(), Duration::from_millis(1_000));
         let mut wrote =
             |took, at| counter.must_hand_over(Duration::from_millis(took), election, Duration::from_secs(at));

@@ -188,7 +188,7 @@ mod tests {
     use crate::group::{Leadership, MemberView};
 
     #[test]
-    fn voter_with_a_leader_notices_its_removal_but_a_learner_does_not() {
+    fn only_a_voter_with_a_leader_notices_its_removal() {
         let member = |is_voter| MemberView { id: 1, is_voter, matched: 0, is_reachable: true, newest_level: None };
         let group = |leader, members| {
             let leadership = Leadership { leader, ..Leadership::default() };

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn service_name_is_read_from_the_start_of_an_rpc_path() {
+    fn grpc_service_name_is_read_from_the_request_path() {
         assert_eq!(service_of("/skep.v1.Control/ListTasks"), control_server::SERVICE_NAME);
         assert_eq!(["", "/", "/x", "x/y"].map(service_of), ["", "/", "/x", "x/y"], "these paths name no service");
     }

@@ -148,12 +148,12 @@ mod tests {
     }
 
     #[test]
-    fn service_without_new_settings_is_allowed_at_the_oldest_level() {
+    fn service_without_new_settings_is_allowed_at_the_oldest_feature_level() {
         assert_eq!(creation(|_| ()).missing_level(feature::OLDEST), None);
     }
 
     #[test]
-    fn service_with_a_new_setting_needs_the_new_level() {
+    fn service_with_a_new_setting_needs_the_new_feature_level() {
         let edits: [fn(&mut pb::ServiceSpec); 5] = [
             |spec| spec.task.as_mut().unwrap().container.as_mut().unwrap().init = true,
             |spec| spec.mode = Some(pb::service_spec::Mode::GlobalJob(pb::GlobalJob {})),

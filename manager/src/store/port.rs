@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn port_keeps_its_number_if_the_new_spec_does_not_contain_a_number() {
+    fn port_keeps_its_number_if_the_new_spec_gives_none() {
         use PublishMode::{Host, Ingress};
         let chosen = [port(80, 30_000, Ingress), port(80, 30_001, Ingress)];
         let cases = [

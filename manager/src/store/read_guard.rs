@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "reads the same lock twice")]
-    fn thread_panics_if_it_reads_the_same_lock_twice() {
+    fn second_read_lock_on_the_same_data_panics() {
         let lock = RwLock::new(1);
         let first = ReadGuard::new(&lock);
         assert_eq!(*first, *ReadGuard::new(&lock));

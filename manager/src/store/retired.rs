@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn newer_epoch_replaces_removal_as_the_reason_for_retirement() {
+    fn newer_epoch_overrides_removal_as_the_retirement_reason() {
         let with_managers =
             || RetiredReason::NewerEpoch { epoch: ClusterEpoch(7), managers: vec!["10.0.0.9:2377".to_owned()] };
         let without_managers = || RetiredReason::NewerEpoch { epoch: ClusterEpoch(7), managers: Vec::new() };

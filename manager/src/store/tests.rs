@@ -165,7 +165,7 @@ fn cluster_cannot_be_created_twice() {
 }
 
 #[test]
-fn use_of_a_token_is_not_counted_if_the_node_is_refused() {
+fn refused_join_does_not_use_up_the_token() {
     let mut store = TestStore::default();
     let grant = |token: &str, uses| Grant {
         token: token.into(),
@@ -291,7 +291,7 @@ fn removed_service_frees_its_name_and_ports_immediately() {
 
 /// Swarm rule 8.
 #[test]
-fn service_revision_is_kept_while_a_task_uses_it() {
+fn service_revision_is_kept_while_in_use() {
     let mut store = TestStore::with_running_task();
     let status = UpdateStatus { state: UpdateState::Completed, ..UpdateStatus::begun(true, 1, Moment(1)) };
     let if_version = store.service_version(1);
@@ -432,7 +432,7 @@ fn irrelevant_change_of_a_node_does_not_mark_services_as_changed() {
 }
 
 #[test]
-fn node_state_keeps_its_start_time_if_it_is_reported_again() {
+fn repeated_node_state_does_not_change_the_timestamp() {
     let mut store = TestStore::with_running_task();
     let set = |status| Change::SetNodeStatus { node: node_id(1), status, description: None };
     store.apply(vec![set(status(NodeState::Down))]);
@@ -461,7 +461,7 @@ fn oldest_task_of_a_slot_is_listed_first() {
 }
 
 #[test]
-fn task_uses_resources_of_its_node_until_the_task_ends() {
+fn task_holds_node_resources_until_it_ends() {
     let mut store = TestStore::with_running_task();
     store.apply(vec![update(&store, |it| {
         it.task.reservations.nano_cpus = 5;

@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn options_with_default_values_are_absent_in_the_message() {
+    fn options_with_default_values_are_omitted_from_the_message() {
         let spec = ContainerSpec { image: "a".into(), stop_grace: Duration::ZERO, ..ContainerSpec::default() };
         assert_eq!(pb::ContainerSpec::from(&spec).encode_to_vec(), b"\x0a\x01a");
     }

@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn job_settings_and_job_runs_survive_a_round_trip() {
+    fn settings_and_runs_of_a_job_survive_a_round_trip() {
         let zone = Zone::new("Asia/Tokyo", "JST-9").unwrap();
         let settings = JobSettings {
             backoff_limit: Some(0),

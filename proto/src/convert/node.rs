@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_is_unchanged_after_conversion_to_a_message_and_back() {
+    fn node_survives_a_round_trip_through_protobuf() {
         let node = Node {
             id: NodeId::new(4),
             meta: crate::model::Meta::default(),

@@ -105,7 +105,7 @@ mod tests {
     use crate::model::{Meta, Moment};
 
     #[test]
-    fn object_is_unchanged_after_conversion_to_a_message_and_back() {
+    fn object_survives_a_round_trip_through_protobuf() {
         let file = FileContent { data: Zeroizing::new(vec![1, 0, 255]), is_template: true };
         for content in [ObjectContent::Config(file.clone()), ObjectContent::Secret(file)] {
             let labels = BTreeMap::from([("a".to_owned(), String::new())]);

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn placement_is_unchanged_after_conversion_to_a_message_and_back() {
+    fn placement_survives_a_round_trip_through_protobuf() {
         let constraints = ["node.labels.a==", "node.labels.a not in (x, y)", "node.labels.a exists"];
         let placement = Placement {
             constraints: constraints.iter().map(|text| text.parse().unwrap()).collect(),

@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn update_config_is_unchanged_after_conversion_to_a_message_and_back() {
+    fn update_config_survives_a_round_trip_through_protobuf() {
         for share in [0.0, 0.000_001, 0.1, 0.7, 0.999_999, 1.0] {
             let config = UpdateConfig {
                 failure_action: FailureAction::Rollback,

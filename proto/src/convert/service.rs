@@ -209,12 +209,12 @@ mod tests {
     }
 
     #[test]
-    fn service_is_unchanged_after_conversion_to_a_message_and_back() {
+    fn service_survives_a_round_trip_through_protobuf() {
         assert_eq!(Service::try_from(pb::Service::from(&service())), Ok(service()));
     }
 
     #[test]
-    fn update_status_is_unchanged_after_conversion_to_a_message_and_back() {
+    fn update_status_survives_a_round_trip_through_protobuf() {
         let failure = TaskFailure { task: TaskId::new(7), slot: Slot::Replica(2), node: None, reason: "exit 1".into() };
         let global = TaskFailure { slot: Slot::Node(NodeId::new(3)), node: Some(NodeId::new(3)), ..failure.clone() };
         for failure in [None, Some(failure), Some(global)] {

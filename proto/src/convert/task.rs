@@ -159,14 +159,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn task_state_is_unchanged_after_conversion_to_a_message_and_back() {
+    fn task_state_survives_a_round_trip_through_protobuf() {
         for state in TaskState::ALL {
             assert_eq!(TaskState::try_from(pb::TaskState::from(state)), Ok(state));
         }
     }
 
     #[test]
-    fn task_is_unchanged_after_conversion_to_a_message_and_back() {
+    fn task_survives_a_round_trip_through_protobuf() {
         let task = Task {
             id: TaskId::new(1),
             meta: crate::model::Meta { version: 9, created_at: Moment(1), updated_at: Moment(2) },

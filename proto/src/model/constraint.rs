@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_node_label_counts_as_an_empty_text_in_constraints() {
+    fn constraint_treats_a_missing_label_as_an_empty_string() {
         assert!(holds("node.labels.rack", false, "r1"));
         assert!(!holds("node.labels.rack", true, "r1"));
         assert!(!holds("node.colour", true, "red"));

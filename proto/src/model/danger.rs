@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn volume_that_mounts_a_path_or_disk_of_the_node_counts_as_a_bind_mount() {
+    fn volume_backed_by_a_host_path_is_treated_as_a_bind_mount() {
         let counts = |options: &[(&str, &str)]| {
             let driver_options = options.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
             let kind = MountKind::Volume(VolumeOptions { driver_options, ..VolumeOptions::default() });

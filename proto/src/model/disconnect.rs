@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replacement_waits_until_a_node_with_a_slow_clock_has_stopped_the_task() {
+    fn replacement_delay_allows_for_a_slow_node_clock() {
         for (after, grace) in [(5_000, 0), (30_000, 10_000), (86_400_000, 3_600_000)] {
             let policy = OnDisconnect::StopAfter(Duration::from_millis(after));
             let waited = policy.fence(Duration::from_millis(grace)).unwrap();
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn policy_keep_has_no_stop_deadline() {
+    fn task_that_is_kept_on_disconnect_has_no_stop_deadline() {
         assert_eq!(OnDisconnect::Keep.fence(Duration::ZERO), None);
     }
 }

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn template_gets_secrets_variables_and_values_of_the_task() {
+    fn file_template_can_use_secrets_and_variables_and_task_fields() {
         let cases = [
             ("password={{ secret \"key\" }}\n", "password={{hunter2}}\n"),
             ("{{env \"ID\"}}/{{env \"I\"}}", "n4/"),
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_template_is_refused_without_quoting_its_content() {
+    fn error_for_an_invalid_template_does_not_contain_the_content() {
         assert_eq!(expand("a\n{{ if hunter2 }}"), Err(FileTemplateError::Unsupported { line: 2 }));
         assert_eq!(expand("{{ .Task.Slot"), Err(FileTemplateError::Unclosed { line: 1 }));
         assert!(matches!(expand("{{config \"key\"}}"), Err(FileTemplateError::NoFile { .. })));

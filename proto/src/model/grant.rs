@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_join_tokens_are_not_deleted_when_the_list_is_full() {
+    fn full_token_list_keeps_all_valid_tokens() {
         let mut grants = vec![grant(None, Some(1)); GRANTS_MAX];
         assert!(!make_room(&mut grants, NOW));
         assert_eq!(grants.len(), GRANTS_MAX);

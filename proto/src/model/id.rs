@@ -174,7 +174,7 @@ mod tests {
         }
 
         #[test]
-        fn text_order_of_ids_equals_their_numeric_order(a: u128, b: u128) {
+        fn ids_sort_the_same_as_text_and_as_numbers(a: u128, b: u128) {
             prop_assert_eq!(to_text(a).cmp(&to_text(b)), a.cmp(&b));
         }
 

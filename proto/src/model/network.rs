@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_networks_are_refused_with_the_reason() {
+    fn invalid_networks_are_refused_with_an_explanation() {
         let option = |name: &str, value: &str| {
             problem(&[], |network| drop(network.options.insert(name.to_owned(), value.to_owned())))
         };

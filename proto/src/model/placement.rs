@@ -220,7 +220,7 @@ mod tests {
 
     /// Swarm rule 51.
     #[test]
-    fn platform_accepts_architecture_names_of_images_and_of_the_kernel() {
+    fn platform_accepts_both_image_and_kernel_architecture_names() {
         let node = Platform { os: "linux".into(), architecture: "x86_64".into() };
         let table = [
             ("linux", true),

@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failure_ratio_is_exceeded_only_by_a_strictly_greater_share() {
+    fn failures_exactly_at_the_allowed_ratio_are_tolerated() {
         let exceeds = |share: f32, failed| FailureRatio::new(share.into()).unwrap().is_exceeded(failed, 10);
         assert!(!exceeds(0.0, 0) && exceeds(0.0, 1));
         assert!(!exceeds(0.7, 7) && exceeds(0.7, 8));
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_delay_doubles_from_the_configured_delay_up_to_its_limit() {
+    fn restart_delay_doubles_up_to_its_limit() {
         let delays = |delay_ms| {
             let policy = RestartPolicy { delay: Duration::from_millis(delay_ms), ..RestartPolicy::default() };
             [0, 1, 2, 3, 5, u32::MAX].map(|failures| policy.delay_after(failures).as_millis())

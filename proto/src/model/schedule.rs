@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn schedule_fires_at_the_times_of_its_expression() {
+    fn schedule_follows_its_cron_expression() {
         let table = [
             ("*/5 * * * *", "01-01T00:05 01-01T00:10 01-01T00:15"),
             ("10,40 8-9 * * *", "01-01T08:10 01-01T08:40 01-01T09:10"),
@@ -340,21 +340,21 @@ mod tests {
     }
 
     #[test]
-    fn daily_job_runs_once_on_the_days_when_the_clocks_change() {
+    fn daily_job_runs_once_on_daylight_saving_changes() {
         let daily = schedule("30 2 * * *", BERLIN);
         assert_eq!(next_times(&daily, "2026-03-28T00:00"), "03-28T01:30 03-29T01:30 03-30T00:30");
         assert_eq!(next_times(&daily, "2026-10-24T00:00"), "10-24T00:30 10-25T00:30 10-26T01:30");
     }
 
     #[test]
-    fn hourly_job_runs_in_each_real_hour_when_the_clocks_change() {
+    fn hourly_job_runs_every_hour_across_daylight_saving_changes() {
         let hourly = schedule("30 * * * *", BERLIN);
         assert_eq!(next_times(&hourly, "2026-03-29T00:00"), "03-29T00:30 03-29T01:30 03-29T02:30");
         assert_eq!(next_times(&hourly, "2026-10-25T00:00"), "10-25T00:30 10-25T01:30 10-25T02:30");
     }
 
     #[test]
-    fn schedule_is_refused_if_it_is_malformed_or_never_fires() {
+    fn malformed_or_impossible_schedule_is_refused() {
         let refusal = |text: &str| text.parse::<Cron>().unwrap_err().to_string();
         assert_eq!(
             refusal("0 0 30 2 *"),
@@ -370,7 +370,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn next_time_is_the_earliest_scheduled_time_in_the_future(
+        fn schedule_returns_the_earliest_future_time(
             cron in "(\\*|[0-5]?[0-9](/[1-9])?) (\\*|[0-9]|1-3) (\\*|[1-3][0-1]) (\\*|[1-9]) (\\*|[0-7])",
             after in 0_u64..4_000_000_000_000,
             part in 0_u64..100,

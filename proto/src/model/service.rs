@@ -229,7 +229,7 @@ mod tests {
     use crate::model::{Constraint, ServiceName};
 
     #[test]
-    fn revision_is_not_outdated_if_only_the_placement_differs() {
+    fn placement_change_alone_does_not_make_a_revision_outdated() {
         let revision = |change: &dyn Fn(&mut Revision)| {
             let mut revision = Revision { task: TaskSpec::default(), ports: Vec::new() };
             change(&mut revision);

@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn min_available_percentage_is_rounded_up_to_whole_tasks() {
+    fn availability_percentage_is_rounded_up_to_whole_tasks() {
         let cases = [
             (MinAvailable::Percent(50), 3, 2),
             (MinAvailable::Percent(100), 7, 7),

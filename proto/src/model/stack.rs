@@ -157,14 +157,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_real_cycle_of_dependencies_is_found() {
+    fn only_real_dependency_cycles_are_reported() {
         assert_eq!(find_cycle(&services(&[&[1, 2], &[3], &[3], &[]])), None);
         assert_eq!(find_cycle(&services(&[&[0]])), Some(vec![0, 0]));
         assert_eq!(find_cycle(&services(&[&[1], &[3, 2], &[1], &[]])), Some(vec![1, 2, 1]));
     }
 
     #[test]
-    fn full_history_keeps_the_revision_that_a_rollback_needs() {
+    fn full_history_keeps_the_revision_needed_for_rollback() {
         let revision = |number| {
             let state = if number <= 2 { pb::StackState::Completed } else { pb::StackState::Replaced };
             let outcome = Some(pb::StackOutcome { state: state.into(), message: String::new() });

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn allocation_skips_the_first_and_last_and_reserved_addresses() {
+    fn allocation_skips_reserved_addresses_and_both_ends_of_the_subnet() {
         let mut subnet = Subnet::new(net("10.0.0.0/29"));
         subnet.reserved.insert("printer".into(), "10.0.0.4".parse().unwrap());
         assert_eq!(give_all(subnet), ["10.0.0.2", "10.0.0.3", "10.0.0.5", "10.0.0.6"]);
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_allocated_only_from_the_range() {
+    fn addresses_are_allocated_only_from_the_configured_range() {
         let with_range = |range| Subnet { range: Some(net(range)), ..Subnet::new(net("10.0.0.0/24")) };
         assert_eq!(give_all(with_range("10.0.0.8/31")), ["10.0.0.8", "10.0.0.9"]);
         assert_eq!(give_all(with_range("10.0.0.254/31")), ["10.0.0.254"]);
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn free_subnet_overlaps_no_used_subnet_of_any_size() {
+    fn chosen_subnet_does_not_overlap_any_used_subnet() {
         let settings = OverlaySettings::default();
         let taken = [net("10.0.4.7/32"), net("10.0.0.0/22"), net("10.0.6.0/24"), net("fd00::/64")];
         assert_eq!(settings.free_ipv4(&taken), Some(net("10.0.5.0/24")));
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn second_pool_is_used_when_the_first_one_is_full() {
+    fn second_address_pool_is_used_when_the_first_pool_is_full() {
         let mut settings = OverlaySettings::default();
         settings.pools[..2].copy_from_slice(&["10.9.0.0/24", "10.1.0.0/16"].map(|pool| pool.parse().ok()));
         assert_eq!(settings.free_ipv4(&[net("10.9.0.0/24")]), Some(net("10.1.0.0/24")));

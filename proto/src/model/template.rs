@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn placeholders_are_found_between_literal_texts() {
+    fn placeholders_are_separated_from_literal_text() {
         let label = |key: &str| Piece::Value(Placeholder::ServiceLabel(key.to_owned()));
         let cases = [
             ("", vec![]),
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn error_for_an_invalid_placeholder_explains_how_to_write_literal_braces() {
+    fn placeholder_error_explains_how_to_write_literal_braces() {
         for bad in
             ["{{.Task.Colour}}", "a{{b", "{{}}", "{{\"}}", "{{.Service.Labels.}}", "{{\"a\" \"b\"}}", "{{\"\\q\"}}"]
         {

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn number_of_oom_kills_is_read_from_the_files_of_both_cgroup_versions() {
+    fn oom_kill_count_is_read_for_both_cgroup_versions() {
         assert_eq!(oom_kills("oom_kill_disable 0\nunder_oom 0\noom_kill 3\n"), 3);
         assert_eq!(oom_kills("low 0\nhigh 0\nmax 12\noom 1\noom_kill 1\noom_group_kill 0\n"), 1);
         assert_eq!(oom_kills("oom_kill_disable 0\nunder_oom 0\n"), 0);
@@ -97,7 +97,7 @@ mod tests {
         }
     }
     #[test]
-    fn group_does_not_count_as_frozen_while_a_process_still_runs() {
+    fn cgroup_with_a_running_process_is_not_considered_frozen() {
         assert!(is_frozen("FROZEN\n") && is_frozen("populated 1\nfrozen 1\n"));
         assert!(!is_frozen("FREEZING\n") && !is_frozen("THAWED\n") && !is_frozen("populated 1\nfrozen 0\n"));
         assert!(is_freeze_requested("FREEZING\n") && is_freeze_requested("FROZEN\n") && is_freeze_requested("1\n"));

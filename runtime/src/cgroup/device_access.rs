@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn container_with_own_device_rules_uses_the_second_parent_group() {
+    fn container_with_custom_device_rules_uses_a_separate_parent_cgroup() {
         let mut groups = [
             group(Version::V1, "memory", "/c/memory/skep/web"),
             group(Version::V1, "devices", "/c/devices/skep/web"),
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn second_parent_group_has_no_device_rules() {
+    fn parent_cgroup_for_custom_device_rules_has_no_rules_itself() {
         let mut parents = [group(Version::V1, "cpu", "/c/cpu/a/b"), group(Version::V1, "devices", "/c/devices/a/b")];
         parents[1].settings =
             vec![Setting::required("cgroup.clone_children", 1), Setting::required("devices.deny", "a")];

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn device_rules_begin_with_a_rule_that_denies_everything() {
+    fn first_device_rule_denies_everything() {
         let rules = parent_rules();
         assert_eq!(rules[0], Setting::required("devices.deny", "a"));
         assert!(rules[1..].iter().all(|r| r.file == "devices.allow"));
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_counts_as_unrestricted_if_it_allows_a_nonstandard_device() {
+    fn cgroup_that_allows_a_nonstandard_device_is_considered_unrestricted() {
         assert!(is_restricted("c *:* m\nb *:* m\nc 1:3 rwm\n") && is_restricted(""));
         assert!(!is_restricted("a *:* rwm\n"));
         assert!(!is_restricted("c 1:3 rwm\nb 8:0 rwm\n"));

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn container_has_a_group_in_each_hierarchy() {
+    fn container_has_a_cgroup_in_each_hierarchy() {
         let trees = [tree(Version::V1, &["memory"], "/c/memory"), tree(Version::V2, &["cpu", "pids"], "/c/unified")];
         let dirs: Vec<PathBuf> = groups(&trees, "skep", "web").into_iter().map(|group| group.dir).collect();
         assert_eq!(dirs, [PathBuf::from("/c/memory/skep/web"), PathBuf::from("/c/unified/skep/web")]);
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn nested_group_of_a_process_is_found() {
+    fn nested_cgroup_of_a_process_is_found() {
         let trees = [tree(Version::V2, &["memory"], "/sys/fs/cgroup")];
         let group = &groups(&trees, "a/a", "a")[0];
         let of = |path: &str| nested_dir(group, &format!("1:name=systemd:/x\n0::{path}\n"));

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn all_cgroup_hierarchies_are_mounted_if_none_is_mounted() {
+    fn runtime_mounts_all_hierarchies_on_a_machine_without_cgroup_mounts() {
         let all =
             ["systemd:none,name=systemd", "memory:memory", "cpu,cpuacct:cpu,cpuacct", "devices:devices", "unified:"];
         assert_eq!(names(&[], HYBRID), all);
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn all_cgroup_hierarchies_are_mounted_if_one_controller_is_not_mounted() {
+    fn one_hidden_controller_makes_the_runtime_mount_all_hierarchies() {
         let (cpu, devices) = (tree(Version::V1, &["cpu", "cpuacct"]), tree(Version::V1, &["devices"]));
         let (memory, unified) = (tree(Version::V1, &["memory"]), tree(Version::V2, &[]));
         assert_eq!(names(&[cpu.clone(), devices.clone(), unified.clone()], HYBRID).len(), 5, "memory is hidden");
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_mounted_for_a_controller_that_the_kernel_lacks() {
+    fn controller_missing_from_the_kernel_is_not_mounted() {
         assert!(names(&[tree(Version::V2, &["cpu"])], "0::/\n").is_empty());
         assert!(names(&[tree(Version::V1, &["devices"])], "2:devices:/\n").is_empty());
     }

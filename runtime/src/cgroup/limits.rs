@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn block_limits_are_converted_for_both_cgroup_versions() {
+    fn block_io_limits_are_converted_for_both_cgroup_versions() {
         let limit = |kind, value| BlockLimit { device: PathBuf::new(), kind, value };
         let limits = [limit(BlockLimitKind::Weight, 10), limit(BlockLimitKind::WriteOperations, 5)];
         let resources = Resources { block_weight: 1000, block_limits: limits.into(), ..Resources::default() };
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn replacement_removes_all_limits_that_are_not_requested() {
+    fn update_of_limits_resets_all_omitted_limits() {
         let files = |file: &str| match file {
             "../cpuset.cpus" => "0-3\n",
             "../cpuset.mems" => "0\n",
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_limits_are_replaced_in_an_order_that_the_kernel_accepts() {
+    fn memory_limits_are_updated_in_a_valid_order() {
         const TOTAL: &str = "memory.memsw.limit_in_bytes";
         let order = |current: &str, memory_bytes| {
             let resources = Resources { memory_bytes, ..Resources::default() };

@@ -174,7 +174,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn device_program_allows_the_same_access_as_the_rules(block: bool, access in 1_u32..8, major in 0_u32..140, minor in 0_u32..12) {
+        fn ebpf_program_allows_the_same_access_as_the_device_rules(block: bool, access in 1_u32..8, major in 0_u32..140, minor in 0_u32..12) {
             let fits = |wanted: Option<u32>, number| wanted.is_none_or(|w| w == number);
             let allowed = ALLOWED.iter().any(|rule| {
                 rule.block == block && fits(rule.major, major) && fits(rule.minor, minor) && access & !rule.access == 0

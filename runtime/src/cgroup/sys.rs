@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn error_message_of_a_failed_write_contains_the_file_and_the_value() {
+    fn error_for_a_failed_write_contains_the_file_and_the_value() {
         let root = tempfile::tempdir().unwrap();
         let group = group(&root.path().join("web"), vec![Setting::required("pids.max", 9)]);
         let text = create(&group).unwrap_err().to_string();
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn host_group_is_removed_with_the_parent_cgroup() {
+    fn cgroup_for_host_processes_is_removed_with_the_parent_cgroup() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("unit");
         fs::create_dir_all(dir.join(HOST_GROUP)).unwrap();

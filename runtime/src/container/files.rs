@@ -156,14 +156,14 @@ mod tests {
     }
 
     #[test]
-    fn hosts_of_the_spec_are_added_to_an_inherited_hosts_file() {
+    fn extra_hosts_are_added_to_an_inherited_hosts_file() {
         let spec = ContainerSpec { hosts: own(&[" 10.0.0.9 db "]), ..ContainerSpec::default() };
         assert_eq!(inherited_hosts("127.0.0.1 localhost", &spec), "127.0.0.1 localhost\n10.0.0.9 db\n");
         assert_eq!(inherited_hosts("", &ContainerSpec::default()), "");
     }
 
     #[test]
-    fn containers_do_not_get_name_servers_that_they_cannot_reach() {
+    fn containers_get_no_unreachable_name_servers() {
         let machine = "# told by DHCP\nsearch lan\nnameserver 127.0.0.53\nnameserver 10.1.1.1\nnameserver ::1\nnameserver fe80::1%eth0\n";
         assert_eq!(resolv_conf(&ContainerSpec::default(), [machine, ""]), "nameserver 10.1.1.1\nsearch lan\n");
         assert_eq!(resolv_conf(&with_server("9.9.9.9"), [machine, ""]), "nameserver 9.9.9.9\nsearch lan\n");
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn search_domains_and_options_of_the_spec_replace_those_of_the_machine() {
+    fn dns_settings_of_the_spec_override_the_machine_settings() {
         let machine = "nameserver 10.1.1.1\ndomain old\nsearch lan\noptions ndots:5\nsortlist 10.0.0.0\n";
         let with = |search: &[&str], options: &[&str]| {
             let spec = ContainerSpec { dns_search: own(search), dns_options: own(options), ..ContainerSpec::default() };

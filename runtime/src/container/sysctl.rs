@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn parameter_name_becomes_a_path() {
+    fn sysctl_name_is_converted_to_a_path() {
         let cases = [
             ("net.core.somaxconn", "net/core/somaxconn"),
             ("net/ipv4/conf/eth0.5/forwarding", "net/ipv4/conf/eth0.5/forwarding"),
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_that_would_change_the_machine_are_refused() {
+    fn sysctls_that_affect_the_whole_machine_are_refused() {
         let names = [
             "kernel.core_pattern",
             "vm.swappiness",
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_are_refused_if_the_container_uses_the_namespace_of_the_machine() {
+    fn sysctls_for_a_host_namespace_are_refused() {
         let host = SharedNamespaces {
             network: SharedNamespace::Host,
             ipc: SharedNamespace::Host,

@@ -239,12 +239,12 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn first_address_changes_with_the_rotation() {
+    fn addresses_in_an_answer_are_rotated() {
         assert_eq!(texts(&answer(&query("my_web", TYPE::A), Transport::Udp, 3)), ["10.0.0.3", "10.0.0.2"]);
     }
 
     #[test]
-    fn unknown_names_and_types_are_forwarded() {
+    fn queries_for_unknown_names_and_types_are_forwarded() {
         let cases = [("example.com", TYPE::A), ("9.0.0.10.in-addr.arpa", TYPE::PTR), ("a.b", TYPE::Unknown(65_300))];
         for (name, kind) in cases {
             assert_eq!(ask(&query(name, kind), Transport::Udp, 0), Resolution::Forward, "{name}");
@@ -271,7 +271,7 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn answer_to_a_mutated_query_has_its_id_and_a_limited_size(
+        fn answer_to_a_corrupt_query_has_the_query_id_and_a_limited_size(
             changes in prop::collection::vec((0..40_usize, any::<u8>()), 0..6),
             tail in prop::collection::vec(any::<u8>(), 0..60),
         ) {

@@ -147,7 +147,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn name_has_the_addresses_of_all_its_owners() {
+    fn shared_name_resolves_to_the_addresses_of_all_owners() {
         let (mut records, front) = (Records::default(), [network("Front")]);
         records.set("front", "a", vec![record("Web", &["10.0.0.3"]), record("a", &["10.0.0.3"])]);
         records.set("front", "b", vec![record("web", &["10.0.0.2"])]);
@@ -162,7 +162,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn container_finds_only_the_names_of_its_networks() {
+    fn container_resolves_only_names_in_its_own_networks() {
         let mut records = Records::default();
         records.set("front", "a", vec![record("db", &[])]);
         records.set("back", "b", vec![record("db", &["10.0.1.2"])]);
@@ -176,7 +176,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn reused_address_keeps_its_new_name_when_the_old_owner_leaves() {
+    fn removal_of_the_old_owner_does_not_affect_a_reused_address() {
         let (mut records, front) = (Records::default(), [network("front")]);
         records.set("front", "old", vec![record("old", &["10.0.0.2"])]);
         records.set("front", "new", vec![record("new", &["10.0.0.2"])]);

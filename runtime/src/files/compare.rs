@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn content_and_attributes_count_as_changes() {
+    fn changes_of_content_and_attributes_are_detected() {
         let old = Fingerprint { mode: 0o100_644, size: 5, mtime: (9, 0), ..Fingerprint::default() };
         assert_eq!(change(&old, None), Some(ChangeKind::Added));
         assert_eq!(change(&Fingerprint { mtime: (9, 7), ..old.clone() }, Some(&old)), None);

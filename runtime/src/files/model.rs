@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_of_an_archive_comes_from_the_last_part_of_the_path() {
+    fn archive_is_named_after_the_last_path_component() {
         let table = [
             ("/", "/", "/"),
             ("", "/", "/"),

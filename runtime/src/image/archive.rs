@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn descendants_of_a_directory_are_all_paths_below_it() {
+    fn descendants_of_a_directory_exclude_similarly_named_siblings() {
         let path = |text: &str| MemberPath::parse(text.as_bytes()).unwrap();
         let content = path("a").descendants();
         assert!(["a/b", "a/0", "a/\u{ff}/c"].iter().all(|below| content.contains(&path(below))));

@@ -396,7 +396,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeated_layer_is_used_once_at_its_highest_position() {
+    fn repeated_layer_is_used_only_at_its_top_position() {
         let [a, b, c] = [b"a", b"b", b"c"].map(|bytes| Digest::of(bytes));
         let diff_ids = [a.clone(), b.clone(), a.clone(), c.clone(), b.clone()];
         assert_eq!(distinct_layers(&diff_ids), [&a, &c, &b]);

@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_that_are_specific_to_docker_are_kept() {
+    fn docker_specific_fields_are_kept() {
         let text = r#"{"config":{"Healthcheck":{"Test":["CMD-SHELL","true"],"Interval":2000000000,"Timeout":-1,"Retries":null},
             "OnBuild":["RUN x"],"Shell":["/bin/bash","-c"],"ArgsEscaped":true,"Tty":false,"x":[1]},
             "rootfs":{"type":"layers"}}"#;

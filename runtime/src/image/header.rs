@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn pax_records_override_the_tar_header() {
+    fn pax_values_override_the_tar_header() {
         let mut extensions = Extensions::default();
         extensions.add_pax(b"12 path=b/c\n9 uid=70\n13 mtime=1.5\n26 SCHILY.xattr.user.a=\n\0\n").unwrap();
         assert_eq!(extensions.size_or(3), 3);
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_id_with_the_highest_32_bit_number_is_refused() {
+    fn largest_32_bit_number_is_refused_as_owner_id() {
         for key in [&b"uid"[..], b"gid"] {
             assert_eq!(Extensions::default().set(key, b"4294967295"), Err(ArchiveRefusal::OutOfRange));
         }

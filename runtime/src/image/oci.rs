@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn newest_variant_that_the_platform_supports_is_preferred() {
+    fn newest_supported_platform_variant_is_preferred() {
         let table = [
             ("linux/amd64", "linux/amd64", Some(0)),
             ("linux/amd64", "linux/amd64/v3", None),

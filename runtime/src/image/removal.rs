@@ -305,7 +305,7 @@ mod tests {
 
     /// *Source:* the behaviour of dockerd 28.5.
     #[test]
-    fn image_is_removed_when_its_last_name_is_removed() {
+    fn image_is_removed_with_its_last_name() {
         let (a, none) = (digest("a"), ImageUsers::default());
         let by_digest = [format!("x/web@{a}"), format!("other@{a}")];
         let references = ["x/web:1", "x/web:2", &by_digest[0], &by_digest[1]];
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn automatic_removal_keeps_named_images_that_cannot_be_pulled_again() {
+    fn automatic_removal_keeps_named_images_that_cannot_be_pulled() {
         let by_digest = format!("web@{}", digest("a"));
         let images = catalogue(&[
             ("a", None, &["web:1", &by_digest]),
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn reported_id_of_a_removed_layer_depends_on_the_layers_below_it() {
+    fn chain_id_of_a_layer_depends_on_the_lower_layers() {
         let [one, two] = ["1", "2"].map(digest);
         let expected = Digest::of(format!("{one} {two}").as_bytes());
         assert_eq!(chain_ids(&[one.clone(), two]), [one, expected]);

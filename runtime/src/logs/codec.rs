@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn line_is_complete_even_if_it_arrives_in_two_parts() {
+    fn line_that_arrives_in_two_parts_is_joined() {
         let (mut splitter, mut out) = (LineSplitter::new(Stream::Stderr), Vec::new());
         splitter.push(b"one\ntw", 1, &mut out);
         splitter.push(b"o\n\nrest", 2, &mut out);
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn record_of_an_earlier_version_has_its_time_in_milliseconds() {
+    fn old_log_record_format_stores_time_in_milliseconds() {
         let mut record = Vec::new();
         encode(&mut record, 1_700_000_000_123_456_789, Stream::Stderr, b"x", false);
         let Decoded::Record(line, _) = decode(&record) else { panic!("this is a record") };

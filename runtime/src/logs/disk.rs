@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn excluded_log_lines_do_not_count_for_tail() {
+    fn tail_option_does_not_count_excluded_lines() {
         let (dir, _writer) = written(10);
         let query = LogQuery { tail: Some(2), stderr: false, ..LogQuery::default() };
         assert_eq!(texts(&mut LogReader::open(dir.path(), query)), ["6", "8"]);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn split_log_line_counts_as_one_line_for_tail() {
+    fn tail_option_counts_a_split_line_once() {
         let (dir, mut writer) = written(2);
         let mut line = Vec::new();
         ["x", "y"].into_iter().for_each(|piece| codec::encode(&mut line, 9, Stream::Stdout, piece.as_bytes(), true));
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn log_reader_without_follow_ignores_new_lines() {
+    fn non_following_log_reader_ignores_new_lines() {
         let (dir, mut writer) = written(2);
         let mut reader = LogReader::open(dir.path(), LogQuery::default());
         writer.append(&record("later", 9, Stream::Stdout)).unwrap();
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn tail_can_include_lines_of_the_previous_log_file() {
+    fn tail_option_can_include_lines_of_the_previous_file() {
         let (dir, mut writer) = written(3);
         writer.next_file();
         writer.append(&record("last", 9, Stream::Stdout)).unwrap();

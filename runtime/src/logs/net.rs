@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_reach_syslog_servers_of_each_type() {
+    fn log_lines_reach_each_type_of_syslog_server() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let local = UnixDatagram::bind(&path).unwrap();

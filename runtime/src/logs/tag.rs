@@ -76,7 +76,7 @@ mod tests {
     };
 
     #[test]
-    fn names_in_a_log_tag_template_are_replaced_by_their_values() {
+    fn placeholders_in_a_log_tag_are_replaced() {
         let cases = [
             ("", "0123456789ab"),
             ("plain", "plain"),
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn log_tag_template_with_an_unknown_name_is_refused() {
+    fn log_tag_with_an_unknown_placeholder_is_refused() {
         for template in ["{{.Secret}}", "{{.ID", "{{}}", "{{ (.ExtraAttributes nil).X }}"] {
             assert_eq!(VALUES.expand(template), Err(LogOptionError::Tag { tag: template.to_owned() }));
         }

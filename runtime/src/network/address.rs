@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn freed_address_is_used_again_after_all_unused_addresses() {
+    fn freed_address_is_reused_last() {
         let mut pool = pool("10.9.0.1/29");
         let first = pool.lease().unwrap();
         pool.free(first);
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_leased_only_from_the_range_and_never_if_they_are_reserved() {
+    fn only_unreserved_addresses_in_the_configured_range_are_leased() {
         let (range, reserved) = ("10.9.0.8/30".parse().ok(), vec![[10, 9, 0, 9].into()]);
         let mut pool = AddressPool::new(&Subnet { range, reserved, ..network("a", "10.9.0.1/24").ipv4 });
         assert!(pool.take([10, 9, 0, 200].into()) && !pool.take([10, 9, 0, 9].into()));

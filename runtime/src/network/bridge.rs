@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn bridge_gets_its_address_before_it_is_enabled() {
+    fn bridge_gets_its_address_before_going_up() {
         let down = Link { index: 4, group: GROUP, ..Link::default() };
         assert_eq!(action(Some(&Link { group: 0, ..down.clone() }), &[]), Some("set the group of"));
         let up = Link { up: true, ..down.clone() };
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn bridge_gets_its_address_even_if_another_interface_has_it() {
+    fn bridge_can_have_the_same_address_as_another_interface() {
         let up = Link { index: 4, group: GROUP, up: true, ..Link::default() };
         assert_eq!(action(Some(&up), &[(5, want().subnets[0].addr())]), Some("add the address of"));
     }

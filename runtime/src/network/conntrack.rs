@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn udp_connection_is_kept_if_the_removed_port_had_another_address() {
+    fn removal_of_a_port_keeps_udp_connections_to_other_addresses() {
         let removed = |address: Ipv4Addr| {
             let key = PortKey { address: address.into(), ..DNS };
             let removed_backends = vec![(key, Backend { address: CONTAINER, port: 5353 })];
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn udp_connections_that_are_older_than_the_published_port_are_deleted() {
+    fn publishing_a_port_deletes_older_udp_connections() {
         let stale = StaleConnections { removed_backends: vec![], new_ports: vec![DNS] };
         assert!(delete_if_stale(&connection((HOST, 53), 17), &stale).is_some());
         assert!(delete_if_stale(&connection((CONTAINER, 5353), 17), &stale).is_none());

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn small_subnet_is_reused_by_ten_thousand_containers() {
+    fn small_subnet_serves_ten_thousand_consecutive_containers() {
         let (mut table, spec) = (EndpointTable::default(), on("a", "10.9.0.1/24"));
         for n in 0..10_000 {
             assert!(n < 253 || table.free(&id(n - 253), "a").is_some());
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn network_stays_while_it_is_kept_or_has_an_endpoint() {
+    fn network_is_removed_only_when_unused_and_not_pinned() {
         let (mut table, spec) = (EndpointTable::default(), on("a", "10.9.0.1/24"));
         table.lease(&id(0), &spec, &[]).unwrap();
         assert!(!table.remove_unused());

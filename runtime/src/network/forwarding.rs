@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interfaces_with_enabled_forwarding_are_stored_in_the_alias_of_the_bridge() {
+    fn bridge_alias_stores_the_list_of_forwarding_interfaces() {
         for names in [&[][..], &["eth1"], &["eth1", "wg0"]] {
             let before: BTreeSet<String> = names.iter().map(|name| (*name).to_owned()).collect();
             let bridge = Link { alias: to_alias(&before), ..Link::default() };

@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn newly_published_ports_replace_the_earlier_ports_of_the_container() {
+    fn publishing_replaces_the_earlier_ports_of_a_container() {
         let mut ports = Ports::default();
         ports.set(&id("a"), publication(2, &[(80, 8080), (80, 8080)]));
         ports.set(&id("a"), publication(2, &[(81, 8080)]));

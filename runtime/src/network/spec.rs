@@ -352,7 +352,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn published_ports_lead_to_the_first_endpoint_with_the_highest_priority() {
+    fn published_ports_use_the_endpoint_with_the_highest_priority() {
         let open = network("a", "10.0.0.1/24");
         let internal = NetworkSpec { is_internal: true, ..open.clone() };
         let last = |endpoints: &[Endpoint]| port_address(endpoints).map(|address| address.octets()[3]);

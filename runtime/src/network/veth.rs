@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn host_end_is_recognised_by_its_alias() {
+    fn host_end_of_a_veth_pair_is_recognised_by_its_alias() {
         let id = ContainerId::new("a").unwrap();
         let port = Link { alias: alias("br0", &id), kind: "veth".into(), ..Link::default() };
         assert_eq!(owner(&port), Some(("br0", id)));

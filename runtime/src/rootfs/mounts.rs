@@ -349,14 +349,14 @@ mod tests {
     }
 
     #[test]
-    fn kernel_parameters_are_written_before_they_become_read_only() {
+    fn kernel_parameters_are_written_before_becoming_read_only() {
         let steps = root_steps(&PLAIN);
         let last = steps.iter().rposition(|s| matches!(s, RootStep::Parameter { .. })).unwrap();
         assert!(last < position(&steps, |s| matches!(s, RootStep::ReadonlyPath { at: "/proc/sys" })));
     }
 
     #[test]
-    fn shared_network_gets_only_the_requested_kernel_parameters() {
+    fn shared_network_namespace_gets_only_the_requested_kernel_parameters() {
         let sysctls = vec![("kernel/msgmax".to_owned(), "9".to_owned())];
         let extras = RootExtras { has_shared_network: true, sysctls, ..RootExtras::NONE };
         let steps = root_steps(&RootOptions { network_admin: true, extras: &extras, ..PLAIN });

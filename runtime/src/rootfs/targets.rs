@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn link_cannot_lead_a_mount_to_a_protected_path() {
+    fn symlink_cannot_redirect_a_mount_to_a_protected_path() {
         let cases = [
             ("/data", "/srv/data", false, true),
             ("/data", "/proc", false, false),
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn sensitive_paths_are_protected_again_after_a_mount_has_covered_them() {
+    fn sensitive_paths_stay_protected_below_a_user_mount() {
         assert!(protection_of("/sys").contains(&RootStep::Mask { at: "/sys/firmware" }));
         assert!(protection_of("/proc").contains(&RootStep::ReadonlyPath { at: "/proc/sys" }));
         assert!(protection_of("/srv").is_empty());

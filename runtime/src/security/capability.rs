@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn added_capabilities_remain_if_all_capabilities_are_dropped() {
+    fn added_capabilities_override_dropping_all_capabilities() {
         assert_eq!(set(&["KILL"], &["ALL"]).bits(), 1 << 5);
         assert_eq!(set(&["ALL"], &["KILL"]).bits(), CapabilitySet::ALL.bits() & !(1 << 5));
         assert_eq!(set(&[], &["KILL"]).bits(), 0xa80425fb & !(1 << 5));

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_32_bit_system_calls_belong_to_the_right_numbers() {
+    fn system_calls_of_32_bit_programs_have_the_right_numbers() {
         let names: Vec<&str> = NAMES.split_whitespace().collect();
         for (number, name) in [(1, "exit"), (102, "socketcall"), (252, "exit_group"), (359, "socket"), (462, "mseal")] {
             assert_eq!(names[number], name);

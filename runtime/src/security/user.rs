@@ -170,14 +170,14 @@ mod tests {
     }
 
     #[test]
-    fn user_id_is_accepted_even_if_it_is_not_in_the_passwd_file() {
+    fn user_id_need_not_be_in_the_passwd_file() {
         assert_eq!(ids_of("nobody"), Err(UnknownUser::User { name: "nobody".to_owned() }));
         assert_eq!(ids_of("app:none"), Err(UnknownUser::Group { name: "none".to_owned() }));
         assert_eq!(ids_of("4711"), Ok((4711, 0, vec![0], "/".to_owned())));
     }
 
     #[test]
-    fn further_groups_are_added_to_the_groups_of_the_user() {
+    fn additional_groups_extend_the_groups_of_the_user() {
         let mut ids = resolve("app", PASSWD, GROUP).unwrap();
         add_groups(&mut ids, &["video", "29", "7"].map(str::to_owned), GROUP).unwrap();
         assert_eq!(ids.groups, [100, 29, 44, 7]);

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn descriptors_arrive_with_their_datagram() {
+    fn file_descriptors_arrive_with_their_datagram() {
         let (near, far) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None).unwrap();
         let (reader, writer) = rustix::pipe::pipe().unwrap();
         send(&near, b"one", &[writer.as_fd()], SendFlags::empty()).unwrap();

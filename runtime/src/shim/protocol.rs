@@ -394,7 +394,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn decoded_shim_messages_are_equal_to_the_encoded_messages() {
+    fn shim_messages_survive_a_round_trip() {
         let streams = StreamSelection { stdin: true, stdout: false, stderr: true };
         for request in [
             ShimRequest::Start,

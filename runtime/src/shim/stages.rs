@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn privileges_are_dropped_after_the_steps_that_need_them() {
+    fn privileges_are_dropped_after_all_privileged_setup_steps() {
         assert!(at(InitStage::LoadFilter) < at(InitStage::LimitCapabilities));
         assert!(at(InitStage::LimitBounding) < at(InitStage::ChangeUser));
         assert!(
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_the_image_are_not_used_before_the_root_directory_is_changed() {
+    fn image_files_are_used_only_after_the_root_directory_is_changed() {
         assert!(at(InitStage::EnterRoot) < at(InitStage::MountFilesystems));
         assert!(at(InitStage::EnterRoot) < at(InitStage::FindUser));
         assert!(at(InitStage::MountFilesystems) < at(InitStage::PrepareStreams));

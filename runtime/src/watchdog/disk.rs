@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stored_time_of_the_last_watchdog_refresh_can_be_read_again() {
+    fn time_of_the_last_watchdog_refresh_is_stored() {
         let dir = tempfile::tempdir().unwrap();
         let path = file_path(dir.path());
         assert_eq!(read(&path, "b"), None);

@@ -94,7 +94,7 @@ mod tests {
     const WATCHDOG: Watchdog = Watchdog { after: seconds(30), grace: seconds(10) };
 
     #[test]
-    fn expired_watchdog_stops_the_container_and_kills_it_after_the_grace_period() {
+    fn expired_watchdog_first_stops_and_then_kills_the_container() {
         let refreshed = Some(seconds(100));
         assert_eq!(WATCHDOG.next_action(refreshed, None, seconds(110)), WatchdogAction::Wait(seconds(130)));
         assert_eq!(WATCHDOG.next_action(refreshed, None, seconds(130)), WatchdogAction::Stop(seconds(140)));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn watchdog_refresh_after_the_stop_signal_does_not_cancel_the_stop() {
+    fn late_watchdog_refresh_does_not_cancel_the_stop() {
         assert_eq!(WATCHDOG.next_action(Some(seconds(139)), Some(seconds(140)), seconds(141)), WatchdogAction::Kill);
     }
 

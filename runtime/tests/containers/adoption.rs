@@ -12,18 +12,21 @@ use crate::Test;
 use crate::support::{id, lines, output, printed, shell, shims, spec, wait_for, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
-    ("next_daemon_adopts_running_containers", next_daemon_adopts_running_containers),
-    ("next_daemon_reads_the_exit_code_of_an_ended_container", next_daemon_reads_the_exit_code_of_an_ended_container),
-    ("next_daemon_can_start_a_created_container", next_daemon_can_start_a_created_container),
+    ("restarted_daemon_adopts_running_containers", restarted_daemon_adopts_running_containers),
+    (
+        "restarted_daemon_reads_the_exit_code_of_an_ended_container",
+        restarted_daemon_reads_the_exit_code_of_an_ended_container,
+    ),
+    ("restarted_daemon_can_start_a_created_container", restarted_daemon_can_start_a_created_container),
     ("container_ends_when_its_shim_is_killed", container_ends_when_its_shim_is_killed),
-    ("next_daemon_reports_that_the_shim_was_killed", next_daemon_reports_that_the_shim_was_killed),
+    ("restarted_daemon_reports_that_the_shim_was_killed", restarted_daemon_reports_that_the_shim_was_killed),
     ("daemons_with_the_same_cgroup_parent_do_not_interfere", daemons_with_the_same_cgroup_parent_do_not_interfere),
     ("container_with_a_suspended_shim_can_be_removed", container_with_a_suspended_shim_can_be_removed),
-    ("next_daemon_kills_a_shim_without_state_file", next_daemon_kills_a_shim_without_state_file),
-    ("next_daemon_removes_incomplete_containers", next_daemon_removes_incomplete_containers),
+    ("restarted_daemon_kills_a_shim_without_a_state_file", restarted_daemon_kills_a_shim_without_a_state_file),
+    ("restarted_daemon_removes_incomplete_containers", restarted_daemon_removes_incomplete_containers),
 ];
 
-fn next_daemon_adopts_running_containers() {
+fn restarted_daemon_adopts_running_containers() {
     with_env(async |env| {
         let first = env.open().await;
         first.create(id("a"), shell("trap 'exit 5' TERM; echo ready; while true; do sleep 0.05; done")).await.unwrap();
@@ -41,7 +44,7 @@ fn next_daemon_adopts_running_containers() {
     });
 }
 
-fn next_daemon_reads_the_exit_code_of_an_ended_container() {
+fn restarted_daemon_reads_the_exit_code_of_an_ended_container() {
     with_env(async |env| {
         let first = env.open().await;
         let script = "trap 'seq 1 20000; exit 9' USR1; echo ready; while true; do sleep 0.05; done";
@@ -57,7 +60,7 @@ fn next_daemon_reads_the_exit_code_of_an_ended_container() {
     });
 }
 
-fn next_daemon_can_start_a_created_container() {
+fn restarted_daemon_can_start_a_created_container() {
     with_env(async |env| {
         let first = env.open().await;
         first.create(id("a"), shell("echo late")).await.unwrap();
@@ -100,7 +103,7 @@ fn container_with_a_suspended_shim_can_be_removed() {
 
 /// Simulates a daemon that was killed after it started a shim and before the shim wrote its state
 /// file. Instead of a real shim, the test starts another program with the same process name.
-fn next_daemon_kills_a_shim_without_state_file() {
+fn restarted_daemon_kills_a_shim_without_a_state_file() {
     with_env(async |env| {
         drop(env.open().await);
         let (dir, program) = (env.config.run_dir.join("containers/a"), env.path().join("skep:shim"));
@@ -140,7 +143,7 @@ fn container_ends_when_its_shim_is_killed() {
     });
 }
 
-fn next_daemon_reports_that_the_shim_was_killed() {
+fn restarted_daemon_reports_that_the_shim_was_killed() {
     with_env(async |env| {
         let first = env.open().await;
         first.create(id("a"), spec(&["sleep", "1000"])).await.unwrap();
@@ -155,7 +158,7 @@ fn next_daemon_reports_that_the_shim_was_killed() {
     });
 }
 
-fn next_daemon_removes_incomplete_containers() {
+fn restarted_daemon_removes_incomplete_containers() {
     with_env(async |env| {
         let containers = [env.config.run_dir.join("containers/half"), env.config.data_dir.join("containers/old/upper")];
         containers.iter().for_each(|dir| std::fs::create_dir_all(dir).unwrap());

@@ -33,10 +33,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("exec_reads_standard_input", exec_reads_standard_input),
     ("exec_can_have_a_terminal", exec_can_have_a_terminal),
     ("two_hundred_exec_programs_can_run_at_the_same_time", two_hundred_exec_programs_can_run_at_the_same_time),
-    (
-        "exec_program_continues_if_its_client_and_the_daemon_end",
-        exec_program_continues_if_its_client_and_the_daemon_end,
-    ),
+    ("exec_program_outlives_its_client_and_the_daemon", exec_program_outlives_its_client_and_the_daemon),
     ("exec_programs_end_when_their_container_ends", exec_programs_end_when_their_container_ends),
     ("exec_needs_a_running_container", exec_needs_a_running_container),
     ("exec_works_if_dev_null_was_replaced", exec_works_if_dev_null_was_replaced),
@@ -333,7 +330,7 @@ fn two_hundred_exec_programs_can_run_at_the_same_time() {
     });
 }
 
-fn exec_program_continues_if_its_client_and_the_daemon_end() {
+fn exec_program_outlives_its_client_and_the_daemon() {
     with_env(async |env| {
         let first = env.open().await;
         running(&first, sleeping()).await;

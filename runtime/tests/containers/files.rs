@@ -23,8 +23,8 @@ pub(crate) const TESTS: &[Test] = &[
     ),
     ("export_and_new_layer_contain_no_mounted_files", export_and_new_layer_contain_no_mounted_files),
     (
-        "links_in_a_container_cannot_lead_the_daemon_to_files_of_the_machine",
-        links_in_a_container_cannot_lead_the_daemon_to_files_of_the_machine,
+        "symlinks_in_a_container_cannot_redirect_the_daemon_to_host_files",
+        symlinks_in_a_container_cannot_redirect_the_daemon_to_host_files,
     ),
     (
         "files_of_an_ended_container_can_still_be_read_and_written",
@@ -144,7 +144,7 @@ fn export_and_new_layer_contain_no_mounted_files() {
 /// In this test, a program repeatedly replaces a directory with a link to a directory of the
 /// machine. At the same time, the daemon reads and writes files in this directory. *Source:*
 /// CVE-2026-41568, CVE-2026-42306.
-fn links_in_a_container_cannot_lead_the_daemon_to_files_of_the_machine() {
+fn symlinks_in_a_container_cannot_redirect_the_daemon_to_host_files() {
     with_env(async |env| {
         let runtime = env.open().await;
         let outside = env.path().join("outside");

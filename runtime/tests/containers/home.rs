@@ -7,10 +7,7 @@ use crate::Test;
 use crate::support::{id, lines, output, run, shell, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
-    (
-        "new_container_continues_with_the_files_in_its_home_directory",
-        new_container_continues_with_the_files_in_its_home_directory,
-    ),
+    ("new_container_reuses_the_files_in_its_home_directory", new_container_reuses_the_files_in_its_home_directory),
     (
         "two_containers_cannot_use_a_home_directory_at_the_same_time",
         two_containers_cannot_use_a_home_directory_at_the_same_time,
@@ -18,7 +15,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("restarted_daemon_reads_the_log_in_the_home_directory", restarted_daemon_reads_the_log_in_the_home_directory),
 ];
 
-fn new_container_continues_with_the_files_in_its_home_directory() {
+fn new_container_reuses_the_files_in_its_home_directory() {
     with_env(async |env| {
         let runtime = env.open().await;
         let home = env.path().join("homes/web");

@@ -16,8 +16,8 @@ pub(crate) const TESTS: &[Test] = &[
     ("stop_sends_the_signal_from_the_spec", stop_sends_the_signal_from_the_spec),
     ("program_that_ignores_the_stop_signal_is_killed", program_that_ignores_the_stop_signal_is_killed),
     ("log_contains_one_record_for_each_line", log_contains_one_record_for_each_line),
-    ("followed_log_ends_when_the_container_ends", followed_log_ends_when_the_container_ends),
-    ("removal_after_a_purge_leaves_no_files", removal_after_a_purge_leaves_no_files),
+    ("log_stream_ends_when_the_container_ends", log_stream_ends_when_the_container_ends),
+    ("no_files_remain_after_purge_and_removal", no_files_remain_after_purge_and_removal),
     ("large_output_is_logged_completely", large_output_is_logged_completely),
     ("second_container_with_the_same_id_is_refused", second_container_with_the_same_id_is_refused),
     ("second_start_of_a_container_fails", second_start_of_a_container_fails),
@@ -136,7 +136,7 @@ fn log_contains_one_record_for_each_line() {
     });
 }
 
-fn followed_log_ends_when_the_container_ends() {
+fn log_stream_ends_when_the_container_ends() {
     with_env(async |env| {
         let runtime = env.open().await;
         runtime.create(id("a"), shell("echo first; sleep 0.3; echo last")).await.unwrap();
@@ -212,7 +212,7 @@ fn second_start_of_a_container_fails() {
     });
 }
 
-fn removal_after_a_purge_leaves_no_files() {
+fn no_files_remain_after_purge_and_removal() {
     with_env(async |env| {
         let runtime = env.open().await;
         runtime.purge().await.unwrap();

@@ -13,7 +13,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("program_cannot_fork_if_the_process_limit_is_reached", program_cannot_fork_if_the_process_limit_is_reached),
     ("cpu_limit_is_written_to_the_cgroup", cpu_limit_is_written_to_the_cgroup),
     ("limits_are_written_to_the_cgroups", limits_are_written_to_the_cgroups),
-    ("updated_limits_replace_the_old_ones", updated_limits_replace_the_old_ones),
+    ("updated_limits_replace_the_old_limits", updated_limits_replace_the_old_limits),
     ("refused_update_does_not_change_any_limit", refused_update_does_not_change_any_limit),
     ("invalid_limits_are_rejected_with_a_reason", invalid_limits_are_rejected_with_a_reason),
     ("program_runs_in_the_cgroups_of_its_container", program_runs_in_the_cgroups_of_its_container),
@@ -122,7 +122,7 @@ fn limits_are_written_to_the_cgroups() {
     });
 }
 
-fn updated_limits_replace_the_old_ones() {
+fn updated_limits_replace_the_old_limits() {
     with_env(async |env| {
         let runtime = env.open().await;
         let mut spec = spec(&["sleep", "1000"]);

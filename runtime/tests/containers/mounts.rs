@@ -27,14 +27,11 @@ pub(crate) const TESTS: &[Test] = &[
     ),
     ("image_volume_is_not_created_below_a_mount", image_volume_is_not_created_below_a_mount),
     (
-        "links_in_the_image_cannot_lead_mounts_to_protected_paths",
-        links_in_the_image_cannot_lead_mounts_to_protected_paths,
+        "symlinks_in_the_image_cannot_redirect_mounts_to_protected_paths",
+        symlinks_in_the_image_cannot_redirect_mounts_to_protected_paths,
     ),
     ("mount_at_dev_cannot_redirect_standard_input", mount_at_dev_cannot_redirect_standard_input),
-    (
-        "system_directory_stays_protected_if_a_mount_replaces_it",
-        system_directory_stays_protected_if_a_mount_replaces_it,
-    ),
+    ("system_directory_stays_protected_under_a_user_mount", system_directory_stays_protected_under_a_user_mount),
     ("another_container_cannot_move_a_mount_point", another_container_cannot_move_a_mount_point),
     ("mount_with_missing_source_is_refused", mount_with_missing_source_is_refused),
 ];
@@ -277,7 +274,7 @@ fn image_volume_is_not_created_below_a_mount() {
 
 /// Without this protection, an image could show its own files to programs that trust `/proc`.
 /// *Source:* CVE-2019-16884, CVE-2019-19921, CVE-2025-52881.
-fn links_in_the_image_cannot_lead_mounts_to_protected_paths() {
+fn symlinks_in_the_image_cannot_redirect_mounts_to_protected_paths() {
     with_env(async |env| {
         let data = directory(&env, "data");
         let layer = &env.image.layers[0];
@@ -318,7 +315,7 @@ fn mount_at_dev_cannot_redirect_standard_input() {
     });
 }
 
-fn system_directory_stays_protected_if_a_mount_replaces_it() {
+fn system_directory_stays_protected_under_a_user_mount() {
     with_env(async |env| {
         let mounts = [bind(Path::new("/sys"), "/sys"), bind(Path::new("/proc"), "/proc")];
         let script = "ls /sys/firmware; head -c 1 /proc/timer_list; (: >> /proc/sys/kernel/core_pattern) 2>/dev/null && echo open; \

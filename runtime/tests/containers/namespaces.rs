@@ -10,7 +10,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("container_without_network_has_a_loopback_interface", container_without_network_has_a_loopback_interface),
     ("container_can_use_the_network_of_the_machine", container_can_use_the_network_of_the_machine),
     ("containers_can_share_a_network_namespace", containers_can_share_a_network_namespace),
-    ("container_leaves_no_processes_when_it_ends", container_leaves_no_processes_when_it_ends),
+    ("no_processes_remain_after_a_container_ends", no_processes_remain_after_a_container_ends),
     ("containers_can_share_a_pid_namespace", containers_can_share_a_pid_namespace),
     (
         "container_cannot_use_descriptors_of_another_containers_init_process",
@@ -99,7 +99,7 @@ fn containers_can_share_a_network_namespace() {
     });
 }
 
-fn container_leaves_no_processes_when_it_ends() {
+fn no_processes_remain_after_a_container_ends() {
     with_env(async |env| {
         let runtime = env.open().await;
         let host = Namespaces { pid: NamespaceMode::Host, ..Namespaces::default() };

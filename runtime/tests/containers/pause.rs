@@ -14,7 +14,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("paused_container_can_be_stopped", paused_container_can_be_stopped),
     ("paused_container_can_be_killed_and_removed", paused_container_can_be_killed_and_removed),
     ("restarted_daemon_knows_that_a_container_is_paused", restarted_daemon_knows_that_a_container_is_paused),
-    ("container_cannot_be_paused_if_it_does_not_run", container_cannot_be_paused_if_it_does_not_run),
+    ("only_a_running_container_can_be_paused", only_a_running_container_can_be_paused),
     ("cgroup_v2_can_suspend_its_processes", cgroup_v2_can_suspend_its_processes),
 ];
 
@@ -88,7 +88,7 @@ fn restarted_daemon_knows_that_a_container_is_paused() {
     });
 }
 
-fn container_cannot_be_paused_if_it_does_not_run() {
+fn only_a_running_container_can_be_paused() {
     with_env(async |env| {
         let runtime = env.open().await;
         runtime.create(id("a"), spec(&["sleep", "1000"])).await.unwrap();

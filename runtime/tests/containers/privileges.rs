@@ -18,7 +18,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("programs_can_be_prevented_from_gaining_privileges", programs_can_be_prevented_from_gaining_privileges),
     ("container_can_have_its_own_system_call_filter", container_can_have_its_own_system_call_filter),
     ("protection_of_system_paths_can_be_switched_off", protection_of_system_paths_can_be_switched_off),
-    ("container_gets_default_ulimits_or_the_requested_ones", container_gets_default_ulimits_or_the_requested_ones),
+    ("container_gets_default_or_requested_ulimits", container_gets_default_or_requested_ulimits),
     ("container_can_have_its_own_kernel_parameters", container_can_have_its_own_kernel_parameters),
     ("user_of_a_container_gets_the_requested_groups", user_of_a_container_gets_the_requested_groups),
     ("init_process_forwards_signals_and_removes_orphans", init_process_forwards_signals_and_removes_orphans),
@@ -179,7 +179,7 @@ fn highest(resource: Resource, default: u64) -> String {
     if limit == RLIM_INFINITY { "unlimited".to_owned() } else { limit.to_string() }
 }
 
-fn container_gets_default_ulimits_or_the_requested_ones() {
+fn container_gets_default_or_requested_ulimits() {
     with_env(async |env| {
         let runtime = env.open().await;
         let script = "ulimit -n; ulimit -Hn; ulimit -c; ulimit -Hs; ulimit -u; cat /proc/self/oom_score_adj";

@@ -15,7 +15,7 @@ use crate::Test;
 use crate::support::{TestEnv, id, lines, output, printed, run, shell, shims, spec, wait_for, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
-    ("client_attached_before_the_start_gets_all_output", client_attached_before_the_start_gets_all_output),
+    ("client_that_attaches_before_the_start_gets_all_output", client_that_attaches_before_the_start_gets_all_output),
     ("every_client_gets_all_output", every_client_gets_all_output),
     ("program_waits_for_a_slow_client", program_waits_for_a_slow_client),
     ("slow_client_gets_all_output_of_an_ended_container", slow_client_gets_all_output_of_an_ended_container),
@@ -34,7 +34,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("clients_get_output_that_is_not_logged", clients_get_output_that_is_not_logged),
     ("syslog_server_gets_the_output", syslog_server_gets_the_output),
     ("program_continues_if_the_syslog_server_does_not_answer", program_continues_if_the_syslog_server_does_not_answer),
-    ("followed_log_ends_at_the_requested_time", followed_log_ends_at_the_requested_time),
+    ("log_stream_ends_at_the_requested_time", log_stream_ends_at_the_requested_time),
 ];
 
 pub(crate) const ALL: StreamSelection = StreamSelection { stdin: true, stdout: true, stderr: true };
@@ -83,7 +83,7 @@ async fn attached(runtime: &Arc<Runtime>, spec: ContainerSpec) -> ProgramStreams
     streams
 }
 
-fn client_attached_before_the_start_gets_all_output() {
+fn client_that_attaches_before_the_start_gets_all_output() {
     with_env(async |env| {
         let runtime = env.open().await;
         let streams = attached(&runtime, shell("echo one; echo two >&2; seq 1 50000")).await;
@@ -418,7 +418,7 @@ fn program_continues_if_the_syslog_server_does_not_answer() {
     });
 }
 
-fn followed_log_ends_at_the_requested_time() {
+fn log_stream_ends_at_the_requested_time() {
     with_env(async |env| {
         let runtime = env.open().await;
         runtime.create(id("a"), shell("echo one; sleep 1000")).await.unwrap();

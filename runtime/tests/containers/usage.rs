@@ -16,7 +16,7 @@ use crate::support::{BUSYBOX, id, output, printed, shell, spec, with_env};
 pub(crate) const TESTS: &[Test] = &[
     ("usage_of_a_container_is_measured", usage_of_a_container_is_measured),
     ("processes_of_a_container_are_listed", processes_of_a_container_are_listed),
-    ("container_that_does_not_run_has_no_usage", container_that_does_not_run_has_no_usage),
+    ("only_a_running_container_reports_resource_usage", only_a_running_container_reports_resource_usage),
 ];
 
 fn usage_of_a_container_is_measured() {
@@ -107,7 +107,7 @@ fn processes_of_a_container_are_listed() {
     });
 }
 
-fn container_that_does_not_run_has_no_usage() {
+fn only_a_running_container_reports_resource_usage() {
     with_env(async |env| {
         let runtime = env.open().await;
         runtime.create(id("a"), spec(&["true"])).await.unwrap();

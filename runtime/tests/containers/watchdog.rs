@@ -14,7 +14,10 @@ pub(crate) const TESTS: &[Test] = &[
     ("expired_watchdog_kills_program_after_grace_period", expired_watchdog_kills_program_after_grace_period),
     ("watchdog_stops_the_container_if_the_daemon_has_ended", watchdog_stops_the_container_if_the_daemon_has_ended),
     ("refreshed_watchdog_does_not_stop_the_container", refreshed_watchdog_does_not_stop_the_container),
-    ("next_daemon_reads_the_time_of_the_last_refresh", next_daemon_reads_the_time_of_the_last_refresh),
+    (
+        "restarted_daemon_reads_the_time_of_the_last_watchdog_refresh",
+        restarted_daemon_reads_the_time_of_the_last_watchdog_refresh,
+    ),
 ];
 
 /// Refresh interval of a working daemon in these tests.
@@ -98,7 +101,7 @@ fn refreshed_watchdog_does_not_stop_the_container() {
     });
 }
 
-fn next_daemon_reads_the_time_of_the_last_refresh() {
+fn restarted_daemon_reads_the_time_of_the_last_watchdog_refresh() {
     with_env(async |env| {
         let first = env.open().await;
         assert_eq!(first.watchdog_refreshed_at(), None);

@@ -49,7 +49,7 @@ impl Capture {
 }
 
 #[test]
-fn nothing_is_sent_unencrypted_while_keys_or_devices_are_missing() {
+fn encrypted_overlay_never_falls_back_to_plain_text() {
     for (address, mtu) in [(ipv4 as fn(u8) -> IpAddr, 1370), (ipv6, 1350)] {
         let Some([one, two]) = machines(address) else { return };
         let capture = Capture::start();

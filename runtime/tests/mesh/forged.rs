@@ -34,7 +34,7 @@ pub(crate) fn received(socket: &UdpSocket) -> Option<u8> {
 }
 
 #[test]
-fn only_the_root_user_of_a_peer_can_send_into_an_overlay() {
+fn only_root_on_a_peer_can_send_packets_into_an_overlay() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, b) = pair(&one, &two);
     let server = b.namespace.inside(|| UdpSocket::bind("0.0.0.0:7").unwrap());
@@ -59,7 +59,7 @@ fn only_the_root_user_of_a_peer_can_send_into_an_overlay() {
 }
 
 #[test]
-fn genuine_packets_pass_with_any_vxlan_source_port() {
+fn genuine_packets_are_accepted_from_any_vxlan_source_port() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, _b) = pair(&one, &two);
     // Each flow gets one of 512 source ports in each direction.

@@ -30,7 +30,7 @@ fn publish(machines: &[&Machine], backends: &[&Container], options: &IngressPort
 }
 
 #[test]
-fn backend_sees_the_address_of_the_client_on_every_machine() {
+fn backend_sees_the_client_address_through_any_machine() {
     for underlay in [ipv4, ipv6] {
         let Some([one, two, three]) = machines(underlay) else { return };
         [&one, &three].iter().for_each(|m| drop(m.namespace.run("echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter")));
@@ -130,7 +130,7 @@ fn udp_flow_moves_when_the_backends_of_a_port_change() {
 }
 
 #[test]
-fn ingress_is_repaired_after_its_parts_are_deleted() {
+fn deleted_parts_of_the_ingress_are_repaired() {
     let Some([one, two]) = machines(ipv4) else { return };
     let a = one.start(11);
     publish(&[&one, &two], &[&a], &IngressPort::default());

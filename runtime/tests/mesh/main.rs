@@ -86,7 +86,7 @@ fn virtual_address_leads_only_to_its_current_backends() {
 }
 
 #[test]
-fn udp_flow_to_a_virtual_address_moves_when_its_backend_leaves() {
+fn udp_flow_to_a_virtual_address_moves_away_from_a_removed_backend() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, _b) = pair(&one, &two);
     let socket = a.namespace.inside(udp_socket);
@@ -99,7 +99,7 @@ fn udp_flow_to_a_virtual_address_moves_when_its_backend_leaves() {
 }
 
 #[test]
-fn address_is_reachable_after_it_moves_to_another_machine() {
+fn address_stays_reachable_after_moving_to_another_machine() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, b) = pair(&one, &two);
     let (_, stream) = a.namespace.inside(|| open([10, 5, 0, 12], 80)).unwrap();
@@ -161,7 +161,7 @@ fn restarted_mesh_removes_leftovers_without_interrupting_traffic() {
 }
 
 #[test]
-fn examination_detects_a_dead_link_and_a_reduced_mtu() {
+fn diagnosis_detects_a_dead_link_and_a_reduced_mtu() {
     let Some([one, two, three]) = machines(ipv4) else { return };
     let (a, b, c) = (one.start(11), two.start(12), three.start(13));
     announce(&[&one, &two, &three], &[&a, &b, &c]);

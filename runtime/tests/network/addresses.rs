@@ -30,7 +30,7 @@ fn neighbour() -> Netns {
 }
 
 #[test]
-fn port_published_on_one_address_does_not_answer_on_others() {
+fn port_is_reachable_only_on_its_published_address() {
     if !enter_test_machine() {
         return;
     }
@@ -80,7 +80,7 @@ fn neighbour_cannot_reach_a_port_on_the_loopback_address() {
 }
 
 #[test]
-fn addresses_that_conflict_or_do_not_exist_are_rejected() {
+fn conflicting_or_missing_addresses_are_rejected() {
     if !enter_test_machine() {
         return;
     }
@@ -170,7 +170,7 @@ fn published_ports_answer_over_ipv6() {
 }
 
 #[test]
-fn port_published_on_one_ipv6_address_does_not_answer_on_others() {
+fn port_is_reachable_only_on_its_published_ipv6_address() {
     if !enter_test_machine() {
         return;
     }
@@ -197,7 +197,7 @@ fn sctp_init(port: u16) -> Vec<u8> {
 }
 
 #[test]
-fn sctp_port_leads_to_its_container() {
+fn published_sctp_port_is_reachable() {
     if !enter_test_machine() {
         return;
     }

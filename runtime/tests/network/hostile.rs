@@ -100,7 +100,7 @@ fn containers_cannot_forge_their_source_address() {
 }
 
 #[test]
-fn containers_cannot_use_each_others_addresses() {
+fn container_cannot_use_the_address_of_another_container() {
     if !enter_test_machine() {
         return;
     }
@@ -229,7 +229,7 @@ fn existing_packet_forwarding_keeps_working() {
 }
 
 #[test]
-fn packet_forwarding_stays_enabled_if_the_operator_has_enabled_it() {
+fn packet_forwarding_enabled_by_the_operator_stays_enabled() {
     if !enter_test_machine() {
         return;
     }

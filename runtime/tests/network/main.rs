@@ -165,7 +165,7 @@ fn udp_client_always_reaches_a_current_backend() {
 }
 
 #[test]
-fn port_cannot_be_published_if_a_process_of_the_machine_uses_it() {
+fn port_used_by_a_host_process_cannot_be_published() {
     if !enter_test_machine() {
         return;
     }
@@ -296,7 +296,7 @@ fn removal_of_the_network_restores_the_settings_of_the_machine() {
 /// -p skep-runtime --test network -- --ignored --nocapture`.
 #[test]
 #[ignore = "prints how long each step takes"]
-fn time_of_each_network_step_is_printed() {
+fn duration_of_each_network_operation_is_printed() {
     if !enter_test_machine() {
         return;
     }

@@ -98,7 +98,7 @@ fn networks_reach_each_other_only_through_published_ports() {
 }
 
 #[test]
-fn overlay_is_isolated_from_the_machine_despite_equal_addresses() {
+fn overlay_stays_isolated_from_a_host_network_with_the_same_subnet() {
     if !enter_test_machine() {
         return;
     }
@@ -122,7 +122,7 @@ fn overlay_is_isolated_from_the_machine_despite_equal_addresses() {
 }
 
 #[test]
-fn default_route_follows_the_endpoint_with_the_highest_priority() {
+fn default_route_uses_the_endpoint_with_the_highest_priority() {
     if !enter_test_machine() {
         return;
     }
@@ -143,7 +143,7 @@ fn default_route_follows_the_endpoint_with_the_highest_priority() {
 }
 
 #[test]
-fn restarted_daemon_repairs_deleted_interfaces_and_removes_unknown_bridges() {
+fn restarted_daemon_repairs_interfaces_and_removes_unknown_bridges() {
     if !enter_test_machine() {
         return;
     }

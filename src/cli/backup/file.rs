@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn backup_does_not_replace_a_file_that_another_process_has_created() {
+    fn backup_does_not_overwrite_a_file_of_another_process() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup");
         let file = AtomicFile::create(&path, false).unwrap();

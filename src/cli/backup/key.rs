@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backup_key_is_accepted_if_a_user_confuses_similar_characters() {
+    fn backup_key_tolerates_confusion_of_similar_characters() {
         let (secret, text) = Secret::generate();
         assert_eq!(text.len(), PREFIX.len() + 4 * 9);
         let by_hand = text.to_uppercase().replace('-', " ").replace('0', "O").replace('1', "l");
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn backup_key_file_is_rejected_if_it_is_missing_or_too_short() {
+    fn missing_or_too_short_backup_key_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         let say = |path: &Path| format!("{:#}", Secret::from_file(path).err().unwrap());

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn completion_looks_up_the_right_kind_of_object_for_each_command() {
+    fn completion_offers_the_right_kind_of_object_for_each_command() {
         let cases = [
             ("service ps ", Some(LookupKind::Services)),
             ("service ps a b ", Some(LookupKind::Services)),
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn file_names_are_completed_if_the_argument_is_a_file() {
+    fn file_arguments_are_completed_with_file_names() {
         assert!(at("image load -i ").is_file && at("config create site.conf ").is_file && !at("service ps ").is_file);
     }
 }

@@ -311,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn argument_with_a_name_and_a_colon_is_a_path_in_a_container() {
+    fn copy_argument_with_a_colon_refers_to_a_container() {
         let cases = [
             ("web:/x", Place::Container("web", "/x")),
             ("web:", Place::Container("web", "/")),
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn description_of_a_directory_from_the_daemon_is_decoded() {
+    fn directory_information_from_the_daemon_is_decoded() {
         let header = b"eyJuYW1lIjoidG1wIiwic2l6ZSI6NDA5NiwibW9kZSI6MjE0ODUzMjczNSwibXRpbWUiOiIyMDI0LTAxLTAxVDAwOjAwOjAwWiIsImxpbmtUYXJnZXQiOiIifQ==";
         let stat: PathStat = serde_json::from_slice(&from_base64(header).unwrap()).unwrap();
         assert!(stat.is_dir() && stat.link_target.is_empty());

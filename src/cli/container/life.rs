@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn update_does_not_change_a_limit_if_its_flag_is_missing() {
+    fn update_keeps_limits_that_are_not_given() {
         let body = |line: &[&str]| {
             let flags = TestCommand::try_parse_from([&["update"], line].concat()).unwrap().flags;
             flags.body().map(|body| serde_json::to_value(body).unwrap())

@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn existing_archive_is_replaced_only_by_a_complete_one() {
+    fn existing_archive_is_replaced_only_by_a_complete_archive() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("image.tar");
         std::fs::write(&path, "old").unwrap();

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn docker_socket_is_beside_the_main_socket() {
+    fn docker_socket_is_in_the_directory_of_the_main_socket() {
         let client = DockerClient::beside(Path::new("/run/skep/nodes/node-2/skep.sock"));
         assert_eq!(client.socket(), Path::new("/run/skep/nodes/node-2/docker.sock"));
     }

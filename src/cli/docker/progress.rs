@@ -110,14 +110,14 @@ mod tests {
     ];
 
     #[test]
-    fn progress_in_a_file_contains_no_progress_bars() {
+    fn progress_written_to_a_file_has_no_progress_bars() {
         let wanted = "The push refers to repository [127.0.0.1:5000/me/bb]\n45b8870c9542: Preparing\n\
                       45b8870c9542: Pushed\n1: digest: sha256:6f size: 528\n";
         assert_eq!(shown(ProgressOutput::Plain, &PUSH), wanted);
     }
 
     #[test]
-    fn progress_on_a_terminal_replaces_the_line_of_the_layer() {
+    fn layer_progress_is_updated_in_place_on_a_terminal() {
         let text = shown(ProgressOutput::Terminal(120), &PUSH);
         assert!(text.contains("45b8870c9542: Pushing [=") && text.contains("1MB/2MB"), "{text:?}");
         assert_eq!(text.matches("\x1b[1A").count(), 2, "{text:?}");

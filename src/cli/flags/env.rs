@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn variable_without_a_value_is_copied_from_the_environment_of_the_client() {
+    fn variable_without_a_value_is_copied_from_the_client_environment() {
         let read = variables(&texts(&["A=1", "HOME", "GONE", "B=", "A=x=y"]), &home).unwrap();
         assert_eq!(read, ["A=x=y", "HOME=/root", "B="]);
         assert!(variables(&texts(&["=1"]), &home).is_err());

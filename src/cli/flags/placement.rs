@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn placement_preference_must_begin_with_spread() {
+    fn placement_preference_must_use_the_spread_strategy() {
         assert_eq!(preference("spread=node.labels.zone").unwrap(), "node.labels.zone");
         for bad in ["node.labels.zone", "pack=x", "spread=", ""] {
             assert!(preference(bad).is_err(), "{bad}");

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn filter_with_several_values_matches_if_one_value_matches() {
+    fn filter_with_several_values_matches_any_value() {
         let filters = filters(&["name=web", "name=api", "NAME = db "]);
         for (name, holds) in [("web", true), ("api-2", true), ("db", true), ("my-web", false), ("other", false)] {
             assert_eq!(filters.is_prefix("name", name), holds, "{name}");
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn error_for_an_unknown_filter_lists_the_known_filters() {
+    fn error_for_an_unknown_filter_contains_the_known_filters() {
         let error = Filters::parse(&["color=red"], &KNOWN).unwrap_err();
         assert_eq!(error.to_string(), "filter by \"color\": the filters of this command are id, label, mode, name");
         let error = Filters::parse(&["name"], &KNOWN).unwrap_err();
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn filter_value_self_is_replaced_with_the_actual_name() {
+    fn self_keyword_in_a_filter_is_replaced_with_the_actual_name() {
         let mut filters = filters(&["name=self", "name=web", "id=self"]);
         filters.replace("name", "self", "api");
         assert!(

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn inspect_command_with_a_template_or_json_format_prints_one_line_per_object() {
+    fn formatted_inspect_output_has_one_line_per_object() {
         assert_eq!(shown(Some("{{.ID}}")), "a\nb\n");
         assert_eq!(shown(Some(r"{{.ID}}\n")), "a\\n\nb\\n\n");
         assert_eq!(shown(Some("{{json .Spec}}")).lines().last(), Some("null"));

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn completed_layers_are_counted_in_one_line_if_there_are_many_layers() {
+    fn progress_of_many_layers_summarizes_completed_layers_in_one_line() {
         let mut layers = vec![layer(LayerState::Done, 0); 30];
         layers.push(layer(LayerState::Unpacking, 0));
         let shown = lines(&layers, ProgressOutput::Terminal(80));

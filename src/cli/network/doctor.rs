@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn repair_is_shown_but_does_not_count_as_a_fault() {
+    fn network_repair_is_shown_but_is_not_a_fault() {
         let page = page(&report(&[1450]), Moment(6_000));
         let lines: Vec<String> =
             page.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn packet_problems_are_reported_with_a_remedy() {
+    fn packet_problems_are_reported_with_advice() {
         let faults = faults(&report(&[0, 1450, 1350]));
         assert_eq!(faults.len(), 2);
         assert!(faults[0].contains("does not answer on 4789/udp") && faults[1].contains("by 100 bytes"), "{faults:?}");

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_of_a_drain_has_one_line_for_each_task_that_has_not_moved() {
+    fn drain_progress_has_one_line_per_remaining_task() {
         let mut moves = TaskMoves::default();
         moves.update(drain(2, vec![task(1, "is being stopped"), task(3, "its replacement on m3 is preparing")]));
         let lines = moves.lines();
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_not_shown_if_the_drained_node_has_no_tasks() {
+    fn drain_of_an_empty_node_shows_no_progress() {
         let mut moves = TaskMoves::default();
         moves.update(drain(0, Vec::new()));
         assert!(moves.lines().is_empty() && moves.is_done());

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn role_change_is_complete_when_the_managers_have_applied_it() {
+    fn role_change_is_complete_once_applied_by_the_managers() {
         let entry = |role: pb::NodeRole, votes: bool, reachable| pb::NodeEntry {
             node: Some(pb::Node {
                 role: role.into(),

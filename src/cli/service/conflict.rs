@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn change_counts_as_overwritten_only_if_the_same_field_differs() {
+    fn change_is_overwritten_only_if_the_same_field_differs() {
         let (before, mine) = (spec(|_| {}), env("V=1"));
         let with_more = spec(|spec| spec.task.container.env.extend(["V=1".into(), "W=1".into()]));
         assert_eq!(overwritten_field(&before, &mine, &with_more), None);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn updates_with_different_values_for_one_field_cause_a_conflict() {
+    fn different_values_for_the_same_field_cause_a_conflict() {
         let before = spec(|_| {});
         let image = |name: &str| spec(|spec| spec.task.container.image = name.into());
         assert_eq!(conflicting_field(&before, &image("a"), &image("b")).as_deref(), Some("Image"));

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn field_without_a_flag_stays_unchanged() {
+    fn service_update_keeps_fields_that_are_not_given() {
         let spec = edited("--image busybox:2 --replicas 5 --force --limit-memory 1m --args x");
         assert_eq!(spec.task.container.image, "busybox:2");
         assert_eq!(spec.mode, Mode::Replicated { replicas: 5 });
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_for_lists_add_and_remove_elements() {
+    fn list_items_can_be_added_and_removed_with_flags() {
         let spec = edited(
             "--label-rm a --label-add b=2 --env-rm A --env-add B=3 --env-add C=4 --constraint-rm node.role==manager \
              --host-add db:10.0.0.1 --dns-add 8.8.8.8 \
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_several_ports_with_the_same_target_can_be_removed() {
+    fn removal_of_a_port_keeps_other_ports_with_the_same_target() {
         let mut spec = start();
         spec.ports = ports("8080-8081:80-81").unwrap();
         spec.ports.extend(ports("9090:80").unwrap());
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn cap_add_flag_cancels_an_earlier_cap_drop_flag() {
+    fn adding_a_capability_cancels_an_earlier_drop() {
         let spec = edited("--cap-add chown --cap-drop net_admin --cap-drop kill");
         assert_eq!(spec.task.container.cap_add, Vec::<String>::new());
         assert_eq!(spec.task.container.cap_drop, ["CAP_KILL"]);

@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_network_notation_collects_aliases() {
+    fn long_network_notation_accepts_several_aliases() {
         let read = attachment("name=back,alias=db,alias=sql").unwrap();
         assert_eq!((read.network.as_str(), read.aliases), ("back", vec!["db".to_owned(), "sql".to_owned()]));
         assert_eq!(attachment("back").unwrap().network, "back");

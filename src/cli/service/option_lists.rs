@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn added_element_replaces_an_element_with_the_same_target_or_name() {
+    fn added_list_item_replaces_an_item_with_the_same_key() {
         let mut spec = ContainerSpec::default();
         let (mount, secret) = (texts(&["src=a,dst=/a", "src=b,dst=/b"]), texts(&["src=old,target=key", "other"]));
         let lists = OptionLists { mount, secret, ulimit: texts(&["nofile=5"]), ..OptionLists::default() };

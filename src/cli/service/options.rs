@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn later_flags_change_only_their_own_options() {
+    fn update_flags_keep_unrelated_container_options() {
         let mut spec = ContainerSpec::default();
         apply(&mut spec, "--init --pid host --health-cmd 'curl x' --health-retries 2 --pre-stop 'sleep 1'");
         apply(&mut spec, "--init=false --health-interval 2s --security-opt no-new-privileges");
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn new_log_driver_does_not_keep_the_options_of_the_old_one() {
+    fn change_of_the_log_driver_drops_the_old_options() {
         let mut spec = ContainerSpec::default();
         apply(&mut spec, "--log-opt max-size=1m");
         assert_eq!(spec.log_driver.options["max-size"], "1m");

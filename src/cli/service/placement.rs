@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn update_replaces_elements_with_the_same_key_and_reports_missing_ones() {
+    fn placement_lists_are_edited_by_key() {
         let line = "x --affinity db --anti-affinity batch:soft --generic-resource gpu=1 --platform linux/arm64 \
                     --anti-affinity-add DB --affinity-rm batch --generic-resource-add GPU=2 --platform-rm linux/amd64";
         let (flags, mut task) = (TestCommand::parse_from(line.split_whitespace()), TaskSpec::default());

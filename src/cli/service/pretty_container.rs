@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_options_that_are_set_are_shown() {
+    fn unset_container_options_are_not_shown() {
         let spec = json!({
             "Init": true,
             "Privileges": {"Privileged": null, "Seccomp": {"Mode": "custom", "Profile": "e30="}},

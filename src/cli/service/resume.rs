@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn log_line_that_arrives_again_is_not_printed_again() {
+    fn repeated_log_line_is_printed_once() {
         let mut shown = shown(-1, &[line(1, 60_000), line(1, 60_001), line(1, 60_001), line(2, 60_000)]);
         assert_eq!(shown.resume().since, 50_001);
         let again =
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn log_lines_that_tail_excluded_are_not_printed_after_an_interruption() {
+    fn resumed_log_does_not_print_lines_older_than_the_tail() {
         let lines = [line(1, 60_000)];
         let older = [line(2, 49_000), line(2, 55_000)];
         assert_eq!(new(&mut shown(3, &lines), &older), [false, true]);
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn log_lines_are_printed_even_if_the_clock_of_their_node_was_set_back() {
+    fn log_lines_are_printed_after_a_node_clock_goes_back() {
         let mut shown = shown(-1, &[line(1, 60_000)]);
         shown.resume();
         assert_eq!(new(&mut shown, &[line(1, 60_000), line(1, 30_000)]), [false, true]);

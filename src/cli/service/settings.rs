@@ -254,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn min_available_flag_accepts_a_number_or_a_percentage() {
+    fn availability_minimum_can_be_a_number_or_a_percentage() {
         assert_eq!(parse_min_available("2"), Ok(MinAvailable::Tasks(2)));
         assert_eq!(parse_min_available("50%"), Ok(MinAvailable::Percent(50)));
         for bad in ["", "%", "-1", "101%", "two", "5 %", "1.5"] {
@@ -262,7 +262,7 @@ mod tests {
         }
     }
     #[test]
-    fn on_disconnect_flag_accepts_keep_or_stop_after() {
+    fn both_disconnect_policies_can_be_parsed() {
         assert_eq!(parse_on_disconnect("keep"), Ok(OnDisconnect::Keep));
         assert_eq!(parse_on_disconnect("stop-after=1m"), Ok(OnDisconnect::StopAfter(Duration::from_secs(60))));
         for bad in ["", "stop", "stop-after", "stop-after=", "stop-after=1s", "stop-after=25h", "stop-after=x"] {

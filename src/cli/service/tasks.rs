@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn no_trunc_flag_shows_complete_values_and_ids() {
+    fn truncation_of_values_and_ids_can_be_turned_off() {
         let display = TaskDisplay { whole: true, ids_for_names: true, ..short() };
         let text =
             shown(vec![entry(1, 1, pb::TaskState::Failed)], &[], display, "{{.ID}} {{.Node}} {{.Image}} {{.Error}}");

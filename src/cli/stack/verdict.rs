@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_succeeds_only_if_the_requested_revision_runs() {
+    fn waiting_succeeds_only_if_the_requested_revision_is_running() {
         use StackState::{Completed, Deploying, Failed, Replaced, RolledBack};
         let failed = |text: &str| Verdict::Failed(text.to_owned());
         let cases: [(&[StackState], bool, Verdict); 10] = [
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_of_an_unchanged_service_ends_the_wait() {
+    fn waiting_ends_if_an_unchanged_service_fails() {
         let mut progress = progress(&[], false);
         assert_eq!(verdict(&progress, 0), Verdict::Waiting);
         progress.services[0].failure = "it did not start".to_owned();

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_line_contains_the_nodes_that_the_command_waits_for() {
+    fn progress_line_shows_the_pending_nodes() {
         let waiting = vec![wait("m2", true), wait("m3", false)];
         let progress =
             pb::RotationProgress { running: true, nodes: 3, trusting: 2, certified: 1, waiting, ..Default::default() };

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn swarm_settings_without_a_flag_do_not_change() {
+    fn swarm_update_keeps_settings_that_are_not_given() {
         let spec = || pb::ClusterSpec {
             task_history_limit: 5,
             heartbeat_ms: 1_000,

@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leave_refusal_names_the_number_of_remaining_managers() {
+    fn refusal_to_leave_contains_the_number_of_remaining_managers() {
         let group = |count| {
             let member = |id| MemberView { id, is_voter: true, matched: 0, is_reachable: true, newest_level: None };
             Group { members: (1..=count).map(member).collect(), ..Group::default() }

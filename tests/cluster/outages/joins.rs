@@ -30,7 +30,7 @@ fn assert_unchanged(result: CommandResult, machine: &Machine, words: &[&str]) {
 }
 
 #[test]
-fn invalid_token_or_address_is_refused_with_an_explanation() {
+fn join_with_an_invalid_token_or_address_fails_with_an_explanation() {
     if !can_run() {
         return;
     }
@@ -69,7 +69,7 @@ fn join_request_to_a_worker_is_refused() {
 /// second manager with a wrong address stops the cluster: both votes are needed, and one manager is
 /// unreachable.
 #[test]
-fn join_of_a_manager_with_an_unreachable_address_is_refused() {
+fn joining_manager_with_an_unreachable_address_is_refused() {
     if !can_run() {
         return;
     }

@@ -17,7 +17,7 @@ fn kept_containers(machine: &Machine) -> usize {
 /// A program crashes immediately, for days. In other orchestrators, each crash leaves a task and a
 /// container, until the disk is full.
 #[test]
-fn program_that_crashes_repeatedly_does_not_fill_the_disk() {
+fn crash_loop_does_not_fill_the_disk() {
     if !can_run() {
         return;
     }
@@ -46,7 +46,7 @@ fn program_that_crashes_repeatedly_does_not_fill_the_disk() {
 /// A script creates and removes services without waiting. In other orchestrators, the new services
 /// conflict with names and networks of the old ones.
 #[test]
-fn service_can_be_created_again_immediately_after_its_removal() {
+fn service_can_be_recreated_immediately_after_removal() {
     if !can_run() {
         return;
     }

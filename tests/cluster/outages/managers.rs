@@ -74,7 +74,7 @@ fn leader_can_be_demoted_during_a_promotion() {
 /// orchestrators, the managers that left still count for the quorum, so the remaining two have no
 /// majority.
 #[test]
-fn managers_do_not_count_for_the_quorum_after_they_have_left() {
+fn quorum_excludes_managers_that_have_left() {
     if !can_run() {
         return;
     }

@@ -18,7 +18,7 @@ fn wait_for_replicas(manager: &Machine, wanted: &str) {
 /// other orchestrators, old and new tasks run with the same addresses.
 /// Swarm rules 34 and 35.
 #[test]
-fn replaced_tasks_are_stopped_when_their_node_returns() {
+fn returning_node_stops_its_replaced_tasks() {
     if !can_run() {
         return;
     }
@@ -114,7 +114,7 @@ fn task_moves_to_a_node_that_already_has_its_image() {
 /// orchestrators, the nodes cannot find each other, and the cluster must be created again. Here,
 /// the operator starts each daemon with its new address and the new address of one manager.
 #[test]
-fn swarm_continues_after_all_machines_get_new_addresses() {
+fn swarm_survives_an_address_change_of_all_machines() {
     if !can_run() {
         return;
     }

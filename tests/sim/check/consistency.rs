@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn write_of_the_same_value_can_be_ordered_after_a_concurrent_write() {
+    fn repeated_write_can_be_ordered_after_a_concurrent_write() {
         let earlier = [label(1, Some(2), "a"), read(3, 4, "a")];
         let concurrent = [label(5, Some(9), "a"), label(5, Some(6), "b"), read(7, 8, "b"), read(10, 11, "a")];
         assert!(holds(earlier.into_iter().chain(concurrent)));

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn task_list_keeps_its_key_when_autolock_is_enabled_or_disabled() {
+    fn key_of_the_task_list_survives_a_change_of_autolock() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("agent")).unwrap();
         let vault = Vault::at(dir.path());

@@ -317,7 +317,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn requests_with_invalid_or_unsupported_options_are_refused() {
+    fn invalid_or_unsupported_create_options_are_refused() {
         for (text, status, expected) in [
             (r#"{"HostConfig":{"Links":["a"],"NetworkMode":"host"}}"#, 400, "conflicting options: the network mode"),
             (r#"{"MacAddress":"02:42:ac"}"#, 400, "invalid MAC address 02:42:ac"),

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn primary_network_comes_first_and_gets_the_links() {
+    fn primary_network_is_first_and_gets_the_container_links() {
         let endpoints =
             r#""a":{"GwPriority":2},"b":{"MacAddress":"02:00:00:00:00:0A","IPAMConfig":{"IPv4Address":"10.0.0.9"}}"#;
         let requests = translate("b", endpoints, r#","Links":["/db:/web/sql"]"#).unwrap().unwrap();
@@ -117,14 +117,14 @@ mod tests {
     }
 
     #[test]
-    fn plain_network_mode_needs_no_list_of_networks() {
+    fn built_in_network_modes_need_no_network_list() {
         for mode in ["default", "bridge", "host", "none", "container:web"] {
             assert_eq!(translate(mode, &format!(r#""{mode}":{{}}"#), ""), Ok(None));
         }
     }
 
     #[test]
-    fn impossible_networks_are_refused() {
+    fn invalid_network_settings_are_refused() {
         for (mode, endpoints, reason) in [
             ("none", r#""a":{}"#, "private (none) mode"),
             ("a", r#""host":{}"#, "conflicting options"),

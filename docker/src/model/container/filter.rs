@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn container_is_selected_if_it_matches_all_filters() {
+    fn container_must_match_all_filters() {
         let mut config = ContainerConfig { exposed_ports: vec!["80/tcp".to_owned()], ..ContainerConfig::default() };
         config.spec.labels.insert("a".to_owned(), "b".to_owned());
         let container = ContainerDetails {

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_limits_are_refused_with_the_reason() {
+    fn invalid_limits_are_refused_with_an_explanation() {
         for (text, expected) in [
             (r#"{"Memory":1}"#, "Minimum memory limit allowed is 6MB"),
             (r#"{"NanoCpus":3000000000}"#, "range of CPUs is from 0.01 to 2.00, as there are only 2 CPUs available"),

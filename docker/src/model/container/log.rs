@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn time_of_a_log_line_has_nine_digits_after_the_point() {
+    fn log_timestamp_has_nine_decimal_places() {
         let mut line = LogLine {
             at_ms: 1_500_000_000_100,
             rest_ns: 0,

@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_mounts_in_the_short_form_have_the_same_errors_as_in_docker() {
+    fn invalid_short_form_mounts_give_the_same_errors_as_in_docker() {
         let bind = |bind: &str| translate(&format!(r#"{{"HostConfig":{{"Binds":["{bind}"]}}}}"#)).unwrap_err();
         assert_eq!(
             bind("rel/x:y"),

@@ -144,14 +144,14 @@ mod tests {
     }
 
     #[test]
-    fn port_that_is_not_exposed_is_not_published() {
+    fn binding_of_an_unexposed_port_is_ignored() {
         let text = r#"{"ExposedPorts":{"80/tcp":{}},"HostConfig":{"PortBindings":{
             "80/tcp":[{"HostPort":"8080"},{"HostIp":"::1","HostPort":""}],"81/tcp":[{"HostPort":"1"}],"443":null}}}"#;
         assert_eq!(ports(text).unwrap(), [(0, 443), (8080, 80), (0, 80)]);
     }
 
     #[test]
-    fn range_of_machine_ports_uses_the_first_free_port() {
+    fn first_free_port_of_a_host_port_range_is_used() {
         let text = r#"{"ExposedPorts":{"80-81/tcp":{}},"HostConfig":{"PortBindings":{
             "80-81/tcp":[{"HostPort":"8000-8002"}]}}}"#;
         assert_eq!(ports(text).unwrap(), [(8001, 80), (8002, 81)]);

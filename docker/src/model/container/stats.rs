@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stats_contain_the_cpu_time_of_the_previous_and_the_current_sample() {
+    fn stats_contain_the_previous_and_the_current_cpu_time() {
         let sample = |at_ns, cpu_ns| Sample {
             at_ns,
             usage: ResourceUsage { cpu_ns, ..ResourceUsage::default() },

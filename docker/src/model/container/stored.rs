@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_request_contains_the_default_values_of_docker_and_of_the_image() {
+    fn stored_request_contains_the_docker_and_image_defaults() {
         let body: ContainerBody = parse_json(
             br#"{"Env":["A=b"],"Image":"busybox","HostConfig":{"NetworkMode":"default","Memory":8388608,"Binds":["v:/d"]}}"#,
         )
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn request_is_computed_if_the_container_was_not_created_through_this_api() {
+    fn create_request_is_reconstructed_for_containers_from_other_apis() {
         let port = PublishedPort { published: 8080, target: 80, ..PublishedPort::default() };
         let spec = ContainerSpec { image: "web".to_owned(), ports: vec![port], ..ContainerSpec::default() };
         let restart = RestartPolicy::OnFailure { tries: 3 };

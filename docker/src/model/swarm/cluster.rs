@@ -118,7 +118,7 @@ mod tests {
     use crate::node::{ManagerAddress, SwarmState};
 
     #[test]
-    fn managers_describe_the_cluster_but_workers_do_not() {
+    fn only_managers_return_cluster_information() {
         let manager = ManagerAddress { node_id: "n1".to_owned(), address: "10.0.0.1:2377".to_owned() };
         let mut status = SwarmStatus {
             state: SwarmState::Active,

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_line_begins_with_its_time_and_the_ids_of_its_source() {
+    fn log_line_begins_with_a_timestamp_and_source_ids() {
         let query = Query::parse("stderr=1&details=1&timestamps=1&until=2");
         let format = ServiceLogFormat::new(&query, "s".into(), None).unwrap();
         let line = |at| pb::LogLine { at, stderr: true, data: "hi".into(), ..Default::default() };

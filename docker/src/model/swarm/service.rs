@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn update_status_is_null_if_the_update_does_not_replace_tasks() {
+    fn update_status_is_null_if_no_task_is_replaced() {
         let shown = |state: pb::UpdateState, replaces| {
             let status = pb::UpdateStatus { state: state.into(), replaces, ..Default::default() };
             service(&pb::Service { update_status: Some(status), ..Default::default() })["UpdateStatus"]["State"].clone()

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_clients_get_only_task_states_that_docker_has() {
+    fn docker_clients_get_no_skep_specific_task_states() {
         let status = pb::TaskStatus { state: pb::TaskState::Running.into(), ..Default::default() };
         let inner = pb::Task { status: Some(status), ..Default::default() };
         let entry = pb::TaskEntry { task: Some(inner), node_down: true, node_name: "a".into(), ..Default::default() };
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_of_a_job_count_from_zero_for_docker_clients() {
+    fn job_slots_are_numbered_from_zero_for_docker_clients() {
         let inner = pb::Task { slot: 2, desired: 512, job_iteration: 3, ..Default::default() };
         let shown = task_for_docker(&pb::TaskEntry { task: Some(inner), ..Default::default() }, &NetworksById::new());
         assert_eq!((&shown["Slot"], &shown["DesiredState"]), (&json!(1), &json!("complete")));

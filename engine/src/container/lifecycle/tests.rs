@@ -65,7 +65,7 @@ fn state_after_an_exit_depends_on_the_cause_of_the_exit() {
 }
 
 #[test]
-fn last_stop_or_restart_decides_whether_the_container_starts_again() {
+fn latest_stop_or_restart_request_wins() {
     use EndReason::{Kill, Restart, Stop};
     let table = [
         ([Stop, Restart], NextStep::StartByCall),
@@ -84,7 +84,7 @@ fn last_stop_or_restart_decides_whether_the_container_starts_again() {
 }
 
 #[test]
-fn stop_between_two_runs_cancels_the_restart() {
+fn stop_request_cancels_a_pending_container_restart() {
     let mut lifecycle = running();
     lifecycle.exited(&exit(1), RestartPolicy::Always);
     assert_eq!(lifecycle.request_end(EndReason::Stop), RunFound::BetweenRuns);
@@ -93,7 +93,7 @@ fn stop_between_two_runs_cancels_the_restart() {
 }
 
 #[test]
-fn failed_first_start_leaves_the_container_in_state_created() {
+fn container_stays_in_created_state_after_a_failed_first_start() {
     let mut lifecycle = Lifecycle::default();
     lifecycle.start_failed(127, "not found".to_owned());
     assert_eq!((lifecycle.state, lifecycle.exit_code), (ContainerState::Created, 127));
@@ -119,7 +119,7 @@ fn container_killed_by_a_reboot_has_exit_code_255() {
 }
 
 #[test]
-fn policy_always_starts_a_stopped_container_after_a_reboot() {
+fn always_restart_policy_starts_a_stopped_container_after_a_reboot() {
     let mut stopped = running();
     stopped.request_end(EndReason::Stop);
     stopped.exited(&exit(0), RestartPolicy::Always);
@@ -131,7 +131,7 @@ fn policy_always_starts_a_stopped_container_after_a_reboot() {
 }
 
 #[test]
-fn containers_continue_to_run_under_the_next_daemon() {
+fn containers_keep_running_after_a_daemon_restart() {
     let mut paused = running();
     let step = paused.recover(Some(&run(ContainerStatus::Running, true)), false, RestartPolicy::No, 9);
     assert_eq!((step, paused.state), (NextStep::AwaitExit, ContainerState::Paused));
@@ -153,7 +153,7 @@ fn interrupted_removal_can_be_repeated() {
 }
 
 #[test]
-fn next_daemon_completes_an_interrupted_restart() {
+fn new_daemon_completes_an_interrupted_container_restart() {
     let mut lifecycle = running();
     lifecycle.request_end(EndReason::Restart);
     lifecycle.exited(&exit(0), RestartPolicy::No);

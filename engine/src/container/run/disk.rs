@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn container_with_a_damaged_record_is_skipped_but_keeps_its_files() {
+    fn files_of_a_container_with_a_damaged_record_are_kept() {
         let root = tempfile::tempdir().unwrap();
         let store = RecordStore::open(root.path(), &root.path().join("run")).unwrap();
         let newer = Record { version: RECORD_VERSION + 1, id: "newer".into(), ..Record::default() };
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn container_counts_as_running_if_its_state_file_is_damaged() {
+    fn container_with_a_damaged_state_file_is_treated_as_running() {
         let root = tempfile::tempdir().unwrap();
         let store = RecordStore::open(root.path(), &root.path().join("run")).unwrap();
         store.create_home("a").unwrap();
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_a_transient_container_are_moved_for_its_next_run() {
+    fn transient_container_keeps_its_files_for_the_next_run() {
         let root = tempfile::tempdir().unwrap();
         let store = RecordStore::open(root.path(), &root.path().join("run")).unwrap();
         let first = root.path().join("first");

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn root_certificate_of_a_registry_is_not_trusted_for_other_registries() {
+    async fn root_certificate_is_trusted_only_for_its_own_registry() {
         let (root, acceptor) = authority_and_server();
         let folder = tempfile::tempdir().unwrap();
         fs::create_dir(folder.path().join("reg.io:5000")).unwrap();

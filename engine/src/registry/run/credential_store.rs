@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_stored_in_a_file_that_other_users_cannot_read() {
+    fn credentials_file_is_not_readable_by_other_users() {
         let directory = tempfile::tempdir().unwrap();
         let store = CredentialStore { path: directory.path().join("new/config.json") };
         assert_eq!(store.get("reg.io").unwrap(), None);

@@ -83,7 +83,7 @@ fn volumes_survive_a_restart_of_the_daemon() {
 }
 
 #[test]
-fn half_created_volume_is_removed_only_if_it_is_empty() {
+fn incomplete_volume_is_removed_only_if_empty() {
     let machine = Machine::new();
     drop(machine.open());
     let volumes_dir = machine.dir.path().join("volumes");
@@ -113,7 +113,7 @@ fn empty_volume_from_a_newer_version_is_kept() {
 }
 
 #[test]
-fn used_volume_cannot_be_removed() {
+fn volume_in_use_cannot_be_removed() {
     let machine = Machine::new();
     let volumes = machine.open();
     let path = volumes.create(named("db")).unwrap().path;
@@ -154,7 +154,7 @@ fn prune_removes_named_volumes_only_on_request() {
 }
 
 #[test]
-fn concurrent_requests_for_the_same_volume_create_it_once() {
+fn concurrent_requests_create_a_volume_only_once() {
     let machine = Machine::new();
     let volumes = machine.open();
     thread::scope(|scope| {
@@ -173,7 +173,7 @@ fn concurrent_requests_for_the_same_volume_create_it_once() {
 }
 
 #[test]
-fn volume_with_options_is_mounted_while_a_container_uses_it() {
+fn volume_with_mount_options_is_mounted_while_in_use() {
     needs_root!();
     let machine = Machine::new();
     let volumes = machine.open();
@@ -193,7 +193,7 @@ fn volume_with_options_is_mounted_while_a_container_uses_it() {
 }
 
 #[test]
-fn restarted_daemon_keeps_used_volume_mounts_and_removes_unused_ones() {
+fn restarted_daemon_unmounts_only_unused_volumes() {
     needs_root!();
     let machine = Machine::new();
     let volumes = machine.open();
@@ -236,7 +236,7 @@ fn removal_of_a_bind_volume_does_not_delete_the_mounted_directory() {
 /// Users can mount a disk at the directory of a volume. The removal of the volume must not delete
 /// the files of the disk.
 #[test]
-fn volume_cannot_be_removed_while_a_disk_is_mounted_in_it() {
+fn volume_that_contains_a_mount_point_cannot_be_removed() {
     needs_root!();
     let machine = Machine::new();
     let volumes = machine.open();
@@ -272,7 +272,7 @@ fn only_an_empty_volume_is_filled_from_the_image() {
 }
 
 #[test]
-fn volume_has_all_files_of_the_image_or_none_after_a_crash() {
+fn copy_of_image_files_to_a_volume_is_atomic() {
     needs_root!();
     let machine = Machine::new();
     let volumes = machine.open();
@@ -295,7 +295,7 @@ fn volume_has_all_files_of_the_image_or_none_after_a_crash() {
 }
 
 #[test]
-fn volume_with_options_is_mounted_for_the_copy_of_image_files() {
+fn volume_is_mounted_while_image_files_are_copied() {
     needs_root!();
     let machine = Machine::new();
     let volumes = machine.open();

@@ -50,7 +50,7 @@ fn hostname_lookup_ignores_nodes_that_left_the_cluster() {
 }
 
 #[test]
-fn hostname_lookup_fails_if_several_nodes_have_this_hostname() {
+fn lookup_of_an_ambiguous_hostname_fails() {
     let mut world = World::new(3);
     assert_eq!(node(&world.state, "n2").unwrap().id, node_id(2));
     world.edit_node(3, |node| node.description.hostname = "N2".into());

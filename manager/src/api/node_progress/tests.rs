@@ -45,7 +45,7 @@ fn paused_node_is_reported_as_converged() {
 }
 
 #[test]
-fn drain_of_a_down_node_converges_when_the_replacement_tasks_run() {
+fn drain_of_a_down_node_converges_when_replacements_are_running() {
     let (mut world, service, old) = drained();
     world.set_node_state(1, NodeState::Down);
     let new = replace(&mut world, service, old[0]);
@@ -75,7 +75,7 @@ fn node_progress_explains_why_tasks_remain_on_a_drained_node() {
 }
 
 #[test]
-fn node_progress_reports_a_drain_blocked_by_min_available() {
+fn node_progress_shows_that_the_availability_minimum_blocks_a_drain() {
     let (mut world, service, old) = drained();
     world.update(service, |spec| spec.min_available = MinAvailable::Percent(100));
     assert_eq!(reasons(&progress_of(&world, 1))[0].2, "web must keep 1 of 1 tasks running, and only 1 run");
@@ -89,7 +89,7 @@ fn node_progress_reports_a_drain_blocked_by_min_available() {
 }
 
 #[test]
-fn drained_node_does_not_converge_before_the_replacements_of_its_tasks_run() {
+fn drain_does_not_converge_until_replacements_are_running() {
     let (mut world, service, old) = drained();
     replace(&mut world, service, old[0]);
     world.set_desired(old[0], skep_proto::model::DesiredState::Shutdown);
@@ -111,7 +111,7 @@ fn node_that_is_down_is_reported_as_converged() {
 }
 
 #[test]
-fn active_node_converges_when_its_global_tasks_run() {
+fn active_node_converges_when_its_global_tasks_are_running() {
     let mut world = World::new(1);
     let service = world.create(spec(Mode::Global));
     assert_eq!((progress_of(&world, 1).starting, progress_of(&world, 1).converged), (1, false));
@@ -125,7 +125,7 @@ fn active_node_converges_when_its_global_tasks_run() {
 }
 
 #[test]
-fn active_node_does_not_converge_while_a_global_task_stops() {
+fn active_node_does_not_converge_while_a_global_task_is_stopping() {
     let mut world = World::new(1);
     let service = world.create(spec(Mode::Global));
     let task = world.task(service, Slot::Node(node_id(1)));

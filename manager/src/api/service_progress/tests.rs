@@ -23,7 +23,7 @@ fn running(world: &mut World, replicas: u32) -> (ServiceId, Vec<TaskId>) {
 }
 
 #[test]
-fn service_converges_when_all_tasks_run() {
+fn service_converges_when_all_tasks_are_running() {
     let mut world = World::new(2);
     let service = world.create(replicated(2));
     assert!(!progress_of(&world, service).converged, "there are no tasks yet");
@@ -109,7 +109,7 @@ fn service_stays_converged_after_a_change_of_its_labels() {
 }
 
 #[test]
-fn scaled_down_service_converges_after_its_removed_task_has_stopped() {
+fn scale_down_converges_after_the_removed_task_has_stopped() {
     let mut world = World::new(2);
     let (service, tasks) = running(&mut world, 2);
     world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 1 });
@@ -121,7 +121,7 @@ fn scaled_down_service_converges_after_its_removed_task_has_stopped() {
 }
 
 #[test]
-fn service_progress_does_not_count_tasks_on_a_node_that_is_down() {
+fn service_progress_ignores_tasks_on_down_nodes() {
     let mut world = World::new(2);
     let (service, tasks) = running(&mut world, 2);
     let lost = world.state.task(tasks[0]).unwrap().node.unwrap();
@@ -136,7 +136,7 @@ fn service_progress_does_not_count_tasks_on_a_node_that_is_down() {
 }
 
 #[test]
-fn global_service_converges_when_each_suitable_node_runs_a_task() {
+fn global_service_converges_with_a_task_on_each_suitable_node() {
     let mut world = World::new(3);
     world.set_availability(3, Availability::Pause);
     let mut global = spec(Mode::Global);
@@ -152,7 +152,7 @@ fn global_service_converges_when_each_suitable_node_runs_a_task() {
 }
 
 #[test]
-fn service_progress_shows_the_problem_of_a_node_that_cannot_start_a_task() {
+fn service_progress_shows_why_a_node_cannot_start_a_task() {
     let mut world = World::new(1);
     let service = world.create(replicated(1));
     world.task(service, Slot::Replica(1));
@@ -204,7 +204,7 @@ fn service_that_does_not_exist_is_reported_as_removed() {
 }
 
 #[test]
-fn service_progress_lists_a_limited_number_of_slots() {
+fn number_of_slots_in_the_service_progress_is_limited() {
     let mut world = World::new(1);
     let (service, _) = running(&mut world, 100);
     let progress = progress_of(&world, service);

@@ -158,7 +158,7 @@ fn default_tag_of_an_image_is_not_a_change() {
 }
 
 #[test]
-fn plan_reports_every_problem_with_its_service() {
+fn each_problem_in_a_plan_contains_the_service_name() {
     let mut world = world();
     let mut other = replicated(1);
     (other.name, other.ports) = (ServiceName::new("other").unwrap(), vec![port(80, 8080, PublishMode::Ingress)]);
@@ -173,7 +173,7 @@ fn plan_reports_every_problem_with_its_service() {
 }
 
 #[test]
-fn port_moves_from_one_service_to_another_in_one_deploy() {
+fn one_deploy_can_move_a_port_between_services() {
     let mut world = world();
     world.deploy(&request(vec![service("a", "v1"), with_port(service("b", "v1"), 8080)]));
     world.deploy(&request(vec![with_port(service("a", "v1"), 8080), service("b", "v1")]));
@@ -181,7 +181,7 @@ fn port_moves_from_one_service_to_another_in_one_deploy() {
 }
 
 #[test]
-fn changed_mode_replaces_the_service() {
+fn service_is_replaced_when_its_mode_changes() {
     let mut world = world();
     world.deploy(&request(vec![service("a", "v1")]));
     let global = edited(service("a", "v1"), |spec| spec.mode = Some(pb::service_spec::Mode::Global(pb::Global {})));
@@ -190,7 +190,7 @@ fn changed_mode_replaces_the_service() {
 }
 
 #[test]
-fn new_service_gets_no_task_until_its_dependency_runs() {
+fn new_service_gets_no_task_until_its_dependency_is_running() {
     let mut world = world();
     let dependency = pb::Dependency { service: "db".to_owned(), ..Default::default() };
     let web = |image| pb::StackService { dependencies: vec![dependency.clone()], ..service("web", image) };
@@ -222,7 +222,7 @@ fn deploy_fails_if_a_dependency_fails_after_its_monitor_time() {
 }
 
 #[test]
-fn failure_of_one_service_rolls_all_services_back() {
+fn all_services_are_rolled_back_if_one_service_fails() {
     let mut world = world();
     world.deploy(&request(vec![service("a", "v1"), service("b", "v1"), service("old", "v1")]));
     world.deploy(&request(vec![service("a", "v2"), service("b", "bad"), service("new", "v2")]));
@@ -245,7 +245,7 @@ fn deploy_stays_failed_if_rollback_is_impossible_or_disabled() {
 }
 
 #[test]
-fn rollback_restores_services_created_by_other_commands() {
+fn rollback_restores_services_that_were_created_outside_a_deploy() {
     let mut world = world();
     let mut spec = replicated(1);
     spec.labels.insert(NAMESPACE_LABEL.to_owned(), "shop".to_owned());
@@ -262,7 +262,7 @@ fn rollback_restores_services_created_by_other_commands() {
 }
 
 #[test]
-fn rollback_restores_the_old_object_of_a_changed_secret() {
+fn rollback_restores_the_previous_secret() {
     let mut world = world();
     world.deploy(&with_secret("first password", "v1"));
     world.deploy(&with_secret("second password", "v1"));
@@ -275,7 +275,7 @@ fn rollback_restores_the_old_object_of_a_changed_secret() {
 }
 
 #[test]
-fn secrets_are_removed_when_their_revisions_leave_the_history() {
+fn secret_is_removed_when_no_stored_revision_needs_it() {
     let mut world = world();
     for number in 0..REVISIONS_MAX + 3 {
         world.deploy(&with_secret(&number.to_string(), "v1"));
@@ -285,7 +285,7 @@ fn secrets_are_removed_when_their_revisions_leave_the_history() {
 }
 
 #[test]
-fn removal_leaves_nothing_behind() {
+fn nothing_remains_after_the_removal_of_a_stack() {
     let mut world = world();
     let count = |world: &World| ObjectKind::ALL.into_iter().flat_map(|kind| world.state.objects(kind)).count();
     let before = count(&world);
@@ -299,7 +299,7 @@ fn removal_leaves_nothing_behind() {
 }
 
 #[test]
-fn object_of_a_stack_is_removed_after_docker_has_removed_the_services() {
+fn stack_is_deleted_after_docker_removes_its_services() {
     let mut world = world();
     world.deploy(&request(vec![service("web", "v1")]));
     assert_eq!(abandoned(&world.state), []);
@@ -314,7 +314,7 @@ proptest! {
     /// Deploys interrupt each other at any step. In the end, the stack must match exactly one
     /// Compose file whose services all work. It must never be a mixture of two files.
     #[test]
-    fn stack_ends_with_the_services_of_one_working_deploy(
+    fn any_sequence_of_deploys_ends_with_one_working_version(
         deploys in prop::collection::vec((1..4_usize, any::<bool>(), 0..20_usize), 1..5),
     ) {
         let (mut world, mut working) = (world(), vec![vec!["s0=v".to_owned()]]);

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn capability_names_are_accepted_in_any_case_and_without_the_prefix() {
+    fn case_and_prefix_of_capability_names_do_not_matter() {
         let check = |text: &str| with(|spec| spec.cap_drop = vec![text.into()]);
         for good in ["CAP_NET_ADMIN", "net_admin", "ALL", "BPF"] {
             assert_eq!(check(good), Ok(()), "{good}");
@@ -247,7 +247,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn checks_of_container_settings_never_panic(text in ".{0,60}") {
+        fn validation_of_container_settings_never_panics(text in ".{0,60}") {
             let _ = (user(&text), hostname(&text), is_signal(&text), capability(&text), host(&text), dir(&text));
         }
     }

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn option_that_no_node_could_apply_is_refused() {
+    fn options_that_are_invalid_on_every_node_are_refused() {
         let cases: [(Edit, &str); 11] = [
             (|spec| spec.sysctls = [("vm.max_map_count".into(), "1".into())].into(), "set it on the nodes"),
             (|spec| spec.ulimits = vec![Ulimit { name: "nofile".into(), soft: -1, hard: 5 }], "soft limit"),

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn resource_limits_out_of_range_are_refused() {
+    fn out_of_range_resource_limits_are_refused() {
         assert_eq!(all(NANO_CPUS_MIN, MEMORY_MIN, 1), Ok(()));
         assert_eq!(all(NANO_CPUS_MAX, MEMORY_MAX, PIDS_MAX), Ok(()));
         assert_eq!(all(0, 0, 0), Ok(()), "none");

@@ -41,14 +41,14 @@ mod tests {
     type Mistake = fn(&mut ServiceSpec, &mut Autoscale);
 
     #[test]
-    fn rollback_cannot_have_the_failure_action_rollback() {
+    fn failure_action_of_a_rollback_cannot_be_another_rollback() {
         let mut spec = replicated(1);
         spec.rollback.failure_action = FailureAction::Rollback;
         assert!(check(&spec).unwrap_err().to_string().contains("use pause or continue"));
     }
 
     #[test]
-    fn autoscaler_settings_that_cannot_work_are_refused() {
+    fn invalid_autoscaler_settings_are_refused() {
         let cases: [(Mistake, &str); 5] = [
             (|_, _| {}, ""),
             (|spec, _| spec.mode = Mode::Global, "only replicated"),

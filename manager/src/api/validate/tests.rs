@@ -141,7 +141,7 @@ fn global_service_cannot_have_a_minimum_of_available_tasks() {
 }
 
 #[test]
-fn single_writer_cannot_use_start_first_updates() {
+fn single_writer_cannot_use_the_start_first_update_order() {
     use skep_proto::model::OnDisconnect;
     let stop_after = |start_first| {
         with(|spec| {
@@ -154,7 +154,7 @@ fn single_writer_cannot_use_start_first_updates() {
 }
 
 #[test]
-fn texts_that_are_too_long_for_linux_are_refused() {
+fn strings_that_exceed_linux_limits_are_refused() {
     let ids = "{{.Service.Name}}-{{.Task.Slot}}-{{.Task.ID}}";
     let hostname = |name: &str, text: &str, replicas: u32| {
         with(|spec| {
@@ -194,7 +194,7 @@ fn texts_that_are_too_long_for_linux_are_refused() {
 }
 
 #[test]
-fn environment_variables_that_expand_to_too_much_text_are_refused() {
+fn environment_that_is_too_large_after_expansion_is_refused() {
     let grown = with(|spec| {
         spec.labels = [("big".to_owned(), "x".repeat(100_000))].into();
         spec.task.container.env = (0..6).map(|n| format!("V{n}={{{{.Service.Labels.big}}}}")).collect();

@@ -52,7 +52,7 @@ fn world(tasks: u32) -> (World, Vec<TaskId>) {
 }
 
 #[test]
-fn last_message_marks_the_end_of_the_complete_set_of_assignments() {
+fn last_message_of_a_complete_assignment_set_is_marked() {
     let (world, _) = world(1_200);
     let pages = SentAssignments::default().refresh(node_id(1), &world.state);
     let sizes: Vec<usize> = pages.iter().map(|page| page.tasks.len()).collect();
@@ -105,7 +105,7 @@ fn reported_task_state_is_not_sent_back_to_the_agent() {
 }
 
 #[test]
-fn agent_stops_a_task_that_the_managers_have_marked_as_ended() {
+fn agent_stops_a_task_that_is_marked_as_ended() {
     let (mut world, ids) = world(1);
     let (mut sent, mut agent) = (SentAssignments::default(), Agent::default());
     refresh(&mut sent, &mut agent, &world);
@@ -155,7 +155,7 @@ fn cluster_event() -> impl Strategy<Value = ClusterEvent> {
 
 proptest! {
     #[test]
-    fn agent_always_knows_exactly_its_tasks(
+    fn agent_always_has_exactly_its_assigned_tasks(
         events in prop::collection::vec(cluster_event(), 1..60),
         follows: bool,
     ) {

@@ -53,7 +53,7 @@ impl Agent {
 }
 
 #[test]
-fn dispatcher_does_not_lose_acknowledged_reports_despite_any_interruption() {
+fn acknowledged_reports_survive_any_interruption_of_the_dispatcher() {
     let agent = Arc::new(Mutex::new(None::<Agent>));
     let (begun, acting, asked) = (Arc::clone(&agent), Arc::clone(&agent), agent);
     let start = move |bed: &TestBed| {

@@ -22,7 +22,7 @@ fn ack(seq: u64) -> SessionEffect {
 }
 
 #[test]
-fn only_running_and_final_task_states_are_committed() {
+fn only_the_running_state_and_final_states_are_committed() {
     let (world, task) = world();
     let mut session = Session::new(node_id(1));
     for state in [TaskState::Accepted, TaskState::Preparing, TaskState::Ready, TaskState::Starting] {
@@ -59,7 +59,7 @@ fn already_stored_task_state_is_not_committed_again() {
 }
 
 #[test]
-fn report_on_a_task_of_another_node_is_refused() {
+fn report_about_a_task_of_another_node_is_refused() {
     let (world, task) = world();
     let mut session = Session::new(node_id(2));
     let effects = session.handle_message(report(1, task, TaskState::Failed), &world.state).unwrap();

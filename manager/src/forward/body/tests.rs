@@ -73,7 +73,7 @@ async fn empty_request_body_is_reported_as_complete() {
 }
 
 #[tokio::test]
-async fn response_ends_with_an_error_when_its_manager_stops_leading() {
+async fn response_ends_with_an_error_when_leadership_is_lost() {
     let (feed, body) = channel_body();
     let mut answer = WhileLeading::new(body, std::future::ready(()));
     send_text(&feed, "done").await;
@@ -86,7 +86,7 @@ async fn response_ends_with_an_error_when_its_manager_stops_leading() {
 }
 
 #[tokio::test]
-async fn local_service_gets_the_whole_request_after_forwarding_fails() {
+async fn local_handler_gets_the_whole_request_after_forwarding_fails() {
     for attempts in 0..2 {
         let (feed, body) = channel_body();
         let replay = ReplayBody::new(body);

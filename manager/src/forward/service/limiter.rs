@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_that_used_all_its_request_permits_does_not_delay_other_nodes() {
+    fn node_at_its_request_limit_does_not_delay_other_nodes() {
         let (limiter, hostile) = (RequestLimiter::default(), NodeId::new(99));
         let admit = |node| limiter.admit(node).now_or_never().flatten();
         let mut held: Vec<RequestPermit<'_>> = (0..WORKER_REQUESTS_MAX).map_while(|_| admit(hostile)).collect();

@@ -34,7 +34,7 @@ fn group(members: &[(u64, bool, u64)]) -> Group {
 const FULL: u64 = 5_000;
 
 #[test]
-fn new_manager_becomes_a_voter_after_it_has_received_the_log() {
+fn new_manager_becomes_a_voter_after_receiving_the_raft_log() {
     use NodeRole::Manager;
     let state = state(vec![manager(1, Manager, Some(10)), manager(2, Manager, Some(20))]);
     let step = |members: &[(u64, bool, u64)]| plan(&state, &group(members), 10).step;
@@ -45,7 +45,7 @@ fn new_manager_becomes_a_voter_after_it_has_received_the_log() {
 }
 
 #[test]
-fn promoted_node_gets_its_manager_certificate_before_it_joins_the_raft_group() {
+fn promoted_node_gets_a_manager_certificate_before_joining_raft() {
     let state = state(vec![manager(1, NodeRole::Manager, Some(10)), manager(2, NodeRole::Manager, None)]);
     let MembershipStep::Write(change) = plan(&state, &group(&[(10, true, FULL)]), 10).step else {
         panic!("the step must write a change")
@@ -55,7 +55,7 @@ fn promoted_node_gets_its_manager_certificate_before_it_joins_the_raft_group() {
 }
 
 #[test]
-fn demoted_manager_leaves_the_raft_group_before_it_becomes_a_worker() {
+fn demoted_manager_leaves_raft_before_becoming_a_worker() {
     use NodeRole::{Manager, Worker};
     let state = state(vec![manager(1, Manager, Some(10)), manager(2, Manager, Some(20)), manager(3, Worker, Some(30))]);
     let all = [(10, true, FULL), (20, true, FULL), (30, true, FULL)];
@@ -69,7 +69,7 @@ fn demoted_manager_leaves_the_raft_group_before_it_becomes_a_worker() {
 }
 
 #[test]
-fn manager_cannot_leave_if_the_remaining_managers_would_have_no_quorum() {
+fn manager_cannot_leave_if_the_quorum_would_be_lost() {
     use NodeRole::{Manager, Worker};
     let state = state(vec![manager(1, Manager, Some(10)), manager(2, Manager, Some(20)), manager(3, Worker, Some(30))]);
     let plan = plan(&state, &group(&[(10, true, FULL), (20, true, 0), (30, true, FULL)]), 10);
@@ -78,7 +78,7 @@ fn manager_cannot_leave_if_the_remaining_managers_would_have_no_quorum() {
 }
 
 #[test]
-fn raft_group_removes_the_old_id_of_a_manager_that_lost_its_log() {
+fn old_raft_id_is_removed_after_a_manager_loses_its_log() {
     use NodeRole::Manager;
     let state =
         state(vec![manager(1, Manager, Some(10)), manager(2, Manager, Some(20)), manager(3, Manager, Some(31))]);

@@ -30,7 +30,7 @@ fn crash(world: &mut World, service: ServiceId) -> Option<u64> {
 
 /// Weakness O8.
 #[test]
-fn restart_delay_doubles_until_a_task_keeps_running() {
+fn restart_delay_doubles_until_a_task_is_stable() {
     let (mut world, service) = World::up_at_newest_level(1, replicated(1));
     assert_eq!([(); 6].map(|()| crash(&mut world, service).unwrap()), [5, 10, 20, 40, 60, 60]);
     assert_eq!(delay_after(&mut world, service, 60, TaskState::Failed), Some(5));
@@ -43,7 +43,7 @@ fn restart_delay_doubles_until_a_task_keeps_running() {
 
 /// Swarm rule 27b, weakness O10b.
 #[test]
-fn lost_node_neither_increases_nor_resets_the_restart_delay() {
+fn loss_of_a_node_does_not_change_the_restart_delay() {
     let (mut world, service) = World::up_at_newest_level(2, replicated(1));
     crash(&mut world, service);
     let lost = u32::try_from(world.head(service, 1).node.unwrap().bits()).unwrap();
@@ -56,7 +56,7 @@ fn lost_node_neither_increases_nor_resets_the_restart_delay() {
 
 /// Swarm rules 26 and 28, weakness O9.
 #[test]
-fn growing_delays_do_not_push_restarts_out_of_the_window() {
+fn restart_limit_is_reached_despite_growing_delays() {
     let mut spec = replicated(1);
     (spec.task.restart.max_attempts, spec.task.restart.window) = (Some(7), Some(Duration::from_secs(50)));
     let (mut world, service) = World::up_at_newest_level(1, spec);
@@ -66,7 +66,7 @@ fn growing_delays_do_not_push_restarts_out_of_the_window() {
 }
 
 #[test]
-fn waiting_successor_says_when_it_starts() {
+fn waiting_successor_shows_its_start_time() {
     let (mut world, service) = World::up_at_newest_level(1, replicated(1));
     crash(&mut world, service);
     let task = world.head(service, 1).id;

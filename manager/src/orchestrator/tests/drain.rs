@@ -43,7 +43,7 @@ fn on_node(world: &World, node: u32) -> usize {
 
 /// Swarm rules 29 and 31, weakness O13.
 #[test]
-fn task_on_a_drained_node_stops_after_its_replacement_runs() {
+fn drain_stops_a_task_after_its_replacement_is_running() {
     let (mut world, service) = World::up(2, replicated(1));
     let old = world.head(service, 1).id;
     world.set_availability(1, Availability::Drain);
@@ -61,7 +61,7 @@ fn task_on_a_drained_node_stops_after_its_replacement_runs() {
 
 /// Swarm rule 27b, weakness O10b.
 #[test]
-fn task_leaves_a_drained_node_even_if_the_restart_policy_forbids_restarts() {
+fn drain_moves_a_task_even_if_restarts_are_forbidden() {
     let mut spec = replicated(1);
     (spec.task.restart.condition, spec.task.restart.max_attempts) = (RestartCondition::None, Some(1));
     let (mut world, service) = World::up(2, spec);
@@ -72,7 +72,7 @@ fn task_leaves_a_drained_node_even_if_the_restart_policy_forbids_restarts() {
 }
 
 #[test]
-fn task_on_a_drained_node_stops_if_no_other_node_has_room() {
+fn drain_stops_a_task_that_fits_on_no_other_node() {
     let (mut world, service) = drained_without_other_node(replicated(1));
     assert_eq!(available(&world, service), 1, "a node may still have room");
     world.wait(PLACEMENT_TIME_MAX);
@@ -84,7 +84,7 @@ fn task_on_a_drained_node_stops_if_no_other_node_has_room() {
 }
 
 #[test]
-fn drain_keeps_the_old_task_while_the_replacement_waits_for_the_scheduler() {
+fn drain_keeps_the_old_task_while_the_replacement_is_unscheduled() {
     let (mut world, service) = World::up(2, replicated(1));
     world.set_availability(1, Availability::Drain);
     world.plan_all(service);
@@ -94,7 +94,7 @@ fn drain_keeps_the_old_task_while_the_replacement_waits_for_the_scheduler() {
 }
 
 #[test]
-fn task_leaves_a_drained_node_if_an_older_task_of_its_slot_still_runs() {
+fn drain_moves_a_task_during_a_start_first_update() {
     let mut spec = with_minimum(1, MinAvailable::Tasks(1));
     spec.update = UpdateConfig { start_first: true, ..UpdateConfig::default() };
     let (mut world, service) = World::up(2, spec);
@@ -111,7 +111,7 @@ fn task_leaves_a_drained_node_if_an_older_task_of_its_slot_still_runs() {
 }
 
 #[test]
-fn drain_continues_despite_a_future_creation_time_of_the_replacement() {
+fn drain_tolerates_a_replacement_with_a_future_creation_time() {
     let (mut world, service) = drained_without_other_node(replicated(1));
     world.now = world.now - Duration::from_secs(12 * 3600);
     world.led_since = world.now;
@@ -123,7 +123,7 @@ fn drain_continues_despite_a_future_creation_time_of_the_replacement() {
 }
 
 #[test]
-fn drain_respects_min_available_if_no_other_node_has_room() {
+fn drain_keeps_the_availability_minimum_in_a_full_cluster() {
     let (mut world, service) = drained_without_other_node(with_minimum(4, MinAvailable::Percent(50)));
     world.wait(PLACEMENT_TIME_MAX);
     let plan = world.settle(service);
@@ -138,7 +138,7 @@ fn drain_respects_min_available_if_no_other_node_has_room() {
 }
 
 #[test]
-fn min_available_percentage_ignores_the_slots_of_completed_tasks() {
+fn availability_percentage_ignores_completed_slots() {
     let mut spec = with_minimum(4, MinAvailable::Percent(50));
     spec.task.restart.condition = RestartCondition::None;
     let (mut world, service) = World::up(1, spec);
@@ -156,7 +156,7 @@ fn min_available_percentage_ignores_the_slots_of_completed_tasks() {
 }
 
 #[test]
-fn task_on_a_drained_node_stops_if_its_replacement_fails() {
+fn drain_stops_a_task_if_its_replacement_fails() {
     let (mut world, service) = World::up(2, replicated(1));
     world.set_availability(1, Availability::Drain);
     world.plan_all(service);
@@ -173,7 +173,7 @@ fn task_on_a_drained_node_stops_if_its_replacement_fails() {
 }
 
 #[test]
-fn drain_retries_a_failed_replacement_if_min_available_keeps_the_old_task() {
+fn drain_retries_a_failed_replacement_while_the_old_task_is_needed() {
     for condition in [RestartCondition::Any, RestartCondition::None] {
         let mut spec = with_minimum(1, MinAvailable::Tasks(1));
         spec.task.restart.condition = condition;
@@ -197,7 +197,7 @@ fn drain_retries_a_failed_replacement_if_min_available_keeps_the_old_task() {
 }
 
 #[test]
-fn task_that_does_not_run_yet_leaves_a_drained_node_immediately() {
+fn drain_moves_an_unstarted_task_immediately() {
     let mut world = World::new(1);
     let service = world.create(with_minimum(2, MinAvailable::Percent(100)));
     world.plan_all(service);
@@ -209,7 +209,7 @@ fn task_that_does_not_run_yet_leaves_a_drained_node_immediately() {
 }
 
 #[test]
-fn cancelled_drain_leaves_unmoved_tasks_on_their_node() {
+fn cancelled_drain_moves_no_more_tasks() {
     let (mut world, service) = World::up(2, replicated(2));
     let old = world.state.tasks_on(node_id(1)).next().unwrap().id;
     world.set_availability(1, Availability::Drain);
@@ -232,7 +232,7 @@ fn tasks_are_replaced_when_their_drained_node_goes_down() {
 }
 
 #[test]
-fn replacement_is_kept_if_its_node_and_the_old_node_are_both_drained() {
+fn replacement_is_kept_if_both_nodes_are_drained() {
     let (mut world, service) = World::up(2, with_minimum(1, MinAvailable::Tasks(1)));
     world.set_availability(1, Availability::Drain);
     world.plan_all(service);
@@ -286,7 +286,7 @@ fn apply_event(world: &mut World, service: ServiceId, event: &Event) {
 
 proptest! {
     #[test]
-    fn drain_never_stops_tasks_below_min_available(
+    fn drain_never_violates_the_availability_minimum(
         replicas in 1u32..6,
         percent in 0u32..101,
         events in prop::collection::vec(event(), 1..80),
@@ -302,7 +302,7 @@ proptest! {
     }
 
     #[test]
-    fn all_tasks_leave_a_drained_node_if_other_nodes_have_room(
+    fn drain_moves_all_tasks_if_other_nodes_have_capacity(
         percent in 0u32..101,
         events in prop::collection::vec(event(), 1..60),
     ) {
@@ -322,7 +322,7 @@ proptest! {
 }
 
 #[test]
-fn unstarted_tasks_leave_a_node_that_reports_a_problem() {
+fn unstarted_tasks_are_moved_away_from_a_faulty_node() {
     let (mut world, service) = World::up(2, replicated(2));
     let trouble = |text: &str| {
         let text = text.to_owned();

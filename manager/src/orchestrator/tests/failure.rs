@@ -62,7 +62,7 @@ pub(super) fn is_bad(image: &str, _: Slot) -> bool {
 
 /// Swarm rule 19.
 #[test]
-fn failure_action_continue_updates_every_slot_without_converging() {
+fn update_that_ignores_failures_reaches_every_slot_without_converging() {
     for condition in [RestartCondition::Any, RestartCondition::None] {
         let mut spec = reacting(3, FailureAction::Continue);
         spec.task.restart.condition = condition;
@@ -83,7 +83,7 @@ fn failure_action_continue_updates_every_slot_without_converging() {
 
 /// Swarm rules 18 and 22, weakness O5.
 #[test]
-fn failure_action_applies_when_the_share_of_failed_slots_is_above_the_ratio() {
+fn failure_action_starts_when_too_many_slots_fail() {
     for (last_failing, expected) in [(2, UpdateState::Completed), (3, UpdateState::Paused)] {
         let mut spec = reacting(5, FailureAction::Pause);
         spec.update.max_failure_ratio = FailureRatio::new(0.4).unwrap();
@@ -142,7 +142,7 @@ fn task_without_a_node_triggers_the_failure_action_at_its_deadline() {
 
 /// Weakness O1.
 #[test]
-fn task_that_hangs_on_its_node_fails_at_its_deadline() {
+fn hanging_task_fails_at_its_deadline() {
     let (mut world, service) = World::up_at_newest_level(1, reacting(1, FailureAction::Pause));
     world.update(service, image("slow"));
     world.plan_all(service);
@@ -159,7 +159,7 @@ fn task_that_hangs_on_its_node_fails_at_its_deadline() {
 }
 
 #[test]
-fn slot_that_never_had_room_does_not_cause_a_rollback() {
+fn slot_that_never_fitted_on_a_node_causes_no_rollback() {
     let mut spec = reacting(2, FailureAction::Rollback);
     (spec.update.deadline, spec.update.delay) = (3 * SECOND, 20 * SECOND);
     spec.task.placement.max_replicas_per_node = Some(1);
@@ -189,7 +189,7 @@ fn slot_that_never_had_room_does_not_cause_a_rollback() {
 
 /// Weakness O3.
 #[test]
-fn paused_update_replaces_no_task_until_it_is_resumed() {
+fn paused_update_replaces_no_task_until_resumed() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Pause));
     assert!(rollout::pause(&world.state, world.service(service), world.now).is_err(), "nothing is being updated");
     world.update(service, image("new"));
@@ -225,7 +225,7 @@ fn resumed_update_tries_the_failed_slot_again() {
 
 /// Swarm rule 9, weakness O2.
 #[test]
-fn slot_added_during_a_failed_update_gets_the_last_working_spec() {
+fn new_slot_gets_the_last_working_spec_during_a_failed_update() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(2, FailureAction::Pause));
     world.update(service, image("bad"));
     world.run_for(service, 3, is_bad);

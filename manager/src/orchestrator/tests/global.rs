@@ -22,7 +22,7 @@ fn global_service_has_one_task_on_every_eligible_node() {
 
 /// Swarm rule 53.
 #[test]
-fn drained_node_has_no_global_task_until_it_is_active_again() {
+fn drained_node_gets_no_global_task_until_reactivated() {
     let (mut world, service) = World::up(2, spec(Mode::Global));
     world.set_availability(1, Availability::Drain);
     world.settle(service);

@@ -86,7 +86,7 @@ fn job_runs_each_slot_once_within_its_concurrency_limit() {
 
 /// Swarm rule 54.
 #[test]
-fn update_of_a_job_starts_a_new_run_after_the_old_tasks_have_stopped() {
+fn updated_job_runs_again_after_the_old_tasks_have_stopped() {
     let (mut world, service) = start(1, job(1, 1));
     world.update(service, |spec| spec.task.force_update += 1);
     world.plan_all(service);
@@ -99,7 +99,7 @@ fn update_of_a_job_starts_a_new_run_after_the_old_tasks_have_stopped() {
 
 /// Swarm weakness O15.
 #[test]
-fn failed_tasks_are_repeated_with_growing_delays_until_the_backoff_limit() {
+fn failed_job_tasks_are_retried_up_to_the_backoff_limit() {
     let mut spec = job(1, 2);
     spec.job.backoff_limit = Some(2);
     let (mut world, service) = start(2, spec);
@@ -119,7 +119,7 @@ fn failed_tasks_are_repeated_with_growing_delays_until_the_backoff_limit() {
 
 /// Swarm weakness O16.
 #[test]
-fn exhausted_slot_fails_the_run_after_the_other_slots_finish() {
+fn job_with_a_failed_slot_fails_after_the_other_slots_finish() {
     let mut spec = job(1, 2);
     spec.task.restart.condition = RestartCondition::None;
     let (mut world, service) = start(1, spec);
@@ -131,7 +131,7 @@ fn exhausted_slot_fails_the_run_after_the_other_slots_finish() {
 }
 
 #[test]
-fn run_fails_and_stops_its_tasks_at_the_time_limit() {
+fn job_fails_and_stops_its_tasks_at_the_time_limit() {
     let mut spec = job(2, 2);
     spec.job.time_limit = Some(MINUTE);
     let (mut world, service) = start(1, spec);
@@ -141,7 +141,7 @@ fn run_fails_and_stops_its_tasks_at_the_time_limit() {
 }
 
 #[test]
-fn ended_job_is_removed_after_the_chosen_time() {
+fn ended_job_is_removed_after_the_configured_time() {
     let mut spec = job(1, 1);
     spec.job.remove_after = Some(MINUTE);
     let (mut world, service) = start(1, spec);
@@ -154,7 +154,7 @@ fn ended_job_is_removed_after_the_chosen_time() {
 
 /// Swarm weakness O15.
 #[test]
-fn leaving_a_lost_or_drained_node_does_not_count_as_a_job_failure() {
+fn loss_or_drain_of_a_node_is_not_a_job_failure() {
     let losses: [fn(&mut World); 3] = [
         |world| world.set_node_state(1, NodeState::Down),
         |world| world.set_availability(1, Availability::Drain),
@@ -173,7 +173,7 @@ fn leaving_a_lost_or_drained_node_does_not_count_as_a_job_failure() {
 }
 
 #[test]
-fn replacement_stops_if_the_lost_node_returns_with_a_successful_task() {
+fn replacement_stops_if_the_lost_task_turns_out_to_be_complete() {
     let (mut world, service) = start(2, job(1, 1));
     let old = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);
@@ -186,7 +186,7 @@ fn replacement_stops_if_the_lost_node_returns_with_a_successful_task() {
 
 /// Swarm rule 57. Unlike in Swarm, the job also runs on a node that returns.
 #[test]
-fn global_job_runs_once_on_each_node_including_later_ones() {
+fn global_job_runs_once_on_each_existing_and_new_node() {
     let (mut world, service) = start(3, spec(Mode::GlobalJob));
     world.set_availability(2, Availability::Drain);
     world.settle(service);
@@ -206,7 +206,7 @@ fn global_job_runs_once_on_each_node_including_later_ones() {
 }
 
 #[test]
-fn complete_global_job_counts_the_success_of_a_node_that_returns() {
+fn completed_global_job_counts_a_late_success() {
     let (mut world, service) = start(2, spec(Mode::GlobalJob));
     let [first, second] = [1, 2].map(|node| world.state.tasks_on(node_id(node)).next().unwrap().id);
     world.set_node_state(2, NodeState::Down);
@@ -246,7 +246,7 @@ fn concurrency_policy_handles_overlapping_runs() {
 }
 
 #[test]
-fn missed_schedule_times_start_at_most_one_run() {
+fn missed_scheduled_runs_are_merged_into_at_most_one_run() {
     let table = [(MissedRuns::RunOnce, 122, 1), (MissedRuns::Skip, 122, 0), (MissedRuns::Skip, 120, 1)];
     for (missed, minutes_late, runs) in table {
         let (mut world, service) = start(1, scheduled(ConcurrencyPolicy::Allow, missed));
@@ -260,7 +260,7 @@ fn missed_schedule_times_start_at_most_one_run() {
 }
 
 #[test]
-fn slow_leader_clock_neither_repeats_a_run_nor_blocks_the_schedule() {
+fn slow_leader_clock_does_not_disturb_the_job_schedule() {
     let (mut world, service) = start(1, scheduled(ConcurrencyPolicy::Allow, MissedRuns::RunOnce));
     world.reach_next_run(service);
     world.now = world.now - MINUTE;
@@ -272,7 +272,7 @@ fn slow_leader_clock_neither_repeats_a_run_nor_blocks_the_schedule() {
 }
 
 #[test]
-fn scheduled_job_keeps_its_newest_runs_and_does_not_run_on_update() {
+fn scheduled_job_has_a_limited_history_and_is_not_started_by_updates() {
     let mut spec = scheduled(ConcurrencyPolicy::Forbid, MissedRuns::RunOnce);
     spec.job.history = Some(2);
     let (mut world, service) = start(1, spec);
@@ -309,7 +309,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn job_respects_its_limits_and_completes_after_any_events(
+    fn job_completes_within_its_limits_after_random_events(
         most in 1_u32..4,
         total in 0_u32..7,
         is_global in any::<bool>(),

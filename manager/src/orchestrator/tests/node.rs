@@ -16,7 +16,7 @@ fn never_restarted() -> ServiceSpec {
 
 /// Swarm rule 30.
 #[test]
-fn new_task_starts_when_the_stop_of_the_old_task_times_out() {
+fn new_task_starts_if_the_old_task_does_not_stop_in_time() {
     let (mut world, service) = World::up(2, never_restarted());
     world.update(service, |spec| spec.task.force_update += 1);
     let plan = world.plan_all(service);
@@ -44,7 +44,7 @@ fn tasks_on_a_node_with_unknown_state_continue_to_run() {
 
 /// Swarm rules 29 and 33.
 #[test]
-fn task_of_a_lost_node_is_kept_until_its_replacement_runs() {
+fn task_of_a_lost_node_is_kept_until_its_replacement_is_running() {
     let (mut world, service) = World::up(2, never_restarted());
     world.set_node_state(1, NodeState::Down);
     world.plan_all(service);
@@ -60,7 +60,7 @@ fn task_of_a_lost_node_is_kept_until_its_replacement_runs() {
 
 /// Swarm rule 14.
 #[test]
-fn older_task_of_a_slot_stops_if_both_tasks_run_with_old_specs() {
+fn older_of_two_outdated_tasks_in_a_slot_is_stopped() {
     let mut spec = replicated(2);
     spec.update.parallelism = 1;
     let (mut world, service) = World::up(2, spec);
@@ -84,7 +84,7 @@ fn older_task_of_a_slot_stops_if_both_tasks_run_with_old_specs() {
 }
 
 #[test]
-fn lost_node_keeps_its_task_if_it_returns_before_the_replacement_runs() {
+fn node_keeps_its_task_after_a_short_outage() {
     let (mut world, service) = World::up(2, never_restarted());
     let task = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);
@@ -98,7 +98,7 @@ fn lost_node_keeps_its_task_if_it_returns_before_the_replacement_runs() {
 }
 
 #[test]
-fn slot_stays_empty_if_the_replacement_fails_and_restarts_are_forbidden() {
+fn failed_replacement_is_not_restarted_if_restarts_are_forbidden() {
     let (mut world, service) = World::up(2, never_restarted());
     world.set_node_state(1, NodeState::Down);
     world.plan_all(service);
@@ -134,7 +134,7 @@ fn tasks_of_a_removed_node_are_replaced_without_delay() {
 
 /// Swarm rules 5 and 33.
 #[test]
-fn tasks_are_marked_as_orphaned_after_their_node_was_down_for_a_day() {
+fn tasks_become_orphaned_after_their_node_is_down_for_a_day() {
     let (mut world, service) = World::up(1, never_restarted());
     world.set_node_state(1, NodeState::Down);
     world.wait(ORPHANED_AFTER - Duration::from_millis(1));

@@ -55,14 +55,14 @@ fn update_with_exchanged_nodes() -> (World, ServiceId, NodeId) {
 }
 
 #[test]
-fn task_waiting_for_the_scheduler_counts_towards_parallelism() {
+fn update_parallelism_includes_unscheduled_tasks() {
     let (mut world, service, _) = update_with_exchanged_nodes();
     run_without_scheduler(&mut world, service);
     assert_eq!(serving(&world, service), 2);
 }
 
 #[test]
-fn new_task_counts_towards_parallelism_if_another_service_takes_its_room() {
+fn update_parallelism_includes_a_task_displaced_by_another_service() {
     let (mut world, service, free) = update_with_exchanged_nodes();
     let other = world.create(ServiceSpec { name: ServiceName::new("other").unwrap(), ..one_on_each_node(1) });
     let task = world.task(other, Slot::Replica(1));
@@ -72,7 +72,7 @@ fn new_task_counts_towards_parallelism_if_another_service_takes_its_room() {
 }
 
 #[test]
-fn unstarted_task_on_a_lost_node_counts_towards_parallelism() {
+fn update_parallelism_includes_an_unstarted_task_on_a_lost_node() {
     let (mut world, service) =
         World::up(3, ServiceSpec { mode: Mode::Replicated { replicas: 2 }, ..one_on_each_node(1) });
     let free = (1..=3).find(|node| world.state.tasks_on(node_id(*node)).next().is_none()).unwrap();
@@ -86,7 +86,7 @@ fn unstarted_task_on_a_lost_node_counts_towards_parallelism() {
 }
 
 #[test]
-fn slots_that_start_during_an_update_count_towards_its_parallelism() {
+fn update_parallelism_includes_slots_that_are_starting() {
     let mut world = World::new(4);
     let service = world.create(one_on_each_node(3));
     world.plan_all(service);
@@ -120,7 +120,7 @@ fn plan_now(world: &mut World, service: ServiceId) -> TaskPlan {
 }
 
 #[test]
-fn planned_stop_is_refused_if_a_user_has_reduced_the_parallelism_meanwhile() {
+fn planned_stop_is_refused_after_the_parallelism_is_reduced() {
     let update = UpdateConfig { parallelism: 2, ..update_without_monitoring() };
     let (mut world, service) = World::up(1, ServiceSpec { update, ..replicated(4) });
     world.update(service, |spec| spec.task.force_update += 1);
@@ -137,7 +137,7 @@ fn planned_stop_is_refused_if_a_user_has_reduced_the_parallelism_meanwhile() {
 }
 
 #[test]
-fn slot_counts_towards_parallelism_if_its_removal_is_refused() {
+fn update_parallelism_includes_a_slot_whose_removal_was_refused() {
     let (mut world, service) = World::up(1, replicated(3));
     world.update(service, |spec| spec.task.force_update += 1);
     world.plan_all(service);
@@ -149,7 +149,7 @@ fn slot_counts_towards_parallelism_if_its_removal_is_refused() {
 }
 
 #[test]
-fn global_slot_counts_towards_parallelism_while_its_daemon_restarts() {
+fn update_parallelism_includes_a_global_slot_during_a_daemon_restart() {
     let (mut world, service) = World::up(3, ServiceSpec { mode: Mode::Global, ..replicated(0) });
     world.update(service, |spec| spec.task.force_update += 1);
     world.plan_all(service);
@@ -161,7 +161,7 @@ fn global_slot_counts_towards_parallelism_while_its_daemon_restarts() {
 }
 
 #[test]
-fn slow_leader_clock_does_not_let_an_update_exceed_its_parallelism() {
+fn update_respects_its_parallelism_despite_a_slow_leader_clock() {
     let (mut world, service) = World::up(1, replicated(3));
     world.update(service, |spec| {
         spec.mode = Mode::Replicated { replicas: 4 };

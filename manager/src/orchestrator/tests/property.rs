@@ -150,7 +150,7 @@ fn recover(world: &mut World, service: ServiceId) {
 
 proptest! {
     #[test]
-    fn slot_has_at_most_one_task_that_does_not_run_yet(kind in modes(), events in prop::collection::vec(event(), 1..60)) {
+    fn slot_has_at_most_one_unstarted_task(kind in modes(), events in prop::collection::vec(event(), 1..60)) {
         let (mut world, service) = start(kind);
         for event in &events {
             apply_event(&mut world, service, event);
@@ -215,7 +215,7 @@ proptest! {
     }
 
     #[test]
-    fn every_slot_runs_the_current_spec_after_recovery(kind in modes(), events in prop::collection::vec(event(), 1..60)) {
+    fn every_slot_has_the_current_spec_after_recovery(kind in modes(), events in prop::collection::vec(event(), 1..60)) {
         let (mut world, service) = start(kind);
         for event in &events {
             apply_event(&mut world, service, event);

@@ -41,7 +41,7 @@ fn automatic_rebalancing_moves_one_task_per_interval() {
 
 /// Swarm rule 34.
 #[test]
-fn tasks_stay_on_their_nodes_unless_the_service_asks_for_moves() {
+fn tasks_are_not_moved_if_rebalancing_is_disabled() {
     let (mut world, service) = uneven(2, replicated(4));
     world.update(service, |spec| spec.task.placement.rebalance_every = None);
     world.settle(service);
@@ -51,7 +51,7 @@ fn tasks_stay_on_their_nodes_unless_the_service_asks_for_moves() {
 }
 
 #[test]
-fn old_task_stops_only_after_the_moved_task_has_run_for_the_monitor_time() {
+fn rebalancing_keeps_the_old_task_during_the_monitor_time() {
     let mut spec = replicated(2);
     spec.update.monitor = Duration::from_secs(5);
     let (mut world, service) = uneven(2, spec);
@@ -63,7 +63,7 @@ fn old_task_stops_only_after_the_moved_task_has_run_for_the_monitor_time() {
 }
 
 #[test]
-fn failed_move_keeps_the_old_task_and_is_repeated_only_after_the_interval() {
+fn failed_move_keeps_the_old_task_and_is_retried_later() {
     let (mut world, service) = uneven(2, replicated(2));
     world.plan_all(service);
     world.place();
@@ -76,7 +76,7 @@ fn failed_move_keeps_the_old_task_and_is_repeated_only_after_the_interval() {
 }
 
 #[test]
-fn move_target_must_have_room_and_be_ready_long_enough() {
+fn rebalancing_uses_only_stable_nodes_with_free_capacity() {
     let mut spec = replicated(4);
     spec.task.reservations.nano_cpus = 1_000_000_000;
     let (mut world, service) = uneven(2, spec);

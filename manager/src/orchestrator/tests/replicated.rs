@@ -53,7 +53,7 @@ fn scale_down_removes_failed_tasks_first() {
 }
 
 #[test]
-fn new_task_waits_until_the_old_task_of_its_slot_has_stopped() {
+fn new_task_waits_until_the_old_task_has_stopped() {
     let (mut world, service) = World::up(1, replicated(2));
     world.update(service, scale(0));
     world.plan_all(service);

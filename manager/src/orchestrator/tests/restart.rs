@@ -63,7 +63,7 @@ fn successor_of_a_failed_task_starts_after_the_restart_delay() {
 
 /// Swarm rule 10.
 #[test]
-fn restart_delay_begins_again_if_the_waiting_successor_fails() {
+fn restart_delay_starts_again_if_the_waiting_successor_fails() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, None, None));
     let task = world.head(service, 1).id;
     world.report(task, TaskState::Failed);
@@ -82,7 +82,7 @@ fn restart_delay_begins_again_if_the_waiting_successor_fails() {
 }
 
 #[test]
-fn restart_delay_is_ignored_if_a_leader_with_a_fast_clock_has_set_it() {
+fn restart_delay_from_a_leader_with_a_fast_clock_is_ignored() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, None, None));
     world.wait(Duration::from_secs(24 * 3600));
     let task = world.head(service, 1).id;
@@ -110,7 +110,7 @@ fn every_change_of_the_spec_resets_the_restart_counter() {
 
 /// Swarm rule 26.
 #[test]
-fn restarts_before_the_restart_window_do_not_count_for_the_restart_limit() {
+fn restart_limit_ignores_restarts_outside_the_time_window() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, Some(1), Some(Duration::from_secs(2))));
     assert!(runs_again(&mut world, service, TaskState::Failed));
     world.wait(Duration::from_secs(60));
@@ -120,7 +120,7 @@ fn restarts_before_the_restart_window_do_not_count_for_the_restart_limit() {
 
 /// Swarm rule 6.
 #[test]
-fn completed_task_does_not_get_a_successor_even_if_the_history_limit_is_zero() {
+fn completed_task_is_not_restarted_even_without_task_history() {
     for limit in [0, 1, 5, -1] {
         let mut world = World::new(1);
         world.create_cluster(limit);
@@ -148,7 +148,7 @@ fn task_history_limit_includes_the_running_task() {
 }
 
 #[test]
-fn program_that_crashes_repeatedly_leaves_a_limited_number_of_old_tasks() {
+fn crash_loop_creates_a_limited_task_history() {
     let mut spec = restarting(RestartCondition::Any, None, None);
     spec.task.restart.delay = Duration::from_millis(1);
     let (mut world, service) = World::up(1, spec);

@@ -66,7 +66,7 @@ fn rollback_uses_its_own_settings_and_can_be_undone() {
 
 /// Swarm rule 20, weakness O6.
 #[test]
-fn failed_rollback_pauses() {
+fn failed_rollback_is_paused() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Rollback));
     world.update(service, image("new"));
     world.run_for(service, 30, is_bad);
@@ -95,7 +95,7 @@ fn automatic_rollback_skips_failed_specs_and_keeps_the_replica_count() {
 }
 
 #[test]
-fn update_pauses_if_its_rollback_is_impossible() {
+fn update_is_paused_if_rollback_is_impossible() {
     let spec =
         ServiceSpec { ports: vec![port(80, 8080, PublishMode::Ingress)], ..reacting(2, FailureAction::Rollback) };
     let (mut world, service) = World::up_at_newest_level(2, spec.clone());
@@ -128,7 +128,7 @@ fn aborted_update_returns_to_the_last_completed_spec() {
 
 /// Weakness O7.
 #[test]
-fn full_history_drops_specs_from_scaling_first() {
+fn full_history_first_drops_versions_that_only_changed_the_replica_count() {
     let (mut world, service) = World::up_at_newest_level(1, reacting(1, FailureAction::Pause));
     world.update(service, image("second"));
     world.update(service, image("third"));

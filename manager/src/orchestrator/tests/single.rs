@@ -28,7 +28,7 @@ fn orphan_tasks_on(world: &mut World, node: u32) {
 }
 
 #[test]
-fn single_writer_replacement_waits_until_the_lost_task_has_certainly_stopped() {
+fn single_writer_is_replaced_only_after_the_lost_task_has_stopped() {
     let (mut world, service) = World::up(2, single_writer(1));
     world.set_node_state(1, NodeState::Down);
     world.settle(service);
@@ -46,7 +46,7 @@ fn single_writer_replacement_waits_until_the_lost_task_has_certainly_stopped() {
 }
 
 #[test]
-fn single_writer_replacement_waits_even_if_the_lost_task_never_reported_a_start() {
+fn single_writer_replacement_also_waits_for_an_unstarted_lost_task() {
     let mut world = World::new(2);
     let service = world.create(single_writer(1));
     world.plan_all(service);
@@ -63,7 +63,7 @@ fn single_writer_replacement_waits_even_if_the_lost_task_never_reported_a_start(
 }
 
 #[test]
-fn single_writer_continues_if_its_node_comes_back_before_the_task_has_stopped() {
+fn single_writer_survives_a_short_outage_of_its_node() {
     let (mut world, service) = World::up(2, single_writer(1));
     let task = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);
@@ -124,7 +124,7 @@ fn single_writer_on_a_drained_node_stops_before_its_replacement_starts() {
 }
 
 #[test]
-fn single_writer_stays_on_a_drained_node_if_min_available_requires_it() {
+fn drain_keeps_a_single_writer_to_respect_the_availability_minimum() {
     let (mut world, service) = World::up(2, ServiceSpec { min_available: MinAvailable::Tasks(1), ..single_writer(1) });
     world.set_availability(1, Availability::Drain);
     world.settle(service);
@@ -149,7 +149,7 @@ fn single_writer_moves_if_its_node_no_longer_satisfies_the_constraints() {
 }
 
 #[test]
-fn single_writer_waits_for_a_lost_task_even_after_scaling_to_zero_and_back() {
+fn scaling_to_zero_and_back_does_not_bypass_single_writer_protection() {
     let (mut world, service) = World::up(2, single_writer(1));
     world.set_node_state(1, NodeState::Down);
     for replicas in [0, 1] {
@@ -228,7 +228,7 @@ proptest! {
     /// The test assumes the worst case: a task that was allowed to start runs until its end is
     /// reported, even on a disconnected node.
     #[test]
-    fn two_single_writers_never_run_at_the_same_time_in_a_slot(events in prop::collection::vec(event(), 1..120)) {
+    fn single_writer_slot_never_has_two_running_tasks(events in prop::collection::vec(event(), 1..120)) {
         let mut spec = single_writer(2);
         let constraint = Constraint::new("node.labels.off", false, "yes");
         spec.task.placement.constraints = vec![constraint];

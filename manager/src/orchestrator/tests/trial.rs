@@ -130,7 +130,7 @@ fn update_to_a_crashing_program_is_rolled_back() {
 }
 
 #[test]
-fn failed_update_of_a_single_task_is_rolled_back_even_if_the_history_limit_is_zero() {
+fn failed_update_is_rolled_back_even_without_task_history() {
     for limit in [0, 1, 5] {
         let mut world = World::new(1);
         world.create_cluster(limit);
@@ -188,7 +188,7 @@ fn new_update_can_replace_a_paused_update() {
 
 /// Swarm rule 18.
 #[test]
-fn update_waits_for_the_monitor_time_before_it_replaces_the_next_task() {
+fn update_waits_for_the_monitor_time_between_tasks() {
     let (mut world, service) = up_for_a_minute(1, watched(3, false));
     world.update(service, force);
     for updated in 1..=3 {
@@ -229,7 +229,7 @@ fn monitor_time_begins_again_after_a_leader_change() {
 }
 
 #[test]
-fn rejection_is_not_a_failure_while_another_node_may_accept_the_task() {
+fn rejection_is_not_a_failure_while_another_node_is_available() {
     let (mut world, service) = (World::new(2), None::<ServiceId>);
     let service = service.unwrap_or_else(|| world.create(watched(1, false)));
     let refuse = |world: &mut World, node: u32| {
@@ -279,7 +279,7 @@ fn settle_one_on_each(world: &mut World, service: ServiceId, oldest_first: bool)
 }
 
 #[test]
-fn waiting_tasks_without_a_suitable_node_do_not_delay_an_update() {
+fn unschedulable_tasks_do_not_delay_an_update() {
     let mut world = World::new(2);
     let service = world.create(one_on_each(3));
     world.plan_all(service);
@@ -310,7 +310,7 @@ fn many_quick_updates_stop_at_most_one_running_task() {
 }
 
 #[test]
-fn update_stops_at_most_one_task_even_if_the_service_did_not_run_before() {
+fn update_of_a_never_converged_service_stops_at_most_one_task() {
     let mut world = World::new(2);
     let service = world.create(watched(2, false));
     world.plan_all(service);
@@ -402,7 +402,7 @@ fn update_continues_after_a_node_is_lost() {
 }
 
 #[test]
-fn impossible_update_stops_at_most_one_task_even_if_a_node_is_lost() {
+fn unschedulable_update_stops_at_most_one_task_despite_a_lost_node() {
     let nowhere = Constraint::new("node.hostname", true, "nowhere");
     for too_large in [false, true] {
         for lose in LOSSES {
@@ -429,7 +429,7 @@ fn impossible_update_stops_at_most_one_task_even_if_a_node_is_lost() {
 
 /// Weakness O12.
 #[test]
-fn start_first_update_stops_the_old_task_if_it_is_the_only_obstacle() {
+fn start_first_update_stops_an_old_task_that_blocks_the_new_task() {
     for (own_port, stops) in [(443, true), (444, false)] {
         let mut spec = watched(1, true);
         spec.ports = vec![port(80, 443, PublishMode::Host)];
@@ -453,7 +453,7 @@ fn start_first_update_stops_the_old_task_if_it_is_the_only_obstacle() {
 }
 
 #[test]
-fn start_first_update_keeps_the_old_task_while_the_new_one_waits_for_the_scheduler() {
+fn start_first_update_keeps_the_old_task_until_the_scheduler_decides() {
     let (mut world, service) = up_for_a_minute(2, watched(1, true));
     world.update(service, force);
     world.plan_all(service);
@@ -464,7 +464,7 @@ fn start_first_update_keeps_the_old_task_while_the_new_one_waits_for_the_schedul
 
 /// Swarm rule 24, weakness O19.
 #[test]
-fn old_task_on_a_returning_node_is_replaced_after_a_failed_task_was_restarted() {
+fn returning_node_is_updated_despite_an_earlier_task_failure() {
     let (mut world, service) = up_for_a_minute(3, ServiceSpec { mode: Mode::Global, ..watched(1, false) });
     world.set_node_state(3, NodeState::Down);
     let on = |world: &World, node| world.state.tasks_on(node_id(node)).last().unwrap().id;
@@ -506,7 +506,7 @@ fn update_of_a_global_service_pauses_if_a_new_task_fails() {
 
 /// Weakness O12.
 #[test]
-fn start_first_update_stops_the_old_task_to_free_resources_or_a_per_node_limit() {
+fn start_first_update_stops_the_old_task_to_free_node_capacity() {
     for limits_the_count in [false, true] {
         let mut spec = watched(1, true);
         match limits_the_count {

@@ -28,7 +28,7 @@ fn updated_slots(world: &World, service: ServiceId) -> usize {
 
 /// Swarm rules 13 and 23.
 #[test]
-fn update_keeps_tasks_that_the_change_does_not_affect() {
+fn update_keeps_unaffected_tasks() {
     let label = |spec: &mut ServiceSpec| drop(spec.labels.insert("a".to_owned(), "b".to_owned()));
     let hostname = |value: &str| {
         let constraint = Constraint::new("node.hostname", false, value);
@@ -56,7 +56,7 @@ fn update_keeps_tasks_that_the_change_does_not_affect() {
 
 /// Swarm rule 15.
 #[test]
-fn stop_first_update_starts_the_new_task_after_the_old_one_has_stopped() {
+fn stop_first_update_waits_until_the_old_task_has_stopped() {
     let (mut world, service) = World::up(1, replicated(1));
     world.update(service, force);
     world.plan_all(service);
@@ -70,7 +70,7 @@ fn stop_first_update_starts_the_new_task_after_the_old_one_has_stopped() {
 
 /// Swarm rules 11 and 15.
 #[test]
-fn start_first_update_keeps_the_old_task_until_the_new_one_runs() {
+fn start_first_update_keeps_the_old_task_until_the_new_task_is_running() {
     let (mut world, service) =
         World::up(1, rolling(1, UpdateConfig { start_first: true, ..update_without_monitoring() }));
     world.update(service, force);
@@ -99,7 +99,7 @@ fn parallelism_limits_how_many_tasks_are_replaced_at_once() {
 
 /// Swarm rule 16.
 #[test]
-fn update_waits_for_its_delay_before_it_replaces_the_next_task() {
+fn update_waits_for_the_configured_delay_between_tasks() {
     let delay = Duration::from_secs(30);
     let (mut world, service) = World::up(1, rolling(2, UpdateConfig { delay, ..update_without_monitoring() }));
     world.update(service, force);
@@ -112,7 +112,7 @@ fn update_waits_for_its_delay_before_it_replaces_the_next_task() {
 }
 
 #[test]
-fn update_delay_is_ignored_if_a_leader_with_a_fast_clock_has_started_it() {
+fn update_delay_from_a_leader_with_a_fast_clock_is_ignored() {
     let delay = Duration::from_secs(30);
     let (mut world, service) = World::up(1, rolling(2, UpdateConfig { delay, ..update_without_monitoring() }));
     world.wait(Duration::from_secs(24 * 3600));
@@ -147,7 +147,7 @@ fn update_pauses_when_a_new_task_fails() {
 
 /// Swarm rule 17.
 #[test]
-fn new_slots_of_a_scaled_service_get_tasks_without_waiting_for_the_update() {
+fn scale_up_does_not_wait_for_a_running_update() {
     let (mut world, service) = World::up(1, replicated(2));
     world.update(service, |spec| {
         force(spec);
@@ -162,7 +162,7 @@ fn new_slots_of_a_scaled_service_get_tasks_without_waiting_for_the_update() {
 
 /// Swarm rule 21.
 #[test]
-fn second_update_can_begin_before_the_first_one_is_finished() {
+fn new_update_can_begin_during_another_update() {
     let (mut world, service) = World::up(1, replicated(3));
     world.update(service, force);
     world.plan_all(service);
@@ -174,7 +174,7 @@ fn second_update_can_begin_before_the_first_one_is_finished() {
 }
 
 #[test]
-fn update_of_a_service_runs_a_completed_task_again() {
+fn service_update_restarts_a_completed_task() {
     let mut spec = replicated(1);
     spec.task.restart.condition = RestartCondition::OnFailure;
     let (mut world, service) = World::up(1, spec);

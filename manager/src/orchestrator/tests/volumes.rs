@@ -59,7 +59,7 @@ fn slot_keeps_its_volumes_across_failures_and_scaling() {
 }
 
 #[test]
-fn task_reports_that_it_waits_for_the_node_with_its_volumes() {
+fn task_reports_waiting_for_the_node_that_has_its_volumes() {
     let (mut world, service) = start(1, None);
     let node = world.first_node(service);
     world.set_availability(node, Availability::Drain);
@@ -76,7 +76,7 @@ fn task_reports_that_it_waits_for_the_node_with_its_volumes() {
 }
 
 #[test]
-fn slot_moves_permanently_after_its_node_was_down_for_the_configured_time() {
+fn slot_moves_permanently_after_a_long_outage_of_its_node() {
     let after = Duration::from_secs(20);
     let (mut world, service) = start(1, Some(after));
     let old = world.first_node(service);
@@ -93,7 +93,7 @@ fn slot_moves_permanently_after_its_node_was_down_for_the_configured_time() {
 }
 
 #[test]
-fn slot_is_not_bound_to_a_node_that_rejects_its_first_task() {
+fn rejected_first_task_does_not_bind_its_slot_to_the_node() {
     let (mut world, service) = start(0, None);
     world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 1 });
     world.plan_all(service);

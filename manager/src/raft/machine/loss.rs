@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn member_notices_lost_log_entries_when_it_receives_a_heartbeat() {
+    fn heartbeat_reveals_lost_log_entries_to_a_member() {
         let heartbeat = |commit| Message { commit, term: 7, ..message(MessageType::MsgHeartbeat, 0, 0) };
         assert_eq!(LogLoss::detect(&heartbeat(5), 5), None);
         assert_eq!(LogLoss::detect(&heartbeat(9), 5), Some(LogLoss { acknowledged: 9, last_index: 5, term: 7 }));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn candidate_without_the_lost_entries_does_not_get_a_vote() {
+    fn member_refuses_to_vote_for_a_candidate_without_the_lost_entries() {
         let loss = LogLoss { acknowledged: 9, last_index: 5, term: 7 };
         for (log_term, index, gets_it) in [(7, 9, true), (8, 6, true), (7, 8, false), (6, 20, false)] {
             for kind in [MessageType::MsgRequestVote, MessageType::MsgRequestPreVote] {

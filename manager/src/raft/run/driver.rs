@@ -335,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn late_driver_runs_at_most_five_raft_ticks_at_once() {
+    fn delayed_raft_driver_catches_up_at_most_five_ticks() {
         let ms = Duration::from_millis;
         for (passed, ticks) in [(0, 1), (20, 1), (39, 1), (40, 2), (99, 4), (100, 5), (60_000, 5)] {
             assert_eq!(ticks_due(ms(passed), ms(100)), ticks, "{passed} ms");

@@ -127,7 +127,7 @@ async fn oversized_proposal_is_refused() {
 /// Writes until a snapshot exists, and then once more. After a restart, the state must contain all
 /// writes.
 #[tokio::test]
-async fn state_is_restored_from_the_snapshot_and_the_log_after_a_restart() {
+async fn restart_restores_the_state_from_snapshot_and_raft_log() {
     let temp = tempfile::tempdir().unwrap();
     let (store, raft) = start_raft(temp.path()).await;
     let large = |number: u128| {
@@ -252,7 +252,7 @@ impl SmallDisk {
 }
 
 #[tokio::test]
-async fn manager_with_a_full_disk_can_remove_objects_but_not_add_them() {
+async fn manager_with_a_full_disk_can_remove_but_not_add_objects() {
     let Some(disk) = SmallDisk::mount() else {
         assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "cannot mount a small file system");
         println!("SKIP: needs to mount a small file system");
@@ -297,7 +297,7 @@ fn version(store: &Store, number: u128) -> u64 {
 }
 
 #[tokio::test]
-async fn old_unencrypted_key_cannot_decrypt_the_log_after_its_replacement() {
+async fn replaced_unencrypted_key_cannot_decrypt_the_raft_log() {
     let temp = tempfile::tempdir().unwrap();
     let (store, raft) = start_raft(temp.path()).await;
     store.propose(with_node(1)).await.unwrap();

@@ -332,7 +332,7 @@ fn read_request_waits_until_leadership_is_confirmed() {
 }
 
 #[test]
-fn waiting_for_earlier_writes_adds_no_log_entry() {
+fn waiting_for_earlier_writes_does_not_add_a_log_entry() {
     let mut group = Group::of(3, 5);
     let leader = group.leader();
     for write in [Some(700), None] {
@@ -354,7 +354,7 @@ fn waiting_for_earlier_writes_adds_no_log_entry() {
 }
 
 #[test]
-fn single_member_answers_reads_without_a_confirmation_of_its_leadership() {
+fn single_member_answers_read_requests_without_confirming_leadership() {
     let mut group = Group::new(10);
     let at_once = |group: &Group, id: u64| group.stores[&id].barrier().now_or_never().is_some();
     assert!(at_once(&group, 1), "no other member can have acknowledged a write");
@@ -380,7 +380,7 @@ fn leadership_transfer_takes_only_a_few_messages() {
 }
 
 #[test]
-fn election_starts_before_the_timeout_if_the_connection_to_the_leader_breaks() {
+fn broken_connection_to_the_leader_triggers_an_early_election() {
     let mut group = Group::of(3, 7);
     (0..100).for_each(|_| group.round());
     let leader = group.leader();
@@ -415,7 +415,7 @@ fn last_remaining_member_becomes_leader_immediately() {
 }
 
 #[test]
-fn removed_member_steps_down_after_it_wins_an_election() {
+fn removed_member_resigns_after_winning_an_election() {
     let mut group = Group::of(3, 11);
     group.write(100);
     group.until_all_have(100);

@@ -134,7 +134,7 @@ async fn callers(world: &World) -> BTreeMap<CallerKind, Option<NodeCredentials>>
 }
 
 #[tokio::test]
-async fn every_rpc_accepts_the_callers_in_the_table_and_refuses_all_others() {
+async fn every_rpc_accepts_only_its_allowed_callers() {
     let world = World::new(Duration::from_secs(60)).await;
     let callers = callers(&world).await;
     let rpc_paths = rpc_paths();

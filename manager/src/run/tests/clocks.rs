@@ -63,7 +63,7 @@ async fn node_with_a_wrong_clock_keeps_its_session() {
 }
 
 #[tokio::test]
-async fn waiting_for_a_leader_does_not_count_as_network_delay() {
+async fn time_spent_waiting_for_a_leader_is_not_network_delay() {
     let world = World::new(LONG_HEARTBEAT).await;
     let node = world.join().await;
     let mut before = world.open_session(&node).await;
@@ -89,7 +89,7 @@ async fn waiting_for_a_leader_does_not_count_as_network_delay() {
 }
 
 #[tokio::test]
-async fn certificate_signed_by_a_manager_with_a_wrong_clock_is_valid() {
+async fn manager_with_a_wrong_clock_issues_valid_certificates() {
     let world = World::new(LONG_HEARTBEAT).await;
     let node = world.join().await;
     for now in [sys::now() + TEN_MINUTES, sys::now() - TEN_MINUTES] {

@@ -16,7 +16,7 @@ use crate::store::Change;
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
-async fn node_can_connect_after_it_renews_an_expired_certificate() {
+async fn node_can_connect_after_renewing_an_expired_certificate() {
     let world = World::new(LONG_HEARTBEAT).await;
     let expired = world.with_expired_certificate(&world.join().await);
     let refused = DispatcherClient::new(world.connect(Some(&expired)).await).session(tokio_stream::empty()).await;

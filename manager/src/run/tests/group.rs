@@ -234,7 +234,7 @@ async fn manager_can_restart_with_another_address() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manager_joins_again_with_a_new_raft_id_if_it_lost_its_log() {
+async fn manager_with_a_lost_log_rejoins_with_a_new_raft_id() {
     let mut hosts = three_hosts().await;
     let leading = leader(&hosts).await;
     let (removed, other) = ((leading + 1) % 3, leading);
@@ -268,7 +268,7 @@ async fn set_role(host: &TestHost, node: NodeId, role: NodeRole) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manager_removed_while_stopped_notices_its_removal_after_a_restart() {
+async fn restarted_manager_notices_an_earlier_removal() {
     let mut hosts = three_hosts().await;
     let leading = leader(&hosts).await;
     let (removed, node) = ((leading + 1) % 3, hosts[(leading + 1) % 3].config.identity.node);

@@ -15,7 +15,7 @@ use crate::caller::CertifiedNode;
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
-async fn joining_worker_is_stored_in_the_state_before_it_gets_its_certificate() {
+async fn joining_worker_is_stored_before_its_certificate_is_issued() {
     let world = World::new(LONG_HEARTBEAT).await;
     let member = world.join().await;
     let node = world.store.read().node(member.id).cloned().unwrap();
@@ -25,7 +25,7 @@ async fn joining_worker_is_stored_in_the_state_before_it_gets_its_certificate() 
 }
 
 #[tokio::test]
-async fn join_with_a_manager_token_does_not_add_the_node_to_the_raft_group() {
+async fn manager_token_alone_does_not_add_a_node_to_the_raft_group() {
     let world = World::new(LONG_HEARTBEAT).await;
     let member = world.join_with(world.manager_token()).await;
     let node = world.store.read().node(member.id).cloned().unwrap();
@@ -126,7 +126,7 @@ async fn refused(world: &World, token: String) -> tonic::Status {
 }
 
 #[tokio::test]
-async fn concurrent_joins_cannot_exceed_the_use_limit_of_a_token() {
+async fn concurrent_joins_cannot_exceed_the_usage_limit_of_a_token() {
     let world = World::new(LONG_HEARTBEAT).await;
     let mut control = ControlClient::new(world.connect(Some(&world.first_manager())).await);
     let order = pb::TokenRequest { role: pb::NodeRole::Worker.into(), valid_for_ms: 3_600_000, uses: 3 };
@@ -185,7 +185,7 @@ async fn token_for_one(world: &World) -> String {
 }
 
 #[tokio::test]
-async fn repeated_join_attempt_returns_the_same_node_until_the_node_connects() {
+async fn repeated_join_attempt_gets_the_same_node_id_until_the_node_connects() {
     let world = World::new(LONG_HEARTBEAT).await;
     let token = token_for_one(&world).await;
     let first = join_by(&world, &token, attempt(1)).await.unwrap();
@@ -224,7 +224,7 @@ async fn concurrent_requests_of_one_join_attempt_create_one_node() {
 }
 
 #[tokio::test]
-async fn join_token_can_be_used_again_if_the_node_withdraws_its_join_request() {
+async fn withdrawn_join_does_not_use_up_the_token() {
     let world = World::new(LONG_HEARTBEAT).await;
     let token = token_for_one(&world).await;
     let mut ca = CaClient::new(world.connect(None).await);

@@ -97,7 +97,7 @@ async fn stalled_log_reader_does_not_block_the_session_of_a_node() {
 }
 
 #[tokio::test]
-async fn log_reader_gets_a_warning_about_a_disconnected_node_without_delay() {
+async fn log_reader_is_warned_immediately_about_a_disconnected_node() {
     let (world, _) = running().await;
     let mut reader = read(&world, false).await;
     let reply = tokio::time::timeout(TIME_LIMIT, reader.message()).await.unwrap().unwrap().unwrap();
@@ -126,7 +126,7 @@ async fn node_can_publish_log_lines_only_for_its_own_subscriptions() {
 }
 
 #[tokio::test]
-async fn followed_logs_continue_after_a_daemon_restart() {
+async fn log_stream_continues_after_a_daemon_restart() {
     let (world, member) = running().await;
     let mut broker = LogBrokerClient::new(world.connect(Some(&member)).await);
     let mut listen = broker.listen(pb::ListenRequest {}).await.unwrap().into_inner();
@@ -160,7 +160,7 @@ async fn log_subscription_ends_when_the_reader_disconnects() {
 }
 
 #[tokio::test]
-async fn followed_logs_include_a_node_that_connects_late() {
+async fn log_stream_includes_a_node_that_connects_late() {
     let (world, member) = running().await;
     let mut reader = read(&world, true).await;
     assert!(
@@ -178,7 +178,7 @@ async fn followed_logs_include_a_node_that_connects_late() {
 }
 
 #[tokio::test]
-async fn followed_logs_contain_one_warning_about_a_disconnected_node() {
+async fn log_stream_warns_once_about_a_disconnected_node() {
     let (world, _) = running().await;
     let mut reader = read(&world, true).await;
     let reply = next(&mut reader).await;

@@ -63,7 +63,7 @@ fn hostname(world: &World, node: NodeId) -> String {
 }
 
 #[tokio::test]
-async fn huge_texts_of_a_worker_do_not_affect_other_nodes() {
+async fn huge_strings_from_a_worker_do_not_affect_other_nodes() {
     let world = World::new(LONG_HEARTBEAT).await;
     let [(attacker, mut attacking_agent, attacker_task), (_, mut normal_agent, task)] = two_nodes(&world).await;
     for seq in 1..=3 {

@@ -125,7 +125,7 @@ async fn forced_new_cluster_at_a_new_address_finds_the_former_managers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn claim_of_a_newer_epoch_is_ignored_until_a_manager_confirms_it() {
+async fn newer_epoch_is_ignored_until_confirmed_by_a_manager() {
     let mut hosts = three_hosts().await;
     let survivor = (leader(&hosts).await + 1) % 3;
     let former_hosts: Vec<usize> = (0..3).filter(|&host| host != survivor).collect();
@@ -159,7 +159,7 @@ async fn claim_of_a_newer_epoch_is_ignored_until_a_manager_confirms_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manager_does_not_join_a_cluster_with_an_older_epoch_than_its_own() {
+async fn manager_does_not_join_a_cluster_with_an_older_epoch() {
     let hosts = three_hosts().await;
     let leading = leader(&hosts).await;
     let config = hosts[(leading + 1) % 3].config.clone();
@@ -249,7 +249,7 @@ async fn new_machine_can_restore_a_cluster_from_a_backup() {
 }
 
 #[tokio::test]
-async fn backup_without_a_cluster_is_rejected() {
+async fn backup_without_cluster_data_is_rejected() {
     let (dir, listen) = (tempfile::tempdir().unwrap(), free_address());
     let restore = RestoreConfig {
         state_dir: dir.path().join("raft"),

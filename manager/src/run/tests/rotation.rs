@@ -107,7 +107,7 @@ async fn follow(world: &World, until: impl Fn(&pb::RotationProgress) -> bool) ->
 }
 
 #[tokio::test]
-async fn nodes_trust_the_new_root_before_they_renew_their_certificates() {
+async fn nodes_trust_the_new_root_before_renewing_certificates() {
     let world = World::new(LONG_HEARTBEAT).await;
     let worker = world.join().await;
     let mut first_manager = TestAgent::new(&world, world.first_manager()).await;
@@ -140,7 +140,7 @@ async fn nodes_trust_the_new_root_before_they_renew_their_certificates() {
 }
 
 #[tokio::test]
-async fn root_rotation_waits_for_a_down_node_until_it_is_abandoned() {
+async fn root_rotation_waits_until_a_down_node_is_abandoned() {
     let world = World::new(Duration::from_millis(300)).await;
     let absent = world.join().await;
     drop(world.open_session(&absent).await);

@@ -57,7 +57,7 @@ async fn create(manager: &Manager, name: &str, replicas: u32) {
 /// In some orchestrators, a state above 4 MB does not fit into a message, so no manager can join
 /// any more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manager_can_join_even_if_the_state_is_too_large_for_one_message() {
+async fn manager_can_join_a_cluster_with_a_very_large_state() {
     let first = new_cluster().await;
     for number in 0..32 {
         let mut big = node(1_000 + number);
@@ -80,7 +80,7 @@ async fn manager_can_join_even_if_the_state_is_too_large_for_one_message() {
 /// In some orchestrators, a busy leader misses its heartbeats. The others elect a new leader, which
 /// is soon just as busy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn thousand_new_tasks_do_not_cause_an_election() {
+async fn creating_a_thousand_tasks_does_not_cause_an_election() {
     let hosts = three_hosts().await;
     let leading = leader(&hosts).await;
     let manager = hosts[leading].manager();
@@ -158,7 +158,7 @@ async fn new_leader_does_not_write_log_entries_for_waiting_tasks() {
 /// In some orchestrators, a manager that starts first does not respond until the other managers
 /// run.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manager_responds_even_if_the_other_managers_have_not_started_yet() {
+async fn manager_responds_before_the_other_managers_have_started() {
     let mut hosts = three_hosts().await;
     add_label(&hosts[leader(&hosts).await], "before").await.unwrap();
     for host in &mut hosts {

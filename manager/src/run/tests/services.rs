@@ -150,7 +150,7 @@ async fn service_without_a_suitable_node_shows_the_reason() {
 }
 
 #[tokio::test]
-async fn node_can_be_removed_only_when_it_is_down() {
+async fn only_a_down_node_can_be_removed() {
     let world = World::new(LONG_HEARTBEAT).await;
     let member = world.join().await;
     let agent = world.open_session(&member).await;

@@ -77,7 +77,7 @@ async fn node_cannot_report_on_tasks_of_other_nodes() {
 }
 
 #[tokio::test]
-async fn agent_receives_each_change_of_the_role_of_its_node() {
+async fn agent_is_informed_of_each_role_change() {
     let world = World::new(LONG_HEARTBEAT).await;
     let member = world.join().await;
     let mut agent = world.open_stream(&member).await;
@@ -129,7 +129,7 @@ async fn silent_node_is_marked_as_down() {
 }
 
 #[tokio::test]
-async fn node_is_marked_as_down_immediately_after_it_leaves() {
+async fn node_is_marked_as_down_immediately_after_leaving() {
     let world = World::new(LONG_HEARTBEAT).await;
     let (leaver, stopper) = (world.join().await, world.join().await);
     let (leaving, stopping) = (world.open_session(&leaver).await, world.open_session(&stopper).await);
@@ -146,7 +146,7 @@ async fn node_is_marked_as_down_immediately_after_it_leaves() {
 }
 
 #[tokio::test]
-async fn second_session_of_a_node_ends_its_first_session() {
+async fn new_session_of_a_node_ends_the_old_session() {
     let world = World::new(LONG_HEARTBEAT).await;
     let member = world.join().await;
     let mut first = world.open_session(&member).await;
@@ -172,7 +172,7 @@ async fn removed_node_cannot_open_a_session() {
 }
 
 #[tokio::test]
-async fn session_is_refused_if_its_first_message_is_not_a_hello() {
+async fn session_must_begin_with_a_hello_message() {
     let world = World::new(LONG_HEARTBEAT).await;
     let member = world.join().await;
     drop(world.open_session(&member).await);

@@ -76,7 +76,7 @@ fn waiting_task_shows_why_each_node_is_unsuitable() {
 
 /// Swarm rule 49, weakness S11.
 #[test]
-fn explanation_of_a_waiting_task_starts_with_the_most_frequent_reason() {
+fn most_frequent_reason_for_waiting_is_shown_first() {
     let mut world = World::new(6);
     world.set_node_state(1, NodeState::Down);
     let mut spec = constrained("node.labels.disk", "ssd");
@@ -118,7 +118,7 @@ fn tasks_with_the_same_host_port_run_on_different_nodes() {
 
 /// Swarm rule 47.
 #[test]
-fn max_replicas_per_node_includes_tasks_of_earlier_scheduling_passes() {
+fn per_node_replica_limit_includes_tasks_of_earlier_passes() {
     let mut world = World::new(2);
     let mut spec = replicated(5);
     spec.task.placement.max_replicas_per_node = Some(2);
@@ -131,7 +131,7 @@ fn max_replicas_per_node_includes_tasks_of_earlier_scheduling_passes() {
 
 /// Swarm rule 50.
 #[test]
-fn global_task_waits_if_it_does_not_fit_on_its_node() {
+fn global_task_waits_if_its_node_is_full() {
     let mut world = World::new(3);
     let mut spec = spec(Mode::Global);
     spec.task.reservations.nano_cpus = 3_000_000_000;

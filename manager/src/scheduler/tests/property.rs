@@ -101,7 +101,7 @@ proptest! {
     }
 
     #[test]
-    fn second_scheduling_pass_places_no_tasks_if_nothing_has_changed(nodes in nodes(), cases in prop::collection::vec(case(), 1..6)) {
+    fn repeated_scheduling_without_changes_places_no_tasks(nodes in nodes(), cases in prop::collection::vec(case(), 1..6)) {
         let mut world = cluster(&nodes);
         for (index, case) in cases.iter().enumerate() {
             let service = world.create(spec_of(index, case));

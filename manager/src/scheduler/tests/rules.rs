@@ -50,7 +50,7 @@ fn related(service: &str, is_anti: bool, is_soft: bool) -> impl FnOnce(&mut Serv
 
 /// Swarm rule 42, weakness S1.
 #[test]
-fn task_with_a_reservation_prefers_the_node_with_the_smallest_reserved_share() {
+fn task_with_a_reservation_prefers_the_least_reserved_node() {
     let mut world = cluster(2);
     world.add_on(1, "large", 1, sized(2, 0));
     world.add_on(2, "small", 5, |_| {});
@@ -61,7 +61,7 @@ fn task_with_a_reservation_prefers_the_node_with_the_smallest_reserved_share() {
 
 /// Swarm weakness S1.
 #[test]
-fn binpack_fills_the_fullest_node_before_it_uses_the_next_one() {
+fn binpack_strategy_fills_the_fullest_node_first() {
     let mut world = cluster(3);
     world.add_on(2, "first", 1, sized(1, 0));
     let service = world.add("packed", 5, |spec| {
@@ -116,7 +116,7 @@ fn anti_affinity_applies_in_both_directions_within_one_pass() {
 }
 
 #[test]
-fn placing_the_target_of_an_affinity_triggers_another_pass() {
+fn scheduler_runs_again_after_placing_the_target_of_an_affinity() {
     let mut world = cluster(2);
     let db = world.add("db", 1, |_| {});
     let web = world.add("web", 1, |spec| {
@@ -129,7 +129,7 @@ fn placing_the_target_of_an_affinity_triggers_another_pass() {
 
 /// Swarm rule 51.
 #[test]
-fn task_runs_only_on_a_node_with_one_of_its_platforms() {
+fn task_is_placed_only_on_a_supported_platform() {
     let mut world = cluster(2);
     world.edit_node(2, |node| node.description.platform.architecture = "aarch64".into());
     let on =
@@ -143,7 +143,7 @@ fn task_runs_only_on_a_node_with_one_of_its_platforms() {
 
 /// Swarm rules 45 and 46, weaknesses S7 and S10.
 #[test]
-fn task_needs_and_holds_all_its_generic_resources_until_it_ends() {
+fn task_holds_all_its_generic_resources_until_it_ends() {
     let mut world = cluster(2);
     let units = |gpus| vec![GenericResource::counted("GPU", gpus), GenericResource::counted("fpga", 1)];
     world.edit_node(1, |node| node.description.generic_resources = vec![GenericResource::counted("gpu", 9)]);
@@ -160,7 +160,7 @@ fn task_needs_and_holds_all_its_generic_resources_until_it_ends() {
 
 /// Swarm weaknesses S2 and S9.
 #[test]
-fn preemption_stops_only_necessary_tasks_with_the_lowest_priority() {
+fn preemption_stops_as_few_low_priority_tasks_as_necessary() {
     let mut world = cluster(2);
     let middle = world.add_on(1, "middle", 1, sized(4, 5));
     let tiny = world.add_on(2, "tiny", 1, sized(1, 0));
@@ -175,7 +175,7 @@ fn preemption_stops_only_necessary_tasks_with_the_lowest_priority() {
 }
 
 #[test]
-fn low_priority_task_cannot_take_the_room_freed_by_a_preemption() {
+fn low_priority_task_cannot_take_resources_freed_by_preemption() {
     let mut world = cluster(1);
     let low = world.add_on(1, "low", 4, sized(1, 0));
     world.add("high", 1, sized(2, 1));
@@ -188,7 +188,7 @@ fn low_priority_task_cannot_take_the_room_freed_by_a_preemption() {
 }
 
 #[test]
-fn preemption_respects_equal_priorities_and_min_available() {
+fn preemption_respects_equal_priorities_and_the_availability_minimum() {
     for (priority, minimum, stopped) in [(1, 0, 0), (0, 3, 0), (0, 2, 2)] {
         let mut world = cluster(1);
         let other = world.add_on(1, "other", 4, |spec| {
@@ -203,7 +203,7 @@ fn preemption_respects_equal_priorities_and_min_available() {
 
 /// Swarm weakness S6.
 #[test]
-fn host_port_stays_taken_until_its_last_holder_has_ended() {
+fn host_port_stays_reserved_until_its_last_task_has_ended() {
     let mut world = cluster(1);
     let service = world.add_on(1, "web", 2, |spec| spec.ports = vec![port(80, 80, PublishMode::Host)]);
     let holders: Vec<_> = world.state.tasks_of(service).map(|task| task.id).collect();

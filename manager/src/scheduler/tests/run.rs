@@ -8,7 +8,7 @@ use crate::scheduler::run;
 use crate::store::Change;
 
 #[tokio::test]
-async fn scheduler_loop_places_waiting_tasks_when_nodes_join() {
+async fn scheduler_loop_assigns_waiting_tasks_to_new_nodes() {
     let running = RunningLoop::start(0, replicated(5), run).await;
     let tasks = (1..=5).map(|slot| pending(u128::from(slot), SERVICE, Slot::Replica(slot)));
     running.propose(tasks.map(|task| Change::CreateTask(Box::new(task))).collect()).await;

@@ -90,7 +90,7 @@ fn distribution_over_zones_includes_tasks_on_paused_nodes() {
 
 /// Swarm rule 44.
 #[test]
-fn tasks_are_distributed_over_the_other_zones_if_one_zone_is_full() {
+fn other_zones_take_the_tasks_of_a_full_zone() {
     let mut world = zones();
     world.edit_node(3, |node| node.description.resources.nano_cpus = 1_000_000_000);
     let mut spec = by_zone();
@@ -140,7 +140,7 @@ fn replacement_avoids_the_node_of_the_failed_task_for_four_minutes() {
 
 /// Swarm rule 43.
 #[test]
-fn scheduling_pass_places_a_limited_number_of_tasks() {
+fn number_of_tasks_per_scheduling_pass_is_limited() {
     let mut world = World::new(2);
     let service = world.create(replicated(1));
     world.add_tasks(service, 5_000);

@@ -31,7 +31,7 @@ fn reported(state: TaskState) -> Vec<Change> {
 }
 
 #[test]
-fn subscription_merges_changes_until_they_are_read() {
+fn subscription_merges_unread_changes() {
     let store = with_assigned_task();
     let mut subscription = store.subscribe();
     assert!(subscription.changed().now_or_never().is_none());
@@ -97,7 +97,7 @@ fn committed_task_status_replaces_an_earlier_in_memory_status() {
 }
 
 #[test]
-fn service_watcher_is_notified_if_tasks_wait_for_a_new_reason() {
+fn service_watcher_is_notified_when_a_waiting_reason_changes() {
     let (store, _) = Store::new();
     let mut watch = store.watch_service(service_id(1));
     assert!(watch.changed().now_or_never().is_some(), "the first call returns immediately");
@@ -146,7 +146,7 @@ fn tasks(chunks: Vec<Result<skep_proto::pb::SnapshotChunk, SnapshotReplaced>>) -
 }
 
 #[test]
-fn snapshot_reader_fails_if_the_state_is_replaced_during_the_read() {
+fn snapshot_reader_fails_if_the_state_is_replaced_meanwhile() {
     let chunks = large().snapshot().count();
     assert!(chunks > 3);
     for read in 0..=chunks {

@@ -77,7 +77,7 @@ fn secret_in_use_cannot_be_removed() {
 }
 
 #[test]
-fn new_secret_version_updates_only_services_with_on_change_roll() {
+fn new_secret_version_updates_only_services_that_opted_in() {
     let mut state = with_key();
     let named = || FileReference::named("key");
     let services = vec![
@@ -98,7 +98,7 @@ fn new_secret_version_updates_only_services_with_on_change_roll() {
 }
 
 #[test]
-fn broken_template_is_refused_in_a_new_service_and_in_a_new_version() {
+fn invalid_template_is_refused_on_creation_and_on_update() {
     let mut state = state();
     let mut template = super::objects::spec("key", ObjectKind::Secret);
     let ObjectContent::Secret(file) = &mut template.content else { unreachable!() };
@@ -112,7 +112,7 @@ fn broken_template_is_refused_in_a_new_service_and_in_a_new_version() {
 }
 
 #[test]
-fn logins_and_older_versions_appear_in_snapshots_but_not_in_replies() {
+fn registry_logins_and_old_secret_versions_are_stored_but_not_returned() {
     let mut state = with_key();
     let (id, mut spec) = (ServiceId::new(1), spec("web", Mode::Global));
     spec.task.container.image = "registry.example/web".into();
@@ -134,7 +134,7 @@ fn logins_and_older_versions_appear_in_snapshots_but_not_in_replies() {
 }
 
 #[test]
-fn denied_option_blocks_new_container_specs_but_not_scaling() {
+fn forbidden_container_option_blocks_new_specs_but_not_scaling() {
     let mut state = with_key();
     let privileged = |name| {
         let mut spec = using(name, FileReference { on_change: OnChange::Roll, ..FileReference::named("key") });

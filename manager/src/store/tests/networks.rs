@@ -48,7 +48,7 @@ fn subnets_avoid_other_networks_and_the_addresses_of_nodes() {
 }
 
 #[test]
-fn network_can_be_removed_as_soon_as_its_services_are_removed() {
+fn network_can_be_removed_immediately_after_its_services() {
     let mut world = World::with_networks(1);
     let network = world.network("back", &[]);
     let (web, db) = (world.service_on("web", &[network]), world.service_on("db", &[network]));
@@ -66,7 +66,7 @@ fn network_can_be_removed_as_soon_as_its_services_are_removed() {
 }
 
 #[test]
-fn service_keeps_its_virtual_addresses_until_it_uses_dnsrr() {
+fn service_keeps_its_virtual_addresses_until_it_switches_to_dns_round_robin() {
     let mut world = World::with_networks(1);
     let network = world.network("back", &["10.1.0.0/24", "fd00:1::/64"]);
     let web = world.service_on("web", &[network]);
@@ -81,7 +81,7 @@ fn service_keeps_its_virtual_addresses_until_it_uses_dnsrr() {
 }
 
 #[test]
-fn refused_transaction_gives_out_no_address() {
+fn refused_transaction_allocates_no_address() {
     let mut world = World::with_networks(1);
     let network = world.network("back", &[]);
     let web = world.service_on("web", &[network]);
@@ -124,7 +124,7 @@ fn small_subnet_leaks_no_address_after_ten_thousand_tasks() {
 }
 
 #[test]
-fn task_waits_with_a_reason_until_an_address_is_free() {
+fn task_reports_waiting_for_a_free_address() {
     let mut world = World::with_networks(1);
     let network = world.network("tiny", &["10.1.0.0/29"]);
     let web = world.service_on("web", &[network]);
@@ -147,7 +147,7 @@ fn task_waits_with_a_reason_until_an_address_is_free() {
 }
 
 #[test]
-fn nodes_get_distinct_numbers_when_the_feature_level_enables_networks() {
+fn nodes_get_unique_numbers_when_networks_are_enabled() {
     let mut world = World::new(2);
     assert_eq!(world.state.node(node_id(1)).unwrap().status.number, 0);
     world.create_cluster(5);
@@ -157,7 +157,7 @@ fn nodes_get_distinct_numbers_when_the_feature_level_enables_networks() {
 }
 
 #[test]
-fn container_keeps_its_address_until_it_is_detached_or_its_node_is_removed() {
+fn container_address_is_freed_on_detach_or_node_removal() {
     let mut world = World::with_networks(2);
     let (open, closed) = (ObjectId::new(5), world.network("closed", &[]));
     let mut create = create_network(open, "open", &["10.1.0.0/24"]);

@@ -259,7 +259,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn updated_indexes_equal_rebuilt_indexes(
+    fn incrementally_updated_indexes_are_equal_to_rebuilt_indexes(
         random_changes in proptest::collection::vec(proptest::collection::vec(random_change(), 1..4), 1..60),
     ) {
         let mut state = State::default();

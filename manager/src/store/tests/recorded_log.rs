@@ -124,7 +124,7 @@ fn record(level: FeatureLevel) -> Vec<u8> {
 }
 
 #[test]
-fn recorded_logs_still_lead_to_the_same_state() {
+fn recorded_raft_logs_still_produce_the_same_state() {
     if let Ok(level) = std::env::var("SKEP_RECORD_LOG") {
         let log = record(FeatureLevel(level.parse().unwrap()));
         let path = format!("{}/src/store/tests/level-{level}.log", env!("CARGO_MANIFEST_DIR"));

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn path_of_a_block_limit_must_be_a_block_device() {
+    fn block_io_limit_must_refer_to_a_block_device() {
         let limits = |device: &str| {
             let limit = BlockLimit { device: device.into(), kind: BlockLimitKind::ReadBytes, value: 1 };
             block_devices(&Resources { block_limits: vec![limit], ..Resources::default() })
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn replaced_limits_are_written_to_the_files_of_the_group() {
+    fn updated_limits_are_written_to_the_cgroup_files() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("web");
         fs::create_dir(&dir).unwrap();
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn processes_of_nested_groups_are_found() {
+    fn processes_of_nested_cgroups_are_found() {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir_all(root.path().join("a/b")).unwrap();
         for (dir, text) in [("", "12\n7\n"), ("a", "0\n"), ("a/b", "9\n")] {

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn log_can_be_turned_off() {
+    fn container_log_can_be_turned_off() {
         assert_eq!(config(LogTarget::None).unwrap(), LogConfig::default());
     }
 }

@@ -46,7 +46,7 @@ fn serve(namespace: &File, upstreams: Upstreams) -> DnsListener {
 }
 
 #[tokio::test]
-async fn server_answers_on_port_53_although_the_container_uses_this_port_itself() {
+async fn dns_server_answers_even_if_the_container_binds_port_53() {
     let namespace = new_namespace();
     let _listener = serve(&namespace, Upstreams::None);
     let _own_udp = udp_socket(&namespace, "0.0.0.0:53");
@@ -66,7 +66,7 @@ async fn server_answers_on_port_53_although_the_container_uses_this_port_itself(
 }
 
 #[tokio::test]
-async fn server_tolerates_dead_or_slow_upstream_servers_and_forged_answers() {
+async fn dns_server_tolerates_faulty_upstream_servers_and_forged_answers() {
     let namespace = new_namespace();
     let (dead, slow) = ("127.0.0.2".parse().unwrap(), "127.0.0.3".parse().unwrap());
     let _listener = serve(&namespace, Upstreams::Servers(vec![DNS_ADDRESS.into(), dead, slow]));

@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn archive_with_replaced_files_is_rebuilt() {
+    fn archive_with_overwritten_members_can_be_rebuilt() {
         let members = [
             member("a/", b'5', "", b""),
             member("a/b", b'0', "", b"first"),

@@ -144,7 +144,7 @@ mod tests {
     use crate::network::netlink::replies;
 
     #[test]
-    fn device_with_another_transport_must_be_created_again() {
+    fn change_of_the_transport_recreates_the_device() {
         let transport = Transport { source: [10, 0, 0, 1].into(), port: 4789, tunnel: None };
         let role = DeviceRole::Port { bridge: "br0".into() };
         let spec = DeviceSpec { name: "v".into(), vni: 5000, transport, role };

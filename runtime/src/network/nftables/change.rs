@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_port_map_is_added_to_the_firewall_table_of_an_older_version() {
+    fn old_firewall_table_gets_the_missing_port_map() {
         let mut ports = Ports::default();
         publish(&mut ports, 2, &[80]);
         let mut have = Snapshot::default();
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn port_leaves_the_map_before_its_chain_is_deleted() {
+    fn port_is_removed_from_the_map_before_its_chain_is_deleted() {
         let mut ports = Ports::default();
         publish(&mut ports, 2, &[80]);
         let mut have = Snapshot::default();

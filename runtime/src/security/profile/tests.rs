@@ -17,7 +17,7 @@ fn result(program: &[FilterInstruction], name: &str, arguments: &[u64]) -> u32 {
 }
 
 #[test]
-fn system_calls_get_the_action_of_their_rule_in_the_profile() {
+fn seccomp_profile_decides_the_action_for_each_system_call() {
     let program = compiled(
         r#"{"defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": 7, "syscalls": [
             {"names": ["read", "write", "no_such_call"], "action": "SCMP_ACT_ALLOW", "args": null, "comment": ""},
@@ -39,7 +39,7 @@ fn system_calls_get_the_action_of_their_rule_in_the_profile() {
 }
 
 #[test]
-fn newer_calls_are_allowed_if_the_default_action_is_allow() {
+fn permissive_profile_allows_newer_system_calls() {
     let program = compiled(
         r#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["chmod", "fchmodat"], "action": "SCMP_ACT_ERRNO"}]}"#,
     );
@@ -97,7 +97,7 @@ fn first_matching_seccomp_rule_decides() {
 }
 
 #[test]
-fn one_of_several_conditions_for_the_same_argument_is_sufficient() {
+fn seccomp_conditions_for_the_same_argument_are_alternatives() {
     let program = compiled(
         r#"{"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [{"names": ["personality"], "action": "SCMP_ACT_ALLOW", "args": [
             {"index": 0, "value": 0, "op": "SCMP_CMP_EQ"}, {"index": 0, "value": 8, "op": "SCMP_CMP_EQ"}]}]}"#,
@@ -109,7 +109,7 @@ fn one_of_several_conditions_for_the_same_argument_is_sufficient() {
 
 #[cfg(target_arch = "x86_64")]
 #[test]
-fn profile_must_list_the_32_bit_architecture_to_allow_its_calls() {
+fn seccomp_profile_allows_32_bit_calls_only_if_the_architecture_is_listed() {
     let rules = r#""syscalls": [{"names": ["read", "socketcall"], "action": "SCMP_ACT_ALLOW"}]"#;
     let with = |more: &str| compiled(&format!(r#"{{"defaultAction": "SCMP_ACT_ERRNO", {more} {rules}}}"#));
     let call = Call { architecture: compat::ARCHITECTURE, number: 102, arguments: [0; 6] };

@@ -169,7 +169,7 @@ fn shared_return_instructions_change_no_result() {
 
 proptest! {
     #[test]
-    fn seccomp_filter_gives_each_system_call_the_action_of_its_rule(number in 0u32..600, bits in 0u64..(1 << 41)) {
+    fn seccomp_filter_follows_the_rule_for_each_system_call(number in 0u32..600, bits in 0u64..(1 << 41)) {
         let names: Vec<String> = (0..41).filter(|b| bits & (1 << b) != 0).filter_map(name).collect();
         let capabilities = CapabilitySet::tweaked(&names, &["ALL".to_owned()]).unwrap();
         let table = actions_by_number(&call_rules(capabilities));

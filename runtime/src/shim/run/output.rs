@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn client_sees_the_end_of_a_closed_stream() {
+    fn client_gets_eof_when_a_stream_is_closed() {
         let (mut stream, program, mut client) = stream();
         drop(program);
         assert_eq!(read(&mut stream), 0);

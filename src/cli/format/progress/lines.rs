@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn last_progress_line_says_what_the_command_waits_for() {
+    fn last_progress_line_shows_the_reason_for_waiting() {
         let cases = [
             (
                 WaitPhase::Verifying(Duration::from_secs(4)),
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_of_more_than_twenty_tasks_shows_only_totals() {
+    fn progress_shows_only_totals_for_more_than_twenty_tasks() {
         let many = |count| ProgressSnapshot {
             overall: Overall::Tasks { running: 0, total: count },
             slots: (1..=count).map(|index| slot(index, SlotState::Empty)).collect(),

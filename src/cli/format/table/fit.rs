@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn task_table_still_contains_the_error_column_in_a_narrow_terminal() {
+    fn task_table_keeps_the_error_column_in_a_narrow_terminal() {
         let tasks = || {
             columns(&[
                 ("ID", &["ID", "sozjy3nmfrie"]),

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn column_width_is_computed_again_after_a_line_with_fewer_cells() {
+    fn line_with_fewer_cells_resets_the_column_width() {
         assert_eq!(align_text("a\tb\nplain\nlonger than ten\tb"), "a         b\nplain\nlonger than ten   b\n");
     }
 
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn alignment_of_an_empty_text_returns_an_empty_text() {
+    fn empty_text_stays_empty_after_alignment() {
         assert_eq!(align_text(""), "");
     }
 }

@@ -55,7 +55,7 @@ fn template_fields_are_printed_like_in_go() {
 }
 
 #[test]
-fn backslash_t_in_a_list_template_is_printed_as_a_tab() {
+fn escaped_tab_in_a_list_template_is_printed_as_a_tab() {
     check(&[(r"{{.Name}}\t{{.ID}}\n", "web\tbnj2ap2i3evb\n"), (r#"{{"a\tb"}}{{`\t`}}"#, "a\tb\\t")]);
     let plain = Template::parse(r"{{.Name}}\t").unwrap();
     assert_eq!(plain.render(&row()).as_deref(), Ok(r"web\t"));
@@ -73,7 +73,7 @@ fn trim_markers_of_a_template_remove_whitespace() {
 }
 
 #[test]
-fn text_functions_return_the_same_as_in_docker() {
+fn text_functions_behave_as_in_docker() {
     check(&[
         ("{{upper .Name}} {{lower \"ABC\"}} {{.Name | upper | lower}}", "WEB abc web"),
         ("{{title \"hello big-world it's\"}}", "Hello Big-World It'S"),
@@ -96,7 +96,7 @@ fn text_functions_return_the_same_as_in_docker() {
 }
 
 #[test]
-fn printf_returns_the_same_as_in_go() {
+fn printf_behaves_as_in_go() {
     check(&[
         (r#"{{printf "%s=%d" .Name .Replicas}}"#, "web=3"),
         (r#"{{printf "%-6s|%6s|%.2s|" .Name .Name .Name}}"#, "web   |   web|we|"),
@@ -114,7 +114,7 @@ fn printf_returns_the_same_as_in_go() {
 }
 
 #[test]
-fn template_operators_return_the_same_as_in_go() {
+fn template_operators_behave_as_in_go() {
     check(&[
         (r#"{{eq .Name "web"}} {{eq .Name "a" "web"}} {{ne .Replicas 3}}"#, "true true false"),
         ("{{lt 1 2}} {{le 2 2}} {{gt 1 2}} {{ge 2 1}} {{lt \"a\" \"b\"}}", "true true false true true"),
@@ -144,7 +144,7 @@ fn template_condition_prints_one_of_its_branches() {
 }
 
 #[test]
-fn template_range_iterates_over_lists_and_objects() {
+fn range_action_iterates_over_lists_and_objects() {
     check(&[
         ("{{range .Ports}}<{{.}}>{{end}}", "<80><443>"),
         ("{{range $p := .Ports}}{{$p}};{{end}}", "80;443;"),
@@ -179,7 +179,7 @@ fn label_lookup_in_a_template_returns_the_value_of_the_label() {
 }
 
 #[test]
-fn error_message_for_a_missing_field_contains_the_existing_fields() {
+fn error_for_a_missing_field_contains_the_existing_fields() {
     let text = "evaluate <.Foo> of the template at 1:3: can't evaluate field Foo; the fields here are Big, Empty, ID, Label, \
                 Labels, Name, NoLabels, None, Nothing, Ports, Ratio, Replicas, Self, Spec, Zero";
     assert_eq!(chain("{{.Foo}}"), text);
@@ -269,7 +269,7 @@ fn nesting_depth_of_a_template_is_limited() {
 }
 
 #[test]
-fn template_with_too_many_steps_fails() {
+fn template_fails_after_too_many_evaluation_steps() {
     let list: Value = (0..100).collect();
     let source = format!("{}{}", "{{range $.L}}".repeat(8), "{{end}}".repeat(8));
     let error = Template::parse(&source).unwrap().render(&Row::new(json!({ "L": list }))).unwrap_err();
@@ -299,12 +299,12 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_actions_cause_no_panic(pieces in prop::collection::vec(piece(), 0..8)) {
+    fn arbitrary_template_actions_cause_no_panic(pieces in prop::collection::vec(piece(), 0..8)) {
         let _ = show(&format!("{{{{{}}}}}", pieces.concat()));
     }
 
     #[test]
-    fn text_without_actions_is_printed_unchanged(source in "[^{\\\\]{0,40}") {
+    fn template_without_actions_is_printed_unchanged(source in "[^{\\\\]{0,40}") {
         prop_assert_eq!(show(&source), Ok(source));
     }
 }

@@ -211,7 +211,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn duration_does_not_change_when_it_is_printed_and_read(nanos in 1_000_000..i64::MAX as u64) {
+        fn duration_survives_printing_and_parsing(nanos in 1_000_000..i64::MAX as u64) {
             let duration = Duration::from_nanos(nanos);
             prop_assert_eq!(parse_duration(&go_duration(duration)), Ok(duration));
         }

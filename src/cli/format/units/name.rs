@@ -95,7 +95,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn order_is_reversed_when_two_names_are_swapped(left in "[a0-9.]{0,12}", right in "[a0-9.]{0,12}") {
+        fn name_comparison_is_antisymmetric(left in "[a0-9.]{0,12}", right in "[a0-9.]{0,12}") {
             prop_assert_eq!(natural_cmp(&left, &right), natural_cmp(&right, &left).reverse());
             prop_assert_eq!(natural_cmp(&left, &right) == Ordering::Equal, left == right);
         }

@@ -209,7 +209,7 @@ mod tests {
         }
 
         #[test]
-        fn nine_digits_after_the_point_of_a_cpu_number_are_kept(nanos in 0..1_000_000_000_000_u64) {
+        fn cpu_count_keeps_nine_decimal_places(nanos in 0..1_000_000_000_000_u64) {
             let text = format!("{}.{:09}", nanos / 1_000_000_000, nanos % 1_000_000_000);
             prop_assert_eq!(parse_cpus(&text), Ok(nanos));
         }

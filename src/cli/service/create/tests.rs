@@ -43,7 +43,7 @@ fn arguments_after_the_image_belong_to_the_command() {
 }
 
 #[test]
-fn flags_with_one_value_set_their_fields_in_the_spec() {
+fn single_value_flags_are_copied_to_the_spec() {
     let line = "--replicas 3 --replicas-max-per-node 2 -w /srv -u 1:2 --hostname h --read-only --stop-signal SIGINT \
                 --stop-grace-period 1s --limit-cpu 0.5 --limit-memory 64m --limit-pids 9 --reserve-cpu .25 \
                 --reserve-memory 32m --restart-condition on-failure --restart-delay 2s --restart-max-attempts 4 \
@@ -75,7 +75,7 @@ fn flags_with_one_value_set_their_fields_in_the_spec() {
 }
 
 #[test]
-fn flags_with_list_values_set_their_fields_in_the_spec() {
+fn list_flags_are_copied_to_the_spec() {
     let line = "-l a=1 --label b --container-label c=2 -e A=1 --env HOME -e GONE --host db:10.0.0.1 --dns 8.8.8.8 \
                 --cap-add net_admin --cap-drop CHOWN --cap-drop NET_ADMIN --constraint node.role!=manager \
                 --placement-pref spread=node.labels.zone -p 8080:80 -p target=53,protocol=udp,mode=host x";

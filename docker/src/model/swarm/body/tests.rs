@@ -96,7 +96,7 @@ fn spec_of_skep() -> pb::ServiceSpec {
 }
 
 #[test]
-fn client_reads_every_field_that_it_has_written() {
+fn every_field_of_a_spec_survives_a_round_trip() {
     assert_eq!(shown(&created(&full_spec())), full_spec());
 }
 
@@ -114,7 +114,7 @@ fn missing_fields_have_the_defaults_of_docker() {
 }
 
 #[test]
-fn spec_stays_the_same_when_the_docker_command_sends_it_back() {
+fn spec_survives_a_round_trip_through_the_docker_command() {
     let stored = spec_of_skep();
     for image in ["web:latest".to_owned(), format!("web:latest@sha256:{}", "1".repeat(64))] {
         let mut body = shown(&stored);
@@ -127,7 +127,7 @@ fn spec_stays_the_same_when_the_docker_command_sends_it_back() {
 }
 
 #[test]
-fn update_keeps_the_settings_that_only_skep_has() {
+fn update_keeps_skep_specific_settings() {
     let port = json!({"Protocol": "udp", "TargetPort": 53, "PublishedPort": 54});
     let body = json!({"TaskTemplate": {"ContainerSpec": {"Image": "web:2"}}, "EndpointSpec": {"Ports": [port]}});
     let mut spec = applied(&body, &spec_of_skep()).unwrap();
@@ -141,7 +141,7 @@ fn update_keeps_the_settings_that_only_skep_has() {
 }
 
 #[test]
-fn fields_that_skep_cannot_honor_are_refused() {
+fn unsupported_fields_are_refused() {
     let task = |task: Value| json!({"TaskTemplate": task});
     let container = |container: Value| task(json!({"ContainerSpec": container}));
     let named = json!([{"NamedResourceSpec": {"Kind": "gpu", "Value": "a"}}]);

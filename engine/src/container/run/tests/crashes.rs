@@ -6,7 +6,7 @@ use super::*;
 use crate::container::WaitCondition;
 
 #[tokio::test(start_paused = true)]
-async fn restarted_daemon_finds_running_containers_and_notices_their_exit() {
+async fn restarted_daemon_monitors_running_containers() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     run(&containers, "c1", config("exit 5 1000")).await;
@@ -21,7 +21,7 @@ async fn restarted_daemon_finds_running_containers_and_notices_their_exit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restarted_daemon_handles_exits_that_it_missed() {
+async fn restarted_daemon_handles_missed_exits() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     run(&containers, "c1", config("exit 5 1000")).await;
@@ -44,7 +44,7 @@ async fn restarted_daemon_handles_exits_that_it_missed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restart_policy_decides_which_containers_start_after_a_reboot() {
+async fn restart_policy_selects_the_containers_to_start_after_a_reboot() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     bed.world.state.lock().image.volumes = vec!["/data".into()];
@@ -157,7 +157,7 @@ async fn crash_at_each_step(config: ContainerConfig, is_reboot: bool) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn exit_code_is_not_lost_if_the_daemon_crashes_at_any_step() {
+async fn exit_code_survives_a_daemon_crash_at_any_point() {
     for steps in 0..20 {
         let bed = TestBed::new(u64::from(steps));
         let containers = bed.open().await;
@@ -172,7 +172,7 @@ async fn exit_code_is_not_lost_if_the_daemon_crashes_at_any_step() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forced_removal_can_be_repeated_if_the_daemon_crashes_at_any_step() {
+async fn forced_removal_can_be_repeated_after_any_daemon_crash() {
     for steps in 0..30 {
         let bed = TestBed::new(u64::from(steps));
         let containers = bed.open().await;
@@ -191,18 +191,18 @@ async fn forced_removal_can_be_repeated_if_the_daemon_crashes_at_any_step() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn durable_container_is_not_lost_if_the_daemon_crashes_at_any_step() {
+async fn durable_container_survives_a_daemon_crash_at_any_point() {
     crash_at_each_step(config("sleep"), false).await;
     crash_at_each_step(with_policy("sleep", RestartPolicy::UnlessStopped), false).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn durable_container_is_not_lost_if_the_power_fails_at_any_step() {
+async fn durable_container_survives_a_power_failure_at_any_point() {
     crash_at_each_step(with_policy("sleep", RestartPolicy::UnlessStopped), true).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn transient_container_leaves_no_files_if_the_daemon_crashes_at_any_step() {
+async fn no_files_of_a_transient_container_remain_after_any_daemon_crash() {
     crash_at_each_step(removed_at_end("sleep"), false).await;
     crash_at_each_step(removed_at_end("sleep"), true).await;
 }

@@ -82,7 +82,7 @@ async fn forced_removal_publishes_a_kill_event_before_the_destroy_event() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restart_by_a_policy_does_not_publish_a_restart_event() {
+async fn automatic_restart_publishes_no_restart_event() {
     let bed = TestBed::new(1);
     let mut events = bed.events.subscribe(None);
     let containers = bed.open().await;

@@ -29,7 +29,7 @@ fn volume(name: &str, driver: &str) -> VolumeMount {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_creation_leaves_no_files_and_no_volumes() {
+async fn no_files_or_volumes_remain_after_a_failed_creation() {
     let bed = TestBed::new(1);
     let mut events = bed.events.subscribe(None);
     let containers = bed.open().await;
@@ -61,7 +61,7 @@ async fn failed_creation_leaves_no_files_and_no_volumes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn container_with_a_missing_program_stays_in_state_created() {
+async fn container_with_a_missing_program_stays_in_created_state() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     create(&containers, "c1", config("missing")).await;
@@ -133,7 +133,7 @@ async fn client_can_attach_before_the_container_starts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restart_policy_waits_longer_after_each_exit() {
+async fn restart_delay_grows_after_each_exit() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     let begin = tokio::time::Instant::now();
@@ -157,7 +157,7 @@ async fn failed_restart_is_tried_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn container_is_shown_as_running_while_a_user_restarts_it() {
+async fn container_is_shown_as_running_during_a_manual_restart() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     run(&containers, "c1", removed_at_end("sleep")).await;
@@ -224,7 +224,7 @@ async fn anonymous_volumes_are_removed_with_their_container() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_of_a_swarm_task_is_prepared_at_its_creation() {
+async fn task_container_is_prepared_in_the_runtime_when_created() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     let id = "task-0123456789".to_owned();
@@ -259,7 +259,7 @@ async fn renamed_container_keeps_its_new_name_after_a_reboot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn exit_code_of_an_exec_program_is_available_after_its_end() {
+async fn exit_code_of_an_ended_exec_program_is_available() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     create(&containers, "c1", config("sleep")).await;
@@ -328,7 +328,7 @@ async fn container_cannot_start_while_its_files_are_in_use() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn containers_are_listed_newest_first_and_have_different_names() {
+async fn container_list_is_sorted_newest_first_with_unique_names() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     for _ in 0..100 {

@@ -45,7 +45,7 @@ async fn container_runs_after_two_simultaneous_restarts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_the_engine_during_a_slow_stop_leaves_the_container_running() {
+async fn container_keeps_running_if_the_engine_closes_during_a_stop() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     run(&containers, "c1", config("ignore")).await;
@@ -60,7 +60,7 @@ async fn closing_the_engine_during_a_slow_stop_leaves_the_container_running() {
 /// Three clients make random calls. Afterwards, the engine's state, the machine's state and the
 /// published events must agree.
 #[test]
-fn random_calls_leave_engine_and_machine_and_events_consistent() {
+fn engine_state_stays_consistent_after_random_calls() {
     for seed in 0..300 {
         let tokio = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
         tokio.block_on(random_calls(seed));

@@ -229,7 +229,7 @@ async fn pull_fails_after_too_many_redirects() {
 }
 
 #[tokio::test]
-async fn interrupted_download_continues_where_it_stopped() {
+async fn interrupted_download_is_resumed() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let layers = registry.add_image("web", "latest", &[tar(1, 300_000)]);
     registry.fail(&layers[0], Fault::Break(50_000));
@@ -257,7 +257,7 @@ async fn request_is_repeated_after_a_temporary_failure() {
 }
 
 #[tokio::test]
-async fn pull_with_wrong_content_fails_and_removes_its_files() {
+async fn pull_of_corrupt_content_fails_and_cleans_up() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let layers = registry.add_image("web", "latest", &[tar(1, 10), tar(2, 50_000)]);
     let name = format!("{}/web", registry.address);

@@ -78,7 +78,7 @@ async fn pulled_image_is_pushed_with_the_same_digest() {
 }
 
 #[tokio::test]
-async fn interrupted_upload_continues_at_the_same_byte() {
+async fn interrupted_upload_is_resumed() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let name = format!("{}/web", registry.address);
     node.import(&name, &tar(1, 2_500_000));
@@ -95,7 +95,7 @@ async fn interrupted_upload_continues_at_the_same_byte() {
 }
 
 #[tokio::test]
-async fn long_upload_is_sent_in_parts_if_the_registry_demands_it() {
+async fn large_upload_is_split_if_the_registry_requires_chunks() {
     let registry = FakeRegistry::start().await;
     let node = Node::with(RegistrySettings::default().with_part_bytes(1_000_000));
     let name = format!("{}/web", registry.address);
@@ -120,7 +120,7 @@ async fn small_uploads_are_repeated_after_a_failure() {
 }
 
 #[tokio::test]
-async fn refused_push_leaves_the_tag_unchanged() {
+async fn refused_push_does_not_change_the_tag() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let name = format!("{}/web", registry.address);
     node.import(&name, &tar(1, 10_000));
@@ -136,7 +136,7 @@ async fn refused_push_leaves_the_tag_unchanged() {
 
 /// The registry chooses the server for an upload. This server must not receive the password.
 #[tokio::test]
-async fn credentials_are_not_sent_to_another_server_for_an_upload() {
+async fn upload_to_another_server_contains_no_credentials() {
     let (registry, storage, node) = (FakeRegistry::start().await, FakeRegistry::start().await, Node::new());
     let name = format!("{}/team/web", registry.address);
     node.import(&name, &tar(1, 10_000));

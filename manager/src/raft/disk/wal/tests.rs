@@ -55,7 +55,7 @@ fn raft_log_is_complete_after_many_restarts() {
 }
 
 #[test]
-fn truncated_last_record_of_the_log_is_ignored() {
+fn truncated_last_record_of_the_raft_log_is_ignored() {
     let temp = tempfile::tempdir().unwrap();
     let file = write_log(temp.path(), 3);
     let (bytes, bounds) = (fs::read(&file).unwrap(), record_offsets(&file));
@@ -206,7 +206,7 @@ fn compaction_keeps_files_with_entries_after_the_snapshot() {
 }
 
 #[test]
-fn raft_directory_cannot_be_opened_twice_at_the_same_time() {
+fn raft_directory_is_locked_while_open() {
     let temp = tempfile::tempdir().unwrap();
     let _locked = RaftDir::open(temp.path(), StartMode::Create, None).unwrap();
     assert!(matches!(RaftDir::open(temp.path(), StartMode::Create, None), Err(RaftError::Locked { .. })));

@@ -67,7 +67,7 @@ fn former_leader_with_an_outdated_log_receives_the_lost_entries() {
 /// One of three members never received an acknowledged entry, and another one has lost it. These
 /// two members are a majority, but must not elect a leader.
 #[test]
-fn member_votes_only_for_candidates_that_have_its_lost_entries() {
+fn member_that_lost_entries_votes_only_for_up_to_date_candidates() {
     let mut group = Group::of(3, 12);
     group.write(100);
     group.until_all_have(100);

@@ -58,7 +58,7 @@ async fn agents_wait_for_the_election_of_a_leader() {
 }
 
 #[tokio::test]
-async fn session_request_without_a_leader_is_answered_after_a_limited_time() {
+async fn session_request_waits_for_a_leader_only_for_a_limited_time() {
     let group = TestGroup::new(2).await;
     let member = join_worker(&group).await;
     group.set_leader(None);

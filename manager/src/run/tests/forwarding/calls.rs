@@ -82,7 +82,7 @@ async fn forwarded_call_contains_the_identity_of_its_original_caller() {
 }
 
 #[tokio::test]
-async fn caller_identity_stays_the_same_when_the_leader_changes() {
+async fn caller_identity_survives_a_change_of_the_leader() {
     let group = ForwardingGroup::new(3).await;
     // The second manager does not know yet that the third one leads. It forwards the call to the
     // first manager, which answers that the third one leads.
@@ -141,7 +141,7 @@ async fn forged_caller_header_is_ignored() {
 }
 
 #[tokio::test]
-async fn forwarded_call_is_refused_if_its_sender_is_not_a_manager_in_the_state() {
+async fn call_forwarded_by_an_unknown_manager_is_refused() {
     let group = ForwardingGroup::new(1).await;
     let unknown = credentials(&group.cluster.sign_manager(NodeId::new(99)));
     let error = status(&group.remote(1, Some(&unknown), request_with_forged_caller(Caller::Local)).await);
@@ -215,7 +215,7 @@ async fn follower_forwards_a_thousand_concurrent_calls() {
 }
 
 #[tokio::test]
-async fn clients_that_read_slowly_do_not_block_other_calls() {
+async fn slow_clients_do_not_block_other_calls() {
     let group = ForwardingGroup::new(2).await;
     let mut unreadable = Vec::new();
     for _ in 0..64 {

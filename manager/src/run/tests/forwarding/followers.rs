@@ -66,7 +66,7 @@ async fn node_list_shows_which_managers_are_reachable() {
 }
 
 #[tokio::test]
-async fn follower_forwards_join_and_renewal_requests() {
+async fn follower_forwards_requests_to_join_and_to_renew() {
     let group = TestGroup::new(2).await;
     let worker = group.cluster.join(group.manager(2).server.address()).await;
     assert!(group.cluster.store.read().node(worker.id).is_some());
@@ -93,7 +93,7 @@ async fn manager_can_use_the_control_api_of_another_manager() {
 }
 
 #[tokio::test]
-async fn follower_forwards_calls_with_its_renewed_certificate() {
+async fn follower_uses_its_renewed_certificate_for_forwarding() {
     let group = TestGroup::new(2).await;
     assert_eq!(list_nodes_at(&group, 2).await.len(), 2);
     let follower = group.manager(2);
@@ -111,7 +111,7 @@ async fn publish(broker: &mut LogBrokerClient<tonic::transport::Channel>, subscr
 }
 
 #[tokio::test]
-async fn logs_can_be_read_through_a_manager_that_does_not_lead() {
+async fn container_logs_can_be_read_through_a_follower() {
     let group = TestGroup::new(2).await;
     let worker = group.cluster.join(group.manager(1).server.address()).await;
     let channel = group.connect(1, Some(&worker)).await;

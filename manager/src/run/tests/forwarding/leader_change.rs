@@ -55,7 +55,7 @@ async fn call_waits_until_the_new_leader_is_ready() {
 }
 
 #[tokio::test]
-async fn leader_confirms_its_leadership_before_it_answers() {
+async fn leader_confirms_leadership_before_answering() {
     let mut cluster = TestCluster::new().await;
     let identity = cluster.identity(1).await;
     let (store, mut proposals) = Store::new();
@@ -108,7 +108,7 @@ async fn call_to_a_former_leader_is_executed_once_by_the_new_leader() {
 }
 
 #[tokio::test]
-async fn no_leader_error_lists_the_missing_managers() {
+async fn error_about_a_missing_leader_contains_the_missing_managers() {
     let group = ForwardingGroup::new(3).await;
     group.set_leader(None);
     let refused = status(&response(start_call(&group, 2, "CreateHang")).await);
@@ -144,7 +144,7 @@ async fn error_message_contains_the_address_of_the_unreachable_leader() {
 }
 
 #[tokio::test]
-async fn call_is_not_forwarded_if_another_manager_has_the_address_of_the_leader() {
+async fn call_is_not_forwarded_to_a_wrong_manager_at_the_leader_address() {
     let group = ForwardingGroup::new(3).await;
     group.cluster.set_address(group.manager(1).identity.node, 1, group.manager(3).address).await;
     let refused = status(&response(start_call(&group, 2, "CreateHang")).await);
@@ -153,7 +153,7 @@ async fn call_is_not_forwarded_if_another_manager_has_the_address_of_the_leader(
 }
 
 #[tokio::test]
-async fn interrupted_change_request_is_not_sent_again() {
+async fn interrupted_write_request_is_not_sent_again() {
     let group = ForwardingGroup::new(3).await;
     let lost = start_call(&group, 2, "CreateHang");
     group.manager(1).counter.wait_for_open(1).await;
@@ -182,7 +182,7 @@ async fn interrupted_read_request_is_sent_again_to_the_new_leader() {
 }
 
 #[tokio::test]
-async fn calls_to_an_unresponsive_leader_end_when_a_new_leader_is_elected() {
+async fn calls_to_an_unresponsive_leader_end_after_an_election() {
     let group = ForwardingGroup::new(3).await;
     let (change, read) = (start_call(&group, 2, "CreateHang"), start_call(&group, 2, "GetHang"));
     group.manager(1).counter.wait_for_open(2).await;

@@ -8,7 +8,7 @@ use tar::EntryType;
 use super::*;
 
 #[test]
-fn stat_follows_a_link_if_a_slash_comes_after_it() {
+fn stat_follows_a_link_with_a_trailing_slash() {
     needs_root!();
     let container = Container::new();
     container.put("layer1/usr/lib/x", "12345").link("layer2/lib", "usr/lib").link("layer2/l2", "/lib/./x");
@@ -109,7 +109,7 @@ fn new_files_get_the_owner_from_the_write_options() {
 }
 
 #[test]
-fn write_option_prevents_replacing_a_directory_with_a_file() {
+fn replacing_a_directory_with_a_file_can_be_forbidden() {
     needs_root!();
     let container = Container::new();
     container.put("layer1/dir/x", "").put("layer1/file", "");

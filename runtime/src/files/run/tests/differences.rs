@@ -36,7 +36,7 @@ fn changed_container() -> Container {
 }
 
 #[test]
-fn changes_are_the_same_as_in_docker() {
+fn file_changes_are_listed_as_in_docker() {
     needs_root!();
     let container = changed_container();
     let changes = container.files.changes().unwrap();
@@ -98,7 +98,7 @@ fn layer_contains_the_changes_but_no_mount_points() {
 }
 
 #[test]
-fn layer_is_refused_if_a_file_is_named_like_a_whiteout() {
+fn layer_with_a_file_named_like_a_whiteout_is_refused() {
     needs_root!();
     let container = Container::new();
     container.put("home/upper/a/.wh.b", "");
@@ -107,7 +107,7 @@ fn layer_is_refused_if_a_file_is_named_like_a_whiteout() {
 }
 
 #[test]
-fn layer_is_refused_if_a_file_is_only_a_reference_to_the_image() {
+fn layer_with_overlayfs_redirects_or_metacopies_is_refused() {
     needs_root!();
     for (file, attribute) in [("moved", "trusted.overlay.redirect"), ("moved/f", "trusted.overlay.metacopy")] {
         let container = Container::new();

@@ -9,7 +9,7 @@ use super::*;
 use crate::files::copy_from_image;
 
 #[test]
-fn copy_of_a_directory_keeps_content_attributes_and_hard_links() {
+fn directory_copy_preserves_content_and_attributes_and_hard_links() {
     needs_root!();
     let container = Container::new();
     container.put("layer1/data/gone", "").put("layer1/data/a", "old").put("layer2/data/a", "new");

@@ -114,7 +114,7 @@ fn leading_slashes_in_the_paths_of_an_archive_are_removed() {
 }
 
 #[test]
-fn last_archive_member_replaces_earlier_members_with_the_same_name() {
+fn last_archive_member_with_a_given_name_wins() {
     let fixture = Fixture::new();
     let tar = Tar::new().file("a", b"1").file("./a", b"2").link("b", "/tmp").file("b", b"x").link("c", "a");
     let tar =
@@ -131,7 +131,7 @@ fn last_archive_member_replaces_earlier_members_with_the_same_name() {
 /// Every root filesystem from debootstrap has devices below `/dev`. Images of name servers also
 /// have devices in their chroot directories.
 #[test]
-fn image_import_keeps_harmless_devices_only_outside_dev() {
+fn image_import_drops_devices_in_the_dev_directory() {
     let Some(()) = root_or_skip("only root can create devices") else { return };
     let fixture = Fixture::new();
     let tar = Tar::new().directory("dev/", 0o755).node("dev/null", b'3', 1, 3).node("./dev/sda", b'4', 8, 0);
@@ -205,7 +205,7 @@ fn hello_layer_has_the_digest_of_an_equivalent_tar_archive() {
 }
 
 #[test]
-fn error_for_a_missing_layer_contains_the_path_of_the_layer() {
+fn error_for_a_missing_layer_contains_its_path() {
     let fixture = Fixture::new();
     let image = fixture.import(&Tar::new().file("a", b"a").finish(), "web").unwrap();
     fs::remove_dir_all(&image.layers[0]).unwrap();

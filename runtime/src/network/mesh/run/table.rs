@@ -223,12 +223,12 @@ mod tests {
     }
 
     #[test]
-    fn deleted_table_is_repaired_if_the_kernel_cannot_protect_it() {
+    fn unprotected_nftables_table_is_repaired_after_deletion() {
         assert!(matches!(delete_from_outside(false), None | Some((true, 1))));
     }
 
     #[test]
-    fn protected_table_needs_no_repair() {
+    fn protected_nftables_table_needs_no_repair() {
         // Kernels before 6.9 cannot protect the table.
         assert!(matches!(delete_from_outside(true), None | Some((false, 0) | (true, 1))));
     }

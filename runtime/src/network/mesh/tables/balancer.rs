@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn cost_of_a_new_virtual_address_does_not_grow_with_the_table() {
+    fn cost_of_adding_a_virtual_address_is_independent_of_table_size() {
         let mut content = TableContent::default();
         set(&mut content, address(0), Some(&[address(1), address(2)]));
         content.take_changes();
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_virtual_address_leaves_nothing_behind() {
+    fn nothing_remains_of_a_removed_virtual_address() {
         let mut content = TableContent::default();
         assert!(set(&mut content, address(1), Some(&[address(2)])));
         assert!(!set(&mut content, address(1), Some(&[address(3), address(2)])));

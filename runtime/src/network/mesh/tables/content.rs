@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_of_one_value_from_a_long_list_changes_two_elements() {
+    fn removing_one_value_from_a_long_list_changes_only_two_set_elements() {
         let mut content = TableContent::default();
         content.put_list(Set::PortBackends, b"web", values(0..200));
         content.take_changes();
@@ -148,7 +148,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn list_contains_exactly_the_last_values(lists in prop::collection::vec(prop::collection::vec(0_u8..6, 0..9), 1..5)) {
+        fn list_contains_exactly_the_most_recently_written_values(lists in prop::collection::vec(prop::collection::vec(0_u8..6, 0..9), 1..5)) {
             let mut content = TableContent::default();
             for mut numbers in lists {
                 content.put_list(Set::PortBackends, b"web", values(numbers.clone()));

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn other_peers_get_connections_only_if_this_machine_has_no_backend() {
+    fn peers_get_connections_only_without_a_local_backend() {
         let remote = IngressPort { peers: vec![(1, 2), (2, 1), (3, 0), (9, 5)], ..IngressPort::default() };
         assert_eq!(shares(&remote), [1, 2, 1]);
         assert_eq!(shares(&IngressPort { backends: vec!["172.29.0.7:80".parse().unwrap()], ..remote.clone() }), [7]);
@@ -212,13 +212,13 @@ mod tests {
     }
 
     #[test]
-    fn shares_of_peers_with_many_backends_are_rounded() {
+    fn load_shares_of_peers_with_many_backends_are_rounded() {
         let port = IngressPort { peers: vec![(1, 800), (2, 200), (3, 1)], ..IngressPort::default() };
         assert_eq!(shares(&port), [1, 2, 3, 1, 2, 1, 1, 1, 1, 1, 1]);
     }
 
     #[test]
-    fn port_that_moves_to_another_address_leaves_no_old_elements() {
+    fn moving_a_port_to_another_address_removes_the_old_entries() {
         let (id, mut content) = ((Protocol::Udp, 53), TableContent::default());
         let old = PortRules {
             address: Some(Ipv4Addr::UNSPECIFIED),

@@ -119,7 +119,7 @@ fn skipped_signature_is_reported_after_an_image_load() {
 }
 
 #[test]
-fn skipped_images_for_other_platforms_are_reported_after_an_image_load() {
+fn image_load_reports_skipped_images_of_other_platforms() {
     let fixture = Fixture::new();
     let (a, b) = (layer("a"), layer("b"));
     let mut layout = Layout::default();
@@ -138,7 +138,7 @@ fn skipped_images_for_other_platforms_are_reported_after_an_image_load() {
 }
 
 #[test]
-fn error_for_loading_a_root_filesystem_suggests_import() {
+fn loading_a_root_filesystem_suggests_the_import_command() {
     let fixture = Fixture::new();
     let tar = Tar::new().directory("/", 0o755).link("bin/sh", "/bin/busybox").link("etc/mtab", "../../proc/mounts");
     let tar = tar.node("dev/sda", b'4', 8, 0).file("etc/motd", b"hi").link("etc/mtab", "../proc/mounts").finish();
@@ -166,7 +166,7 @@ fn old_docker_archive_is_loaded_with_its_image_names() {
 }
 
 #[test]
-fn layer_that_is_a_link_to_another_layer_is_loaded() {
+fn layer_stored_as_a_link_can_be_loaded() {
     let fixture = Fixture::new();
     let a = layer("a");
     let config = config(&[&a, &a]);
@@ -178,7 +178,7 @@ fn layer_that_is_a_link_to_another_layer_is_loaded() {
 }
 
 #[test]
-fn archive_with_two_manifests_for_the_same_image_adds_one_image() {
+fn image_with_two_manifests_is_loaded_once() {
     let fixture = Fixture::new();
     let a = layer("a");
     let config = config(&[&a]);
@@ -219,7 +219,7 @@ fn image_for_this_platform_is_found_in_a_nested_index() {
 }
 
 #[test]
-fn error_for_a_wrong_platform_contains_the_platforms_of_the_archive() {
+fn error_for_a_wrong_platform_contains_the_available_platforms() {
     let fixture = Fixture::new();
     let a = layer("a");
     let mut layout = Layout::default();
@@ -274,7 +274,7 @@ fn tampered(tar: &[u8], blob: usize) -> Vec<u8> {
 }
 
 #[test]
-fn archive_is_refused_if_a_file_of_its_manifest_is_missing() {
+fn archive_that_lacks_a_listed_file_is_refused() {
     let fixture = Fixture::new();
     let a = layer("a");
     let config = config(&[&a]);

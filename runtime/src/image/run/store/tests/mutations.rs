@@ -283,7 +283,7 @@ proptest! {
     }
 
     #[test]
-    fn image_from_a_registry_with_unexpected_json_is_never_stored_partly(
+    fn pulled_image_with_unexpected_json_is_never_stored_partly(
         is_config in any::<bool>(), at in 0..25_usize, with in odd_value()
     ) {
         let fixture = Fixture::with(limits());

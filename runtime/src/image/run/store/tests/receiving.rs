@@ -103,7 +103,7 @@ fn pull_by_digest_does_not_create_a_tag() {
 }
 
 #[test]
-fn layer_with_wrong_content_is_refused_and_its_files_are_removed() {
+fn corrupt_layer_is_refused_and_deleted() {
     let fixture = Fixture::new();
     let good = remote(&[tar(b"one")]);
     let incoming = fixture.receive(&good).unwrap();

@@ -18,7 +18,7 @@ fn image(fixture: &Fixture, content: &[u8], name: &str) -> Image {
 }
 
 #[test]
-fn image_is_removed_when_its_last_name_is_removed() {
+fn image_is_removed_with_its_last_name() {
     let mut fixture = Fixture::new();
     let web = image(&fixture, b"web", "web");
     fixture.store.tag("web", "web:two").unwrap();
@@ -44,7 +44,7 @@ fn removal_of_an_image_does_not_delete_shared_layers() {
 }
 
 #[test]
-fn removal_by_id_needs_force_if_the_image_has_several_names() {
+fn removal_by_id_needs_force_for_an_image_with_several_names() {
     let fixture = Fixture::new();
     let id = image(&fixture, b"a", "web").id;
     fixture.store.tag("web", "web:two").unwrap();
@@ -72,7 +72,7 @@ fn image_in_use_cannot_be_removed() {
 }
 
 #[test]
-fn stopped_container_can_start_after_its_image_was_removed_by_force() {
+fn stopped_container_can_start_after_forced_removal_of_its_image() {
     let mut fixture = Fixture::new();
     let web = image(&fixture, b"a", "web");
     fixture.store.keep_for_container("c", "web", true).unwrap();
@@ -174,7 +174,7 @@ fn disk_usage_reports_shared_layers_separately() {
 }
 
 #[test]
-fn image_in_use_can_lose_a_name_if_it_has_another_name() {
+fn extra_name_of_an_image_in_use_can_be_removed() {
     let fixture = Fixture::new();
     image(&fixture, b"a", "web");
     fixture.store.tag("web", "web:two").unwrap();
@@ -183,7 +183,7 @@ fn image_in_use_can_lose_a_name_if_it_has_another_name() {
 }
 
 #[test]
-fn container_can_use_an_image_by_its_id_after_a_daemon_restart() {
+fn image_can_be_used_by_id_after_a_daemon_restart() {
     let mut fixture = Fixture::new();
     let web = image(&fixture, b"a", "web");
     fixture.reopen();
@@ -216,7 +216,7 @@ fn id_prefix_that_matches_several_images_is_refused() {
 }
 
 #[test]
-fn removed_hello_image_is_created_again_when_it_is_needed() {
+fn removed_hello_image_is_recreated_on_demand() {
     let Some(()) = root_or_skip("hello belongs to root") else { return };
     let fixture = Fixture::new();
     let first = fixture.store.pin("skep/hello", "c").unwrap();

@@ -153,7 +153,7 @@ fn shared_layer_can_be_sent_after_the_pulled_image_was_removed() {
 }
 
 #[test]
-fn files_of_an_image_are_kept_while_the_image_is_sent() {
+fn image_files_are_not_deleted_while_being_sent() {
     let fixture = Fixture::new();
     fixture.pull(&remote(&[tar(b"one")]), "web").unwrap();
     let (outgoing, layers, _) = fixture.send("web");
