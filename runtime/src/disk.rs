@@ -1,4 +1,4 @@
-//! File operations that several parts of the runtime and the engine need.
+//! File operations that are shared by several parts of the runtime and by the engine.
 #![expect(clippy::disallowed_methods, reason = "driver: writes and removes files")]
 
 use std::fs;
@@ -50,7 +50,7 @@ impl Drop for TempPath {
 #[derive(Debug)]
 pub struct BackgroundRemover {
     queue: Sender<Vec<TempPath>>,
-    /// Number of elements in the queue, including the element that is being removed.
+    /// Number of removal requests in the queue, including the request that is in progress.
     waiting: Arc<AtomicUsize>,
 }
 

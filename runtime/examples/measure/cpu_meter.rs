@@ -1,8 +1,8 @@
-//! Measures the CPU time of this process, its child processes, and their containers. Unlike wall
-//! time, CPU time does not include other work of the machine.
+//! Measures the CPU time of this process, of its child processes, and of their containers. Unlike
+//! wall-clock time, CPU time does not include other work on the machine.
 //!
-//! The measurement uses a cgroup, because the statistics of a process do not include children that
-//! it did not wait for.
+//! The measurement uses a cgroup, because the statistics of a process include only the children
+//! that the process has waited for.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

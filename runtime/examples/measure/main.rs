@@ -67,7 +67,7 @@ async fn run_mode(runtime: &Arc<Runtime>, root: &Path, mode: &str, count: usize)
     }
 }
 
-/// Returns the common name of all files and cgroups of this process.
+/// Returns the name that this process uses for all its files and cgroups.
 fn name() -> String {
     format!("skep-measure-{}", std::process::id())
 }

@@ -130,8 +130,8 @@ fn profile() -> Option<Value> {
     let capabilities = CapabilitySet::tweaked(&[], &[]).expect("the default names only what is known");
     let allowed =
         actions_by_number(&call_rules(capabilities)).into_iter().filter(|(_, action)| *action == FilterAction::Allow);
-    // Leave out the newest system calls, because the seccomp library of some distributions does not
-    // know them and would refuse the profile.
+    // Omit the newest system calls. The seccomp library of some distributions does not know these
+    // calls and would refuse the profile.
     let known: Vec<&str> =
         allowed.filter(|(number, _)| *number < 440).filter_map(|(n, _)| numbers.get(&n).copied()).collect();
     let conditional = ["clone", "socket", "personality"];

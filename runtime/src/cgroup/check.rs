@@ -64,8 +64,8 @@ pub enum InvalidLimit {
     },
 }
 
-/// Returns a controller that a limit needs but no hierarchy has, for example because the kernel was
-/// booted without this controller.
+/// Returns a controller that is needed for a limit but is missing in all hierarchies. For example,
+/// the kernel may have been booted without this controller.
 #[must_use]
 pub fn missing_controller(hierarchies: &[Hierarchy], resources: &Resources) -> Option<&'static str> {
     let Resources { nano_cpus, cpu_quota_us, cpu_period_us, cpu_shares, .. } = resources;
@@ -82,8 +82,8 @@ pub fn missing_controller(hierarchies: &[Hierarchy], resources: &Resources) -> O
     needed.into_iter().find(|(name, is_needed)| *is_needed && !exists(name)).map(|(name, _)| name)
 }
 
-/// Checks the limits. `available` returns the CPUs (`cpuset.cpus`) or memory nodes (`cpuset.mems`)
-/// of the machine as a list, or an empty text if they are unknown.
+/// Checks the limits. The callback `available` returns the list of the machine's CPUs
+/// (`cpuset.cpus`) or memory nodes (`cpuset.mems`), or an empty string if the list is unknown.
 ///
 /// # Errors
 /// Returns the first limit that the kernel would refuse.

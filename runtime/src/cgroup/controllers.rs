@@ -5,8 +5,7 @@
 
 use super::{Setting, Version};
 
-/// Returns the name of the file with the number of processes that the kernel killed because of the
-/// memory limit.
+/// Returns the name of the file that counts the processes killed because of the memory limit.
 #[must_use]
 pub fn oom_events_file(version: Version) -> &'static str {
     match version {
@@ -15,8 +14,8 @@ pub fn oom_events_file(version: Version) -> &'static str {
     }
 }
 
-/// Returns the number of killed processes from the text of [`oom_events_file`]. Returns 0 if the
-/// kernel does not count them.
+/// Reads the number of killed processes from the content of [`oom_events_file`]. Returns 0 if the
+/// kernel does not count killed processes.
 #[must_use]
 pub fn oom_kills(events: &str) -> u64 {
     let counter = events.lines().find_map(|line| line.strip_prefix("oom_kill "));
@@ -74,8 +73,8 @@ pub fn cpuset_inheritance() -> Vec<Setting> {
     vec![Setting::required("cgroup.clone_children", 1)]
 }
 
-/// The files with the CPUs and memory nodes of a v1 group. They are copied from the root group to
-/// the parent group.
+/// The files that contain the CPUs and memory nodes of a v1 group. Their content is copied from the
+/// root group to the parent group.
 pub const CPUSET_FILES: [&str; 2] = ["cpuset.cpus", "cpuset.mems"];
 
 #[cfg(test)]

@@ -60,7 +60,7 @@ pub fn parse_rule(text: &str) -> Option<Vec<DeviceRule>> {
     }
 }
 
-/// Returns the rules for the standard devices and the rules in `more`, without duplicates.
+/// Combines the rules for the standard devices with the rules in `more`, and removes duplicates.
 #[must_use]
 pub fn all_rules(more: &[DeviceRule]) -> Vec<DeviceRule> {
     let mut rules = ALLOWED.to_vec();
@@ -72,8 +72,9 @@ pub fn all_rules(more: &[DeviceRule]) -> Vec<DeviceRule> {
     rules
 }
 
-/// Moves the path of a container's v1 devices group below the second parent group, which has no
-/// device rules. Changes nothing if the machine uses cgroup v2 for device rules.
+/// Changes the path of a container's v1 `devices` group, so that the group is below the second
+/// parent group. That parent has no device rules. Changes nothing if the machine uses cgroup v2 for
+/// device rules.
 pub fn use_own_rules(groups: &mut [Group]) {
     for group in groups.iter_mut().filter(|group| has_rule_file(group)) {
         if let Some((parent, id)) = group.dir.parent().zip(group.dir.file_name()) {
@@ -82,8 +83,8 @@ pub fn use_own_rules(groups: &mut [Group]) {
     }
 }
 
-/// Adds the settings with the device rules to the v1 group with the devices controller. The kernel
-/// may refuse a standard rule if the daemon itself runs in a container. This error is ignored.
+/// Adds the device rules to the settings of the v1 `devices` group. The kernel may refuse a
+/// standard rule if the daemon itself runs in a container. This error is ignored.
 pub fn add_settings(groups: &mut [Group], access: &DeviceAccess) {
     let DeviceAccess::Rules(rules) = access else { return };
     for group in groups.iter_mut().filter(|group| has_rule_file(group)) {
@@ -94,9 +95,9 @@ pub fn add_settings(groups: &mut [Group], access: &DeviceAccess) {
     }
 }
 
-/// Returns the parent group for containers that can use more than the standard devices, and the
-/// position of its hierarchy in `parents`. Returns `None` if the machine uses cgroup v2 for device
-/// rules.
+/// Returns the second parent group, which is for containers that can use more than the standard
+/// devices. Also returns the index of its hierarchy in `parents`. Returns `None` if the machine
+/// uses cgroup v2 for device rules.
 #[must_use]
 pub fn own_rules_parent(parents: &[Group]) -> Option<(usize, Group)> {
     let (position, parent) = parents.iter().enumerate().find(|(_, group)| has_rule_file(group))?;

@@ -14,7 +14,7 @@ pub const WRITE: u32 = 4;
 /// Bits for all kinds of access.
 pub const ALL: u32 = CREATE | READ | WRITE;
 
-/// Allows access to some devices. Access that no rule allows is denied.
+/// A rule that allows access to some devices. An access is denied unless a rule allows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeviceRule {
     /// Whether the rule is for block devices. Otherwise it is for character devices.
@@ -28,9 +28,9 @@ pub struct DeviceRule {
 }
 
 /// The device rules of all containers. The first two rules allow a container to create any device
-/// node, because a node does no harm if the container cannot open it. The other rules allow a
-/// container to use null, zero, full, random, urandom, tty, console, ptmx, the pseudoterminals in
-/// `/dev/pts`, and the TUN device.
+/// node. This is safe, because the rules do not allow opening the node. The other rules allow a
+/// container to use these devices: `null`, `zero`, `full`, `random`, `urandom`, `tty`, `console`,
+/// `ptmx`, the pseudoterminals in `/dev/pts`, and the TUN device.
 pub const ALLOWED: [DeviceRule; 12] = [
     DeviceRule { block: false, major: None, minor: None, access: CREATE },
     DeviceRule { block: true, major: None, minor: None, access: CREATE },

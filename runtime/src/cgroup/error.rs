@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-/// An error of a cgroup operation.
+/// A cgroup operation failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CgroupError {
@@ -42,7 +42,7 @@ pub enum CgroupError {
         /// The path.
         path: PathBuf,
     },
-    /// A memory limit cannot be lowered below the used memory.
+    /// The new memory limit is lower than the current memory usage.
     #[error("lower the memory limit to {limit} bytes: the container uses {used} bytes, and they cannot be freed")]
     MemoryInUse {
         /// The requested limit in bytes.

@@ -71,14 +71,15 @@ pub struct Group {
 }
 
 impl Group {
-    /// Returns whether the hierarchy of this group has this controller.
+    /// Returns whether the hierarchy of this group has `controller`.
     #[must_use]
     pub fn has(&self, controller: &str) -> bool {
         self.controllers.iter().any(|c| c == controller)
     }
 }
 
-/// Returns the groups of container `id`, one for each hierarchy. They have no settings.
+/// Returns the groups of container `id`, one for each hierarchy. The returned groups have no
+/// settings yet.
 #[must_use]
 pub fn groups(hierarchies: &[Hierarchy], parent: &str, id: &str) -> Vec<Group> {
     hierarchies.iter().map(|h| group(h, &Path::new(parent).join(id), Vec::new())).collect()
@@ -129,9 +130,8 @@ fn group(hierarchy: &Hierarchy, below: &Path, settings: Vec<Setting>) -> Group {
     Group { version, controllers, dir: hierarchy.mount.join(below), label, settings }
 }
 
-/// Returns the group that can suspend the container's processes. This is the v1 group with the
-/// freezer controller. If there is none, it is the v2 group, because every v2 group can suspend its
-/// processes.
+/// Returns the group that can suspend the container's processes: the v1 group with the freezer
+/// controller, or otherwise the v2 group. Every v2 group can suspend its processes.
 #[must_use]
 pub fn freezer(groups: &[Group]) -> Option<&Group> {
     let old = groups.iter().find(|g| g.version == Version::V1 && g.has("freezer"));

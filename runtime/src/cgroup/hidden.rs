@@ -1,6 +1,6 @@
-//! Finds the cgroup hierarchies that the kernel has but the mount table does not show. For example,
-//! `ip netns exec` hides all hierarchies, and a machine without an init system may never have
-//! mounted them.
+//! Finds the cgroup hierarchies that exist in the kernel but are missing in the mount table. For
+//! example, `ip netns exec` hides all hierarchies, and a machine without an init system may never
+//! have mounted them.
 
 use super::{Hierarchy, Version};
 
@@ -19,8 +19,8 @@ pub struct HiddenHierarchy {
     pub options: String,
 }
 
-/// Returns the hierarchies to mount: all hierarchies of the machine if a needed controller exists
-/// but is not mounted, otherwise none.
+/// Returns the hierarchies that must be mounted. If a needed controller exists but is not mounted,
+/// the result contains all hierarchies of the machine. Otherwise the result is empty.
 ///
 /// `found` contains the hierarchies that are already mounted. `memberships` is the text of
 /// `/proc/self/cgroup`, which lists every hierarchy in use, even if it is not mounted here.
@@ -44,7 +44,8 @@ pub fn hidden_hierarchies(found: &[Hierarchy], memberships: &str) -> Vec<HiddenH
     old.iter().map(|names| old_hierarchy(names)).chain(new).collect()
 }
 
-/// Returns the list of controllers from a line such as `4:cpu,cpuacct:/path`. *Source:* cgroups(7).
+/// Extracts the list of controllers from a line such as `4:cpu,cpuacct:/path`. *Source:*
+/// cgroups(7).
 fn controllers(line: &str) -> Option<&str> {
     line.split(':').nth(1)
 }

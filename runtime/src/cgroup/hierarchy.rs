@@ -38,9 +38,9 @@ impl Hierarchy {
 const MOUNT_OPTIONS: [&str; 8] =
     ["rw", "ro", "noprefix", "clone_children", "cpuset_v2_mode", "xattr", "favordynmods", "none"];
 
-/// Finds every hierarchy in the text of `/proc/self/mountinfo`. `read_controllers` must return the
-/// text of `cgroup.controllers` at a mount point: an empty text for a v1 hierarchy, and `None` if
-/// another mount hides the hierarchy.
+/// Finds every hierarchy in the text of `/proc/self/mountinfo`. The callback `read_controllers`
+/// must return the content of `cgroup.controllers` at a mount point. For a v1 hierarchy, it must
+/// return an empty string. If another mount hides the hierarchy, it must return `None`.
 ///
 /// If a hierarchy is mounted twice, only the first mount is returned. *Source:* proc(5),
 /// `mountinfo`.

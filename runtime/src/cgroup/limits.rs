@@ -1,4 +1,4 @@
-//! Converts the limits of a container into settings of its groups, for both cgroup versions.
+//! Converts the limits of a container into cgroup settings, for both cgroup versions.
 //!
 //! For a new group, only the requested limits are written. For an existing group, all limits are
 //! written, because a failed earlier update may have left some limits changed. *Source:* the
@@ -26,7 +26,7 @@ pub struct Limits<'a> {
     pub devices: &'a [(u32, u32)],
 }
 
-/// Returns the content of a file in the directory of the group, or an empty text if the file does
+/// Returns the content of a file in the directory of the group, or an empty string if the file does
 /// not exist.
 pub type ReadFile<'a> = &'a dyn Fn(&str) -> String;
 
@@ -49,7 +49,7 @@ impl LimitSetting {
         Self { is_limited: false, setting: Setting::optional(file, value) }
     }
 
-    /// Ignores the limit on kernels that do not support it.
+    /// Marks the limit as optional: it is ignored if the kernel does not support it.
     fn if_supported(self) -> Self {
         if !self.is_limited {
             return self;
@@ -66,8 +66,8 @@ pub fn initial(group: &Group, limits: Limits<'_>) -> Vec<Setting> {
     all.filter(|limit| limit.is_limited).map(|limit| limit.setting).collect()
 }
 
-/// Returns the settings that replace all limits of an existing group. They are in an order that the
-/// kernel accepts.
+/// Returns the settings that replace all limits of an existing group. The settings are in an order
+/// that the kernel accepts.
 #[must_use]
 pub fn replacement(group: &Group, limits: Limits<'_>, read: ReadFile<'_>) -> Vec<Setting> {
     settings(group, limits, read).into_iter().map(|limit| limit.setting).collect()
@@ -202,8 +202,8 @@ const BLOCK_FILES: [&str; 9] = [
     "io.max",
 ];
 
-/// Returns the settings for block I/O. The kernel has different files for the weights of different
-/// I/O schedulers, so each weight is written to all files that exist.
+/// Returns the settings for block I/O. Each I/O scheduler of the kernel has its own file for
+/// weights. So each weight is written to all of these files that exist.
 fn blocks(version: Version, limits: Limits<'_>, read: ReadFile<'_>) -> Vec<LimitSetting> {
     let weight = u64::from(limits.resources.block_weight);
     let weights = match version {
@@ -224,20 +224,21 @@ fn blocks(version: Version, limits: Limits<'_>, read: ReadFile<'_>) -> Vec<Limit
     weights.chain(old).chain(new).collect()
 }
 
-/// Returns the settings that remove all existing limits for disks from a file. `content` is the
-/// current content of the file.
+/// Returns the settings that remove all disk limits from `file`. `content` is the current content
+/// of the file.
 fn old_block_limits(file: &str, content: &str) -> Vec<LimitSetting> {
     let unlimited = match file {
         "io.max" => "rbps=max wbps=max riops=max wiops=max",
         _ if file.contains("weight") => "default",
         _ => "0",
     };
-    // Some files begin with a line for the default weight. This line names no device.
+    // Some files begin with a line for the default weight. This line contains no device number.
     let devices = content.lines().filter_map(|line| line.split(' ').next()).filter(|device| device.contains(':'));
     devices.map(|device| LimitSetting::unlimited(file, format!("{device} {unlimited}"))).collect()
 }
 
-/// Returns the files for a limit of one disk, and the value in the format of each file.
+/// Returns the files to which one disk limit must be written, each with the value in the format of
+/// that file.
 fn block_values(version: Version, kind: BlockLimitKind, value: u64) -> Vec<(&'static str, String)> {
     let (old_file, key) = match kind {
         BlockLimitKind::Weight => {
@@ -267,9 +268,9 @@ fn io_weight(weight: u64) -> u64 {
     1 + weight.saturating_sub(10) * 9_999 / 990
 }
 
-/// Returns the names of the limits that have no effect on a machine with these parent groups. The
-/// callback `exists` must return true if a group has the given file and the kernel uses the value
-/// in it.
+/// Returns the names of the limits that would have no effect on this machine. The callback `exists`
+/// must return true if a parent group has the given file and the kernel uses the value in that
+/// file.
 #[must_use]
 pub fn unsupported(
     parents: &[Group],

@@ -66,8 +66,8 @@ pub fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
     program
 }
 
-/// Returns the instructions for one rule: its conditions, then the return with [`ALLOW`]. A
-/// condition that is not met jumps to the next rule.
+/// Returns the instructions for one rule: first the checks of its conditions, then an instruction
+/// that returns [`ALLOW`]. If a condition is not met, the program jumps to the next rule.
 fn rule_instructions(rule: DeviceRule) -> Vec<Instruction> {
     let mut program = vec![Condition::Equal(KIND, if rule.block { BLOCK } else { CHARACTER })];
     program.extend(rule.major.map(|major| Condition::Equal(MAJOR, major.cast_signed())));
@@ -121,8 +121,8 @@ mod tests {
     use super::super::devices::{ALLOWED, CREATE, READ, WRITE};
     use super::*;
 
-    /// Runs the program in a small interpreter, so that the tests check its results and not its
-    /// instructions.
+    /// Runs the program in a small interpreter. So the tests can check the results of the program
+    /// instead of its instructions.
     fn run(program: &[Instruction], block: bool, access: u32, numbers: (u32, u32)) -> u32 {
         let kind = if block { BLOCK } else { CHARACTER }.cast_unsigned();
         let context = [kind | access << KIND_BITS, numbers.0, numbers.1];

@@ -27,12 +27,12 @@ pub use end::end_all;
 pub use entry::{nested_group, open_dir};
 pub use mounted::{ensure_mounted, mounted};
 
-/// Maximum number of attempts of [`remove`] to remove a group that still contains processes. With
-/// [`REMOVE_PAUSE`] between them, all attempts together take two seconds. After that the caller
-/// gets the error, and the runtime tries again when the daemon starts next.
+/// How often [`remove`] tries to remove a group that still contains processes. With
+/// [`REMOVE_PAUSE`] between the attempts, this takes two seconds in total. After that the caller
+/// gets the error, and the runtime tries again at the next start of the daemon.
 const REMOVE_TRIES: u32 = 400;
 
-/// Pause between two attempts to remove a group. The kernel needs about this time to end one
+/// Pause between two attempts to remove a group. The kernel needs about this much time to end one
 /// process.
 const REMOVE_PAUSE: Duration = Duration::from_millis(5);
 
@@ -75,7 +75,7 @@ fn try_write(dir: &Path, setting: &Setting) -> io::Result<()> {
 }
 
 /// Creates the parent groups and all groups above them, and writes the settings that children
-/// inherit. Does nothing if they exist already.
+/// inherit. Does nothing if the groups exist already.
 ///
 /// # Errors
 /// Returns the errors of [`create`], and an error if a cpuset cannot be copied.
@@ -94,7 +94,8 @@ fn ensure(group: &Group, mount: &Path) -> Result<(), CgroupError> {
     for (above, dir) in ancestors_below(mount, &group.dir) {
         fs::create_dir_all(&dir).map_err(|source| CgroupError::Create { dir: dir.clone(), source })?;
         match group.version {
-            // A group has a controller only if all groups above it have enabled it.
+            // A group has a controller only if all groups above the group have enabled that
+            // controller.
             Version::V2 => enable_controllers(&above, &group.settings)?,
             Version::V1 if group.has("cpuset") => copy_cpuset(&above, &dir)?,
             Version::V1 => {}
@@ -103,9 +104,9 @@ fn ensure(group: &Group, mount: &Path) -> Result<(), CgroupError> {
     if group.version == Version::V2 {
         return enable_controllers(&group.dir, &group.settings);
     }
-    // Write the rules only if the group does not have them yet, because the kernel refuses to deny
-    // devices for a group with children. An existing group can also lack the rules: an earlier
-    // daemon may have been killed right after it created the group.
+    // Write the rules only if the group does not have them yet, because the kernel refuses a deny
+    // rule for a group with children. The rules can be missing even in an existing group: an
+    // earlier daemon may have been killed right after it created the group.
     if group.has("devices") {
         let path = group.dir.join(devices::LIST_FILE);
         let list = fs::read_to_string(&path).map_err(|source| CgroupError::Open { path, source })?;
@@ -158,9 +159,9 @@ fn move_members(from: &Path, to: &Path) {
 }
 
 /// Undoes [`enable_controllers`] if that function has moved processes to [`HOST_GROUP`]: disables
-/// the controllers and moves the processes back. Controllers that other groups still use stay
-/// enabled. Returns true in this case. The caller must then keep the group, because the runtime did
-/// not create it.
+/// the controllers, moves the processes back, and returns true. The caller must then keep the
+/// group, because the runtime did not create the group. Controllers that other groups still use
+/// stay enabled.
 fn disable_controllers(group: &Path, settings: &[Setting]) -> bool {
     let host_group = group.join(HOST_GROUP);
     if !host_group.exists() {
@@ -202,7 +203,7 @@ pub fn join_file(group: &Group) -> Result<File, CgroupError> {
     OpenOptions::new().write(true).open(&path).map_err(|source| CgroupError::Open { path, source })
 }
 
-/// Returns whether the kernel killed a process of the container because of its memory limit.
+/// Returns whether the kernel killed a process because the container exceeded its memory limit.
 #[must_use]
 pub fn oom_killed(groups: &[Group]) -> bool {
     let Some(group) = groups.iter().find(|g| g.has("memory")) else { return false };
@@ -210,9 +211,9 @@ pub fn oom_killed(groups: &[Group]) -> bool {
     controllers::oom_kills(&events.unwrap_or_default()) > 0
 }
 
-/// Kills every process in the groups. On v2, the kernel does this with a single write since Linux
-/// 5.14. In all other cases, the groups are frozen first, so that their processes cannot fork while
-/// they are killed.
+/// Kills every process in the groups. On v2 with Linux 5.14 or newer, a single write is enough. In
+/// all other cases, the groups are frozen first, so that the processes cannot fork while they are
+/// being killed.
 pub fn kill_all(groups: &[Group]) {
     let kill = Setting::required("cgroup.kill", 1);
     let groups: Vec<&Group> =
@@ -241,8 +242,8 @@ fn members_of(dir: &Path) -> Vec<Pid> {
     text.lines().filter_map(|line| line.parse().ok().and_then(Pid::from_raw)).collect()
 }
 
-/// Removes the groups and everything below them. Kills the processes that are still in them.
-/// Ignores missing groups.
+/// Removes the groups and all their subgroups, and kills any remaining processes. Ignores missing
+/// groups.
 ///
 /// # Errors
 /// [`CgroupError::Remove`] if a group cannot be removed within two seconds. The function still
@@ -383,8 +384,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("unit");
         fs::create_dir(&dir).unwrap();
-        // No process can have this id. So if the code wrongly tried to kill the process, it would
-        // do no harm.
+        // No process can have this id. So a wrong attempt to kill this process would do no harm.
         fs::write(dir.join("cgroup.procs"), "4999999\n").unwrap();
         remove_parent(&[group(&dir, Vec::new())], &[root.path().to_owned()]).unwrap();
         assert!(dir.join("cgroup.procs").exists());

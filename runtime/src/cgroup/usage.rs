@@ -5,8 +5,8 @@ use super::limits::ReadFile;
 use super::{Group, Version};
 use crate::container::{BlockUsage, ResourceUsage};
 
-/// Nanoseconds of one clock tick in `cpuacct.stat`. *Source:* `USER_HZ`, which is 100 on all
-/// supported architectures.
+/// Length of one clock tick in `cpuacct.stat`, in nanoseconds. *Source:* `USER_HZ`, which is 100 on
+/// all supported architectures.
 const TICK_NS: u64 = 10_000_000;
 
 /// Adds the statistics of one group to `usage`. `read` returns the content of a file of the group.
@@ -92,7 +92,8 @@ fn add_periods(usage: &mut ResourceUsage, text: &str) {
     usage.cpu_throttled_periods = counter(text, "nr_throttled");
 }
 
-/// Returns a number from lines such as `user 17`, or 0 if there is no line with this name.
+/// Returns the value of the counter `name` from lines such as `user 17`. Returns 0 if there is no
+/// such line.
 fn counter(text: &str, name: &str) -> u64 {
     let mut lines = text.lines().filter_map(|line| line.split_once(' '));
     lines.find(|(key, _)| *key == name).and_then(|(_, value)| value.trim().parse().ok()).unwrap_or(0)
@@ -103,8 +104,9 @@ fn counters(text: &str) -> Vec<(String, u64)> {
     lines.filter_map(|(name, value)| Some((name.to_owned(), value.trim().parse().ok()?))).collect()
 }
 
-/// Calls `set` for each line such as `8:0 Read 4096`. Ignores lines of other operations. `set` gets
-/// the usage of the disk, whether the line is for read operations, and the number.
+/// Calls `set` for each `Read` or `Write` line, such as `8:0 Read 4096`. Ignores other lines. The
+/// arguments of `set` are the usage of the disk, whether the line is a `Read` line, and the value
+/// in the line.
 fn add_block_lines(usage: &mut ResourceUsage, text: &str, set: impl Fn(&mut BlockUsage, bool, u64)) {
     for line in text.lines() {
         let mut words = line.split(' ');
@@ -162,7 +164,7 @@ mod tests {
         usage
     }
 
-    /// The usage that the cgroup v1 files and the cgroup v2 files in these tests describe.
+    /// The expected usage for both the cgroup v1 files and the cgroup v2 files in these tests.
     fn expected() -> ResourceUsage {
         ResourceUsage {
             cpu_ns: 7_000,

@@ -14,8 +14,8 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 pub const TERM: &str = "TERM=xterm";
 
 /// Returns the program and its arguments. If the spec has an entrypoint, both the entrypoint and
-/// the command of the image are ignored, as in Docker. If the entrypoint of the spec is one empty
-/// text, the arguments of the spec are the whole command.
+/// the command of the image are ignored, as in Docker. If the entrypoint of the spec is a single
+/// empty string, the arguments of the spec are the whole command.
 #[must_use]
 pub fn command(spec: &ContainerSpec, image: &ImageConfig) -> Vec<String> {
     if spec.entrypoint == [""] {
@@ -65,7 +65,7 @@ pub fn workdir(spec: &ContainerSpec, image: &ImageConfig) -> String {
     absolute(spec.workdir.as_deref().or(image.working_dir.as_deref()).unwrap_or("/"))
 }
 
-/// Returns a path in a container as an absolute path. A relative path begins at the root.
+/// Makes a path inside a container absolute. A relative path is treated as relative to `/`.
 #[must_use]
 pub fn absolute(path: &str) -> String {
     if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }

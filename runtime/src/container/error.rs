@@ -12,7 +12,7 @@ use crate::network::NetworkError;
 use crate::network::mesh::MeshError;
 use crate::security::UnknownCapability;
 
-/// An error of an operation on containers.
+/// An operation on a container failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RuntimeError {
@@ -106,7 +106,7 @@ pub enum RuntimeError {
         #[source]
         source: UnknownCapability,
     },
-    /// The spec contains an invalid option for the log.
+    /// The spec contains an invalid logging option.
     #[error("configure the log of container {id}")]
     Log {
         /// Id of the container.
@@ -124,7 +124,7 @@ pub enum RuntimeError {
     /// A network operation failed.
     #[error(transparent)]
     Network(#[from] NetworkError),
-    /// An operation for the connections to other machines failed.
+    /// An operation on the mesh network, which connects the machines, failed.
     #[error(transparent)]
     Mesh(#[from] MeshError),
     /// The DNS server cannot answer in the network namespace of the container.

@@ -15,20 +15,21 @@ pub fn hosts(hostname: &str, addresses: &[IpAddr], spec: &ContainerSpec) -> Stri
     inherited_hosts(loopback, spec) + &own_lines(hostname, own.iter().copied(), spec)
 }
 
-/// Returns the lines of `/etc/hosts` that give the container's own name to these addresses.
+/// Returns the lines of `/etc/hosts` that map the container's own name to `addresses`.
 pub fn own_lines(hostname: &str, addresses: impl Iterator<Item = IpAddr>, spec: &ContainerSpec) -> String {
     let names = own_names(hostname, &spec.domainname);
     addresses.map(|address| format!("{address}\t{names}\n")).collect()
 }
 
-/// Returns the addresses of an endpoint that belong in `/etc/hosts`. An address on the gateway
-/// network is left out: other containers cannot reach it, so the container's name must not resolve
-/// to it.
+/// Returns the addresses of an endpoint that must be listed in `/etc/hosts`. An address on the
+/// gateway network is omitted. Other containers cannot reach such an address, so the container's
+/// name must not resolve to it.
 pub fn named_addresses(endpoint: &Endpoint) -> impl Iterator<Item = IpAddr> {
     endpoint.addresses().filter(|_| endpoint.network().id != GATEWAY_NETWORK)
 }
 
-/// Returns the text of `/etc/hosts` without the lines for the addresses of an endpoint.
+/// Removes the lines with the addresses of `endpoint` from the text of `/etc/hosts`, and returns
+/// the remaining text.
 #[must_use]
 pub fn without_addresses(text: &str, endpoint: &Endpoint) -> String {
     let is_kept = |line: &&str| {
@@ -82,9 +83,9 @@ fn own_names(hostname: &str, domainname: &str) -> String {
 /// the texts of two files of the machine: `/etc/resolv.conf`, and the file in which
 /// systemd-resolved lists its upstream servers.
 ///
-/// The name servers, search domains and options of the spec take precedence. Each one that the spec
-/// does not set is copied from `machine`. The name servers then come from the first text that has a
-/// server which containers can reach.
+/// The name servers, search domains and options of the spec take precedence. If the spec does not
+/// have one of these settings, the setting is copied from `machine`. The name servers are copied
+/// from the first file that contains a server reachable from containers.
 #[must_use]
 pub fn resolv_conf(spec: &ContainerSpec, machine: [&str; 2]) -> String {
     let source = machine.into_iter().find(|text| reachable(text).next().is_some());
@@ -125,9 +126,9 @@ fn name_servers(text: &str) -> impl Iterator<Item = &str> {
     text.lines().filter_map(|line| line.strip_prefix("nameserver")?.split_whitespace().next())
 }
 
-/// Returns the name servers in the text of a `resolv.conf` file, but only those that a container
-/// can reach. Containers have no IPv6, and a loopback address in a container does not lead to the
-/// machine. *Source:* Docker.
+/// Parses the text of a `resolv.conf` file and returns the name servers that a container can reach.
+/// Containers have no IPv6, and a loopback address in a container does not lead to the machine.
+/// *Source:* Docker.
 pub fn reachable(text: &str) -> impl Iterator<Item = &str> {
     let servers = name_servers(text).filter_map(|server| Some((server, server.parse::<Ipv4Addr>().ok()?)));
     servers.filter(|(_, address)| !address.is_loopback() && !address.is_unspecified()).map(|(text, _)| text)

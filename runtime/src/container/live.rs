@@ -1,4 +1,4 @@
-//! Parameters and results of calls for running containers.
+//! Parameters and results of the operations on a running container.
 
 use std::os::fd::OwnedFd;
 
@@ -14,16 +14,17 @@ pub struct StreamSelection {
     pub stdin: bool,
     /// Standard output.
     pub stdout: bool,
-    /// Standard error. A program in a terminal has none.
+    /// Standard error. A program in a terminal has no separate standard error.
     pub stderr: bool,
 }
 
-/// The caller's ends of the streams of a program. All descriptors are pipes, with one exception: if
-/// the program runs in a terminal, `stdin` is this terminal. The pipes are in blocking mode. The
-/// terminal is in non-blocking mode, because all clients share its mode.
+/// The descriptors through which the caller uses the standard streams of a program. All descriptors
+/// are pipes, with one exception: if the program runs in a terminal, `stdin` is this terminal. The
+/// pipes are in blocking mode. The terminal is in non-blocking mode, because all clients share its
+/// mode.
 ///
 /// If the caller reads the output too slowly, the program waits, as with a pipe in a shell. If the
-/// caller drops an output stream, the program continues without it.
+/// caller drops an output stream, the program continues to run.
 #[derive(Debug, Default)]
 pub struct ProgramStreams {
     /// The caller writes the standard input here. With [`super::StdinMode::Once`], the program's
@@ -70,8 +71,8 @@ pub struct RunningExec {
     /// The terminal, if the program has one. Its size can be set with
     /// [`crate::container::set_terminal_size`].
     pub terminal: Option<OwnedFd>,
-    /// `None` while the program runs, and then its exit code. If a signal ended the program, the
-    /// code is 128 plus the number of the signal.
+    /// The exit code of the program, or `None` while the program runs. If a signal ended the
+    /// program, the code is 128 plus the number of that signal.
     pub exit: watch::Receiver<Option<i32>>,
 }
 
@@ -88,7 +89,7 @@ pub struct ProcessInfo {
     pub terminal: String,
     /// State in one letter, for example `S`.
     pub state: String,
-    /// Time of the start in Unix milliseconds.
+    /// Start time in Unix milliseconds.
     pub started_ms: u64,
     /// Used CPU time in milliseconds.
     pub cpu_ms: u64,
@@ -96,7 +97,7 @@ pub struct ProcessInfo {
     pub virtual_bytes: u64,
     /// Size of the memory in RAM in bytes.
     pub resident_bytes: u64,
-    /// The command line. If the process has none, its name in brackets.
+    /// The command line, or the process name in brackets if the process has no command line.
     pub command: String,
 }
 
@@ -117,11 +118,11 @@ pub struct ResourceUsage {
     pub cpu_throttled_periods: u64,
     /// Time in nanoseconds that the container waited because of its CPU limit.
     pub cpu_throttled_ns: u64,
-    /// Used memory in bytes, with the page cache.
+    /// Used memory in bytes, including the page cache.
     pub memory_bytes: u64,
     /// Highest memory usage in bytes, or 0 if the kernel does not report it.
     pub memory_bytes_max: u64,
-    /// Memory limit in bytes. If there is no limit, the memory size of the machine.
+    /// Memory limit in bytes, or the memory size of the machine if there is no limit.
     pub memory_limit_bytes: u64,
     /// Number of times that the memory limit was reached.
     pub memory_limit_hits: u64,
@@ -166,7 +167,7 @@ pub struct InterfaceUsage {
 /// The CPU time of the machine. Clients use it to compute the CPU usage of a container in percent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MachineCpu {
-    /// Time of all CPUs since the boot in nanoseconds, including idle time.
+    /// Total time of all CPUs since the boot, in nanoseconds. Includes idle time.
     pub time_ns: u64,
     /// Number of CPUs that are online.
     pub cpus: usize,

@@ -1,4 +1,4 @@
-//! Errors of a container's options.
+//! Errors for invalid container options.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ pub enum OptionError {
     Mount {
         /// Path in the container.
         target: String,
-        /// The reason.
+        /// Why the mount is not valid.
         reason: String,
     },
     /// A namespace cannot be shared.
@@ -22,7 +22,7 @@ pub enum OptionError {
     Namespace {
         /// Kind of the namespace, for example `network`.
         kind: &'static str,
-        /// The reason.
+        /// Why the namespace cannot be shared.
         reason: String,
     },
     /// The container shares the namespace of a container that does not exist or does not run.
@@ -38,7 +38,7 @@ pub enum OptionError {
     Sysctl {
         /// Name of the parameter.
         name: String,
-        /// The reason.
+        /// Why the parameter cannot be set.
         reason: &'static str,
     },
     /// A limit for processes is not valid.
@@ -46,7 +46,7 @@ pub enum OptionError {
     Limit {
         /// Name of the limit.
         name: String,
-        /// The reason.
+        /// Why the limit is not valid.
         reason: &'static str,
     },
     /// A device cannot be used.
@@ -54,7 +54,7 @@ pub enum OptionError {
     Device {
         /// Path on the machine.
         path: PathBuf,
-        /// The reason.
+        /// Why the device cannot be used.
         reason: String,
     },
     /// A device rule is not valid.
@@ -66,7 +66,7 @@ pub enum OptionError {
     /// The system call filter is not valid.
     #[error("use the seccomp profile: {reason}")]
     Seccomp {
-        /// The reason.
+        /// Why the filter is not valid.
         reason: String,
     },
     /// The value `oom_score_adj` for the out-of-memory killer is not valid.
@@ -80,7 +80,7 @@ pub enum OptionError {
     Home {
         /// The directory.
         path: PathBuf,
-        /// The reason.
+        /// Why the directory cannot be used.
         reason: &'static str,
     },
 }

@@ -1,4 +1,4 @@
-//! Options of a container beyond its program: mounts, namespaces, devices, limits and streams.
+//! Container options for mounts, namespaces, devices, limits and streams.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use super::ContainerId;
 /// A file, directory or filesystem that is mounted into a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
-    /// Absolute path in the container. It is created if it is missing.
+    /// Absolute path of the mount point in the container. A missing mount point is created.
     pub target: String,
     /// The file, directory or filesystem that is mounted.
     pub source: MountSource,
@@ -30,8 +30,8 @@ pub enum MountSource {
     Path {
         /// Path on the machine, which must exist.
         path: PathBuf,
-        /// Path below `path`. It is resolved within `path`, so a symbolic link in it cannot lead
-        /// out of `path`. Empty for `path` itself.
+        /// The part of `path` that is mounted, as a relative path. Symbolic links in `subpath`
+        /// cannot lead out of `path`. If `subpath` is empty, `path` itself is mounted.
         #[serde(default)]
         subpath: String,
         /// Whether the mounts below `path` are included.
@@ -47,7 +47,7 @@ pub enum MountSource {
     Layers {
         /// Directories of the unpacked layers, lowest first.
         layers: Vec<PathBuf>,
-        /// Path in the image. Empty for its root.
+        /// Path in the image. An empty path means the root directory of the image.
         #[serde(default)]
         subpath: String,
     },
@@ -60,10 +60,10 @@ pub enum MountAccess {
     /// The container can write.
     #[default]
     Writable,
-    /// The mount and all mounts below it are read-only. On kernels before 5.12, the mounts below it
-    /// stay writable.
+    /// The mount and all its submounts are read-only. On kernels before 5.12, the submounts stay
+    /// writable.
     ReadOnly,
-    /// The mount itself is read-only. The mounts below it stay writable.
+    /// The mount itself is read-only, but its submounts stay writable.
     ReadOnlyTop,
     /// Like [`Self::ReadOnly`], but mounting fails on kernels before 5.12.
     ReadOnlyStrict,
@@ -110,7 +110,7 @@ pub struct Namespaces {
     pub cgroup: NamespaceMode,
 }
 
-/// Selects the namespace of one kind, for example the pid namespace.
+/// Selects which namespace a container uses, for example as its pid namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NamespaceMode {
@@ -147,15 +147,16 @@ pub enum StdinMode {
     Null,
     /// A pipe that stays open when a client detaches.
     Open,
-    /// A pipe for the first client that selects standard input. It is closed when this client
-    /// detaches. Other clients have no standard input, unless the program runs in a terminal.
+    /// A pipe for the first client that attaches to standard input. The pipe is closed when this
+    /// client detaches. Other clients have no standard input, unless the program runs in a
+    /// terminal.
     Once,
 }
 
 /// A device of the machine that a container can use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
-    /// Path on the machine. For a directory, all devices in it are added.
+    /// Path on the machine. If the path is a directory, all devices in the directory are added.
     pub host_path: PathBuf,
     /// Path in the container.
     pub path: String,
@@ -163,7 +164,7 @@ pub struct Device {
     pub access: String,
 }
 
-/// A limit of the kernel for each process. *Source:* getrlimit(2).
+/// A resource limit that the kernel applies to each process separately. *Source:* getrlimit(2).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ulimit {
     /// Lowercase name without `RLIMIT_`, for example `nofile`.
@@ -187,7 +188,7 @@ pub enum SeccompProfile {
     Custom(String),
 }
 
-/// The place to which the shim writes the output of a container.
+/// The destination to which the shim writes the output of a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LogTarget {

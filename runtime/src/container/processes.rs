@@ -3,8 +3,8 @@
 
 use super::live::{InterfaceUsage, MachineCpu, ProcessInfo};
 
-/// Milliseconds of one clock tick in `/proc`. *Source:* `USER_HZ`, which is 100 on all supported
-/// architectures.
+/// Length of one clock tick in `/proc`, in milliseconds. *Source:* `USER_HZ`, which is 100 on all
+/// supported architectures.
 const TICK_MS: u64 = 10;
 
 /// Interfaces that the kernel creates in each network namespace. They are not part of a container's
@@ -50,8 +50,8 @@ pub fn process(pid: u32, files: ProcessFiles<'_>, boot_ms: u64) -> Option<Proces
     })
 }
 
-/// Returns the name of the terminal with this device number, or `?` if the process has none.
-/// *Source:* the kernel's `admin-guide/devices.txt`.
+/// Returns the name of the terminal whose device number is `device`, or `?` if the process has no
+/// terminal. *Source:* the kernel's `admin-guide/devices.txt`.
 fn terminal(device: u64) -> String {
     let (major, minor) = ((device >> 8) & 0xfff, (device & 0xff) | ((device >> 12) & 0xf_ff00));
     match (major, minor) {
@@ -63,7 +63,7 @@ fn terminal(device: u64) -> String {
     }
 }
 
-/// Returns the counters of each network interface in the text of `/proc/PID/net/dev`.
+/// Parses the text of `/proc/PID/net/dev` and returns the counters of each network interface.
 #[must_use]
 pub fn interfaces(text: &str) -> Vec<InterfaceUsage> {
     let interface = |line: &str| {
@@ -76,7 +76,7 @@ pub fn interfaces(text: &str) -> Vec<InterfaceUsage> {
     all.filter(|interface| !BUILTIN_INTERFACES.contains(&interface.name.as_str())).collect()
 }
 
-/// Returns the CPU time and the number of CPUs in the text of `/proc/stat`.
+/// Parses the text of `/proc/stat` and returns the CPU time and the number of CPUs.
 #[must_use]
 pub fn machine_cpu(text: &str) -> MachineCpu {
     let lines = || text.lines().filter_map(|line| line.strip_prefix("cpu"));
@@ -89,7 +89,7 @@ pub fn machine_cpu(text: &str) -> MachineCpu {
     }
 }
 
-/// Returns the memory of the machine in bytes from the text of `/proc/meminfo`.
+/// Parses the text of `/proc/meminfo` and returns the memory size of the machine in bytes.
 #[must_use]
 pub fn machine_memory(text: &str) -> Option<u64> {
     let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;

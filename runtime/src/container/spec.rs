@@ -20,8 +20,8 @@ use crate::watchdog::Watchdog;
 pub struct RuntimeConfig {
     /// Directory for images, writable layers and logs. Its content must still exist after a reboot.
     pub data_dir: PathBuf,
-    /// Directory for sockets and the state of running containers. It must be on a tmpfs, which is
-    /// empty after a reboot.
+    /// Directory for sockets and for the state of running containers. The directory must be on a
+    /// tmpfs, so that it is empty after a reboot.
     pub run_dir: PathBuf,
     /// Name of the cgroup that contains the cgroups of all containers, in each hierarchy. The name
     /// has no slash at the start or end.
@@ -29,7 +29,8 @@ pub struct RuntimeConfig {
     /// Command that starts the fork server of the shims: the path of this binary, and the argument
     /// `shim`.
     pub shim_command: Vec<OsString>,
-    /// Path of the executable for the image `skep/hello`. It is read when the image is first used.
+    /// Path of the executable for the image `skep/hello`. The file is read when the image is first
+    /// used.
     pub builtin_executable: PathBuf,
     /// Name of the network bridge for the containers of this node, at most 15 bytes.
     pub bridge_name: String,
@@ -49,7 +50,7 @@ impl ContainerId {
     /// Creates an id. Checks its length and its characters.
     ///
     /// # Errors
-    /// Returns the text itself if it is not a valid id.
+    /// Returns `text` as the error if it is not a valid id.
     pub fn new(text: impl Into<String>) -> Result<Self, String> {
         let text = text.into();
         let fits = (1..=64).contains(&text.len());
@@ -70,8 +71,8 @@ impl fmt::Display for ContainerId {
     }
 }
 
-/// Describes a container. If a field is empty or `None`, the image's value is used, or else
-/// Docker's default.
+/// Describes a container. If a field is empty or `None`, the image's value is used. If the image
+/// has no value either, Docker's default is used.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerSpec {
@@ -80,7 +81,7 @@ pub struct ContainerSpec {
     /// Name of the image. The runtime looks up this name when it creates the container.
     pub image: String,
     /// If this list is not empty, it replaces the image's entrypoint, and the image's command is
-    /// ignored. A list with one empty text removes the entrypoint.
+    /// ignored. A list that contains a single empty string removes the entrypoint.
     pub entrypoint: Vec<String>,
     /// If this list is not empty, it replaces the image's command.
     pub args: Vec<String>,
@@ -97,7 +98,7 @@ pub struct ContainerSpec {
     pub workdir: Option<String>,
     /// Hostname. The default is the first 12 characters of the container id.
     pub hostname: Option<String>,
-    /// Domain name. An empty text means no domain name.
+    /// Domain name. An empty string means no domain name.
     pub domainname: String,
     /// Whether the root filesystem is read-only.
     pub read_only: bool,
@@ -120,9 +121,9 @@ pub struct ContainerSpec {
     pub stop_signal: Option<String>,
     /// Resource limits of the container.
     pub resources: Resources,
-    /// Ports of this machine that lead to the container.
+    /// Ports of this machine that are forwarded to the container.
     pub ports: Vec<PublishedPort>,
-    /// Watchdog that stops the container if the daemon stops refreshing it.
+    /// Watchdog that stops the container if the daemon no longer refreshes the watchdog.
     #[serde(rename = "lifeline")]
     pub watchdog: Option<Watchdog>,
     /// Whether the program runs in a terminal. Its standard error is then part of its standard
@@ -167,13 +168,14 @@ pub struct ContainerSpec {
     pub oom_score_adj: i32,
     /// Where the output of the program is stored.
     pub log: LogTarget,
-    /// Directory for the writable layer and the log files. It belongs to the caller and survives
-    /// the removal of the container, so that another container can reuse the files. `None` means a
-    /// temporary directory, whose content is lost if the machine crashes.
+    /// Directory for the writable layer and the log files. The directory belongs to the caller and
+    /// stays after the container is removed, so that another container can reuse the files. `None`
+    /// means a temporary directory, whose content is lost if the machine crashes.
     pub home: Option<PathBuf>,
 }
 
-/// Resource limits. 0 or an empty text means no limit, unless a field says something else.
+/// Resource limits. 0 or an empty string means no limit, unless the comment of the field says
+/// otherwise.
 ///
 /// Some limits exist only in some kernels or in one cgroup version: `memory_swap_bytes`,
 /// `memory_reservation_bytes`, `memory_swappiness`, `oom_kill_disable` and the limits for block
@@ -184,8 +186,8 @@ pub struct ContainerSpec {
 pub struct Resources {
     /// CPU limit in billionths of one CPU.
     pub nano_cpus: u64,
-    /// CPU time in microseconds that the container can use in each period. It has the same effect
-    /// as `nano_cpus`. At most one of these two fields can be set.
+    /// CPU time in microseconds that the container can use in each period. This is an alternative
+    /// to `nano_cpus`, and at most one of the two fields can be set.
     pub cpu_quota_us: u64,
     /// Length of a period for `cpu_quota_us` in microseconds. 0 means 100,000.
     pub cpu_period_us: u64,
@@ -198,8 +200,8 @@ pub struct Resources {
     pub cpuset_mems: String,
     /// Memory limit in bytes.
     pub memory_bytes: u64,
-    /// While the memory of the machine is scarce, the kernel tries to reduce the memory of the
-    /// container to this number of bytes.
+    /// Soft memory limit in bytes. When the machine is low on memory, the kernel tries to reduce
+    /// the container's memory usage to this value.
     pub memory_reservation_bytes: u64,
     /// Limit in bytes for memory and swap together. 0 means twice `memory_bytes`, and -1 means no
     /// limit.
@@ -207,8 +209,8 @@ pub struct Resources {
     /// Tendency of the kernel to swap out the container's memory, from 0 to 100. `None` means the
     /// machine's value. Only cgroup v1 has this setting.
     pub memory_swappiness: Option<u64>,
-    /// Whether the kernel suspends the container's processes if they reach the memory limit.
-    /// Otherwise, the kernel kills one of them. Only cgroup v1 has this setting.
+    /// Whether the kernel suspends the container's processes when they reach the memory limit,
+    /// instead of killing one process. Only cgroup v1 has this setting.
     pub oom_kill_disable: bool,
     /// Maximum number of processes and threads.
     pub pids: u64,
@@ -223,13 +225,13 @@ pub struct Resources {
 pub struct BlockLimit {
     /// Path of the block device on the machine, for example `/dev/sda`.
     pub device: PathBuf,
-    /// What is limited.
+    /// The kind of the limit.
     pub kind: BlockLimitKind,
     /// The value: a weight from 10 to 1000, bytes per second, or operations per second.
     pub value: u64,
 }
 
-/// What a [`BlockLimit`] limits.
+/// The kind of a [`BlockLimit`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BlockLimitKind {
@@ -258,8 +260,8 @@ pub enum Protocol {
     Sctp,
 }
 
-/// A port of the machine that leads to a port of a container. If several containers publish the
-/// same port on the same address, new connections are distributed to all of them.
+/// A port of the machine that is forwarded to a port of a container. If several containers publish
+/// the same port on the same address, new connections are distributed among these containers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PublishedPort {
     /// Port of the machine. 0 means any free port.
@@ -268,8 +270,8 @@ pub struct PublishedPort {
     pub target: u16,
     /// Transport protocol.
     pub protocol: Protocol,
-    /// Address of the machine on which the port answers. `0.0.0.0` means all IPv4 addresses, `::`
-    /// all IPv6 addresses, and `None` all addresses.
+    /// Address of the machine on which the port is published. `0.0.0.0` means all IPv4 addresses,
+    /// `::` means all IPv6 addresses, and `None` means all addresses.
     #[serde(default)]
     pub address: Option<IpAddr>,
     /// If true, no other container can publish the same port at the same time. False for the tasks
@@ -290,7 +292,7 @@ pub enum ContainerStatus {
     Exited,
 }
 
-/// The result of a container's program after its end.
+/// Describes how the program of a container ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
     /// Exit code, or 128 plus the number of the signal that ended the program.
@@ -299,8 +301,8 @@ pub struct Exit {
     pub oom_killed: bool,
     /// Time of the exit in Unix milliseconds.
     pub at_ms: u64,
-    /// The reason why the program did not end by itself. For example, the shim was killed, or the
-    /// program could not be executed. `None` if the program ended by itself.
+    /// The error that ended the container, for example that the shim was killed or that the program
+    /// could not be executed. `None` if the program ended by itself.
     pub error: Option<String>,
 }
 
@@ -323,8 +325,8 @@ pub struct ContainerInfo {
     /// Process id of the container's init process in the machine's pid namespace. `None` if the
     /// container has exited.
     pub pid: Option<u32>,
-    /// Address to which the published ports lead. `None` if no bridge network gives the container
-    /// external access.
+    /// Address to which the published ports are forwarded. `None` if the container has no bridge
+    /// network with external access.
     pub address: Option<Ipv4Addr>,
     /// The connections to networks, oldest first.
     #[serde(default)]

@@ -17,8 +17,8 @@ const IPC: [&str; 8] = [
     "kernel/shmmni",
 ];
 
-/// Returns the paths below `/proc/sys` and the values of the parameters. `namespaces` are the
-/// namespaces of the container.
+/// Returns the path (below `/proc/sys`) and the value of each kernel parameter. `namespaces` are
+/// the namespaces of the container.
 ///
 /// # Errors
 /// [`OptionError::Sysctl`] if a parameter does not belong to one of the container's own namespaces.
@@ -37,8 +37,9 @@ pub fn parameters(
     wanted.iter().map(parameter).collect()
 }
 
-/// Returns the path of a parameter. If the first separator is a dot, dots and slashes are swapped.
-/// The interface `eth0.5` is then written as `eth0/5` in the name. *Source:* sysctl(8).
+/// Returns the path of a kernel parameter. If the first separator in the name is a dot, dots and
+/// slashes are swapped. In such a name, the interface `eth0.5` must be written as `eth0/5`.
+/// *Source:* sysctl(8).
 fn path(name: &str) -> Option<String> {
     let exchanged = |c| match c {
         '.' => '/',

@@ -1,9 +1,9 @@
-//! Removes directory trees that containers have written.
+//! Removes directory trees that were written by containers.
 //!
 //! A container can nest directories without a limit. A recursive removal could then overflow the
 //! stack or exhaust the daemon's file descriptors. So a removal opens at most [`DEPTH_MAX`] nested
-//! directories at the same time. It moves deeper directories to the top of the tree and removes
-//! them later.
+//! directories at the same time. Deeper directories are moved to the top of the tree and removed
+//! later.
 //!
 //! A removal never enters another mount, and never removes a mount point. Otherwise it could delete
 //! the files of a disk or a server that somebody has mounted inside the tree. The kernel protects
@@ -27,9 +27,9 @@ const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::
 /// Maximum number of open directories.
 const DEPTH_MAX: usize = 64;
 
-/// Maximum number of passes over one tree. Each pass removes at least [`DEPTH_MAX`] levels. The
-/// limit ends the removal if another process creates new files faster than this process removes
-/// them.
+/// Maximum number of passes over one tree. Each pass removes at least [`DEPTH_MAX`] levels. Without
+/// this limit, the removal would never end if another process created files faster than they are
+/// removed.
 const PASSES_MAX: usize = 100_000;
 
 /// Removes a file, or a directory with everything in it. Does not follow links.
@@ -65,7 +65,7 @@ pub(crate) fn remove_tree_at(parent: BorrowedFd<'_>, name: impl Arg) -> io::Resu
     Err(Errno::NOTEMPTY.into())
 }
 
-/// Removes a file or an empty directory. Returns the error `BUSY` if it is a mount point.
+/// Removes a file or an empty directory. Returns the error `BUSY` if `name` is a mount point.
 fn unlink(dir: BorrowedFd<'_>, name: &CStr, flags: AtFlags) -> rustix::io::Result<()> {
     let found = statx(dir, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT, StatxFlags::empty())?;
     if found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
@@ -96,8 +96,8 @@ impl OpenDirectory {
     }
 }
 
-/// Removes the content of a directory. Subdirectories that are nested too deeply are moved directly
-/// into this directory, so that the next pass can remove them.
+/// Removes the content of a directory. Subdirectories that are nested too deeply are not removed.
+/// They are moved to the top of the tree, where the next pass removes them.
 fn empty_directory(parent: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
     let mut open = vec![OpenDirectory::new(parent, name)?];
     while let Some(current) = open.last_mut() {

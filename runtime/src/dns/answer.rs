@@ -7,15 +7,15 @@ use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, ResourceRecord,
 
 use super::records::{DnsNetwork, Records};
 
-/// Time for which a client may keep an answer, in seconds. It is short, so that clients with a
-/// cache soon forget a container that has stopped.
+/// How long a client may cache an answer, in seconds. The time is short, so that clients quickly
+/// forget a stopped container.
 const TTL_SECONDS: u32 = 1;
 
 /// Length of the header of a message in bytes.
 const HEADER_BYTES: usize = 12;
 
-/// Maximum number of entries in one section of a query. A query with more entries is refused before
-/// it is parsed, because thousands of compressed names would keep the parser busy.
+/// Maximum number of entries in one section of a query. A query with more entries is refused
+/// without being parsed, because parsing thousands of compressed names would take too long.
 const SECTION_ENTRIES_MAX: u16 = 8;
 
 /// Maximum size of a UDP answer for a client without EDNS, in bytes.
@@ -25,7 +25,7 @@ const UDP_BYTES_PLAIN: u16 = 512;
 /// TCP.
 pub(super) const UDP_BYTES_MAX: u16 = 4096;
 
-/// The bit in the third byte of the header that marks an answer.
+/// The bit that marks a message as an answer. The bit is in the third byte of the header.
 const IS_ANSWER: u8 = 0x80;
 
 /// The protocol over which a query has arrived.
@@ -75,7 +75,7 @@ pub(super) fn resolve(
     let query = match Packet::parse(message) {
         Ok(query) if query.opcode() == OPCODE::StandardQuery => query,
         Ok(_) => return refuse(ErrorCode::NotImplemented),
-        // An upstream server may know types of records that the parser does not know.
+        // The parser does not know this record type, but an upstream server may know it.
         Err(SimpleDnsError::InvalidQType(_)) => return Resolution::Forward,
         Err(_) => return refuse(ErrorCode::Format),
     };
@@ -92,7 +92,7 @@ pub(super) fn resolve(
     }
 }
 
-/// Returns the answer for a query that has failed. It is the query itself with another header.
+/// Returns the answer to a failed query. The answer is a copy of the query with a changed header.
 pub(super) fn error_answer(query: &[u8], code: ErrorCode) -> Vec<u8> {
     const RECURSION_AVAILABLE: u8 = 0x80;
     let mut answer = query.to_vec();
@@ -103,7 +103,7 @@ pub(super) fn error_answer(query: &[u8], code: ErrorCode) -> Vec<u8> {
     answer
 }
 
-/// Returns whether a message of an upstream server is an answer with the id of the query.
+/// Returns whether `message` from an upstream server is an answer and has the same id as `query`.
 pub(super) fn is_answer_to(query: &[u8], message: &[u8]) -> bool {
     message.len() >= HEADER_BYTES && message[2] & IS_ANSWER != 0 && query.starts_with(&message[..2])
 }
@@ -160,8 +160,8 @@ fn encode(query: &Packet<'_>, data: Vec<RData<'static>>, transport: Transport) -
     answer.build_bytes_vec_compressed()
 }
 
-/// Returns the maximum size of a record in bytes. Assumes that its name is compressed to a pointer
-/// to the question.
+/// Returns the maximum size of a record in bytes. Assumes that the name in the record is
+/// compressed, so that it is only a pointer to the name in the question.
 fn record_bytes(data: &RData<'_>) -> usize {
     const FIXED: usize = 12;
     match data {
@@ -171,7 +171,7 @@ fn record_bytes(data: &RData<'_>) -> usize {
     }
 }
 
-/// Returns the address in the name of a reverse lookup, such as `2.0.0.10.in-addr.arpa`.
+/// Extracts the IP address from the name in a reverse lookup, such as `2.0.0.10.in-addr.arpa`.
 fn reverse_address(name: &str) -> Option<IpAddr> {
     if let Some(reversed) = name.strip_suffix(".in-addr.arpa") {
         return Some(Ipv4Addr::from_bits(reversed.parse::<Ipv4Addr>().ok()?.to_bits().swap_bytes()).into());

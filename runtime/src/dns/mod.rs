@@ -5,12 +5,12 @@
 //! query sees the change.
 //!
 //! **Input and output.** [`NameServer::serve`] opens a UDP and a TCP socket inside the network
-//! namespace of a container. So the socket identifies the container, and no packet can claim to
-//! come from another one. `answer.rs` answers a query from the networks of this container. All
-//! other queries go unchanged to the upstream servers (`run/upstream.rs`).
+//! namespace of a container. So the socket identifies the container, and a packet cannot pretend to
+//! come from another container. `answer.rs` answers queries for names on the networks of this
+//! container. All other queries go unchanged to the upstream servers (`run/upstream.rs`).
 //!
 //! **Invariants**
-//! - A container gets only the names of its own networks.
+//! - A container can resolve the names of its own networks, but not the names of other networks.
 //! - A query for a known name never leaves the machine, even if the name has no address of the
 //!   requested type.
 //! - Each container has its own limits for connections and forwarded queries. So a slow or dead

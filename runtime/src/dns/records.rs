@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// A name with its addresses. If several owners register the same name, it resolves to the
-/// addresses of all of them.
+/// A name with its addresses. If several owners register the same name, the name resolves to the
+/// addresses of all these owners.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NameRecord {
     /// The name without a final dot. Case does not matter.
     pub name: String,
-    /// The addresses. A name without addresses still exists, so queries for it are not forwarded.
+    /// The addresses. The list can be empty. The name then still exists, so queries for the name
+    /// are not forwarded.
     pub addresses: Vec<IpAddr>,
     /// Whether a reverse lookup of the addresses returns this name.
     pub has_reverse: bool,
@@ -58,8 +59,8 @@ impl Records {
         self.zones.remove(network);
     }
 
-    /// Returns the addresses of a lowercase name, from the first network that has addresses for it.
-    /// Returns `None` if no network knows the name.
+    /// Returns the addresses of a lowercase name. Uses the first network that has addresses for the
+    /// name. Returns `None` if no network knows the name.
     pub(super) fn addresses(&self, networks: &[DnsNetwork], name: &str) -> Option<Vec<IpAddr>> {
         let mut found = None;
         for (network, zone) in self.zones_of(networks) {

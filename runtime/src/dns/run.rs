@@ -36,7 +36,7 @@ const FORWARDED_MAX: usize = 256;
 /// Maximum number of TCP connections of one container. Further connections are closed at once.
 const CONNECTIONS_MAX: usize = 32;
 
-/// Time after which the server closes a TCP connection that sends or receives nothing.
+/// The server closes a TCP connection that has been idle for this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Delay after a socket error, so that a persistent error does not cause a busy loop.
@@ -45,7 +45,7 @@ const ERROR_DELAY: Duration = Duration::from_millis(100);
 /// The names that one container can resolve.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsView {
-    /// The networks of the container. The first network that knows a name answers.
+    /// The networks of the container. A name is resolved on the first network that has the name.
     pub networks: Vec<DnsNetwork>,
     /// The servers for all other names.
     pub upstreams: Upstreams,
@@ -54,10 +54,11 @@ pub struct DnsView {
 /// The servers that get the queries for unknown names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Upstreams {
-    /// The servers in `/etc/resolv.conf` of the machine. The daemon asks them from its own network
-    /// namespace, so a server on a loopback address works, too.
+    /// The servers in the machine's `/etc/resolv.conf`. The daemon sends the queries from its own
+    /// network namespace, so a server on a loopback address works, too.
     Machine,
-    /// These servers. The daemon asks them from the network namespace of the container.
+    /// The listed servers. The daemon sends the queries from the network namespace of the
+    /// container.
     Servers(Vec<IpAddr>),
     /// No servers. Queries for unknown names fail.
     None,
@@ -74,7 +75,7 @@ pub struct NameServer {
     records: Arc<RwLock<Records>>,
 }
 
-/// The sockets of one container. They are closed when this value is dropped.
+/// The DNS sockets of one container. The sockets are closed when this value is dropped.
 #[derive(Debug)]
 pub struct DnsListener {
     resolver: Arc<Resolver>,
@@ -96,7 +97,7 @@ impl NameServer {
         Self::default()
     }
 
-    /// Replaces all records of one owner on one network. An empty list removes them.
+    /// Replaces all records of one owner on one network. An empty list removes the owner's records.
     pub fn set_records(&self, network_id: &str, owner: &str, records: Vec<NameRecord>) {
         self.records.write().set(network_id, owner, records);
     }
@@ -106,14 +107,14 @@ impl NameServer {
         self.records.write().remove_network(network_id);
     }
 
-    /// Starts to answer queries at [`DNS_ADDRESS`] in a network namespace, whose loopback interface
-    /// must be up.
+    /// Starts to answer queries at [`DNS_ADDRESS`] in a network namespace. The loopback interface
+    /// of the namespace must be up.
     ///
     /// # Errors
     /// If the sockets or their firewall rules cannot be created.
     ///
     /// # Panics
-    /// If it is called outside a tokio runtime.
+    /// If this function is called outside a tokio runtime.
     pub fn serve(&self, net_namespace: BorrowedFd<'_>, view: DnsView) -> Result<DnsListener, DnsError> {
         let namespace = Arc::new(net_namespace.try_clone_to_owned()?);
         let (udp, tcp) = in_namespace(namespace.as_fd(), open_sockets)?;

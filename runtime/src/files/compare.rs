@@ -35,8 +35,8 @@ impl Fingerprint {
     }
 }
 
-/// Returns whether two times are equal. Ignores the nanoseconds if they are 0 in one of the times,
-/// because image archives often store only whole seconds.
+/// Returns whether two timestamps are equal. Ignores the nanoseconds if one timestamp has 0
+/// nanoseconds, because image archives often store only whole seconds.
 fn is_same_time(one: (i64, u64), other: (i64, u64)) -> bool {
     one.0 == other.0 && (one.1 == other.1 || one.1 == 0 || other.1 == 0)
 }
@@ -51,7 +51,8 @@ pub(super) fn change(new: &Fingerprint, old: Option<&Fingerprint>) -> Option<Cha
 }
 
 /// The paths at which the engine mounts something. If the image has no file or directory at such a
-/// path, the engine creates an empty one. This does not count as a change.
+/// path, the engine creates an empty file or directory. Such a mount point is not reported as a
+/// change.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MountPoints {
     /// Relative paths without a slash at the end.
@@ -76,7 +77,8 @@ impl MountPoints {
     }
 }
 
-/// Returns a path without `.`, `..` and repeated slashes, relative to the root.
+/// Normalizes a path: removes `.`, `..` and repeated slashes, and makes the path relative to the
+/// root.
 fn relative(path: &str) -> Vec<u8> {
     let mut parts: Vec<&str> = Vec::new();
     for part in path.split('/') {

@@ -5,8 +5,8 @@ use std::io;
 use crate::image::ImageError;
 use crate::security::user::UnknownUser;
 
-/// The error of an operation on the files of a container. Unless a variant says something else, the
-/// paths are paths in the container.
+/// An operation on the files of a container failed. Paths in this type are paths in the container,
+/// unless the comment of the field says otherwise.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FilesError {
@@ -16,7 +16,7 @@ pub enum FilesError {
         /// The path.
         path: String,
     },
-    /// The path to which files should be written is not a directory.
+    /// The target path of a write operation is not a directory.
     #[error("write files to {path}: it is not a directory")]
     NotDirectory {
         /// The path.
@@ -46,12 +46,12 @@ pub enum FilesError {
     /// The archive is refused or damaged.
     #[error(transparent)]
     Archive(#[from] ImageError),
-    /// The container has a file that an image cannot contain.
+    /// The container has a file that cannot be stored in an image.
     #[error("add {path} to an image: {reason}")]
     NotForImages {
         /// Path of the file.
         path: String,
-        /// The reason, and what the user can do.
+        /// Why the file cannot be stored, and what the user can do.
         reason: &'static str,
     },
     /// A directory tree is too large for this operation.

@@ -1,13 +1,13 @@
-//! Tracks the files of a directory tree that have several hard links, so that a copy of the tree
-//! can have the same links.
+//! Remembers files that have several hard links, so that a copy of a directory tree can have the
+//! same hard links.
 
 use std::collections::BTreeMap;
 
-/// Maximum size in bytes of all remembered names. When this limit is reached, hard links to further
-/// files become separate copies.
+/// Maximum total size in bytes of the remembered names. After this limit is reached, no more files
+/// are remembered, and their hard links become separate copies.
 const NAMES_BYTES_MAX: usize = 64 << 20;
 
-/// Memory in bytes that a file needs in addition to its name.
+/// Memory overhead of each remembered file, in bytes.
 const FILE_OVERHEAD: usize = 80;
 
 /// Identifies a file: the numbers of its device and its inode.
@@ -23,7 +23,7 @@ pub(super) struct HardLinks {
 #[derive(Debug)]
 struct KnownFile {
     first_name: Vec<u8>,
-    /// Number of names that were not seen yet.
+    /// Number of hard links to this file that were not seen yet.
     left: u128,
 }
 

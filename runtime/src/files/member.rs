@@ -121,7 +121,7 @@ impl NewMemberKind {
     }
 }
 
-/// Returns whether a text can be stored in a ustar field.
+/// Returns whether `text` fits into a ustar field.
 fn fits(text: &[u8], length_max: usize) -> bool {
     text.len() <= length_max && text.is_ascii()
 }

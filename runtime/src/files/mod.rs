@@ -18,9 +18,9 @@
 //! - No program of the container is executed, not even to decompress an archive.
 //! - The number of nested directories and the memory for names have limits.
 //!
-//! **The base layer** with `/.dockerenv` and the usual mount points belongs to no image. So
-//! exported archives and new image layers do not contain the files of the base layer. They also do
-//! not contain the mount points that the engine has created.
+//! **The base layer** contains `/.dockerenv` and the usual mount points, and is not part of any
+//! image. So exported archives and new image layers do not contain the files of the base layer.
+//! They also do not contain the mount points that the engine has created.
 //!
 //! **Crash**: if the process ends, the kernel removes all its mounts. Incomplete files that were
 //! being written to a container stay there, as in Docker.

@@ -4,17 +4,17 @@ use std::path::PathBuf;
 
 use crate::container::Mount;
 
-/// Where the files of a container are.
+/// The location of a container's files.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ContainerFiles {
-    /// The lowest layer of all containers of this machine, see [`crate::Runtime::base_layer`]. It
-    /// is not part of images.
+    /// The lowest layer of all containers of this machine, see [`crate::Runtime::base_layer`]. This
+    /// layer is not part of any image.
     pub base: PathBuf,
     /// Directories of the image's layers, lowest first.
     pub layers: Vec<PathBuf>,
     /// Directory with the writable layer.
     pub home: PathBuf,
-    /// Volumes and other mounts, outer ones first.
+    /// Volumes and other mounts. A mount comes before the mounts that are nested in it.
     pub mounts: Vec<Mount>,
     /// Whether the root filesystem is read-only.
     pub is_read_only: bool,
@@ -34,8 +34,8 @@ pub struct PathStat {
     pub mode: u32,
     /// Time of the last change in Unix nanoseconds.
     pub modified_ns: i64,
-    /// If this is a symbolic link: the path to which the link leads, after all further links are
-    /// followed. There may be no file at this path. Empty if this is not a symbolic link.
+    /// The final target of a symbolic link, after all further links are followed. The target may
+    /// not exist. Empty if the file is not a symbolic link.
     pub link_target: String,
 }
 
@@ -64,9 +64,9 @@ pub struct Change {
 pub enum ChangeKind {
     /// The content or the attributes have changed, or something below this directory has changed.
     Modified,
-    /// The image has nothing at this path.
+    /// The path does not exist in the image.
     Added,
-    /// The container has removed what the image has at this path.
+    /// The path exists in the image, but the container has removed it.
     Deleted,
 }
 

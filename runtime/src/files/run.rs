@@ -1,5 +1,5 @@
-//! Contains the public functions for the files of a container. All of them block the calling thread
-//! while they read or write files and archives.
+//! Contains the public functions for the files of a container. All these functions block the
+//! calling thread.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -27,8 +27,8 @@ use crate::security::user;
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 impl ContainerFiles {
-    /// Returns information about the file at a path. If the last part of the path is a link,
-    /// follows it only if a slash comes after it, as in a shell.
+    /// Returns information about the file at a path. A link at the end of the path is followed only
+    /// if the path ends with a slash, as in a shell.
     ///
     /// # Errors
     /// [`FilesError::NotFound`], or an error if the root filesystem cannot be opened.
@@ -60,13 +60,13 @@ impl ContainerFiles {
         tar.finish()
     }
 
-    /// Unpacks a tar archive, which may be compressed, into the directory `path`. If the last part
-    /// of the path is a link, follows it. Existing files are replaced if the archive has a file
-    /// with the same path. All other existing files stay.
+    /// Unpacks a tar archive, which may be compressed, into the directory `path`. A link at the end
+    /// of the path is followed. An existing file is replaced if the archive has a file with the
+    /// same path. All other existing files stay.
     ///
     /// # Errors
     /// If the directory does not exist or is read-only, or if the archive is refused. If a file in
-    /// the archive is refused, the files before it are already written.
+    /// the archive is refused, the earlier files of the archive are already written.
     pub fn write(&self, path: &str, archive: &mut dyn Read, options: &WriteOptions) -> Result<(), FilesError> {
         let view = RootView::for_writing(self)?;
         let root = view.root();
@@ -96,7 +96,8 @@ impl ContainerFiles {
         upper::changes(upper, image.root(), &self.mount_points())
     }
 
-    /// Writes the whole root filesystem as a tar archive, without volumes and other mounts.
+    /// Writes the whole root filesystem as a tar archive. Volumes and other mounts are not
+    /// included.
     ///
     /// # Errors
     /// If a file cannot be read, or if `output` fails.
@@ -140,8 +141,8 @@ impl ContainerFiles {
         }
     }
 
-    /// Opens the writable layer. Returns `None` if it does not exist, because the container was
-    /// never started.
+    /// Opens the writable layer. Returns `None` if the container was never started and so has no
+    /// writable layer.
     fn open_upper(&self) -> Result<Option<OwnedFd>, FilesError> {
         match rustix::fs::open(self.home.join("upper"), DIRECTORY, Mode::empty()) {
             Err(Errno::NOENT) => Ok(None),
@@ -181,8 +182,8 @@ impl ContainerFiles {
     }
 }
 
-/// Returns whether a layer has something at a path. Also returns true if a parent directory of the
-/// path is a link or a file in this layer, because that hides the path in the base layer.
+/// Returns whether `path` exists in `layer`. Also returns true if a parent of `path` is a link or a
+/// file in this layer, because such a parent hides the path in the base layer.
 fn has(layer: BorrowedFd<'_>, path: &[u8]) -> bool {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let found = openat2(layer, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH);
@@ -212,8 +213,8 @@ fn check_writable(root: BorrowedFd<'_>, path: &str, target: &FoundFile) -> Resul
     Err(FilesError::ReadOnly { path: path.to_owned(), what: if is_root { "root filesystem" } else { "mount" } })
 }
 
-/// Copies the directory that an image has at `path` to the directory `target`, with its attributes.
-/// Links are resolved as in a container. Returns false and changes nothing if the image has no such
+/// Copies the directory `path` of an image, with its attributes, to the directory `target`. Links
+/// are resolved as in a container. Returns false and changes nothing if the image has no such
 /// directory.
 ///
 /// # Errors
@@ -237,9 +238,9 @@ pub fn copy_from_image(layers: &[PathBuf], path: &str, target: &Path) -> Result<
     Ok(true)
 }
 
-/// Moves the content and the attributes of a directory of this machine to another directory on the
-/// same filesystem. Existing entries of `target` are not replaced. After an interruption, another
-/// call completes the move.
+/// Moves the content and the attributes of the directory `source` to the directory `target`. Both
+/// must be on the same filesystem of this machine. Existing entries of `target` are not replaced.
+/// If the move is interrupted, a second call completes it.
 ///
 /// # Errors
 /// If a directory does not exist, or if an entry cannot be moved.
@@ -253,7 +254,7 @@ fn open_directory(path: &Path) -> Result<FoundFile, FilesError> {
     opened.map_err(|error| directory_error("open", path, error))
 }
 
-/// Creates the error for a directory of this machine.
+/// Creates the error for a failed operation on a directory of this machine.
 fn directory_error(action: &'static str, path: &Path, error: Errno) -> FilesError {
     FilesError::File { action, path: path.display().to_string(), source: error.into() }
 }

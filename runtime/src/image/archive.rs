@@ -4,12 +4,12 @@
 use std::fmt;
 use std::ops::Range;
 
-/// The reason why an archive or one of its members is refused. In error messages, its text follows
+/// The reason why an archive or an archive member is refused. Error messages show this reason after
 /// "unpack archive member NAME: " or "read the archive: ".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ArchiveRefusal {
-    /// The path contains so many `..` that it leads outside the root.
+    /// The path leads outside the root, because it contains too many `..` components.
     #[error("its path leads outside the root")]
     AboveRoot,
     /// The path is empty, too long or too deep, or has a zero byte.
@@ -45,7 +45,7 @@ pub enum ArchiveRefusal {
     /// An extended header is damaged or too large.
     #[error("its extended header is damaged or larger than 1 MiB")]
     BadExtension,
-    /// The file is incomplete without the lower layers.
+    /// The file is only a reference to a file of a lower layer.
     #[error(
         "overlayfs stores only a reference to it; turn off redirect_dir and metacopy of overlayfs, and use a new container"
     )]
@@ -53,7 +53,7 @@ pub enum ArchiveRefusal {
     /// The archive ends too early.
     #[error("it is truncated or is not an archive")]
     Truncated,
-    /// The archive unpacks to too many bytes.
+    /// The unpacked content of the archive is too large.
     #[error("it unpacks to more than {0} bytes")]
     TooManyBytes(u64),
     /// The unpacked content is many times larger than the archive.
@@ -81,14 +81,14 @@ pub(crate) struct Limits {
     /// Maximum number of members of all layers. A directory is also counted if it has no member of
     /// its own and only appears in the path of another member.
     pub(crate) members: u64,
-    /// Maximum size of the metadata in memory, in bytes. The metadata consists of the paths and
-    /// attributes of directories while their layer is unpacked, and of the paths and links in the
-    /// archive of a saved image.
+    /// Maximum size of the metadata in memory, in bytes. While a layer is unpacked, the metadata is
+    /// the paths and attributes of its directories. For the archive of a saved image, the metadata
+    /// is the paths and links in the archive.
     pub(crate) metadata_bytes: u64,
     /// Maximum ratio of unpacked to compressed bytes. This limit applies only to archives with more
     /// than `bomb_free_bytes` unpacked bytes.
     pub(crate) ratio: u64,
-    /// Number of unpacked bytes up to which the compression ratio is not checked.
+    /// The compression ratio is not checked until this many bytes are unpacked.
     pub(crate) bomb_free_bytes: u64,
     /// Maximum size of one JSON document in bytes.
     pub(crate) json_bytes: u64,
@@ -102,12 +102,12 @@ pub(crate) struct Limits {
 impl Limits {
     /// The default limits.
     ///
-    /// The limits for bytes and members leave room for the largest public images (for machine
+    /// The limits for bytes and members are high enough for the largest public images (for machine
     /// learning), which have layers of 5 to 15 GB and about 300,000 files. Harmless data can have a
     /// high compression ratio: 20 for text, and 1,000 for empty disk images. So the ratio is
-    /// checked only above 1 GiB of unpacked data, which every node can store. JSON documents
+    /// checked only above 1 GiB of unpacked data. Every node can store this amount. JSON documents
     /// usually have a few KiB, and registries accept at most 4 MiB. Docker's builder accepts at
-    /// most 127 layers, overlayfs 500.
+    /// most 127 layers, and overlayfs accepts 500.
     pub(crate) const DEFAULT: Self = Self {
         layer_bytes: 20 << 30,
         image_bytes: 40 << 30,
@@ -139,8 +139,8 @@ impl Spending {
         self.metadata_bytes += after.metadata_bytes.saturating_sub(before.metadata_bytes);
     }
 
-    /// Checks all layers together. Each layer was within the limits, but the sum of several layers
-    /// can exceed them.
+    /// Checks the total of all layers. The total can exceed the limits even if each single layer is
+    /// within the limits.
     pub(crate) fn check(&self, limits: &Limits) -> Result<(), ArchiveRefusal> {
         match () {
             () if self.image_bytes > limits.image_bytes => Err(ArchiveRefusal::TooManyBytes(limits.image_bytes)),
@@ -262,7 +262,7 @@ impl MemberPath {
         Self { joined: names.join(&b'/') }
     }
 
-    /// Returns the path of the parent directory and the name in it, or `None` for the root.
+    /// Splits the path into the parent directory and the last name. Returns `None` for the root.
     pub(crate) fn parent_and_name(&self) -> Option<(&[u8], &[u8])> {
         if self.joined.is_empty() {
             return None;
@@ -313,7 +313,7 @@ pub(crate) enum NameKind<'a> {
     Whiteout(&'a [u8]),
     /// Hides the whole content of this directory in the lower layers.
     Opaque,
-    /// Metadata of an old storage driver. It is ignored.
+    /// Metadata of an old storage driver. Such a file is ignored.
     Ignored,
 }
 
@@ -330,8 +330,8 @@ pub(crate) fn name_kind(name: &[u8]) -> Result<NameKind<'_>, ArchiveRefusal> {
 }
 
 /// Returns whether this extended attribute is copied from the archive to the unpacked file. For
-/// example, `trusted.*` is not copied because it would control overlayfs, and `security.selinux`
-/// and `security.ima` belong to the host.
+/// example, `trusted.*` is not copied, because overlayfs would interpret it. `security.selinux` and
+/// `security.ima` are not copied, because they belong to the host.
 pub(crate) fn keeps_xattr(name: &[u8]) -> bool {
     let user = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
     user || matches!(name, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default")

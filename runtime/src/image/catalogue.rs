@@ -22,7 +22,7 @@ const PREFIX_DIGITS_MIN: usize = 2;
 pub(crate) struct Index {
     pub(crate) version: IndexVersion,
     pub(crate) images: BTreeMap<Digest, ImageRecord>,
-    /// Images that users have removed while containers still need them.
+    /// Images that a user has removed but that containers still need.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) removed: BTreeMap<Digest, ImageRecord>,
     pub(crate) layers: BTreeMap<Digest, LayerSize>,
@@ -31,8 +31,9 @@ pub(crate) struct Index {
     pub(crate) builtin: Option<Builtin>,
 }
 
-/// The manifests, indexes and compressed layers that registries sent, by digest. A compressed layer
-/// maps to the digest of the unpacked layer. Manifests and indexes map to `None`.
+/// The blobs that were received from registries, by digest. A blob is a manifest, an index or a
+/// compressed layer. For a compressed layer, the value is the digest of the unpacked layer. For
+/// manifests and indexes, the value is `None`.
 pub(crate) type BlobTable = BTreeMap<Digest, Option<Digest>>;
 
 /// Size of a layer.
@@ -62,7 +63,8 @@ impl From<StoredSize> for LayerSize {
     }
 }
 
-/// Version of the index format. It is always 1, and an index with another version cannot be read.
+/// Version of the index format. The version is always 1. An index with another version cannot be
+/// read.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
 pub(crate) struct IndexVersion;
@@ -78,19 +80,19 @@ pub(crate) struct ImageRecord {
     /// Names that contain a digest from a registry, such as `web@sha256:…`.
     #[serde(default)]
     pub(crate) repo_digests: BTreeSet<String>,
-    /// The manifests and compressed layers from a registry that belong to the image.
+    /// The digests of the image's manifests and compressed layers that came from a registry.
     #[serde(default)]
     pub(crate) blobs: BTreeSet<Digest>,
     /// The parent image, if this image was created on this machine.
     #[serde(default)]
     pub(crate) parent: Option<Digest>,
-    /// Time at which a user last named the image, in Unix seconds, or 0. Names from pulls and loads
-    /// do not count.
+    /// Time at which a user last tagged the image, in Unix seconds, or 0. Pulls and loads do not
+    /// change this time.
     #[serde(default)]
     pub(crate) tagged_s: u64,
 }
 
-/// The built-in image, and the identity of the executable from which it was made.
+/// The built-in image, and the identity of the executable from which the image was made.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Builtin {
     pub(crate) image: Digest,
@@ -115,7 +117,8 @@ pub(crate) struct ExecutableStamp {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Catalogue {
     pub(super) images: BTreeMap<Digest, CatalogueEntry>,
-    /// Images that users have removed but containers still need. Users can no longer find them.
+    /// Images that a user has removed but that containers still need. Users can no longer find
+    /// these images.
     pub(super) removed: BTreeMap<Digest, CatalogueEntry>,
     names: BTreeMap<String, Digest>,
     manifests: BTreeMap<Digest, Digest>,
@@ -132,7 +135,8 @@ pub(crate) struct CatalogueEntry {
 }
 
 impl Catalogue {
-    /// Adds an image. If the image already exists, adds the names and digests of `record` to it.
+    /// Adds an image. If the image already exists, adds the names and digests of `record` to the
+    /// existing image.
     pub(crate) fn insert(&mut self, id: &Digest, oci_config: Arc<OciConfig>, record: ImageRecord) {
         let removed = self.removed.remove(id);
         let fresh = removed.unwrap_or_else(|| CatalogueEntry { record: ImageRecord::default(), oci_config });
@@ -190,14 +194,14 @@ impl Catalogue {
         }
     }
 
-    /// Adds an image that was removed while containers needed it.
+    /// Adds an image that a user has removed but that containers still need.
     pub(crate) fn insert_removed(&mut self, id: Digest, oci_config: Arc<OciConfig>, record: ImageRecord) {
         self.removed.insert(id, CatalogueEntry { record, oci_config });
     }
 
     /// Removes an image and its names. The layers and blobs of the image stay until
-    /// [`Self::remove_unused_content`] is called. If containers still need the image, they can
-    /// still use it, but users can no longer find it.
+    /// [`Self::remove_unused_content`] is called. Containers that need the image can still use it,
+    /// but users can no longer find the image.
     pub(crate) fn remove_image(&mut self, id: &Digest, is_needed: bool) {
         if let Some(mut entry) = self.images.remove(id) {
             if is_needed {
@@ -217,8 +221,9 @@ impl Catalogue {
         }
     }
 
-    /// Removes the layers and blobs that no image uses, except those in `kept`. A compressed layer
-    /// stays as long as its unpacked layer, because it may be the only copy of the archive.
+    /// Removes the layers and blobs that no image uses, unless they are in `kept`. A compressed
+    /// layer stays as long as the corresponding unpacked layer exists, because the compressed layer
+    /// may be the only copy of the archive.
     pub(crate) fn remove_unused_content(&mut self, kept: &BTreeMap<Digest, usize>) {
         let entries = || self.images.values().chain(self.removed.values());
         let used = used_layers(entries().map(|entry| &*entry.oci_config));
@@ -228,12 +233,12 @@ impl Catalogue {
         self.blobs.retain(|blob, layer| used.contains(blob) || kept.contains_key(blob) || has_layer(layer));
     }
 
-    /// Returns the layers of this catalogue that `other` does not contain.
+    /// Returns the layers that are in this catalogue but not in `other`.
     pub(crate) fn layers_not_in(&self, other: &Self) -> Vec<Digest> {
         self.layers.keys().filter(|layer| !other.layers.contains_key(layer)).cloned().collect()
     }
 
-    /// Returns the blobs of this catalogue that `other` does not contain.
+    /// Returns the blobs that are in this catalogue but not in `other`.
     pub(crate) fn blobs_not_in(&self, other: &Self) -> Vec<Digest> {
         self.blobs.keys().filter(|blob| !other.blobs.contains_key(blob)).cloned().collect()
     }
@@ -251,15 +256,15 @@ impl Catalogue {
         }
     }
 
-    /// Finds an image for a container. If `text` is a full id, this also finds an image that a user
-    /// has removed while containers still needed it.
+    /// Finds an image for a container. If `text` is a full id, this also finds a removed image that
+    /// containers still need.
     pub(crate) fn resolve_for_container(&self, text: &str) -> Result<Digest, ImageError> {
         let removed = || Digest::parse(text).ok().filter(|id| self.removed.contains_key(id));
         self.resolve(text).or_else(|error| removed().ok_or(error))
     }
 
-    /// Returns the name in short form if the text is the name of an image, or `None` if it is an
-    /// id.
+    /// If `text` is the name of an image, returns this name in short form. Returns `None` if `text`
+    /// is an id.
     pub(crate) fn resolved_name(&self, text: &str) -> Option<String> {
         let name = ImageReference::parse(text).ok().filter(|name| name.digest().is_none())?.familiar();
         self.names.contains_key(&name).then_some(name)
@@ -330,7 +335,7 @@ impl Catalogue {
         self.images.keys().chain(self.removed.keys())
     }
 
-    /// Returns an image, even if a user has removed it while containers still need it.
+    /// Returns an image. Also finds a removed image that containers still need.
     pub(crate) fn entry(&self, id: &Digest) -> Option<&CatalogueEntry> {
         self.images.get(id).or_else(|| self.removed.get(id))
     }
@@ -374,9 +379,9 @@ impl From<IndexVersion> for u32 {
     }
 }
 
-/// Returns the layers of an image without duplicates, lowest first. Images often contain the empty
-/// layer several times, but overlayfs accepts each directory only once. Of several equal layers,
-/// only the highest one is kept, because it overrides the others.
+/// Returns the layers of an image, lowest first, and removes duplicates. Images often contain the
+/// empty layer several times, but overlayfs accepts each directory only once. If a layer occurs
+/// several times, only the highest occurrence is kept, because it overrides the lower ones.
 pub(crate) fn distinct_layers<'a>(diff_ids: impl IntoIterator<Item = &'a Digest>) -> Vec<&'a Digest> {
     let mut seen = BTreeSet::new();
     let mut layers: Vec<&Digest> = diff_ids.into_iter().collect();
@@ -386,7 +391,7 @@ pub(crate) fn distinct_layers<'a>(diff_ids: impl IntoIterator<Item = &'a Digest>
     layers
 }
 
-/// Returns all layers that the given images use.
+/// Returns all layers that are used by the given images.
 pub(crate) fn used_layers<'a>(documents: impl Iterator<Item = &'a OciConfig>) -> BTreeSet<&'a Digest> {
     documents.flat_map(|oci_config| &oci_config.rootfs.diff_ids).collect()
 }

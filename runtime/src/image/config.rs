@@ -29,7 +29,7 @@ pub struct ImageConfig {
     /// Ports on which the program can be reached, for example `80/tcp`.
     pub exposed_ports: Vec<String>,
     /// Absolute paths of volumes. Every container has these directories and can write to them, even
-    /// if its root is read-only.
+    /// if its root filesystem is read-only.
     #[serde(default)]
     pub volumes: Vec<String>,
     /// Signal that stops the program.
@@ -43,13 +43,13 @@ pub struct ImageConfig {
     /// means `/bin/sh -c`.
     #[serde(default)]
     pub shell: Vec<String>,
-    /// The `ONBUILD` instructions. A build runs them if it uses this image as its base.
+    /// The `ONBUILD` instructions. They run when another image is built on top of this image.
     #[serde(default)]
     pub on_build: Vec<String>,
     /// Whether the command is already escaped for Windows.
     #[serde(default)]
     pub args_escaped: bool,
-    /// All other fields, with the names and values that they have in the stored configuration.
+    /// All other fields of the stored configuration, unchanged.
     #[serde(default)]
     pub other: BTreeMap<String, Value>,
 }
@@ -67,7 +67,7 @@ pub struct ImageHealthCheck {
     /// Time after which a check counts as failed.
     #[serde(with = "nanoseconds", skip_serializing_if = "Duration::is_zero")]
     pub timeout: Duration,
-    /// Time after the start of the container during which failed checks do not count.
+    /// The time after the start of the container during which failed checks are ignored.
     #[serde(with = "nanoseconds", skip_serializing_if = "Duration::is_zero")]
     pub start_period: Duration,
     /// Time between two checks during `start_period`.
@@ -145,8 +145,8 @@ pub fn unix_seconds(time: &str) -> i64 {
     time.parse::<Timestamp>().map_or(0, Timestamp::as_second)
 }
 
-/// The parts of the OCI image configuration that Skep uses. The store keeps the original bytes,
-/// because their digest is the image's id.
+/// The parts of the OCI image configuration that are used by Skep. The store keeps the original
+/// bytes, because their digest is the image's id.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct OciConfig {
     #[serde(default, deserialize_with = "null_is_default")]
@@ -255,9 +255,9 @@ impl OciConfig {
         }
     }
 
-    /// Returns the platform of the image if it does not match `wanted`, otherwise `None`. An image
-    /// without a platform matches every platform. The variant of the processor is ignored, because
-    /// image configurations do not state it reliably.
+    /// Returns the platform of the image if this platform does not match `wanted`. Otherwise
+    /// returns `None`. An image without a platform matches every platform. The variant of the
+    /// processor is ignored, because image configurations do not state it reliably.
     pub(crate) fn other_platform(&self, wanted: &Platform) -> Option<Platform> {
         let or_wanted = |said: &String, wanted: &String| if said.is_empty() { wanted.clone() } else { said.clone() };
         let platform = Platform {

@@ -14,8 +14,7 @@ const SHA512_DIGITS: usize = 128;
 const SHORT_DIGITS: usize = 12;
 
 /// A valid digest: `sha256:` with 64 lowercase hex digits, or `sha512:` with 128. The number of
-/// digits shows the algorithm. So the digits can be used as a file name without the name of the
-/// algorithm.
+/// digits identifies the algorithm. So the digits alone can be used as a file name.
 ///
 /// Skep identifies its own content by SHA-256. Content from a registry can also have a SHA-512
 /// digest.
@@ -50,7 +49,7 @@ impl Digest {
         Self::parse(reference.digest()?).ok()
     }
 
-    /// Parses the digits without the algorithm, as in file names.
+    /// Parses a digest that has no algorithm prefix, as in file names.
     pub(crate) fn from_hex(hex: &str) -> Result<Self, InvalidDigest> {
         Self::parse(&format!("{}:{hex}", algorithm(hex)))
     }

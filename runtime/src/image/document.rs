@@ -51,8 +51,8 @@ pub struct HistoryEntry {
 }
 
 impl ImageDocument {
-    /// Creates the configuration of an image that has one layer and no parent. Its platform is that
-    /// of this machine. `step` describes how the layer was made.
+    /// Creates the configuration of an image that has one layer and no parent. The image gets the
+    /// platform of this machine. `step` describes how the layer was made.
     pub(crate) fn new(config: ImageConfig, layer: Digest, step: HistoryEntry) -> Self {
         Self {
             base: OciConfig::new(config, vec![layer], step.created.clone()),
@@ -63,8 +63,8 @@ impl ImageDocument {
         }
     }
 
-    /// Creates the configuration of a child image. The child has all layers of this image, and
-    /// `layer` on top of them. `layer` is `None` if `step` changed no files.
+    /// Creates the configuration of a child image. The child has all layers of this image, plus
+    /// `layer` as its top layer. `layer` is `None` if `step` changed no files.
     pub(crate) fn child(self, config: ImageConfig, layer: Option<Digest>, step: HistoryEntry) -> Self {
         let Self { base: parent, mut history, mut other, .. } = self;
         let mut base = OciConfig::new(config, parent.rootfs.diff_ids, step.created.clone());

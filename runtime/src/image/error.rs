@@ -7,7 +7,7 @@ use skep_image_reference::{ImageReference, InvalidReference};
 
 use super::archive::ArchiveRefusal;
 
-/// The error of a failed operation on images.
+/// An operation on images failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImageError {
@@ -32,7 +32,7 @@ pub enum ImageError {
     BadReference {
         /// The invalid text.
         reference: String,
-        /// The reason for the error.
+        /// Why the reference is not valid.
         why: &'static str,
     },
     /// A container uses the image.
@@ -87,13 +87,13 @@ pub enum ImageError {
     Member {
         /// The member's path, shortened.
         member: String,
-        /// The reason for the error.
+        /// Why the member was refused.
         refusal: ArchiveRefusal,
     },
-    /// An archive was refused for a reason that concerns the whole archive and not one member.
+    /// An archive was refused as a whole, and not because of one member.
     #[error("read the archive: {refusal}")]
     Archive {
-        /// The reason for the error.
+        /// Why the archive was refused.
         refusal: ArchiveRefusal,
     },
     /// The archive cannot be read or decompressed.
@@ -137,7 +137,7 @@ pub enum ImageError {
     Inconsistent {
         /// Path of the file in the archive, or digest of the document.
         name: String,
-        /// The reason for the error.
+        /// Describes the mismatch.
         why: &'static str,
     },
     /// The manifest refers to a file that is missing in the archive.
@@ -209,11 +209,11 @@ fn hint(image: &str, id: &str, is_running: bool) -> &'static str {
     }
 }
 
-/// Maximum number of characters that a message quotes from an archive.
+/// Maximum number of characters from an archive that are shown in an error message.
 const SHOWN_CHARS: usize = 200;
 
-/// Prepares text of an archive or a registry for a message: shortens it, and replaces control
-/// characters, which could affect the terminal.
+/// Makes text from an archive or a registry safe for an error message. Shortens the text and
+/// replaces control characters, which could affect the terminal.
 #[must_use]
 pub fn printable(words: &[u8]) -> String {
     let text = String::from_utf8_lossy(words);
@@ -230,8 +230,8 @@ pub fn parse_reference(text: &str) -> Result<ImageReference, ImageError> {
 }
 
 impl ImageError {
-    /// Creates the error for a failed file operation. A full disk or an exceeded quota has a
-    /// separate error, because the user must free some space.
+    /// Creates the error for a failed file operation. A full disk or an exceeded quota gives
+    /// [`Self::NoSpace`], because the user must then free some space.
     pub(crate) fn disk(operation: &'static str, path: &Path, source: impl Into<io::Error>) -> Self {
         let (path, source) = (path.to_owned(), source.into());
         match source.kind() {
@@ -253,8 +253,8 @@ impl ImageError {
         }
     }
 
-    /// Creates the error for an image reference that is invalid, or that the current operation does
-    /// not accept.
+    /// Creates the error for an image reference that is invalid, or is not allowed in the current
+    /// operation.
     pub(crate) fn reference(text: &str, InvalidReference(why): InvalidReference) -> Self {
         Self::BadReference { reference: text.chars().take(SHOWN_CHARS).collect(), why }
     }

@@ -5,7 +5,7 @@ use tar::Header;
 
 use super::archive::{ArchiveRefusal, MemberPath, check_symlink, keeps_xattr};
 
-/// The description of a member of a tar archive. The paths in it are already checked.
+/// The description of a member of a tar archive. All paths in the description are already checked.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct TarMember {
     pub(crate) path: MemberPath,
@@ -107,8 +107,8 @@ fn checksum(block: &[u8; 512]) -> u32 {
     block.iter().enumerate().map(counted).sum()
 }
 
-/// Values from the extended headers before a member. They override the values in the member's
-/// header.
+/// Values from the extended headers that come before an archive member. These values override the
+/// values in the member's own header.
 #[derive(Debug, Default)]
 pub(crate) struct Extensions {
     path: Option<Vec<u8>>,
@@ -177,7 +177,8 @@ impl Extensions {
         self.path.clone().unwrap_or_else(|| Header::from_byte_slice(block).path_bytes().into_owned())
     }
 
-    /// Creates the description of a member from its header and its extended headers, and checks it.
+    /// Creates and checks the description of an archive member, using its header and its extended
+    /// headers.
     pub(crate) fn member(self, block: &[u8; 512], size: u64) -> Result<TarMember, ArchiveRefusal> {
         let header = Header::from_byte_slice(block);
         let name = self.name(block);
@@ -195,8 +196,8 @@ impl Extensions {
         };
         let mtime = match self.mtime {
             Some(mtime) => mtime,
-            // Headers store times before 1970 in two's complement. The `tar` crate returns them as
-            // huge unsigned numbers, so convert them back.
+            // Headers store times before 1970 in two's complement. The `tar` crate returns such
+            // times as huge unsigned numbers, so convert them back.
             None => (or_blank(&fields.mtime, header.mtime())?.cast_signed(), 0),
         };
         let mode = or_blank(&fields.mode, header.mode())? & 0o7777;
@@ -211,8 +212,8 @@ fn or_blank<T: Default>(field: &[u8], number: std::io::Result<T>) -> Result<T, A
     if is_blank { Ok(T::default()) } else { number.map_err(|_| ArchiveRefusal::BadHeader) }
 }
 
-/// Checks a user or group id. The highest 32-bit number is refused. The kernel interprets it as "do
-/// not change the owner", so the file would belong to root.
+/// Checks a user or group id. The highest 32-bit number is refused. For the kernel, this number
+/// means "do not change the owner", so the file would belong to root.
 fn owner_id(number: u64) -> Result<u32, ArchiveRefusal> {
     u32::try_from(number).ok().filter(|id| *id != u32::MAX).ok_or(ArchiveRefusal::OutOfRange)
 }

@@ -8,10 +8,10 @@ use super::digest::Digest;
 use super::error::{ImageError, parse_reference};
 use super::oci::{Descriptor, OciManifest};
 
-/// Annotation for the full image name. containerd and Docker use it.
+/// The annotation in which containerd and Docker store the full image name.
 pub(crate) const NAME_ANNOTATION: &str = "io.containerd.image.name";
-/// Annotation for the image name. Some tools write the tag without the name. *Source:* the OCI
-/// image layout specification.
+/// Annotation for the image name. Some tools write only the tag into this annotation. *Source:* the
+/// OCI image layout specification.
 pub(crate) const REF_NAME_ANNOTATION: &str = "org.opencontainers.image.ref.name";
 
 /// The description of one image in an archive of saved images.
@@ -26,8 +26,8 @@ pub(crate) struct ManifestEntry {
     pub(crate) manifest: Option<Digest>,
 }
 
-/// A file of the archive to which a manifest refers. `digest` is the expected digest of the file,
-/// if it is known.
+/// A reference from a manifest to a file of the archive. `digest` is the expected digest of the
+/// file, or `None` if the digest is unknown.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Blob {
     pub(crate) path: MemberPath,
@@ -44,14 +44,14 @@ pub(crate) struct SavedImage {
 }
 
 impl Blob {
-    /// Returns the file with this digest in an OCI layout.
+    /// Returns a reference to the file that has `digest` in an OCI layout.
     pub(crate) fn with_digest(digest: &Digest) -> Self {
         let path = MemberPath::from_components(&[b"blobs", digest.algorithm().as_bytes(), digest.hex().as_bytes()]);
         Self { path, digest: Some(digest.clone()) }
     }
 
-    /// Returns the file for a path in `manifest.json`. If the file is a configuration or a blob of
-    /// an OCI layout, the expected digest is read from the file name.
+    /// Returns a reference to the file at a path from `manifest.json`. If the file is a
+    /// configuration or a blob of an OCI layout, the expected digest is read from the file name.
     fn from_path(path: &str, is_config: bool) -> Result<Self, ImageError> {
         let refused = |refusal: ArchiveRefusal| ImageError::member(path.as_bytes(), refusal);
         let path = MemberPath::parse(path.as_bytes()).map_err(refused)?;
@@ -70,9 +70,9 @@ pub(crate) fn is_blob(path: &MemberPath) -> bool {
 }
 
 impl Descriptor {
-    /// Returns the image name in the descriptor's annotations, in short form. A single word, such
-    /// as `web`, could be a name or a tag. It is read as a name, because most tools use it that
-    /// way.
+    /// Reads the image name from the descriptor's annotations, and returns it in short form. A
+    /// single word, such as `web`, could be a name or a tag. Such a word is read as a name, because
+    /// most tools use it that way.
     ///
     /// # Errors
     /// If the name is invalid.
@@ -118,8 +118,9 @@ impl OciManifest {
     }
 }
 
-/// Returns the path in the archive to which a symbolic link of a saved image refers. `target` is
-/// relative to the directory of the link. A target outside the archive is refused.
+/// Resolves a symbolic link in the archive of a saved image, and returns the path of its target in
+/// the archive. `target` is relative to the directory of the link. A target outside the archive is
+/// refused.
 pub(crate) fn link_target(link: &MemberPath, target: &[u8]) -> Result<MemberPath, ArchiveRefusal> {
     let mut names: Vec<&[u8]> =
         link.parent_and_name().map(|(parents, _)| components(parents).collect()).unwrap_or_default();

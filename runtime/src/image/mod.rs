@@ -16,9 +16,9 @@
 //! Invariants:
 //! - Content that is stored under a digest was checked against this digest.
 //! - Images share their layers. A layer is removed with the last image that uses it.
-//! - All content to which the index refers is complete and synced to the disk. The exception is the
-//!   image `skep/hello`, which is made again after each boot. Files to which the index does not
-//!   refer can be removed.
+//! - All content that is listed in the index is complete and synced to the disk. The exception is
+//!   the image `skep/hello`, which is made again after each boot. Files that are not listed in the
+//!   index can be removed.
 //! - The exact tar archive of each layer can be read again: from the compressed layer, or from the
 //!   unpacked files and a skeleton (`disk/skeleton.rs`).
 //! - The layers of an image are not removed while a container needs them, even if this container is

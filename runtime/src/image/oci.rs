@@ -1,5 +1,5 @@
-//! Documents of the OCI image specification, and Docker's older documents of the same form: the
-//! index, the manifest, and the platform of an image.
+//! Defines the index, the manifest and the platform of an image. These types follow the OCI image
+//! specification. Docker's older documents have the same form.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +23,7 @@ const DOCKER_MANIFEST: &str = MANIFEST_TYPES[1];
 const DOCKER_CONFIG: &str = CONFIG_TYPES[1];
 const DOCKER_LAYER: &str = "application/vnd.docker.image.rootfs.diff.tar.gzip";
 
-/// Media types of an index. Docker calls it a manifest list.
+/// Media types of an index. Docker calls an index a "manifest list".
 pub const INDEX_TYPES: [&str; 2] =
     ["application/vnd.oci.image.index.v1+json", "application/vnd.docker.distribution.manifest.list.v2+json"];
 /// Media types of a manifest.
@@ -97,7 +97,7 @@ pub struct Descriptor {
     pub media_type: String,
     /// Digest of the content.
     pub digest: Digest,
-    /// Size of the content in bytes. Some archives omit it, registries never do.
+    /// Size of the content in bytes. Some archives omit the size, but registries always send it.
     #[serde(default)]
     pub size: u64,
     /// Platform of the image, if the descriptor is an entry of an index.
@@ -156,7 +156,7 @@ impl Document {
     }
 
     /// Returns the media type of a manifest or an index. If the document contains no known media
-    /// type, returns the type of an OCI manifest, because OCI manifests may omit it.
+    /// type, returns the type of an OCI manifest, because OCI manifests may omit their media type.
     #[must_use]
     pub fn manifest_type(&self) -> &'static str {
         #[derive(Default, Deserialize)]
@@ -178,7 +178,8 @@ impl Document {
         serde_json::from_slice(&self.bytes).map_err(invalid)
     }
 
-    /// Returns the platform in an image configuration, or `None` if the image runs on `wanted`.
+    /// Reads the platform from an image configuration. Returns `None` if the image runs on
+    /// `wanted`, and otherwise the image's platform.
     ///
     /// # Errors
     /// If the document is not an image configuration.
@@ -187,7 +188,7 @@ impl Document {
     }
 }
 
-/// The platform of an image, with Go's names for processors.
+/// The platform of an image. The architecture names are those of the Go compiler.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, PartialEq, Eq, PartialOrd, Ord)]
 #[serde(default)]
 pub struct Platform {
@@ -232,9 +233,9 @@ impl Platform {
         Ok(Self { os, architecture, variant })
     }
 
-    /// Returns how well an image for `offered` fits this platform: 0 is best. Returns `None` if the
-    /// image does not run on this platform. A processor also runs programs for older versions of
-    /// its architecture.
+    /// Returns how well an image for the platform `offered` fits this platform. Lower is better,
+    /// and 0 is best. Returns `None` if the image does not run on this platform. A processor also
+    /// runs programs for older versions of its architecture.
     ///
     /// *Source*: the OCI image specification, "Platform Variants".
     #[must_use]

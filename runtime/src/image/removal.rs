@@ -1,4 +1,4 @@
-//! Decides which images are removed. The rules are Docker's.
+//! Decides which images are removed, using the same rules as Docker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,7 +54,7 @@ impl Catalogue {
     ///
     /// # Errors
     /// If the image does not exist, or if it is still needed. With `force`, an image can be removed
-    /// by its id although it has several names, or although stopped containers use it.
+    /// by its id even if the image has several names or is used by stopped containers.
     pub(crate) fn remove(
         &mut self,
         text: &str,
@@ -76,15 +76,15 @@ impl Catalogue {
             return Err(in_use(text.to_owned(), &id, user));
         }
         self.remove_reference(&id, &name, &mut removed);
-        // It is no error if the image itself must stay, because the requested name was removed.
+        // It is not an error if the image itself must stay, because the requested name was removed.
         if self.references(&id).is_empty() && self.check_removal(&id, users, force).is_ok() {
             self.delete(&id, users, &mut removed);
         }
         Ok(removed)
     }
 
-    /// Removes an image that no container uses, with all its names. If other images were made from
-    /// it, only the names are removed.
+    /// Removes an unused image with all its names. If the image has child images, only its names
+    /// are removed.
     pub(crate) fn remove_unused_image(&mut self, id: &Digest, users: &ImageUsers, removed: &mut Vec<RemovedImage>) {
         if users.contains(id) || !self.images.contains_key(id) {
             return;
@@ -96,9 +96,9 @@ impl Catalogue {
         }
     }
 
-    /// Returns the images without a tag. If `all` is true, also returns the images with a tag. An
-    /// untagged image with child images is left out, because it is removed together with its last
-    /// child.
+    /// Returns the untagged images. If `all` is true, also returns the tagged images. An untagged
+    /// image that has child images is omitted, because such an image is removed together with its
+    /// last child.
     pub(crate) fn prunable(&self, all: bool) -> Vec<Digest> {
         let is_prunable = |id: &&Digest| (all && !self.names_of(id).is_empty()) || self.is_dangling(id);
         self.images.keys().filter(is_prunable).cloned().collect()
@@ -123,7 +123,8 @@ impl Catalogue {
         self.names_of(id).is_empty() && !self.has_children(id)
     }
 
-    /// Drops the images that users have already removed, if containers no longer need them.
+    /// Finally deletes the images that a user has removed earlier, if no container needs these
+    /// images any more.
     pub(crate) fn drop_removed(&mut self, users: &ImageUsers) {
         self.removed.retain(|id, _| users.contains(id));
     }
@@ -144,8 +145,8 @@ impl Catalogue {
         record.into_iter().flat_map(|record| record.references.iter().chain(&record.repo_digests)).cloned().collect()
     }
 
-    /// Returns whether all names of an image belong to one repository, and at most one of them is a
-    /// tag.
+    /// Returns whether all names of an image belong to one repository, and the image has at most
+    /// one tag.
     fn has_one_name(&self, id: &Digest) -> bool {
         let references = self.references(id);
         let repositories: BTreeSet<&str> = references.iter().map(|name| repository(name)).collect();
@@ -166,8 +167,8 @@ impl Catalogue {
         }
     }
 
-    /// Removes one name of an image. If this was the last tag of the image in a repository, also
-    /// removes its digest names (`repository@sha256:…`) in this repository.
+    /// Removes one name of an image. If this was the image's last tag in a repository, also removes
+    /// the image's digest names (`repository@sha256:…`) in this repository.
     fn remove_reference(&mut self, id: &Digest, name: &str, removed: &mut Vec<RemovedImage>) {
         removed.push(RemovedImage::Untagged(name.to_owned()));
         let is_tag = !name.contains('@');
@@ -209,8 +210,8 @@ impl Catalogue {
         }
     }
 
-    /// Adds the removed layers to the result of a removal. Each layer is listed after an image to
-    /// which it belonged. `self` is the catalogue before the removal, and `layers` contains the
+    /// Adds the removed layers to the result of a removal. Each layer is listed after an image that
+    /// contained the layer. `self` is the catalogue before the removal, and `layers` contains the
     /// removed layers.
     pub(crate) fn with_layers(&self, removed: Vec<RemovedImage>, layers: &[Digest]) -> Vec<RemovedImage> {
         let mut left: BTreeSet<&Digest> = layers.iter().collect();
@@ -231,7 +232,8 @@ fn in_use(image: String, id: &Digest, (user, is_running): (&str, bool)) -> Image
     ImageError::InUse { image, id: id.short().to_owned(), user: user.to_owned(), is_running }
 }
 
-/// Returns the repository of a name in short form, such as `web` for `web:1` and `web@sha256:…`.
+/// Returns the repository part of a short image name. For example, returns `web` for both `web:1`
+/// and `web@sha256:…`.
 pub(super) fn repository(name: &str) -> &str {
     let name = name.split_once('@').map_or(name, |(name, _)| name);
     match name.rsplit_once(':') {
@@ -264,8 +266,8 @@ mod tests {
         Digest::of(name.as_bytes())
     }
 
-    /// Returns a catalogue with images. Each tuple contains a text from which the image id is
-    /// computed, the parent of the image, and its names.
+    /// Builds a catalogue. Each tuple describes one image: a string from which the image id is
+    /// computed, the parent image, and the image's names.
     fn catalogue(images: &[(&str, Option<&str>, &[&str])]) -> Catalogue {
         let mut catalogue = Catalogue::default();
         for (id, parent, references) in images {

@@ -15,7 +15,7 @@ use super::oci::{CONFIG_TYPES, Document, INDEX_TYPES, MANIFEST_TYPES};
 /// Media type of an uncompressed layer.
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 
-/// The images to save, each with the names that the archive gives to it.
+/// The images to save, each with the names that the image gets in the archive.
 pub(crate) type SelectedImages = BTreeMap<Digest, BTreeSet<String>>;
 
 /// The contents of an archive of saved images.
@@ -77,8 +77,8 @@ struct LayerSource<'a> {
 }
 
 impl SavedLayout {
-    /// Plans an archive. `configs` has the configuration of each image, and `layers` the size of
-    /// each layer's archive.
+    /// Plans an archive. `configs` contains the configuration of each image. `layers` contains the
+    /// size of each layer's archive.
     ///
     /// # Errors
     /// If a name or a configuration is invalid.

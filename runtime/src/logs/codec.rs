@@ -2,8 +2,8 @@
 //!
 //! A record has these fields, in little endian: length of the line (4 bytes), time in Unix
 //! nanoseconds (8), flags (1), the line, and the length again (4). The first versions of Skep
-//! stored the time in milliseconds. A flag in each record shows which unit its time has. Log files
-//! are numbered, and the oldest files are removed.
+//! stored the time in milliseconds. A flag in each record shows the unit of the time. Log files are
+//! numbered, and the oldest files are removed.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,8 @@ pub const TRAILER: usize = 4;
 
 const FLAG_STDERR: u8 = 1;
 const FLAG_PARTIAL: u8 = 2;
-/// The time of the record is in nanoseconds. Without this flag, it is in milliseconds.
+/// With this flag, the time of the record is in nanoseconds. Without this flag, the time is in
+/// milliseconds.
 const FLAG_NANOSECONDS: u8 = 4;
 
 /// Nanoseconds in one millisecond.
@@ -116,8 +117,8 @@ impl LineSplitter {
         self.hold(bytes, at_ns, out);
     }
 
-    /// Buffers bytes without a newline. If the buffer is full, appends it to `out` as a partial
-    /// record.
+    /// Buffers bytes that contain no newline. If the buffer is full, appends the buffer to `out` as
+    /// a partial record.
     fn hold(&mut self, mut bytes: &[u8], at_ns: u64, out: &mut Vec<u8>) {
         while self.held.len() + bytes.len() > LINE_MAX {
             let (fits, rest) = bytes.split_at(LINE_MAX - self.held.len());
@@ -142,7 +143,7 @@ impl LineSplitter {
 /// Limits for the log files of one container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileLimits {
-    /// Size of a file in bytes. When a file has no more room, the writer begins a new file.
+    /// Maximum size of a file in bytes. When a file is full, the writer begins a new file.
     pub file_bytes: u64,
     /// Number of files that are kept. Older files are removed. 0 has the same effect as 1.
     pub files: u64,
@@ -162,28 +163,29 @@ impl Default for FileLimits {
 }
 
 impl FileLimits {
-    /// Returns whether a log file of `size` bytes has no room for `adding` more bytes. An empty
-    /// file has room for any number of bytes.
+    /// Returns whether a log file of `size` bytes is too full for `adding` more bytes. An empty
+    /// file accepts any number of bytes.
     #[must_use]
     pub fn is_file_full(&self, size: u64, adding: u64) -> bool {
         size > 0 && size.saturating_add(adding) > self.file_bytes
     }
 
-    /// Returns whether the writer must remove the file with this number when it begins the file
-    /// with the number `newest`.
+    /// Returns whether the log file `number` must be removed when the writer begins the log file
+    /// `newest`.
     #[must_use]
     pub fn is_expired(&self, number: u64, newest: u64) -> bool {
         number.saturating_add(self.files.max(1)) <= newest
     }
 }
 
-/// Returns the name of the log file with this number.
+/// Converts the number of a log file to its file name.
 #[must_use]
 pub fn file_name(number: u64) -> String {
     format!("{number:08}.log")
 }
 
-/// Returns the number of a log file, or `None` for other file names.
+/// Converts the name of a log file to its number. Returns `None` if the name is not the name of a
+/// log file.
 #[must_use]
 pub fn file_number(name: &str) -> Option<u64> {
     name.strip_suffix(".log")?.parse().ok()

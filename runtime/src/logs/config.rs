@@ -44,8 +44,8 @@ pub struct SyslogConfig {
     pub hostname: String,
 }
 
-/// The address of a syslog server. If there are several addresses, the first one that answers is
-/// used.
+/// The address of a syslog server. If there are several addresses, the shim uses the first address
+/// that answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SyslogServer {
     /// Sockets on this machine, for datagrams or streams.
@@ -56,10 +56,12 @@ pub enum SyslogServer {
     Tcp(Vec<SocketAddr>),
 }
 
-/// The format of syslog messages. The names are those of Docker's option `syslog-format`.
+/// The format of syslog messages. The variants have the same names as the values of Docker's option
+/// `syslog-format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SyslogFormat {
-    /// The format for the syslog server of the same machine. Its messages contain no hostname.
+    /// The format for a syslog server on the same machine. Messages in this format contain no
+    /// hostname.
     Local,
     /// RFC 3164.
     Rfc3164,
@@ -69,7 +71,7 @@ pub enum SyslogFormat {
     Rfc5424Micro,
 }
 
-/// The error for an invalid log option. In error messages, the text follows "failed to".
+/// The error for an invalid log option. Error messages show this error after the words "failed to".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LogOptionError {
     /// The template of the tag is invalid.

@@ -107,13 +107,13 @@ pub struct LogReader {
     number: u64,
     file: Option<File>,
     at: u64,
-    /// The file number and offset where the reader stops, or `None` if it waits for new lines.
-    /// Without this limit, a reader might never reach the end of a log that grows.
+    /// The file number and offset where the reader stops, or `None` if the reader waits for new
+    /// lines. Without this limit, a reader might never reach the end of a growing log.
     until: Option<(u64, u64)>,
 }
 
 impl LogReader {
-    /// Opens the log in `dir`. The reader begins with the first line that the query selects.
+    /// Opens the log in `dir`. The reader begins with the first line that matches the query.
     /// Without `follow`, the reader stops at the current end of the log.
     #[must_use]
     pub fn open(dir: &Path, query: LogQuery) -> Self {
@@ -145,9 +145,11 @@ impl LogReader {
         Vec::new()
     }
 
-    /// Reads the next part of the log. Returns its lines and their size in bytes.
+    /// Reads the next part of the log. Returns the lines in this part, and their total size in
+    /// bytes.
     fn read_chunk(&mut self) -> (Vec<LogLine>, usize) {
-        // The file may not exist yet, because the writer creates it with the first line.
+        // The file may not exist yet, because the writer creates the file only when the first line
+        // arrives.
         if self.file.is_none() {
             self.file = File::open(self.dir.join(codec::file_name(self.number))).ok();
         }
@@ -159,8 +161,8 @@ impl LogReader {
     }
 }
 
-/// Decodes the complete records at the start of `bytes`. Returns their lines and their size in
-/// bytes.
+/// Decodes the complete records at the start of `bytes`. Returns the lines, and the total size of
+/// the records in bytes.
 fn decode_all(bytes: &[u8]) -> (Vec<LogLine>, usize) {
     let (mut lines, mut used) = (Vec::new(), 0);
     while let Decoded::Record(line, total) = codec::decode(&bytes[used..]) {
@@ -181,9 +183,9 @@ fn log_end(dir: &Path, numbers: &[u64]) -> (u64, u64) {
 /// long line count as one line.
 fn tail_start(dir: &Path, numbers: &[u64], query: &LogQuery, newest: (u64, u64)) -> Option<(u64, u64)> {
     let (mut start, mut missing) = (None, query.tail?);
-    // For standard output and standard error: whether a record of this stream was already read. The
-    // files are read backwards, so a partial record that is found after that belongs to a line that
-    // was already counted.
+    // One flag for standard output and one for standard error. The flag is set when a record of
+    // that stream has been read. The files are read backwards, so each further partial record
+    // belongs to a line that was already counted.
     let mut is_continued = [false; 2];
     for number in numbers.iter().rev() {
         let mut bytes = fs::read(dir.join(codec::file_name(*number))).unwrap_or_default();

@@ -8,9 +8,9 @@ use super::{LogLine, Stream};
 /// `journal_field_valid` of systemd.
 const NAME_MAX: usize = 64;
 
-/// Converts a text to a valid name for a journal field, in the same way as Docker. The name begins
-/// with the first letter of the text. Small letters become capital letters, and characters other
-/// than letters and digits become underscores. Returns `None` if the text contains no letter.
+/// Converts `text` to a valid name for a journal field, in the same way as Docker. Drops all
+/// characters before the first letter. Lowercase letters become uppercase, and characters other
+/// than letters and digits become underscores. Returns `None` if `text` contains no letter.
 #[must_use]
 pub fn field_name(text: &str) -> Option<String> {
     let valid = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
@@ -39,7 +39,7 @@ pub fn entry(fields: &[(String, String)], line: &LogLine, at: Timestamp) -> Vec<
     entry
 }
 
-/// Appends a field. A value with a newline is preceded by its length.
+/// Appends a field. If the value contains a newline, the length is written before the value.
 fn push(entry: &mut Vec<u8>, name: &str, value: &[u8]) {
     entry.extend_from_slice(name.as_bytes());
     if value.contains(&b'\n') {

@@ -20,7 +20,7 @@ pub struct LogLine {
     pub stream: Stream,
     /// The text without the newline.
     pub bytes: Vec<u8>,
-    /// Whether this record does not end with a newline. Either the line continues in the next
+    /// True if this record does not end with a newline. Then either the line continues in the next
     /// record of the same stream, or the stream has ended.
     pub partial: bool,
 }

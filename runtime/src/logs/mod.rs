@@ -19,8 +19,8 @@
 //!
 //! **Receivers.** The shim can also send the lines to a syslog server or to the journal of systemd
 //! ([`net`]). The shim still writes the log files, so that users can read the log in the usual way.
-//! A slow receiver blocks the program for at most one second. If a receiver is absent, the shim
-//! does not send it the lines.
+//! A slow receiver blocks the program for at most one second. While a receiver is unavailable, the
+//! shim sends no lines to it.
 //!
 //! To learn more, read [`codec`] first, then [`disk`].
 

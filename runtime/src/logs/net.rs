@@ -18,19 +18,19 @@ use super::codec::{self, Decoded};
 use super::{LogLine, ReceiverConfig, SyslogServer, journal, syslog};
 
 /// Maximum time for which a stalled receiver can block the program. After this time, the receiver
-/// counts as absent.
+/// is treated as unavailable.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Time for which all lines are dropped if the receiver is absent. After this time, the next line
-/// tests whether the receiver accepts lines again.
+/// How long lines are dropped after the receiver has become unavailable. After this time, the shim
+/// tries again with the next line.
 const ABSENCE: Duration = Duration::from_secs(5);
 
 /// Socket of the journal. *Source:* "Native Journal Protocol" of systemd.
 const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 
-/// Sends lines to a receiver without waiting for it. Lines that the receiver cannot accept at once
-/// stay in a queue, and the caller must not push further lines until the queue is empty. So the
-/// queue never contains more than the lines from one call of [`Self::push`].
+/// Sends log lines to a receiver without blocking. Lines that the receiver cannot accept
+/// immediately stay in a queue. The caller must not push more lines until the queue is empty. So
+/// the queue contains at most the lines from one call of [`Self::push`].
 #[derive(Debug)]
 pub struct LogReceiver {
     config: ReceiverConfig,
@@ -39,21 +39,21 @@ pub struct LogReceiver {
     socket: Option<OwnedFd>,
     /// Whether the receiver has accepted data on this socket.
     is_proven: bool,
-    /// Number of failures so far. It selects the address for the next connection.
+    /// Number of failures so far. This number selects the address for the next connection.
     failures: usize,
     /// Messages that the receiver has not accepted, oldest first.
     queue: VecDeque<Vec<u8>>,
     /// Number of bytes of the oldest message that were sent already.
     sent: usize,
-    /// The receiver counts as absent if it accepts no data until this time. `None` if the receiver
-    /// is not blocked.
+    /// If the receiver accepts no data before this time, it is treated as unavailable. `None` if
+    /// the receiver is not blocked.
     deadline: Option<Instant>,
     absent_until: Option<Instant>,
 }
 
 impl LogReceiver {
-    /// Creates a sender. It connects to the receiver when it gets the first line. `pid` is the
-    /// process id in the messages.
+    /// Creates a sender. The connection to the receiver is opened when the first line is sent.
+    /// `pid` is the process id that appears in the messages.
     #[must_use]
     pub fn new(config: ReceiverConfig, pid: u32) -> Self {
         Self {
@@ -91,7 +91,7 @@ impl LogReceiver {
         self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))
     }
 
-    /// Sends the lines in these log records, or drops them if the receiver is absent.
+    /// Sends the lines in these log records. Drops the lines if the receiver is unavailable.
     pub fn push(&mut self, mut records: &[u8]) {
         if self.absent_until.is_some_and(|until| Instant::now() < until) {
             return;
@@ -111,8 +111,8 @@ impl LogReceiver {
         }
     }
 
-    /// Sends as many lines of the queue as the receiver accepts now. If the receiver has accepted
-    /// nothing for too long, drops the queue.
+    /// Sends queued lines until the receiver accepts no more. If the receiver has accepted nothing
+    /// for too long, drops the queue.
     pub fn flush(&mut self) {
         while let Some(message) = self.queue.front() {
             let rest = &message[self.sent..];
@@ -152,7 +152,7 @@ impl LogReceiver {
         }
     }
 
-    /// Drops the queue, because the receiver is absent.
+    /// Drops the queue, because the receiver is unavailable.
     fn give_up(&mut self) {
         self.queue.clear();
         (self.socket, self.deadline, self.sent) = (None, None, 0);
@@ -160,8 +160,8 @@ impl LogReceiver {
         self.absent_until = Some(Instant::now() + ABSENCE);
     }
 
-    /// Waits until the queue is empty or the receiver counts as absent. Call this function only
-    /// when the program of the container has ended, because it blocks the shim.
+    /// Waits until the queue is empty or the receiver is treated as unavailable. This blocks the
+    /// shim, so call this function only after the program of the container has ended.
     pub fn finish(&mut self) {
         while let (Some(socket), Some(left)) = (self.waiting_for(), self.time_left()) {
             let left = Timespec::try_from(left).unwrap_or_default();
@@ -171,7 +171,8 @@ impl LogReceiver {
     }
 }
 
-/// Connects to the receiver. If it has several addresses, `failures` selects the first one to try.
+/// Connects to the receiver. If the receiver has several addresses, `failures` selects the address
+/// that is tried first.
 fn connect(config: &ReceiverConfig, failures: usize) -> io::Result<OwnedFd> {
     match config {
         ReceiverConfig::Journald { .. } => connect_unix(Path::new(JOURNAL_SOCKET)),
@@ -183,7 +184,8 @@ fn connect(config: &ReceiverConfig, failures: usize) -> io::Result<OwnedFd> {
     }
 }
 
-/// Returns the first connection that succeeds. Begins with the address number `start`.
+/// Tries the addresses in order, beginning at index `start`, and returns the first successful
+/// connection.
 fn first<T>(addresses: &[T], start: usize, connect: impl Fn(&T) -> io::Result<OwnedFd>) -> io::Result<OwnedFd> {
     let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
     for address in addresses.iter().cycle().skip(start % addresses.len().max(1)).take(addresses.len()) {
@@ -197,8 +199,8 @@ fn first<T>(addresses: &[T], start: usize, connect: impl Fn(&T) -> io::Result<Ow
 
 const FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
 
-/// Connects to a Unix socket. Tries a datagram socket first. If the server uses the other type,
-/// connects with a stream socket.
+/// Connects to a Unix socket. Tries a datagram socket first, and a stream socket if the server
+/// needs that type.
 fn connect_unix(path: &Path) -> io::Result<OwnedFd> {
     let address = SocketAddrUnix::new(path)?;
     let connect = |kind| {

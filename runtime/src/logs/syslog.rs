@@ -1,4 +1,4 @@
-//! Parses the options for a syslog server, and creates its messages.
+//! Parses the options for a syslog server, and creates syslog messages.
 
 use std::path::PathBuf;
 
@@ -34,7 +34,7 @@ pub enum SyslogAddress {
     Tcp(String, u16),
 }
 
-/// Parses the address of a syslog server. An empty text stands for the server of this machine.
+/// Parses the address of a syslog server. An empty string means the server of this machine.
 ///
 /// # Errors
 /// [`LogOptionError::Address`].
@@ -64,7 +64,7 @@ fn host_and_port(text: &str) -> Option<(String, u16)> {
     is_valid.then(|| (host.to_owned(), port))
 }
 
-/// Returns the number of a facility. An empty text stands for `daemon`.
+/// Returns the number of a facility. An empty string means `daemon`.
 ///
 /// # Errors
 /// [`LogOptionError::Facility`].
@@ -75,7 +75,7 @@ pub fn parse_facility(text: &str) -> Result<u8, LogOptionError> {
     number.ok_or_else(|| LogOptionError::Facility { facility: text.to_owned() })
 }
 
-/// Returns the format with this name. An empty text stands for [`SyslogFormat::Local`].
+/// Parses the name of a format. An empty string means [`SyslogFormat::Local`].
 ///
 /// # Errors
 /// [`LogOptionError::Format`].
@@ -89,16 +89,16 @@ pub fn parse_format(text: &str) -> Result<SyslogFormat, LogOptionError> {
     }
 }
 
-/// Returns the text with underscores in place of spaces and control characters. In a syslog
-/// message, these characters would end the field that contains the text.
+/// Replaces spaces and control characters in `text` with underscores. In a syslog message, these
+/// characters would end the field too early.
 #[must_use]
 pub fn field(text: &str) -> String {
     text.chars().map(|c| if c.is_whitespace() || c.is_control() { '_' } else { c }).collect()
 }
 
-/// Returns the message for a line. `at` is the time of the line in the time zone of this machine,
-/// and `pid` is the process id in the message. The message ends with a newline, which separates
-/// messages on a stream.
+/// Returns the syslog message for a log line. `at` is the time of the line in the time zone of this
+/// machine. `pid` is the process id that appears in the message. The message ends with a newline,
+/// which separates messages on a stream.
 #[must_use]
 pub fn message(config: &SyslogConfig, line: &LogLine, at: &Zoned, pid: u32) -> Vec<u8> {
     let severity = match line.stream {

@@ -17,7 +17,7 @@ pub struct Lease {
 }
 
 /// Manages the addresses of a subnet. A released address is reused as late as possible, because
-/// other machines may still use this address to send packets to the earlier container.
+/// other machines may still send packets for the old container to this address.
 #[derive(Debug)]
 pub(crate) struct AddressPool {
     subnet: Subnet,
@@ -27,7 +27,8 @@ pub(crate) struct AddressPool {
 }
 
 impl AddressPool {
-    /// Creates a pool in which all addresses except the gateway and the reserved ones are free.
+    /// Creates a pool. All addresses are free, except the gateway address and the reserved
+    /// addresses.
     pub(crate) fn new(subnet: &Subnet) -> Self {
         let used = subnet.gateway.iter().chain(&subnet.reserved).copied().collect();
         Self { subnet: subnet.clone(), next: 0, used }
@@ -86,7 +87,7 @@ mod tests {
         AddressPool::new(&network("a", gateway).ipv4)
     }
 
-    /// Leases all free addresses, and returns the last byte of each.
+    /// Leases all free addresses, and returns the last byte of each address.
     fn rest(pool: &mut AddressPool) -> Vec<u128> {
         std::iter::from_fn(|| pool.lease()).map(|address| number(address) & 0xff).collect()
     }

@@ -16,22 +16,22 @@ use super::netlink::wire::{
 use super::netlink::{Attributes, Message, attribute, number};
 use super::{NetworkDriver, NetworkSpec};
 
-/// Maximum packet length of the bridge if the machine has no default route. This is the usual value
-/// of Ethernet.
+/// The MTU of the bridge if the machine has no default route. This is the usual MTU of Ethernet.
 pub(crate) const MTU_DEFAULT: u32 = 1500;
 
 /// Interface group of all bridges of Skep: "skep" in ASCII. Firewall rules use this group to match
 /// the bridges of all Skep networks on the machine.
 pub(crate) const GROUP: u32 = 0x736b_6570;
 
-/// Bytes that VXLAN adds to each packet, on an IPv4 underlay. *Source:* RFC 7348.
+/// Number of bytes that VXLAN adds to each packet if the underlay network uses IPv4. *Source:* RFC
+/// 7348.
 const VXLAN_BYTES: u32 = 50;
 
 /// The address family of IPv6, as the first byte of a message.
 pub(crate) const FAMILY_IPV6: u8 = 10;
 
-/// Suffix in the alias of a bridge. It records that Skep has switched IPv6 forwarding on for this
-/// bridge.
+/// A suffix in the alias of a bridge. The suffix means that Skep has enabled IPv6 forwarding for
+/// this bridge.
 const IPV6_MARK: &str = "; IPv6 forwarding was off";
 
 /// The desired state of a bridge.
@@ -39,19 +39,19 @@ const IPV6_MARK: &str = "; IPv6 forwarding was off";
 pub(crate) struct Bridge {
     /// Name of the bridge, at most 15 bytes.
     pub(crate) name: String,
-    /// The subnets, IPv4 first. Unless `is_overlay` is set, each contains the address of the bridge,
-    /// which is the containers' gateway.
+    /// The subnets, IPv4 first. Unless `is_overlay` is set, each value also contains the bridge's
+    /// address in that subnet. Containers use this address as their gateway.
     pub(crate) subnets: Vec<IpNet>,
     /// Whether the bridge belongs to an overlay. The machine then has no address on the bridge, and
-    /// takes no part in its traffic.
+    /// does not take part in the overlay's traffic.
     pub(crate) is_overlay: bool,
-    /// Whether the machine forwards no packets between the bridge and other interfaces.
+    /// Whether forwarding between the bridge and other interfaces is blocked.
     pub(crate) is_closed: bool,
     /// Whether containers reach each other only through published ports.
     pub(crate) isolates_containers: bool,
     /// Whether packets leave the machine with the container's address.
     pub(crate) keeps_source_address: bool,
-    /// Maximum packet length, if the user has chosen one.
+    /// The MTU that the user has chosen, if any.
     pub(crate) chosen_mtu: Option<u32>,
 }
 
@@ -93,7 +93,7 @@ impl Bridge {
         self.addresses().any(|address| address.addr().is_ipv6())
     }
 
-    /// Returns the maximum packet length. `outside` is the length on the machine's default route.
+    /// Returns the MTU of the bridge. `outside` is the MTU of the machine's default route.
     pub(crate) fn mtu(&self, outside: u32) -> u32 {
         self.chosen_mtu.unwrap_or(if self.is_overlay { outside.saturating_sub(VXLAN_BYTES) } else { outside })
     }
@@ -108,8 +108,8 @@ impl Bridge {
     }
 }
 
-/// Returns the alias of a bridge. It contains `main`, the name of the default network's bridge. A
-/// restarted daemon uses this text to find its own bridges.
+/// Returns the alias of a bridge. The alias contains `main`, which is the name of the default
+/// network's bridge. A restarted daemon uses the alias to find its own bridges.
 pub(crate) fn alias(main: &str, has_ipv6_mark: bool) -> String {
     format!("skep: a network beside {main}{}", if has_ipv6_mark { IPV6_MARK } else { "" })
 }
@@ -119,7 +119,7 @@ pub(crate) fn belongs_to(link: &Link, main: &str) -> bool {
     link.kind == "bridge" && link.alias == alias(main, has_ipv6_mark(link))
 }
 
-/// Returns whether Skep has switched IPv6 forwarding on for this bridge.
+/// Returns whether Skep has enabled IPv6 forwarding for this bridge.
 pub(crate) fn has_ipv6_mark(link: &Link) -> bool {
     link.alias.ends_with(IPV6_MARK)
 }
@@ -152,7 +152,7 @@ pub(crate) fn next_change(
     if let Some(alias) = alias.filter(|alias| *alias != have.alias) {
         return Some(BridgeChange { action: "set the alias of", message: link::set_alias(have.index, alias) });
     }
-    // Add the addresses before switching the bridge on, so that a bridge that is on is always
+    // Add the addresses before the state changes to "up", so that a bridge in this state is always
     // complete.
     if let Some(missing) = want.addresses().find(|address| !addresses.contains(&(have.index, address.addr()))) {
         return Some(BridgeChange { action: "add the address of", message: add_any_address(have.index, missing) });
@@ -187,8 +187,8 @@ pub(crate) fn add_address(index: u32, address: Ipv4Net) -> Message {
 }
 
 /// Returns the request that adds an IPv4 or IPv6 address. For IPv6, duplicate address detection is
-/// off, so the address is usable at once. This is safe, because the address pool never gives out an
-/// address twice.
+/// disabled, so the address is usable immediately. This is safe, because the address pool never
+/// assigns an address twice.
 pub(crate) fn add_any_address(index: u32, address: IpNet) -> Message {
     const NO_DUPLICATE_SEARCH: u8 = 2;
     let [a, b, c, d] = index.to_ne_bytes();
@@ -202,7 +202,7 @@ pub(crate) fn add_any_address(index: u32, address: IpNet) -> Message {
     }
 }
 
-/// Creates a request for all addresses of the namespace.
+/// Creates a request that lists all addresses of the namespace.
 pub(crate) fn list_all_addresses() -> Message {
     Message::new(RTM_GETADDR, 0, &[0; 8], &Attributes::new())
 }
@@ -214,8 +214,8 @@ pub(crate) fn parse_any_address(body: &[u8]) -> Option<(u32, IpAddr)> {
     Some((number(&head[4..])?, from_octets(bytes)?))
 }
 
-/// Returns the request that adds the route to the IPv4 subnet of a bridge. The route is identical
-/// to the one that the kernel adds automatically with the address.
+/// Returns the request that adds the route to the IPv4 subnet of a bridge. The kernel adds an
+/// identical route automatically when the bridge gets its address.
 pub(crate) fn subnet_route(bridge: &Bridge, index: u32) -> Option<Message> {
     const BY_KERNEL: u8 = 2;
     const ON_LINK: u8 = 253;
@@ -229,7 +229,7 @@ pub(crate) fn subnet_route(bridge: &Bridge, index: u32) -> Option<Message> {
     Some(Message::new(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_EXCL, &head, &attributes))
 }
 
-/// Creates a request for all routes of the namespace.
+/// Creates a request that lists all routes of the namespace.
 pub(crate) fn list_routes() -> Message {
     Message::new(RTM_GETROUTE, 0, &[0; 12], &Attributes::new())
 }
@@ -255,9 +255,9 @@ fn from_octets(bytes: &[u8]) -> Option<IpAddr> {
     ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// Creates a request for the route to the Internet. It asks only for the route to one address, so
-/// that the kernel does not return the whole routing table. This address is reserved for
-/// documentation (RFC 5737), so no machine has a special route for it.
+/// Creates a request that looks up the route to the Internet. The request asks for the route to a
+/// single address, so that the kernel does not return the whole routing table. This address is
+/// reserved for documentation (RFC 5737), so no machine has a special route for it.
 pub(crate) fn default_route() -> Message {
     let attributes = Attributes::new().bytes(RTA_DST, &[192, 0, 2, 1]);
     Message::new(RTM_GETROUTE, 0, &[AF_INET, 32, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], &attributes)
@@ -268,8 +268,8 @@ pub(crate) fn parse_route(body: &[u8]) -> Option<u32> {
     number(attribute(body.get(12..)?, RTA_OIF)?)
 }
 
-/// Returns the hardware address for an IPv4 address. It consists of 02 (locally administered), the
-/// letter "S" and the IPv4 address. So if a new container gets the IPv4 address of an earlier
+/// Returns the hardware address for an IPv4 address: the byte 02 (locally administered), the letter
+/// "S", and the IPv4 address. So if a new container reuses the IPv4 address of an earlier
 /// container, the neighbour entries (the ARP caches) for this address stay valid.
 #[must_use]
 pub fn hardware_address(address: Ipv4Addr) -> [u8; 6] {

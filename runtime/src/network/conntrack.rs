@@ -30,16 +30,16 @@ const UDP: u8 = 17;
 /// Describes which UDP connections are stale.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StaleConnections {
-    /// Pairs of a published port and a backend that no longer serves this port. UDP connections
-    /// through the port to this backend are stale.
+    /// Pairs of a published port and a backend that no longer serves this port. A UDP connection is
+    /// stale if it goes through such a port to its removed backend.
     pub(crate) removed_backends: Vec<(PortKey, Backend)>,
-    /// Ports that were just published. A UDP connection to such a port is stale if it does not lead
-    /// to a container, which means that it began before the port was published.
+    /// Ports that were just published. A UDP connection to such a port is stale if the connection
+    /// does not lead to a container. Such a connection began before the port was published.
     pub(crate) new_ports: Vec<PortKey>,
 }
 
 impl StaleConnections {
-    /// Returns whether no UDP connection can be stale. In this case, the caller need not read the
+    /// Returns true if there can be no stale UDP connections. The caller then need not read the
     /// connection table.
     pub(crate) fn is_empty(&self) -> bool {
         let removed_backends = self.removed_backends.iter().map(|(key, _)| key);
@@ -62,7 +62,7 @@ struct ConnectionTuple {
     destination: (Ipv4Addr, u16),
 }
 
-/// Creates a request for all IPv4 connections.
+/// Creates a request that lists all IPv4 connections.
 pub(crate) fn list() -> Message {
     Message::new((NFNL_SUBSYS_CTNETLINK << 8) | IPCTNL_MSG_CT_GET, 0, &head(0), &Attributes::new())
 }
@@ -79,7 +79,7 @@ pub(crate) fn delete_if_stale(body: &[u8], stale: &StaleConnections) -> Option<M
 }
 
 /// Copies the content of an attribute. To delete a connection, the kernel needs an exact copy of
-/// the tuple that identifies it.
+/// the connection's tuple.
 fn nested(content: &[u8]) -> Attributes {
     super::netlink::attributes(content)
         .fold(Attributes::new(), |list, (kind, payload)| list.bytes(kind | super::netlink::wire::NLA_F_NESTED, payload))

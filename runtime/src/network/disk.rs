@@ -10,8 +10,8 @@ use super::NetworkError;
 use super::bridge::Bridge;
 use super::firewall::{is_legacy_active, legacy_rules};
 
-/// Settings that make an interface ignore routes and addresses from containers. Otherwise a
-/// container could redirect the machine's traffic to itself. *Source:* CVE-2020-13401.
+/// Settings that make an interface ignore routes and addresses that containers announce. Otherwise
+/// the machine's traffic could be redirected to a malicious container. *Source:* CVE-2020-13401.
 const INTERFACE_SETTINGS: [(&str, &str, &str); 3] =
     [("ipv6", "accept_ra", "0"), ("ipv6", "accept_redirects", "0"), ("ipv4", "accept_redirects", "0")];
 
@@ -21,9 +21,10 @@ fn setting_path(family: &str, interface: &str, name: &str) -> PathBuf {
     Path::new("/proc/sys/net").join(family).join("conf").join(interface).join(name)
 }
 
-/// Settings for the new network namespace of a container. They are written before the namespace has
-/// interfaces, so that the interfaces inherit them. Changing each interface later would take a
-/// global kernel lock. IPv4 redirects are ignored only if both `default` and `all` forbid them.
+/// Settings for the new network namespace of a container. The settings are written before the
+/// namespace has interfaces, so that new interfaces inherit the settings. Changing each interface
+/// later would take a global kernel lock. IPv4 redirects are ignored only if they are disabled in
+/// both `default` and `all`.
 const NAMESPACE_SETTINGS: [(&str, &str, &str, &str); 3] = [
     ("ipv6", "default", "disable_ipv6", "1"),
     ("ipv4", "default", "accept_redirects", "0"),
@@ -31,7 +32,7 @@ const NAMESPACE_SETTINGS: [(&str, &str, &str, &str); 3] = [
 ];
 
 /// Makes all future interfaces in the thread's network namespace ignore routes and addresses that
-/// other machines or containers send.
+/// are announced by other machines or containers.
 pub(super) fn harden_namespace() -> Result<(), NetworkError> {
     NAMESPACE_SETTINGS.iter().try_for_each(|(family, interface, name, value)| {
         let path = setting_path(family, interface, name);
@@ -50,8 +51,8 @@ pub(super) fn configure_bridge(bridge: &Bridge) -> Result<(), NetworkError> {
         set("ipv6", "disable_ipv6", "1")?;
     }
     if bridge.is_overlay {
-        // The machine must answer no ARP requests here, because a container may have the same
-        // address as the machine.
+        // The machine must not answer ARP requests on this bridge, because a container may have the
+        // same address as the machine.
         set("ipv4", "arp_ignore", "8")
     } else {
         // Programs on this machine can then reach published ports at 127.0.0.1.
@@ -59,7 +60,7 @@ pub(super) fn configure_bridge(bridge: &Bridge) -> Result<(), NetworkError> {
     }
 }
 
-/// Switches IPv6 on for an interface in the thread's network namespace.
+/// Enables IPv6 for an interface in the thread's network namespace.
 pub(super) fn enable_ipv6(interface: &str) -> Result<(), NetworkError> {
     harden_interface(interface)?;
     let set = |name| write_setting(setting_path("ipv6", interface, name), "0");
@@ -74,9 +75,10 @@ pub(super) fn is_forwarding_ipv6() -> bool {
     fs::read(setting_path("ipv6", "all", "forwarding")).is_ok_and(|value| value.trim_ascii() == b"1")
 }
 
-/// Switches IPv6 forwarding on. The kernel has this setting only for the whole machine. A
-/// forwarding machine ignores router advertisements unless `accept_ra` is 2, and would lose its
-/// default route. So `accept_ra` is first set to 2 on all interfaces that accept advertisements.
+/// Enables IPv6 forwarding. The kernel has this setting only for the whole machine. With
+/// forwarding, a machine ignores router advertisements unless `accept_ra` is 2, and so the machine
+/// would lose its default route. To prevent this, `accept_ra` is first set to 2 on all interfaces
+/// that accept advertisements.
 pub(super) fn start_forwarding_ipv6<'a>(interfaces: impl Iterator<Item = &'a str>) -> Result<(), NetworkError> {
     if is_forwarding_ipv6() {
         return Ok(());
@@ -89,7 +91,7 @@ pub(super) fn start_forwarding_ipv6<'a>(interfaces: impl Iterator<Item = &'a str
     ignore_missing(write_setting(setting_path("ipv6", "all", "forwarding"), "1"))
 }
 
-/// Switches IPv6 forwarding off. `accept_ra` need not be restored, because without forwarding the
+/// Disables IPv6 forwarding. `accept_ra` need not be restored, because without forwarding the
 /// values 1 and 2 mean the same.
 pub(super) fn stop_forwarding_ipv6() -> Result<(), NetworkError> {
     ignore_missing(write_setting(setting_path("ipv6", "all", "forwarding"), "0"))
@@ -102,8 +104,8 @@ pub(super) fn harden_interface(interface: &str) -> Result<(), NetworkError> {
     })
 }
 
-/// Ignores missing files. Some settings do not exist in a kernel without IPv6, and the settings of
-/// an interface disappear together with it.
+/// Ignores the error for a missing file. Some settings do not exist in a kernel without IPv6, and
+/// the settings of an interface disappear when the interface is removed.
 fn ignore_missing(result: Result<(), NetworkError>) -> Result<(), NetworkError> {
     match result {
         Err(NetworkError::Setting { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -117,13 +119,13 @@ pub(super) fn is_forwarding(interface: &str) -> bool {
     fs::read(setting_path("ipv4", interface, "forwarding")).is_ok_and(|value| value.trim_ascii() == b"1")
 }
 
-/// Switches forwarding of an interface on or off.
+/// Enables or disables forwarding for an interface.
 pub(super) fn set_forwarding(interface: &str, on: bool) -> Result<(), NetworkError> {
     ignore_missing(write_setting(setting_path("ipv4", interface, "forwarding"), if on { "1" } else { "0" }))
 }
 
-/// Writes a value if the setting differs. Reads the current value first, because each write needs a
-/// global lock of the kernel.
+/// Writes a setting only if its current value is different, because each write takes a global
+/// kernel lock.
 fn write_setting(path: PathBuf, wanted: &str) -> Result<(), NetworkError> {
     let result = match fs::read(&path) {
         Ok(value) if value.trim_ascii() == wanted.as_bytes() => return Ok(()),
@@ -134,7 +136,7 @@ fn write_setting(path: PathBuf, wanted: &str) -> Result<(), NetworkError> {
 }
 
 /// Adds our rules to the FORWARD chain of legacy iptables, if this machine uses legacy iptables and
-/// its program is installed.
+/// the program `iptables-legacy` is installed.
 pub(super) fn repair_legacy(bridge: &str) -> io::Result<()> {
     for (check, insert) in legacy_rules("-C", bridge).iter().zip(legacy_rules("-I", bridge)) {
         if uses_legacy() && !run_legacy(check)? && !run_legacy(&insert)? {
@@ -154,14 +156,14 @@ pub(super) fn remove_legacy(bridge: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether legacy iptables filters packets in the thread's network namespace. Reads the
+/// Returns whether legacy iptables is in use in the thread's network namespace. Reads the `/proc`
 /// file of this thread, because other threads can be in another namespace.
 fn uses_legacy() -> bool {
     fs::read_to_string("/proc/thread-self/net/ip_tables_names").is_ok_and(|names| is_legacy_active(&names))
 }
 
 /// Runs `iptables-legacy` and returns whether it succeeded. Also returns `true` if the program is
-/// not installed, because the rules cannot be changed without it.
+/// not installed, because then there is no way to change the rules.
 fn run_legacy(arguments: &[String]) -> io::Result<bool> {
     let status = Command::new("iptables-legacy")
         .args(arguments)

@@ -9,7 +9,7 @@ use super::bridge::{Bridge, hardware_address};
 use super::{Endpoint, EndpointSpec, NetworkError, NetworkSpec};
 use crate::container::ContainerId;
 
-/// A network that this node has.
+/// A network that exists on this node.
 #[derive(Debug)]
 struct KnownNetwork {
     spec: NetworkSpec,
@@ -51,12 +51,13 @@ impl EndpointTable {
         Ok(true)
     }
 
-    /// Decides whether a network stays when it has no endpoints.
+    /// Sets whether a network stays when it has no endpoints.
     pub(crate) fn keep_network(&mut self, id: &str, is_kept: bool) {
         self.networks.get_mut(id).into_iter().for_each(|network| network.is_kept = is_kept);
     }
 
-    /// Removes the networks that have no endpoints and are not kept. Returns whether there were any.
+    /// Removes the networks that have no endpoints, unless they are marked as kept. Returns whether
+    /// any network was removed.
     pub(crate) fn remove_unused(&mut self) -> bool {
         let before = self.networks.len();
         self.networks.retain(|_, network| network.is_kept || !network.macs.is_empty());
@@ -78,9 +79,9 @@ impl EndpointTable {
         self.containers.iter().flat_map(|(id, endpoints)| endpoints.iter().map(move |endpoint| (id, endpoint)))
     }
 
-    /// Adds an endpoint to a container, and chooses its addresses and its interface name. `later`
-    /// contains the endpoints that will be added next. The interface names that they request are
-    /// left free. After an error, nothing is leased.
+    /// Adds an endpoint to a container, and chooses the endpoint's addresses and interface name.
+    /// `later` contains the endpoints that will be added next. Interface names that these later
+    /// endpoints request are not chosen. After an error, nothing is leased.
     pub(crate) fn lease(
         &mut self,
         id: &ContainerId,
@@ -110,7 +111,8 @@ impl EndpointTable {
         Ok(endpoint)
     }
 
-    /// Stores an endpoint that an earlier daemon has leased. Returns whether its network is new.
+    /// Stores an endpoint that an earlier daemon has leased. Returns whether the endpoint's network
+    /// was unknown until now.
     pub(crate) fn restore(&mut self, id: &ContainerId, endpoint: Endpoint) -> bool {
         let is_new = !self.networks.contains_key(&endpoint.network().id);
         self.free(id, &endpoint.network().id);
@@ -137,7 +139,7 @@ impl EndpointTable {
         Some(endpoint)
     }
 
-    /// Returns a network, and adds it first if it is unknown.
+    /// Returns the network for `spec`. An unknown network is added to the table.
     fn network(&mut self, spec: &NetworkSpec) -> &mut KnownNetwork {
         self.networks.entry(spec.id.clone()).or_insert_with(|| KnownNetwork {
             spec: spec.clone(),

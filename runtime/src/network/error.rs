@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use crate::container::{ContainerId, Protocol};
 
-/// An error of the network.
+/// A network operation failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NetworkError {
@@ -45,7 +45,7 @@ pub enum NetworkError {
         #[source]
         source: io::Error,
     },
-    /// Another process uses the port, or a container publishes it on other addresses.
+    /// Another process uses the port, or a container has published the port on other addresses.
     #[error(
         "publish port {}: a process of this machine already uses it, or a container publishes it on another address; \
          stop it or choose another port",
@@ -141,7 +141,7 @@ pub enum NetworkError {
         #[source]
         source: io::Error,
     },
-    /// The kernel rejected a batch of changes. None of them was applied.
+    /// The kernel rejected a batch of changes. No change of the batch was applied.
     #[error("{change} in nftables table {table}")]
     ChangeTable {
         /// The first change that the kernel rejected.
@@ -161,8 +161,7 @@ pub enum NetworkError {
         #[source]
         source: io::Error,
     },
-    /// The rules for the bridge's traffic could not be added to or removed from the machine's
-    /// firewall.
+    /// The firewall rules for the bridge's traffic could not be added or removed.
     #[error("allow the traffic of bridge {bridge} in the FORWARD chain of the machine's firewall")]
     Firewall {
         /// Name of the bridge.
@@ -180,7 +179,7 @@ pub enum NetworkError {
     },
 }
 
-/// Returns the name of the protocol as users write it after a port.
+/// Returns the name of the protocol, for example `tcp` as in `8080/tcp`.
 pub(crate) const fn protocol_name(protocol: Protocol) -> &'static str {
     match protocol {
         Protocol::Tcp => "tcp",
@@ -189,7 +188,7 @@ pub(crate) const fn protocol_name(protocol: Protocol) -> &'static str {
     }
 }
 
-/// Writes a port as users do, for example `8080/tcp` or `127.0.0.1:8080/tcp`.
+/// Formats a port in the notation of users, for example `8080/tcp` or `127.0.0.1:8080/tcp`.
 struct PortText(IpAddr, u16, Protocol);
 
 impl fmt::Display for PortText {

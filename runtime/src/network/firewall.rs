@@ -1,4 +1,5 @@
-//! Adds rules to the machine's own firewall, so that it accepts the traffic of the bridge.
+//! Adds rules to the machine's own firewall, so that the firewall accepts the traffic of the
+//! bridge.
 //!
 //! A packet is lost if any nftables table drops it, even if another table accepts it. Some
 //! programs, for example Docker, set the FORWARD chain of iptables to drop packets by default. So
@@ -16,11 +17,11 @@ use super::nftables::wire::{
     NFTA_RULE_POSITION, NFTA_RULE_TABLE, NFTA_RULE_USERDATA, message,
 };
 
-/// The nftables table that `iptables` uses.
+/// The nftables table that is used by `iptables`.
 pub(crate) const TABLE: &str = "filter";
 /// The chain for forwarded packets in [`TABLE`].
 pub(crate) const CHAIN: &str = "FORWARD";
-/// Docker's chain for rules of the administrator. Docker runs it before its own rules.
+/// Docker's chain for the administrator's rules. Docker runs this chain before its own rules.
 const ADMINISTRATOR: &str = "DOCKER-USER";
 
 /// Returns the comment that marks our firewall rules in chains of other programs.
@@ -35,15 +36,16 @@ pub(crate) fn has_forward_chain(chains: &[ListedChain]) -> bool {
     })
 }
 
-/// Returns the rules that Skep has added for this bridge. Their comment identifies them.
+/// Returns the rules that Skep has added for this bridge. These rules are recognised by their
+/// comment.
 fn own_rules<'a>(rules: &'a [ListedRule], bridge: &str) -> impl Iterator<Item = &'a ListedRule> {
     let tag = rule_comment(bridge);
     rules.iter().filter(move |rule| rule.comment == tag)
 }
 
-/// Returns the requests that add our two rules, or an empty list if both exist. The rules are
-/// inserted after the jump to the administrator's chain, so that the rules of the administrator are
-/// checked first. If there is no such jump, our rules are the first in the chain.
+/// Returns the requests that add our two rules, or an empty list if both rules exist. Our rules are
+/// inserted after the jump to the administrator's chain, so that the administrator's rules are
+/// checked first. If there is no such jump, our rules are inserted at the start of the chain.
 pub(crate) fn repair(rules: &[ListedRule], bridge: &str) -> Vec<Message> {
     if own_rules(rules, bridge).count() == 2 {
         return Vec::new();
@@ -83,8 +85,8 @@ fn insert(rule: &Rule, tag: &str, after: Option<u64>) -> Message {
     }
 }
 
-/// Returns whether legacy iptables, which does not use nf_tables, filters packets in this
-/// namespace. `ip_tables_names` is the list of the tables of legacy iptables.
+/// Returns whether legacy iptables (the variant without nf_tables) is active in this namespace.
+/// `ip_tables_names` is the list of the tables of legacy iptables.
 pub(crate) fn is_legacy_active(ip_tables_names: &str) -> bool {
     ip_tables_names.lines().any(|line| line == TABLE)
 }

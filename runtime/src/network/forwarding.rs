@@ -1,11 +1,11 @@
-//! Remembers which interfaces forwarded packets before Skep switched forwarding on.
+//! Remembers which interfaces had forwarding enabled before Skep enabled it.
 //!
-//! Containers need forwarding on every interface, because answers to them can arrive at any
+//! Containers need forwarding on every interface, because answers to containers can arrive at any
 //! interface. But a machine that did not forward packets before must not become a router for other
-//! machines. So the global setting `ip_forward` stays off. Instead, Skep switches forwarding on for
-//! each interface, and its nftables table drops packets between interfaces that do not belong to
-//! Skep. Frames between two ports of another bridge are not dropped, because the machine does not
-//! route them.
+//! machines. So the global setting `ip_forward` stays off. Instead, Skep enables forwarding for
+//! each interface. Skep's nftables table then drops packets between interfaces that do not belong
+//! to Skep. Frames between two ports of another bridge are not dropped, because the machine does
+//! not route such frames.
 //!
 //! If `ip_forward` is already on, the operator or another program uses this machine as a router. In
 //! this case, Skep drops no packets between other interfaces.
@@ -22,7 +22,7 @@ use super::link::Link;
 /// on a machine that is not a router.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ForeignTraffic {
-    /// Interfaces that forwarded packets before Skep switched forwarding on. All packets from these
+    /// Interfaces that had forwarding enabled before Skep enabled it. All packets from these
     /// interfaces are allowed.
     pub(crate) before: BTreeSet<String>,
     /// Other bridges of the machine, for example of virtual machines. Frames within such a bridge
@@ -36,17 +36,18 @@ const PREFIX: &str = "skep switched forwarding on; before:";
 /// Maximum length of an alias text in the kernel.
 const TEXT_MAX: usize = 255;
 
-/// Stands for the names of all interfaces. It is stored if the list of names is too long for the
-/// alias text, which happens with more than about twenty interfaces.
+/// A wildcard for all interfaces. The wildcard is stored if the list of names is too long for the
+/// alias text. This happens with more than about twenty interfaces.
 pub(crate) const ALL: &str = "*";
 
-/// Returns the alias text of a bridge. It contains the names in `before`.
+/// Encodes the interface names in `before` as the alias text of a bridge.
 pub(crate) fn to_alias(before: &BTreeSet<String>) -> String {
     let text = before.iter().fold(PREFIX.to_owned(), |text, name| format!("{text} {name}"));
     if text.len() <= TEXT_MAX { text } else { format!("{PREFIX} {ALL}") }
 }
 
-/// Returns the names in the alias text of a bridge, or `None` if Skep has not set this text.
+/// Decodes the interface names from the alias text of a bridge. Returns `None` if Skep has not set
+/// this text.
 pub(crate) fn from_alias(link: &Link) -> Option<BTreeSet<String>> {
     Some(link.alias.strip_prefix(PREFIX)?.split_whitespace().map(str::to_owned).collect())
 }

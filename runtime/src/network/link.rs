@@ -10,8 +10,8 @@ use super::netlink::{Attributes, Message, attribute, attributes, number, text};
 /// Properties of an interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Link {
-    /// Index of the interface. After the interface was removed, the kernel does not reuse its index
-    /// for a long time.
+    /// Index of the interface. The kernel does not reuse the index of a removed interface for a
+    /// long time.
     pub(crate) index: u32,
     /// Name of the interface.
     pub(crate) name: String,
@@ -27,7 +27,7 @@ pub(crate) struct Link {
     pub(crate) mtu: u32,
     /// Hardware address of the interface.
     pub(crate) hardware: Vec<u8>,
-    /// Whether the interface is switched on.
+    /// Whether the interface is up.
     pub(crate) up: bool,
 }
 
@@ -54,7 +54,7 @@ fn apply_attribute(mut link: Link, (kind, payload): (u16, &[u8])) -> Link {
 }
 
 /// Returns the fixed part of a link message (`struct ifinfomsg`). If `index` is 0, the interface is
-/// selected by its name. If `up` is true, the message switches the interface on.
+/// selected by its name. If `up` is true, the message changes the state to "up".
 pub(crate) fn header(index: u32, up: bool) -> [u8; 16] {
     let mut bytes = [0; 16];
     bytes[4..8].copy_from_slice(&index.to_ne_bytes());
@@ -66,29 +66,30 @@ pub(crate) fn header(index: u32, up: bool) -> [u8; 16] {
     bytes
 }
 
-/// Creates a request for the interface with this name, without its packet counters.
+/// Creates a request that reads the interface called `name`. The reply omits the packet counters.
 pub(crate) fn get(name: &str) -> Message {
     let attributes = Attributes::new().text(IFLA_IFNAME, name).u32(IFLA_EXT_MASK, RTEXT_FILTER_SKIP_STATS);
     Message::new(RTM_GETLINK, 0, &header(0, false), &attributes)
 }
 
-/// Creates a request for the interface with this index.
+/// Creates a request that reads the interface whose index is `index`.
 pub(crate) fn get_index(index: u32) -> Message {
     Message::new(RTM_GETLINK, 0, &header(index, false), &Attributes::new())
 }
 
-/// Creates a request for all interfaces of the namespace, without their packet counters.
+/// Creates a request that lists all interfaces of the namespace. The reply omits the packet
+/// counters.
 pub(crate) fn list() -> Message {
     let attributes = Attributes::new().u32(IFLA_EXT_MASK, RTEXT_FILTER_SKIP_STATS);
     Message::new(RTM_GETLINK, 0, &header(0, false), &attributes)
 }
 
-/// Creates a request that replaces the alias of an interface. An empty text removes the alias.
+/// Creates a request that replaces the alias of an interface. An empty string removes the alias.
 pub(crate) fn set_alias(index: u32, text: &str) -> Message {
     Message::new(RTM_NEWLINK, 0, &header(index, false), &Attributes::new().bytes(IFLA_IFALIAS, text.as_bytes()))
 }
 
-/// Creates a request that switches an interface on.
+/// Creates a request that changes the state of an interface to "up".
 pub(crate) fn switch_on(index: u32) -> Message {
     Message::new(RTM_NEWLINK, 0, &header(index, true), &Attributes::new())
 }

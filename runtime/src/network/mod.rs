@@ -1,41 +1,44 @@
 //! Manages the networks of one node: bridges, the endpoints of containers, and published ports.
 //!
-//! **Networks and endpoints.** A container has any number of endpoints, each on another network. An
-//! endpoint contains the whole description of its network ([`EndpointSpec`]). So this component
-//! stores nothing on disk: a network exists while it has an endpoint, or while a caller keeps it with
-//! [`Network::add_network`]. Two networks are built in. Containers that name no network are on the
-//! default network. Containers on overlay networks get their default route and their published ports
-//! from the gateway network, on which they cannot reach each other.
+//! **Networks and endpoints.** A container has any number of endpoints, each on a different
+//! network. An endpoint contains the whole description of its network ([`EndpointSpec`]). So this
+//! component stores nothing on disk: a network exists while it has an endpoint, or while a caller
+//! keeps it with [`Network::add_network`]. Two networks are built in. The default network is for
+//! containers whose spec lists no network. The gateway network gives a default route and published
+//! ports to containers on overlay networks. Containers cannot reach each other on the gateway
+//! network.
 //!
 //! **Kernel objects.** This component creates and removes these objects in the network namespace of
 //! the daemon:
-//! - one bridge for each network, except for macvlan and ipvlan, and the interface pairs on it,
-//! - up to three nftables tables: for IPv4, for frames on bridges, and for IPv6 if a network uses
-//!   it,
+//! - one bridge for each network (except macvlan and ipvlan networks), and the veth pairs on each
+//!   bridge,
+//! - up to three nftables tables: one for IPv4, one for frames on bridges, and one for IPv6 if a
+//!   network uses IPv6,
 //! - two rules for each bridge in the FORWARD chain of the machine's own firewall,
 //! - one or two bound sockets for each published port, for IPv4 and IPv6,
 //! - the `forwarding` setting of each interface, if the machine is not already a router (see
 //!   `forwarding`), and IPv6 forwarding of the whole machine while a network has IPv6.
 //!
-//! **Calls.** Each call is for one container: lease, attach, publish, unpublish, detach and release.
-//! `endpoints` stores the networks and the endpoints, and `ports` stores the published ports. From
-//! these data, `nftables` computes the desired tables, and `bridge` and `veth` compute the desired
-//! links. The component compares them with the state of the kernel and sends only the differences.
-//! [`Network::reconcile`] and the calls that add or remove a network compare everything. The other
-//! calls compare only the objects that they change.
+//! **Calls.** Each call is for one container: lease, attach, publish, unpublish, detach and
+//! release. `endpoints` stores the networks and the endpoints, and `ports` stores the published
+//! ports. From this data, `nftables` computes the desired tables, and `bridge` and `veth` compute
+//! the desired links. The component compares this desired state with the state of the kernel and
+//! sends only the differences. [`Network::reconcile`] and the calls that add or remove a network
+//! compare everything. The other calls compare only the objects that they change.
 //!
 //! **Invariants**
-//! - An address belongs to one container. It always has the same hardware address, unless the user
-//!   chooses one. A released address is reused as late as possible.
+//! - An address belongs to one container. The same IP address always gets the same hardware
+//!   address, unless the user chooses a hardware address. A released address is reused as late as
+//!   possible.
 //! - Two networks reach each other only through published ports. The machine forwards nothing to or
 //!   from an internal network, and exchanges no packets at all with an overlay network.
 //! - A change of a port is one atomic batch. A packet goes either to the old or to the new
 //!   containers of the port (its backends). The size of the batch does not depend on the number of
 //!   other ports. But the kernel checks all jumps of the table for each batch, which takes about
 //!   0.6 us for each published port.
-//! - New connections go to the backends in turn, and never to an unpublished container. Existing
-//!   TCP connections continue until the container ends. UDP connections have no end, so the
-//!   component deletes the UDP connections of an unpublished port.
+//! - New connections are distributed over the backends by round robin, and never go to an
+//!   unpublished container. Existing TCP connections continue until the container ends. UDP
+//!   connections have no end, so the component deletes the UDP connections of an unpublished port.
 //! - After a failed call, the published ports are as before: the kernel rejects a batch as a whole,
 //!   and the state in memory is restored.
 //! - Packets from outside reach a container only through a published port, or as replies. A
@@ -43,7 +46,7 @@
 //! - A container can send packets and frames only with its own addresses. The machine accepts no
 //!   routes, redirects or IPv6 addresses from a container.
 //! - The machine forwards packets between non-Skep interfaces only if it did so before Skep
-//!   started, or if the operator switches forwarding on. Frames within other bridges are always
+//!   started, or if the operator enables forwarding. Frames within other bridges are always
 //!   allowed.
 //!
 //! **Crash and restart.** The network continues to work without the daemon. A new daemon calls
@@ -69,8 +72,9 @@
 //!
 //! **Firewalls that drop by default.** With `bridge-nf-call-iptables`, even frames between two
 //! ports of the bridge pass the machine's FORWARD chain. If this chain drops packets, no other
-//! table can accept them. So two rules are added to this chain (see `firewall`). No other chain is
-//! changed. An administrator who drops packets in another table must allow the bridge there.
+//! table can accept these packets. So two rules are added to this chain (see `firewall`). No other
+//! chain is changed. An administrator who drops packets in another table must allow the bridge
+//! there.
 //!
 //! **Why not a proxy process for each port?** Such a process needs memory, copies all data, and
 //! hides the client's address. Only the relay for IPv6 connections has these disadvantages. **Why

@@ -13,8 +13,9 @@ use super::{link, veth};
 /// Maximum size of a datagram from the kernel, in bytes.
 const DATAGRAM_MAX: usize = 32 << 10;
 
-/// Maximum number of attempts to read a list that changes during the read. After that, the caller
-/// gets the error "interrupted", and the next reconcile tries again.
+/// Maximum number of attempts to read a list. An attempt fails if the list changes while it is
+/// read. After the last attempt, the caller gets the error "interrupted", and the next reconcile
+/// tries again.
 const LIST_ATTEMPTS: u32 = 16;
 
 /// A netlink socket, which sends one request at a time.
@@ -63,9 +64,9 @@ impl Socket {
         Err(io::ErrorKind::Interrupted.into())
     }
 
-    /// Applies all messages atomically. Each message comes with the index of the change to which it
-    /// belongs. If the kernel rejects messages, returns the error of the first rejected message and
-    /// the index of its change.
+    /// Applies all messages atomically. Each message is paired with the index of the change that
+    /// the message belongs to. If the kernel rejects messages, returns the error and the change
+    /// index of the first rejected message.
     pub(super) fn batch(&mut self, messages: &[(usize, Message)]) -> Result<(), (usize, io::Error)> {
         let first = self.sequence.wrapping_add(1);
         let mut bytes = batch_boundary(NFNL_MSG_BATCH_BEGIN).to_bytes(self.next_sequence(), 0);
@@ -79,8 +80,9 @@ impl Socket {
         Err((messages.get(position).map_or(0, |(change, _)| *change), error))
     }
 
-    /// Returns the first error of a batch and the sequence number of its message. The kernel has
-    /// processed the batch when `send` returns, so an empty receive queue means success.
+    /// Returns the first error of a batch, and the sequence number of the failed message. When
+    /// `send` returns, the kernel has already processed the batch. So an empty receive queue means
+    /// success.
     fn batch_error(&mut self) -> Option<(u32, io::Error)> {
         let mut first = None;
         let mut overflow = None;
@@ -104,8 +106,8 @@ impl Socket {
         let mut interrupted = false;
         loop {
             let count = sys::receive(&self.fd, &mut self.buffer, true)?;
-            // Skip the remaining replies of an earlier request that failed. They have another
-            // sequence number.
+            // Skip the remaining replies to an earlier request that failed. These replies have a
+            // different sequence number.
             for reply in replies(&self.buffer[..count]).filter(|r| r.sequence == sequence) {
                 interrupted |= reply.interrupted();
                 match reply.end() {
@@ -123,7 +125,7 @@ impl Socket {
     }
 }
 
-/// Switches on the loopback interface in the thread's network namespace.
+/// Enables the loopback interface in the thread's network namespace.
 pub(crate) fn switch_on_loopback() -> io::Result<()> {
     Socket::open(Family::Route)?.request(&link::switch_on(veth::LOOPBACK))
 }
@@ -139,13 +141,13 @@ pub(crate) fn add_port_alias(address: std::net::Ipv4Addr, alias: u16, port: u16)
 }
 
 /// Returns whether the error means that an interface, table or set does not exist. The kernel has
-/// two codes for this.
+/// two error codes for this case.
 pub(super) fn is_missing(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOENT))
 }
 
 /// Returns whether the error means that the kernel does not support tables of the bridge family. In
-/// many distributions, they need a separate module.
+/// many distributions, such tables need a separate kernel module.
 pub(super) fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT | libc::ENOENT | libc::EPROTONOSUPPORT))
 }

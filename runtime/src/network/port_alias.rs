@@ -1,4 +1,5 @@
-//! Computes the nftables table that gives a port on a loopback address a second number.
+//! Computes an nftables table that makes a port on a loopback address reachable under a second port
+//! number.
 //!
 //! The name server of a container uses this table, because a real socket on 127.0.0.11:53 would
 //! prevent the container from listening on 0.0.0.0:53. The rules change the port in each packet, so
@@ -24,7 +25,8 @@ use super::nftables::wire::{
 const TABLE: &str = "skep-alias";
 const CHAIN: &str = "output";
 
-/// Priority of the chain. It runs after the rules of a firewall in the container.
+/// Priority of the chain. With this value, the chain runs after any firewall rules of the
+/// container.
 const LAST: u32 = 500;
 
 /// A field of a packet: the header (1 for IP, 2 for TCP and UDP) and the offset in bytes.
@@ -33,7 +35,8 @@ const PROTOCOL: Field = (1, 9);
 const SOURCE: (Field, Field) = ((1, 12), (2, 0));
 const DESTINATION: (Field, Field) = ((1, 16), (2, 2));
 
-/// Returns the messages that create the table. The kernel refuses them if the table exists.
+/// Returns the messages that create the table. The kernel refuses the messages if the table already
+/// exists.
 pub(super) fn messages(address: Ipv4Addr, alias: u16, port: u16) -> Vec<Message> {
     let table = message(NFT_MSG_NEWTABLE, NLM_F_CREATE | NLM_F_EXCL, &Attributes::new().text(NFTA_TABLE_NAME, TABLE));
     let hook = Attributes::new().be32(NFTA_HOOK_HOOKNUM, NF_INET_LOCAL_OUT).be32(NFTA_HOOK_PRIORITY, LAST);
@@ -46,8 +49,9 @@ pub(super) fn messages(address: Ipv4Addr, alias: u16, port: u16) -> Vec<Message>
     [table, message(NFT_MSG_NEWCHAIN, NLM_F_CREATE, &chain)].into_iter().chain(rules).collect()
 }
 
-/// Returns the rule that changes the port from `old` to `new` on one side of a packet. The numbers
-/// are the attributes of the expressions in `linux/netfilter/nf_tables.h`.
+/// Returns the rule that changes the source port or the destination port of a packet from `old` to
+/// `new`. The numeric constants in this function are attribute types from
+/// `linux/netfilter/nf_tables.h`.
 fn rule(
     protocol: u8,
     (address_field, port_field): (Field, Field),

@@ -13,7 +13,8 @@ pub(crate) struct PortKey {
     pub(crate) protocol: Protocol,
     /// Port number.
     pub(crate) port: u16,
-    /// Address of the machine. `0.0.0.0` means all IPv4 addresses, and `::` all IPv6 addresses.
+    /// Address of the machine. `0.0.0.0` means all IPv4 addresses, and `::` means all IPv6
+    /// addresses.
     pub(crate) address: IpAddr,
 }
 
@@ -70,17 +71,17 @@ impl Publication {
 #[derive(Debug, Default)]
 pub(crate) struct Ports {
     by_container: BTreeMap<ContainerId, Publication>,
-    /// The number of times that each backend is published, because a container can publish the same
-    /// port twice. Without this number, the removal of one entry would remove both.
+    /// Counts how often each backend is published, because a container can publish the same port
+    /// twice. Without this count, removing one of the two entries would remove both.
     backends: BTreeMap<PortKey, BTreeMap<Backend, usize>>,
-    /// The number of times that each port is published as exclusive, which means that no other
-    /// container can publish it.
+    /// Counts how often each port is published as exclusive. No other container can publish an
+    /// exclusive port.
     exclusive: BTreeMap<PortKey, usize>,
 }
 
 impl Ports {
-    /// Replaces the published ports of container `id`, and returns its earlier ports. An empty list
-    /// of ports has the same effect as `None`.
+    /// Replaces the published ports of container `id`, and returns the previous ports. An empty
+    /// list of ports has the same effect as `None`.
     pub(crate) fn set(&mut self, id: &ContainerId, publication: Option<Publication>) -> Option<Publication> {
         let before = self.by_container.remove(id);
         before.iter().for_each(|p| self.count(p, false));
@@ -92,7 +93,7 @@ impl Ports {
         before
     }
 
-    /// Returns the address to which the ports of container `id` lead.
+    /// Returns the address to which the published ports of container `id` are forwarded.
     pub(crate) fn address(&self, id: &ContainerId) -> Option<Ipv4Addr> {
         self.by_container.get(id).map(|publication| publication.address)
     }
@@ -118,9 +119,9 @@ impl Ports {
         self.backends.keys().copied()
     }
 
-    /// Returns whether the port is unavailable to the container with the address `own`. This is the
-    /// case if another container already publishes the port on the same address, and either of the
-    /// two uses it exclusively.
+    /// Returns whether `port` is unavailable to the container whose address is `own`. The port is
+    /// unavailable if another container already publishes it on the same address, and at least one
+    /// of the two containers needs the port exclusively.
     pub(crate) fn is_taken(&self, port: &PublishedPort, own: Ipv4Addr) -> bool {
         if port.published == 0 {
             return false;
@@ -160,7 +161,7 @@ impl Ports {
     }
 }
 
-/// Returns the ports of a publication without duplicates.
+/// Returns the ports of a publication. Duplicates are removed.
 pub(crate) fn port_keys(publication: &Publication) -> BTreeSet<PortKey> {
     publication.ports.iter().flat_map(PortKey::of).collect()
 }

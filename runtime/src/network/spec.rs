@@ -1,4 +1,4 @@
-//! Describes networks, and the endpoints that connect containers to them.
+//! Describes networks and endpoints. An endpoint connects a container to a network.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::NetworkError;
 
-/// Id and name of the network for containers that name no other network.
+/// Id and name of the default network. A container is on this network if its spec lists no network.
 pub const DEFAULT_NETWORK: &str = "bridge";
 
 /// Id and name of the network that gives external access to containers on overlay networks.
@@ -16,7 +16,7 @@ pub const GATEWAY_NETWORK: &str = "gateway";
 /// Maximum length of an interface name in bytes. *Source:* `IFNAMSIZ` in `linux/if.h`.
 const INTERFACE_NAME_MAX: usize = 15;
 
-/// Limits of the maximum packet length. *Source:* RFC 791 (IPv4) and RFC 8200 (IPv6).
+/// Limits for the MTU. *Source:* RFC 791 (IPv4) and RFC 8200 (IPv6).
 const MTU_MIN: u32 = 68;
 const MTU_MIN_IPV6: u32 = 1280;
 const MTU_MAX: u32 = 65_535;
@@ -25,7 +25,8 @@ const MTU_MAX: u32 = 65_535;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkSpec {
-    /// Id of the network. The name of its bridge contains the first 12 characters.
+    /// Id of the network. The name of the network's bridge contains the first 12 characters of this
+    /// id.
     pub id: String,
     /// Name that users see.
     pub name: String,
@@ -37,14 +38,14 @@ pub struct NetworkSpec {
     pub ipv6: Option<Subnet>,
     /// Whether the containers of the network have no external access.
     pub is_internal: bool,
-    /// Maximum packet length in bytes. `None` means the length on the machine's default route,
-    /// minus the VXLAN headers for an overlay network.
+    /// The MTU in bytes. `None` means the MTU of the machine's default route. For an overlay
+    /// network, the size of the VXLAN headers is subtracted from this default.
     pub mtu: Option<u32>,
     /// Whether containers reach each other only through published ports.
     pub isolates_containers: bool,
     /// Whether packets leave the machine with the container's address, without masquerading.
     pub keeps_source_address: bool,
-    /// Name of the bridge. `None` means a name that is made from the id.
+    /// Name of the bridge. If this is `None`, the name is derived from the id.
     pub bridge_name: Option<String>,
 }
 
@@ -55,8 +56,8 @@ pub enum NetworkDriver {
     /// A bridge whose gateway is this machine.
     #[default]
     Bridge,
-    /// This node's part of a network across several nodes: a bridge on which the machine has no
-    /// address. The caller chooses the addresses of the containers.
+    /// The local part of a network that spans several nodes. This is a bridge on which the machine
+    /// has no address. The caller chooses the addresses of the containers.
     Overlay,
     /// Each container has its own hardware address on an interface of the machine.
     Macvlan {
@@ -87,19 +88,19 @@ pub enum MacvlanMode {
     Passthru,
 }
 
-/// The addresses of one family on a network.
+/// The IPv4 or IPv6 addresses of a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Subnet {
     /// The addresses that containers reach directly.
     #[serde(with = "super::subnet_text::required")]
     pub net: IpNet,
-    /// Address of the router. On a bridge network, this machine has this address.
+    /// Address of the router. On a bridge network, the router is this machine.
     pub gateway: Option<IpAddr>,
     /// The part of `net` from which addresses are leased. `None` means all of `net`.
     #[serde(with = "super::subnet_text::optional")]
     pub range: Option<IpNet>,
-    /// Addresses that no container gets.
+    /// Addresses that are never assigned to a container.
     pub reserved: Vec<IpAddr>,
 }
 
@@ -117,7 +118,7 @@ pub struct EndpointSpec {
     pub link_local: Vec<IpAddr>,
     /// Hardware address. `None` means [`super::hardware_address`] of the IPv4 address.
     pub mac: Option<[u8; 6]>,
-    /// DNS names of the container on this network, while it runs.
+    /// DNS names of the container on this network. The names resolve only while the container runs.
     pub names: Vec<String>,
     /// Further names of other containers, which only this container can resolve.
     pub links: Vec<NameLink>,
@@ -136,7 +137,8 @@ pub struct NameLink {
     pub alias: String,
 }
 
-/// The connection of a container to a network, with everything that the runtime has chosen.
+/// The connection of a container to a network, including the addresses and the interface name that
+/// the runtime has chosen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
     /// The spec from the caller.
@@ -145,7 +147,8 @@ pub struct Endpoint {
     pub ipv4: Ipv4Addr,
     /// IPv6 address, if the network has IPv6.
     pub ipv6: Option<Ipv6Addr>,
-    /// Hardware address. An ipvlan interface has the address of its parent instead.
+    /// Hardware address. An ipvlan interface uses the hardware address of its parent interface
+    /// instead.
     pub mac: [u8; 6],
     /// Name of the interface in the container.
     pub interface: String,
@@ -178,7 +181,7 @@ impl NetworkSpec {
     /// Checks that the network can work.
     ///
     /// # Errors
-    /// [`NetworkError::Invalid`] with the reason.
+    /// [`NetworkError::Invalid`], which describes the problem.
     pub fn check(&self) -> Result<(), NetworkError> {
         let problem = self.subnets().find_map(Subnet::problem).or_else(|| self.problem());
         problem.map_or(Ok(()), |reason| Err(NetworkError::Invalid { network: self.name.clone(), reason }))
@@ -238,7 +241,7 @@ impl EndpointSpec {
     /// Checks that the addresses and the interface name fit the network.
     ///
     /// # Errors
-    /// [`NetworkError::Invalid`] with the reason.
+    /// [`NetworkError::Invalid`], which describes the problem.
     pub fn check(&self) -> Result<(), NetworkError> {
         let invalid = |reason| Err(NetworkError::Invalid { network: self.network.name.clone(), reason });
         self.problem().map_or(Ok(()), invalid)
@@ -286,15 +289,15 @@ impl Endpoint {
     }
 }
 
-/// Returns the endpoint that has the default route of a container. Considers only the networks that
-/// `is_wanted` accepts. If several endpoints have the same priority, the first one wins, so that a
-/// new endpoint does not move the route.
+/// Returns the endpoint that has the default route of a container. Considers only networks for
+/// which `is_wanted` returns true. If several endpoints have the same priority, the first endpoint
+/// wins, so that a new endpoint does not move the route.
 pub(crate) fn way_out(endpoints: &[Endpoint], is_wanted: impl Fn(&NetworkSpec) -> bool) -> Option<&Endpoint> {
     let usable = endpoints.iter().filter(|endpoint| endpoint.network().has_way_out() && is_wanted(endpoint.network()));
     usable.min_by_key(|endpoint| std::cmp::Reverse(endpoint.spec.gateway_priority))
 }
 
-/// Returns the address to which the published ports of a container lead.
+/// Returns the address to which the published ports of a container are forwarded.
 #[must_use]
 pub fn port_address(endpoints: &[Endpoint]) -> Option<Ipv4Addr> {
     way_out(endpoints, |network| network.driver == NetworkDriver::Bridge).map(|endpoint| endpoint.ipv4)

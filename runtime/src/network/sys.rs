@@ -26,12 +26,12 @@ use crate::container::Protocol;
 /// reconcile tries again.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum size of a batch in bytes. 5,000 ports with 10 backends each need a quarter of this size.
-/// The kernel refuses a larger batch with the error "message too long".
+/// Maximum size of a batch in bytes. A batch for 5,000 ports with 10 backends per port needs a
+/// quarter of this size. The kernel refuses a larger batch with the error "message too long".
 const SEND_BUFFER: usize = 16 << 20;
 
-/// Maximum number of connections to an IPv6 port that wait until the relay accepts them. The kernel
-/// limits this number to `net.core.somaxconn`.
+/// Maximum number of pending connections to an IPv6 port, which the relay has not accepted yet. The
+/// kernel limits this number to `net.core.somaxconn`.
 const BACKLOG: i32 = 4096;
 
 /// The part of the kernel that handles a netlink socket's requests.
@@ -45,8 +45,8 @@ pub(super) enum Family {
     Generic,
 }
 
-/// Opens a netlink socket in the thread's network namespace. The socket continues to belong to this
-/// namespace, even if the thread enters another one.
+/// Opens a netlink socket in the thread's network namespace. The socket stays in this namespace,
+/// even if the thread enters another namespace.
 pub(super) fn netlink(family: Family) -> io::Result<OwnedFd> {
     let protocol = match family {
         Family::Route => None,
@@ -120,7 +120,7 @@ pub(super) fn send(fd: &OwnedFd, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Receives one datagram. If no datagram has arrived yet, waits for one if `wait` is true, and
+/// Receives one datagram. If no datagram is available, the function waits if `wait` is true, and
 /// otherwise returns the error "would block".
 pub(super) fn receive(fd: &OwnedFd, buffer: &mut [u8], wait: bool) -> io::Result<usize> {
     let flags = if wait { RecvFlags::empty() } else { RecvFlags::DONTWAIT };
@@ -128,8 +128,8 @@ pub(super) fn receive(fd: &OwnedFd, buffer: &mut [u8], wait: bool) -> io::Result
     Ok(count)
 }
 
-/// Binds a port, so that no other program can use it. Port 0 means any free port. The socket
-/// listens only if it is for TCP and IPv6, because the relay serves these connections.
+/// Binds a socket to a port, so that no other program can use the port. Port 0 means any free port.
+/// Only a TCP socket for IPv6 also listens, because the relay serves these connections.
 pub(super) fn reserve(protocol: Protocol, address: SocketAddr) -> io::Result<OwnedFd> {
     let (kind, number) = match protocol {
         Protocol::Tcp => (SocketType::STREAM, None),
@@ -160,7 +160,7 @@ pub(super) fn reserve(protocol: Protocol, address: SocketAddr) -> io::Result<Own
 
 /// Binds a socket that will not listen. The first attempt fails if connections of a previous server
 /// still exist (`TIME_WAIT`). The second attempt therefore allows address reuse. After the bind,
-/// address reuse is switched off again, so that no other server can bind the same port.
+/// address reuse is disabled again, so that no other server can bind the same port.
 fn bind_silent(fd: OwnedFd, protocol: Protocol, address: SocketAddr) -> io::Result<OwnedFd> {
     match rustix::net::bind(&fd, &address) {
         Err(Errno::ADDRINUSE) if protocol == Protocol::Tcp => {
@@ -173,8 +173,8 @@ fn bind_silent(fd: OwnedFd, protocol: Protocol, address: SocketAddr) -> io::Resu
     Ok(fd)
 }
 
-/// The sender of a datagram, and the address of this machine to which it was sent. The answer must
-/// come from the same address, or the client ignores it.
+/// The sender of a datagram, and the local address to which the datagram was sent. The answer must
+/// come from this local address, or the client ignores the answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DatagramPath {
     client: SocketAddrV6,
@@ -194,7 +194,7 @@ pub(super) fn receive_datagram(fd: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Res
     Ok((message.bytes, DatagramPath { client, local: local.unwrap_or(Ipv6Addr::UNSPECIFIED) }))
 }
 
-/// Sends a datagram back to the client of an earlier datagram.
+/// Sends a reply to the sender of an earlier datagram.
 pub(super) fn send_datagram(fd: BorrowedFd<'_>, bytes: &[u8], path: DatagramPath) -> io::Result<()> {
     let info = libc::in6_pktinfo { ipi6_addr: libc::in6_addr { s6_addr: path.local.octets() }, ipi6_ifindex: 0 };
     let (slices, control) = ([IoSlice::new(bytes)], [ControlMessage::Ipv6PacketInfo(&info)]);

@@ -1,5 +1,5 @@
-//! Creates names and requests for the interface pair of a container. One end is the interface in
-//! the container. The other end, the host end, is a port of the bridge.
+//! Creates names and netlink requests for the interface pair (veth) of a container. One end of the
+//! pair is the interface in the container. The other end, the host end, is a port of the bridge.
 
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -26,8 +26,8 @@ pub(crate) const LOOPBACK: u32 = 1;
 /// all names are taken, the container gets no network, and the error is "File exists".
 pub(crate) const NAME_ATTEMPTS: u8 = 8;
 
-/// Interface group of the interfaces that will be removed: "sk" in ASCII. The removal of a whole
-/// group takes 15 ms. Without the group, it would take 15 ms for each interface.
+/// The interface group for interfaces that will be removed: "sk" in ASCII. Removing a whole group
+/// takes 15 ms in total. Removing the interfaces one by one would take 15 ms for each interface.
 pub(crate) const REMOVAL_GROUP: u32 = 0x736b;
 
 /// Returns a name for the host end: `sk` and a hash of the container id, the network and the number
@@ -36,8 +36,8 @@ pub(crate) fn host_name(id: &ContainerId, network: &str, attempt: u8) -> String 
     format!("sk{}", &Digest::of(format!("{id} {network} {attempt}").as_bytes()).hex()[..11])
 }
 
-/// Returns the alias of a host end. With this text, a restarted daemon finds the container of the
-/// interface.
+/// Returns the alias of a host end. A restarted daemon uses the alias to find the container to
+/// which the interface belongs.
 pub(crate) fn alias(bridge: &str, id: &ContainerId) -> String {
     format!("skep {bridge} {id}")
 }
@@ -48,9 +48,9 @@ pub(crate) fn owner(link: &Link) -> Option<(&str, ContainerId)> {
     Some((bridge, ContainerId::new(id).ok()?))
 }
 
-/// Returns the request that creates the interface pair. The container's end is created in the
-/// container's namespace, because it would take 16 ms to move the end there later. Both ends are
-/// switched off at first, because the driver cannot switch on an end before the other end exists.
+/// Returns the request that creates the interface pair. The container's end is created directly in
+/// the container's namespace, because moving it there later would take 16 ms. Both ends are down at
+/// first, because the driver cannot bring one end up before the other end exists.
 pub(crate) fn create(name: &str, netns: BorrowedFd<'_>, endpoint: &Endpoint, mtu: u32) -> Message {
     let inside = Attributes::new()
         .text(IFLA_IFNAME, &endpoint.interface)
@@ -108,9 +108,10 @@ pub(crate) fn delete(name: &str) -> Message {
     Message::new(RTM_DELLINK, 0, &link::header(0, false), &Attributes::new().text(IFLA_IFNAME, name))
 }
 
-/// Returns the request that sets the alias and the `group` of the host end, connects this end to
-/// the bridge, and switches it on. The host end gets no IPv6 address. With an address, it would
-/// send router solicitations and multicast listener reports to all other containers.
+/// Returns the request that sets the alias and the `group` of the host end, connects the host end
+/// to the bridge, and brings the host end up. The host end gets no IPv6 address. With an address,
+/// the host end would send router solicitations and multicast listener reports to all other
+/// containers.
 pub(crate) fn join_bridge(index: u32, (bridge, group): (u32, u32), alias: &str) -> Message {
     let quiet = Attributes::new().u8(IFLA_INET6_ADDR_GEN_MODE, IN6_ADDR_GEN_MODE_NONE);
     let families = Attributes::new().nest(AF_INET6, &quiet);
@@ -119,9 +120,10 @@ pub(crate) fn join_bridge(index: u32, (bridge, group): (u32, u32), alias: &str) 
     Message::new(RTM_NEWLINK, 0, &link::header(index, true), &attributes.nest(IFLA_AF_SPEC, &families))
 }
 
-/// Returns the request that allows the bridge to send a frame back through the port from which it
-/// came. This is needed when a container calls its own published port and the firewall rewrites
-/// bridged frames (`bridge-nf-call-iptables`). The interface must already be a port of the bridge.
+/// Returns the request that allows the bridge to send a frame back through the port on which the
+/// frame arrived. This is needed when a container connects to its own published port and the
+/// firewall rewrites bridged frames (`bridge-nf-call-iptables`). The interface must already be a
+/// port of the bridge.
 pub(crate) fn enable_hairpin(index: u32) -> Message {
     let data = Attributes::new().u8(IFLA_BRPORT_MODE, 1);
     let info = Attributes::new().text(IFLA_INFO_SLAVE_KIND, "bridge").nest(IFLA_INFO_SLAVE_DATA, &data);

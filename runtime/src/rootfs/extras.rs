@@ -1,5 +1,5 @@
-//! Defines optional additions to the root filesystem of a container. A plain container has none of
-//! them.
+//! Defines optional additions to the root filesystem of a container. A container with default
+//! options has no additions.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +9,7 @@ use crate::container::Mount;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RootExtras {
-    /// Mounts that the user has requested, in the order in which they are attached.
+    /// Mounts that the user has requested, in the order in which they must be attached.
     pub mounts: Vec<Mount>,
     /// Devices that the container has in addition to the standard devices.
     pub devices: Vec<DeviceNode>,
@@ -22,8 +22,8 @@ pub struct RootExtras {
     pub has_shared_network: bool,
     /// Whether the container can write to `/sys` and to its cgroups.
     pub is_system_writable: bool,
-    /// Whether the protection of sensitive paths in `/proc` and `/sys` is switched off. Normally,
-    /// these paths are hidden or read-only.
+    /// Whether the protection of sensitive paths in `/proc` and `/sys` is disabled. Normally, these
+    /// paths are hidden or read-only.
     pub shows_system_paths: bool,
 }
 

@@ -11,13 +11,13 @@
 //! The generated files are opened before `pivot_root`, and mounted through their descriptors
 //! afterwards.
 //!
-//! **Mounts of users** are described by [`crate::container::Mount`]. [`targets`] checks and sorts
-//! them. Their sources are opened before `pivot_root`, because they are on the machine. Their
-//! targets are resolved afterwards, one component at a time and only through descriptors. So a
+//! **Mounts that users request** are described by [`crate::container::Mount`]. [`targets`] checks
+//! and sorts these mounts. The sources are on the machine, so they are opened before `pivot_root`.
+//! The targets are resolved afterwards, one component at a time and only through descriptors. So a
 //! mount cannot be redirected by a link in the image, or by another container that shares a volume.
 //! If a user mounts something on one of our own mounts, for example `/dev/shm` or `/etc/hosts`, the
 //! new mount covers our mount. Nothing may cover `/proc`, because other programs and this runtime
-//! trust its files.
+//! trust the files in `/proc`.
 //!
 //! **The writable layer is volatile** (overlayfs option `volatile`): the kernel does not sync it at
 //! unmount or for `fsync`. This is safe, because the layer is not needed after a reboot. As a

@@ -51,7 +51,7 @@ pub struct RootOptions<'a> {
 pub struct MountRestrictions {
     /// Whether programs on the mount cannot be executed.
     pub no_exec: bool,
-    /// Whether device nodes on the mount have no effect.
+    /// Whether device nodes on the mount cannot be opened.
     pub no_dev: bool,
     /// Whether files on the mount cannot be written.
     pub read_only: bool,
@@ -115,7 +115,7 @@ pub enum RootStep {
         /// Path in the container.
         at: &'static str,
     },
-    /// Makes a mount of an earlier step read-only.
+    /// Takes a mount that an earlier step has created, and makes it read-only.
     RemountReadonly {
         /// Mount point.
         at: &'static str,
@@ -128,7 +128,7 @@ pub enum RootStep {
     },
 }
 
-/// The text completes "failed to …".
+/// Error messages show this text after the words "failed to".
 impl fmt::Display for RootStep {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -145,8 +145,8 @@ impl fmt::Display for RootStep {
     }
 }
 
-/// Files that the runtime generates for each container. Lists with the contents or the descriptors
-/// of these files have the same order.
+/// Files that the runtime generates for each container. All lists of the contents or descriptors of
+/// these files use the same order.
 pub const FILES: [&str; 3] = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
 
 /// Directories of the root filesystem that are mount points or contain mount points.
@@ -178,8 +178,8 @@ const LINKS: [(&str, &str); 6] = [
     ("/dev/core", "/proc/kcore"),
 ];
 
-/// Paths that are hidden, because programs could use them to read information about the machine or
-/// to control it. *Source:* Docker's `MaskedPaths`.
+/// Paths that are hidden, because programs could use these paths to inspect or control the machine.
+/// *Source:* Docker's `MaskedPaths`.
 const MASKED_PATHS: [&str; 12] = [
     "/proc/asound",
     "/proc/acpi",
@@ -200,10 +200,10 @@ const MASKED_PATHS: [&str; 12] = [
 const PARAMETERS: [(&str, &str); 2] =
     [("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"), ("/proc/sys/net/ipv4/ping_group_range", "0 2147483647")];
 
-/// Kernel parameter that switches IP forwarding on in the container. VPN servers check this setting
-/// before they start, and cannot change it themselves. The runtime writes it only for containers
-/// with NET_ADMIN, because each write waits for a global lock of the kernel. *Source:* Docker,
-/// whose containers inherit the setting from their machine.
+/// Kernel parameter that enables IP forwarding in the container. VPN servers check this setting
+/// before they start, and cannot change it themselves. The runtime writes the setting only for
+/// containers with `NET_ADMIN`, because each write waits for a global kernel lock. *Source:*
+/// Docker, whose containers inherit the setting from their machine.
 const FORWARDING: (&str, &str) = ("/proc/sys/net/ipv4/ip_forward", "1");
 
 /// Paths that are made read-only. *Source:* Docker's `ReadonlyPaths`.
@@ -275,8 +275,8 @@ fn cgroups(groups: &[Group], is_writable: bool) -> Vec<RootStep> {
     if v1.peek().is_none() {
         return groups.iter().take(1).map(|_| mount("cgroup2", "/sys/fs/cgroup", "", restrict)).collect();
     }
-    // This mount becomes read-only after its directories were created. The delay is safe, because
-    // only the container's init process runs until then.
+    // This mount becomes read-only only after its directories were created. The delay is safe,
+    // because the container's init process is the only process until then.
     let mut steps = vec![mount("tmpfs", "/sys/fs/cgroup", "mode=755,size=64k", NO_EXEC_NO_DEV)];
     for group in v1 {
         let at = format!("/sys/fs/cgroup/{}", group.label);

@@ -43,9 +43,9 @@ pub fn make_private() -> io::Result<()> {
     Ok(mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)?)
 }
 
-/// Mount options for the filesystem of the generated files. The container can write to these files,
-/// up to 4 MiB in total. The files are in memory, and the kernel counts them for the memory limit
-/// of the container.
+/// Mount options for the filesystem of the generated files. The container can write up to 4 MiB in
+/// total to these files. The files are in memory, and their size counts towards the memory limit of
+/// the container.
 const FILES_SPACE: &str = "mode=755,size=4m";
 
 /// Creates the generated files in a new memory filesystem, which is mounted over `dir`. Returns
@@ -118,9 +118,10 @@ pub fn make_root_readonly() -> io::Result<()> {
     Ok(mount_remount("/", MountFlags::BIND | MountFlags::RDONLY, "")?)
 }
 
-/// Mounts a filesystem on a directory. Refuses a symbolic link, because the filesystem would be
-/// mounted at another path, and later steps would not protect its files. For example, if `/proc`
-/// were a link to `/`, the container could change the machine's kernel parameters.
+/// Mounts a filesystem on a directory. Refuses a symbolic link as the mount point. With a link, the
+/// filesystem would be mounted at another path, where later steps would not protect it. For
+/// example, if `/proc` were a link to `/`, the container could change the machine's kernel
+/// parameters.
 fn mount_filesystem(kind: &str, at: &str, options: &str, restrict: MountRestrictions) -> io::Result<()> {
     match fs::symlink_metadata(at) {
         Ok(found) if !found.is_dir() => {
@@ -183,8 +184,8 @@ fn make_readonly(at: &str) -> io::Result<()> {
 }
 
 /// Hides a path. `null` is the path of a null device. Checks first whether the path is a file or a
-/// directory, because trying the wrong kind of mount is slow: the kernel creates the mount, and
-/// must then wait for all processors before it can remove it.
+/// directory, because trying the wrong kind of mount is slow. The kernel would create the mount,
+/// and would then have to wait for all processors to remove the mount.
 fn mask(at: &str, null: &str) -> io::Result<()> {
     match fs::symlink_metadata(at) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -193,8 +194,8 @@ fn mask(at: &str, null: &str) -> io::Result<()> {
     }
 }
 
-/// Enters the working directory. If the directory is missing and `may_create` is true, creates it.
-/// A new directory belongs to root, as in Docker.
+/// Enters the working directory. Creates the directory first if it is missing and `may_create` is
+/// true. A new directory is owned by the user root, as in Docker.
 ///
 /// # Errors
 /// If a system call fails, for example because the path is a file.
@@ -209,10 +210,10 @@ pub fn enter_workdir(path: &str, may_create: bool) -> io::Result<()> {
     }
 }
 
-/// Creates the directory of a volume if the image does not have it. If the root will be read-only,
-/// also turns the directory into a separate mount, which stays writable. This second step is
-/// skipped for a directory on another filesystem. For example, a second mount of `/proc` would
-/// cover the mounts that protect `/proc`.
+/// Creates the directory of a volume if this directory is missing in the image. If the root
+/// filesystem will be read-only, also turns the directory into a separate mount, which stays
+/// writable. This second step is skipped for a directory on another filesystem. For example, a
+/// second mount of `/proc` would cover the mounts that protect `/proc`.
 ///
 /// # Errors
 /// If a system call fails, for example because the path is a file.
@@ -231,8 +232,8 @@ pub fn make_volume(path: &str, read_only_root: bool) -> io::Result<()> {
     Ok(move_mount(tree.as_fd(), "", dir.as_fd(), "", flags)?)
 }
 
-/// Reads a file of the container's root to look up users. Returns an empty text if the file is
-/// missing or is not a regular file.
+/// Reads a file with users or groups from the container's root filesystem. Returns an empty string
+/// if the file is missing or is not a regular file.
 ///
 /// # Errors
 /// If the file has more than `bound` bytes. A truncated file could give the wrong user id.
@@ -256,8 +257,8 @@ fn open_regular_file(path: &str) -> Option<fs::File> {
     file.metadata().is_ok_and(|found| found.is_file()).then_some(file)
 }
 
-/// Opens `/dev/null` of the container for reading and writing. If the program got the machine's
-/// `/dev/null`, it could change the mode of that device.
+/// Opens `/dev/null` of the container for reading and writing. The machine's `/dev/null` is not
+/// used, because the program could change the mode of that device.
 ///
 /// A program in the container may have replaced its `/dev/null` by a file. In this case, this
 /// function returns the read end of an empty pipe instead, so that exec programs can still be

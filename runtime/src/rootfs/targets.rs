@@ -1,5 +1,5 @@
-//! Plans where the mounts of users are attached, and refuses targets that would weaken the
-//! protection of the container.
+//! Checks and sorts the mounts that a user has requested. Refuses mount targets that would weaken
+//! the protection of the container.
 
 use std::path::{Component, Path};
 
@@ -9,8 +9,8 @@ use crate::container::{Mount, MountSource};
 /// Maximum length of a path in bytes. *Source:* `PATH_MAX` in `linux/limits.h`.
 const PATH_MAX: usize = 4095;
 
-/// Files of `/proc` that a mount can replace. A filesystem such as lxcfs shows the limits of the
-/// container there. *Source:* runc.
+/// Files in `/proc` that may be replaced by a mount. A filesystem such as lxcfs uses these files to
+/// show the limits of the container. *Source:* runc.
 const REPLACEABLE: [&str; 11] = [
     "/proc/cpuinfo",
     "/proc/diskstats",
@@ -25,7 +25,7 @@ const REPLACEABLE: [&str; 11] = [
     "/proc/uptime",
 ];
 
-/// Returns the path without `.`, `..` and repeated slashes. `..` removes the part before it, even
+/// Normalizes a path: removes `.`, `..` and repeated slashes. `..` removes the preceding part, even
 /// if this part is a link in the image. *Source:* Docker.
 #[must_use]
 pub fn clean(path: &str) -> String {
@@ -44,7 +44,7 @@ pub fn clean(path: &str) -> String {
 /// outer directories before inner ones.
 ///
 /// # Errors
-/// Returns the target of the first invalid mount, and the reason.
+/// Returns the target of the first invalid mount, and why this mount is invalid.
 pub fn plan(mounts: &[Mount]) -> Result<Vec<Mount>, (String, String)> {
     let mut planned: Vec<Mount> = Vec::with_capacity(mounts.len());
     for mount in mounts {
@@ -90,9 +90,9 @@ pub fn is_covered(mounts: &[Mount], path: &str) -> bool {
     mounts.iter().any(|mount| Path::new(&clean(path)).starts_with(clean(&mount.target)))
 }
 
-/// Returns the reason why a mount is not allowed at a path, or `None` if it is allowed. `target` is
-/// the path that the user has given, and `real` is the path after links were resolved. `is_proc` is
-/// whether the source is the root of a `/proc` filesystem.
+/// Returns the reason why a mount is not allowed at a path, or `None` if the mount is allowed.
+/// `target` is the path that the user has given. `real` is the same path with all links resolved.
+/// `is_proc` is true if the source is the root of a `/proc` filesystem.
 ///
 /// Without this check, a link in the image could redirect a volume to `/proc`. The program could
 /// then replace files that the runtime and other programs trust. *Source:* CVE-2019-16884,

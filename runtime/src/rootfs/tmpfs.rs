@@ -13,14 +13,15 @@ pub struct TmpfsOptions {
     pub has_mode: bool,
 }
 
-/// Default flags of a memory filesystem. Its options can remove them. *Source:* Docker.
+/// Default mount flags of a memory filesystem. Mount options can remove these flags. *Source:*
+/// Docker.
 const DEFAULT: MountFlags = MountFlags::NOEXEC.union(MountFlags::NOSUID).union(MountFlags::NODEV);
 
 /// Names of the options that need a value. *Source:* tmpfs(5), Docker.
 const WITH_VALUE: [&str; 7] = ["size", "mode", "uid", "gid", "nr_inodes", "nr_blocks", "mpol"];
 
-/// Parses options such as `size=64m,mode=1777,exec`. If two options contradict each other, the last
-/// one counts.
+/// Parses options such as `size=64m,mode=1777,exec`. If two options contradict each other, the
+/// later option wins.
 ///
 /// # Errors
 /// Returns the first unknown option.
@@ -42,8 +43,8 @@ pub fn parse(text: &str) -> Result<TmpfsOptions, String> {
     Ok(options)
 }
 
-/// Returns the mount flag that an option such as `ro` changes, and whether the option sets or
-/// removes this flag. Returns `None` for options that change no flag.
+/// Translates an option such as `ro` to a mount flag. Also returns whether the option sets or
+/// clears this flag. Returns `None` for options that change no flag.
 fn flag(option: &str) -> Option<(MountFlags, bool)> {
     Some(match option {
         // The propagation of a memory filesystem is always private.

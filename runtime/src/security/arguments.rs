@@ -1,4 +1,4 @@
-//! Compiles the conditions that a filter has for the arguments of a system call.
+//! Compiles a filter's conditions on the arguments of a system call.
 
 use super::seccomp::{
     AND, AT_ARGUMENT, FilterInstruction, JUMP_AT_LEAST, JUMP_EQUAL, LOAD, RETURN, branch, instruction,
@@ -18,10 +18,10 @@ pub struct ArgumentCondition {
     pub is_negated: bool,
 }
 
-/// A comparison of an argument, which has 64 bits.
+/// A comparison of a 64-bit argument with a constant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comparison {
-    /// The bits of the argument that are in `mask` have this value.
+    /// The argument, masked with `mask`, is equal to `value`.
     Equal {
         /// The bits to compare.
         mask: u64,
@@ -75,8 +75,8 @@ pub(super) fn case_code(conditions: &[ArgumentCondition], result: u32) -> Vec<Fi
     program
 }
 
-/// Returns the steps of one condition. They compare the upper and the lower half of the argument,
-/// because the filter's registers have 32 bits.
+/// Returns the instructions for one condition. The upper and the lower half of the argument are
+/// compared separately, because the filter's registers have only 32 bits.
 fn steps(condition: &ArgumentCondition) -> Vec<Step> {
     let low = AT_ARGUMENT + 8 * u32::from(condition.index);
     let high = low + 4;

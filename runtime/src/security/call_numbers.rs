@@ -1,10 +1,10 @@
-//! Lists the names and numbers of the system calls of this architecture. Filters that users write
-//! contain the names, but the kernel needs the numbers.
+//! Lists the names and numbers of the system calls of this architecture. Custom filters contain the
+//! names, but the kernel needs the numbers.
 
 use std::collections::BTreeMap;
 
-/// All calls from number 0 on, ordered by their number. `-` marks an unused number. *Source:* the
-/// kernel's tables of system calls.
+/// The names of all system calls, ordered by call number and starting at 0. `-` marks an unused
+/// number. *Source:* the kernel's tables of system calls.
 #[cfg(target_arch = "x86_64")]
 const NAMES: &str = "\
     read write open close stat fstat lstat poll lseek mmap mprotect munmap brk rt_sigaction rt_sigprocmask \
@@ -38,8 +38,8 @@ const NAMES: &str = "\
     process_vm_readv process_vm_writev kcmp finit_module sched_setattr sched_getattr renameat2 seccomp getrandom \
     memfd_create kexec_file_load bpf execveat userfaultfd membarrier mlock2 copy_file_range preadv2 pwritev2 \
     pkey_mprotect pkey_alloc pkey_free statx io_pgetevents rseq";
-/// All calls from number 0 on, ordered by their number. `-` marks an unused number. *Source:* the
-/// kernel's tables of system calls.
+/// The names of all system calls, ordered by call number and starting at 0. `-` marks an unused
+/// number. *Source:* the kernel's tables of system calls.
 #[cfg(not(target_arch = "x86_64"))]
 const NAMES: &str = "\
     io_setup io_destroy io_submit io_cancel io_getevents setxattr lsetxattr fsetxattr getxattr lgetxattr fgetxattr \

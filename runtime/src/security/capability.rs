@@ -48,7 +48,7 @@ const NAMES: [&str; 41] = [
     "CHECKPOINT_RESTORE",
 ];
 
-/// Capabilities of a container by default. *Source:* Docker.
+/// The default capabilities of a container. *Source:* Docker.
 const DEFAULT: [&str; 14] = [
     "CHOWN",
     "DAC_OVERRIDE",
@@ -86,8 +86,8 @@ impl CapabilitySet {
     /// No capabilities.
     pub const NONE: Self = Self(0);
 
-    /// Returns the default set with the capabilities in `add` and without those in `drop`. Names
-    /// can have the prefix `CAP_` and are not case-sensitive.
+    /// Starts from the default set, adds the capabilities in `add`, and removes the capabilities in
+    /// `drop`. Names can have the prefix `CAP_` and are not case-sensitive.
     ///
     /// `ALL` stands for all capabilities. With `ALL` in `drop`, the set has only the names in
     /// `add`. With `ALL` in `add`, the set has all capabilities except the names in `drop`.
@@ -106,7 +106,7 @@ impl CapabilitySet {
         Ok(Self(set))
     }
 
-    /// Returns the set of the capabilities with these names. Ignores the name `ALL`.
+    /// Converts a list of capability names to a set. Ignores the name `ALL`.
     fn named(names: &[String]) -> Result<Self, UnknownCapability> {
         let mut bits = 0;
         for name in names.iter().filter(|n| !is_all(n)) {
@@ -115,7 +115,7 @@ impl CapabilitySet {
         Ok(Self(bits))
     }
 
-    /// Returns the set with the additional capability `SYS_ADMIN`.
+    /// Returns a copy of the set that also contains `SYS_ADMIN`.
     #[must_use]
     pub fn with_admin(self) -> Self {
         Self(self.0 | number("SYS_ADMIN").map_or(0, |n| 1 << n))

@@ -1,5 +1,5 @@
-//! Defines the rules for system calls of 32-bit programs on x86_64. They are the same rules as for
-//! 64-bit programs, but the calls have other numbers. There are also a few additional calls.
+//! Defines the rules for system calls of 32-bit programs on x86_64. The rules are the same as for
+//! 64-bit programs, but the calls have different numbers. There are also a few additional calls.
 
 use std::collections::BTreeMap;
 
@@ -56,8 +56,8 @@ const NAMES: &str = "\
     set_mempolicy_home_node cachestat fchmodat2 map_shadow_stack futex_wake futex_wait futex_requeue statmount \
     listmount lsm_get_self_attr lsm_set_self_attr lsm_list_modules mseal";
 
-/// Allowed calls that have another name for 64-bit programs, or do not exist for them. *Source:*
-/// Docker's default profile.
+/// Allowed system calls that exist under this name only for 32-bit programs. *Source:* Docker's
+/// default profile.
 const ALLOWED: &str = "\
     _llseek _newselect chown32 clock_adjtime64 clock_getres_time64 clock_gettime64 clock_nanosleep_time64 \
     fadvise64_64 fchown32 fcntl64 fstat64 fstatat64 fstatfs64 ftruncate64 futex_time64 getegid32 geteuid32 getgid32 \
@@ -67,7 +67,8 @@ const ALLOWED: &str = "\
     setresgid32 setresuid32 setreuid32 setuid32 sigprocmask sigreturn stat64 statfs64 timer_gettime64 timer_settime64 \
     timerfd_gettime64 timerfd_settime64 truncate64 ugetrlimit utimensat_time64 waitpid";
 
-/// First argument of the `socketcall` call that creates a socket. *Source:* `linux/net.h`.
+/// The value of the first argument with which `socketcall` creates a socket. *Source:*
+/// `linux/net.h`.
 const SOCKET: u32 = 1;
 
 /// Returns a map from the names of the system calls to their numbers.

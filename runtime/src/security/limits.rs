@@ -1,4 +1,4 @@
-//! Defines the limits of the kernel for each process of a container (`ulimit`).
+//! Defines the resource limits that the kernel applies to each process of a container (`ulimit`).
 
 use rustix::process::{Resource, Rlimit};
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ use crate::container::Ulimit;
 pub struct ProcessLimit {
     /// Name of the limit, for example `nofile`.
     pub name: String,
-    /// The limit in force.
+    /// The limit that the kernel enforces.
     pub soft: Option<u64>,
     /// The value up to which a process can raise its limit.
     pub hard: Option<u64>,
@@ -56,7 +56,7 @@ impl ProcessLimit {
     /// Checks and converts a limit that the user has requested for a container.
     ///
     /// # Errors
-    /// The reason if the limit is not valid.
+    /// If the limit is not valid. The error says why.
     pub fn new(ulimit: &Ulimit) -> Result<Self, &'static str> {
         if !LIMITS.iter().any(|(name, ..)| *name == ulimit.name) {
             return Err("the kernel has no such limit; use a name such as nofile");
@@ -72,7 +72,7 @@ impl ProcessLimit {
         Ok(Self { name: ulimit.name.clone(), soft, hard })
     }
 
-    /// Returns the limit in the form that the kernel needs, or `None` if no limit has this name.
+    /// Converts the limit to the kernel's form. Returns `None` if the name of the limit is unknown.
     #[must_use]
     pub fn for_kernel(&self) -> Option<(Resource, Rlimit)> {
         let (_, resource, _) = LIMITS.iter().find(|(name, ..)| *name == self.name)?;

@@ -6,15 +6,15 @@
 //! finds the user of the program. [`limits`] has the limits for each process. In the container's
 //! init process, [`sys`] passes the results to the kernel.
 //!
-//! **Filters of users.** [`profile`] compiles a profile in Docker's JSON format to a filter of the
-//! same kind. Such a profile may forbid calls that the init process needs for its setup. So the
-//! init process loads this filter last, and keeps `CAP_SYS_ADMIN` until then.
+//! **Custom filters.** [`profile`] compiles a profile in Docker's JSON format to a filter of the
+//! same kind. Such a profile may forbid system calls that the init process needs for its setup. So
+//! the init process loads this filter last, and keeps `CAP_SYS_ADMIN` until then.
 //!
 //! **Order.** The init process limits the bounding set, loads the filter, changes the user, and
-//! then limits the capability sets. Loading a filter needs `CAP_SYS_ADMIN`, so it must happen
-//! before this capability is dropped. The filter allows the later calls (setuid, capset, prctl,
-//! execve). As in Docker, the option `no_new_privs` is not set, because `sudo` and `ping` would not
-//! work with it.
+//! then limits the capability sets. Loading a filter needs `CAP_SYS_ADMIN`, so the filter must be
+//! loaded before this capability is dropped. The filter allows the later calls (setuid, capset,
+//! prctl, execve). As in Docker, the option `no_new_privs` is not set, because this option would
+//! break `sudo` and `ping`.
 //!
 //! **Why not a library for the filter?** The filter of a library compares each system call with
 //! about 350 numbers, one after the other. The kernel needs 0.8 ms to load such a filter. Our

@@ -1,12 +1,11 @@
-//! Compiles system call filters that users write in Docker's JSON format.
+//! Compiles custom system call filters, which are written in Docker's JSON format.
 //!
 //! The result has the same effect as in Docker:
-//! - Rules with the default action are ignored. Names that the kernel does not have are ignored,
-//!   too.
+//! - Rules with the default action are ignored. Unknown system call names are ignored, too.
 //! - If a call has a rule without conditions, this rule decides, and the other rules for the call
 //!   are ignored. Otherwise, the first rule whose conditions are met decides.
-//! - Calls that are newer than all calls in the profile fail with `ENOSYS`, unless the default
-//!   action allows them. This error makes programs fall back to older calls.
+//! - System calls that are newer than all calls in the profile fail with `ENOSYS`, unless the
+//!   default action allows these calls. This error makes programs fall back to older calls.
 //!
 //! *Source:* Docker's documentation of seccomp profiles, and the OCI runtime specification.
 
@@ -42,7 +41,7 @@ const ARCHITECTURE: (&str, &str) = ("SCMP_ARCH_AARCH64", "arm64");
 #[cfg(target_arch = "x86_64")]
 const COMPAT_ARCHITECTURE: &str = "SCMP_ARCH_X86";
 
-/// The profile cannot be used. The text is the reason.
+/// The profile cannot be used. The string says why.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidProfile(String);
@@ -140,11 +139,12 @@ pub fn compile(
     Ok(program)
 }
 
-/// A rule with its result and its cases. The rule applies if all conditions of one case are met.
+/// A rule with its result and its cases. A case is a list of conditions. The rule applies if all
+/// conditions of at least one case are met.
 type SelectedRule<'a> = (&'a ProfileRule, u32, Vec<Vec<ArgumentCondition>>);
 
-/// Returns the part of the filter for one architecture. `numbers` contains the numbers of its
-/// system calls.
+/// Returns the part of the filter for one architecture. `numbers` contains the system call numbers
+/// of this architecture.
 fn filter_for(
     rules: &[SelectedRule<'_>],
     default: u32,
@@ -183,7 +183,7 @@ fn filter_for(
 }
 
 /// Returns the part of the filter for 32-bit programs, or an empty list if the profile does not
-/// include them.
+/// cover 32-bit programs.
 #[cfg(target_arch = "x86_64")]
 fn compat_filter(
     profile: &Profile,
@@ -194,7 +194,7 @@ fn compat_filter(
     Ok(if has_compat { filter_for(rules, default, &compat::call_numbers()) } else { Vec::new() })
 }
 
-/// Returns an empty list, because no call of 32-bit programs is allowed.
+/// Returns an empty list, because 32-bit programs are not allowed to make any system call.
 #[cfg(not(target_arch = "x86_64"))]
 fn compat_filter(profile: &Profile, _: &[SelectedRule<'_>], _: u32) -> Result<Vec<FilterInstruction>, InvalidProfile> {
     architectures(profile).map(|_| Vec::new())
@@ -239,7 +239,7 @@ fn version(release: &str) -> (u32, u32) {
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
-/// Returns the value with which the filter reports an action to the kernel. *Source:* seccomp(2).
+/// Returns the value that the filter must return to the kernel for an action. *Source:* seccomp(2).
 fn result_code(action: &str, value: Option<u16>) -> Result<u32, InvalidProfile> {
     const EPERM: u16 = 1;
     Ok(match action {
@@ -275,7 +275,7 @@ fn condition(argument: &ProfileArgument) -> Result<ArgumentCondition, InvalidPro
     }
     let equal = Comparison::Equal { mask: u64::MAX, value: *value };
     // No argument is greater than the highest 64-bit number. So the comparison must always be
-    // false, and an empty mask with the value 1 has this effect.
+    // false. Comparing with the mask 0 and the value 1 has this effect.
     let greater = value.checked_add(1).map_or(Comparison::Equal { mask: 0, value: 1 }, Comparison::AtLeast);
     let (comparison, is_negated) = match op.as_str() {
         "SCMP_CMP_EQ" => (equal, false),

@@ -68,7 +68,7 @@ pub const ARCHITECTURE: u32 = 0xC000_00B7;
 pub(super) struct CallTable<A> {
     /// Actions by call number, in ascending order.
     pub(super) actions: Vec<(u32, A)>,
-    /// Highest call number that the rules know.
+    /// Highest system call number that is known to the rules.
     pub(super) newest: u32,
     /// Action for the other calls up to `newest`.
     pub(super) refused: A,
@@ -76,8 +76,8 @@ pub(super) struct CallTable<A> {
     pub(super) unknown: A,
 }
 
-/// The calls from number `from` up to the start of the next range. All calls of a range have the
-/// same action.
+/// A range of system calls that all have the same action. The range begins at the number `from` and
+/// ends where the next range begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct CallRange<A> {
     from: u32,
@@ -136,7 +136,7 @@ fn share_returns(program: &[FilterInstruction]) -> Vec<FilterInstruction> {
     kept.into_iter().rev().map(|(_, i)| i).collect()
 }
 
-/// Joins the parts of a filter. `native` is for the calls of 64-bit programs, and `compat` for the
+/// Joins the parts of a filter. `native` is for the calls of 64-bit programs. `compat` is for the
 /// calls of 32-bit programs on the same processor. If `compat` is empty, the calls of 32-bit
 /// programs fail with `ENOSYS`.
 pub(super) fn for_architectures(native: &[FilterInstruction], compat: &[FilterInstruction]) -> Vec<FilterInstruction> {
@@ -165,14 +165,14 @@ fn other_architecture(rules: &[(SystemCall, FilterAction)]) -> Vec<FilterInstruc
     number_filter(&CallTable { actions, newest, refused: REFUSED, unknown: UNKNOWN }, &action_code)
 }
 
-/// Returns an empty list, because no call of 32-bit programs is allowed.
+/// Returns an empty list, because 32-bit programs are not allowed to make any system call.
 #[cfg(not(target_arch = "x86_64"))]
 fn other_architecture(_: &[(SystemCall, FilterAction)]) -> Vec<FilterInstruction> {
     Vec::new()
 }
 
-/// Returns the part of the filter that decides by the number of the call. `code` returns the
-/// instructions for an action.
+/// Returns the part of the filter that selects an action by the system call number. The callback
+/// `code` returns the instructions for an action.
 pub(super) fn number_filter<A: Copy + PartialEq>(
     table: &CallTable<A>,
     code: &dyn Fn(A) -> Vec<FilterInstruction>,
@@ -236,9 +236,9 @@ fn action_code(action: FilterAction) -> Vec<FilterInstruction> {
     }
 }
 
-/// Returns instructions that compare the first argument of a call with `values`. The action is
-/// `found` if the argument is one of them, and `otherwise` if it is not. The instructions compare
-/// 32 bits, because the kernel ignores the upper half of these arguments.
+/// Returns instructions that compare the first argument of a system call with `values`. If the
+/// argument is in `values`, the action is `found`. If not, the action is `otherwise`. The
+/// instructions compare only 32 bits, because the kernel ignores the upper half of these arguments.
 fn match_argument(values: &[u32], found: FilterAction, otherwise: FilterAction) -> Vec<FilterInstruction> {
     let mut program = vec![instruction(LOAD, AT_ARGUMENT)];
     for (index, value) in values.iter().enumerate() {

@@ -14,8 +14,8 @@ use super::{CapabilitySet, UserIds, limits};
 /// know.
 const CAPABILITIES_MAX: u32 = 63;
 
-/// Removes all capabilities that are not in `keep` from the bounding set, so that no program can
-/// gain them.
+/// Removes capabilities from the bounding set, so that no program can gain these capabilities. Only
+/// the capabilities in `keep` stay.
 ///
 /// # Errors
 /// If a system call fails.
@@ -31,8 +31,8 @@ pub fn limit_bounding_set(keep: CapabilitySet) -> io::Result<()> {
     Ok(())
 }
 
-/// Changes the user. The supplementary groups and the group are changed first, because the process
-/// can change them only as root.
+/// Changes the user. The supplementary groups and the main group are changed first, because only
+/// root can change groups.
 ///
 /// # Errors
 /// If a system call fails.
@@ -73,7 +73,7 @@ pub fn replace_capabilities(set: CapabilitySet) -> io::Result<()> {
     )?)
 }
 
-/// Sets limits for this process. Its child processes inherit them.
+/// Sets resource limits for this process. Child processes inherit the limits.
 ///
 /// # Errors
 /// If the kernel refuses a limit.
@@ -84,8 +84,8 @@ pub fn set_limits(limits: impl Iterator<Item = (Resource, Rlimit)>) -> io::Resul
     Ok(())
 }
 
-/// Sets the default limits of containers. If this process has no permission to raise a limit to its
-/// default, the limit gets the highest value that is allowed.
+/// Sets the default limits of containers. If this process may not raise a limit to the default
+/// value, the limit is set to the highest allowed value.
 pub fn set_default_limits() {
     for (resource, limit) in limits::defaults() {
         if setrlimit(resource, limit).is_err() {
@@ -95,7 +95,7 @@ pub fn set_default_limits() {
     }
 }
 
-/// Returns the lower one of two limits. `None` means unlimited.
+/// Returns the lower of two limits. `None` means unlimited.
 fn lower(one: Option<u64>, other: Option<u64>) -> Option<u64> {
     one.into_iter().chain(other).min()
 }

@@ -14,7 +14,8 @@ pub enum FilterAction {
     Allow,
     /// Refuse the call with this error number.
     Errno(u16),
-    /// Allow the call if the lower 32 bits of its first argument have none of these bits.
+    /// Allow the call if none of these bits is set in the lower 32 bits of the call's first
+    /// argument.
     NoneOf(u32),
     /// Allow the call if its first argument is one of these values.
     OneOf(&'static [u32]),
@@ -22,19 +23,19 @@ pub enum FilterAction {
     Except(&'static [u32]),
 }
 
-/// All flags of `clone` that create namespaces, except the one for time namespaces. *Source:*
+/// All flags of `clone` that create namespaces, except the flag for time namespaces. *Source:*
 /// clone(2).
 const NAMESPACE_FLAGS: u32 = 0x7E02_0000;
 
-/// Harmless arguments of `personality`: Linux, 32-bit Linux, the same two with the flag `UNAME26`,
-/// and the value that only reads the current personality.
+/// Harmless arguments of `personality`: Linux and 32-bit Linux, each with and without the flag
+/// `UNAME26`, and the value that only reads the current personality.
 const PERSONALITIES: &[u32] = &[0x0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
 /// Address family for connections to the hypervisor. It is refused because no namespace isolates
 /// these connections.
 const AF_VSOCK: u32 = 40;
-/// Address family for the kernel's cryptography. It is refused because programs do not need it and
-/// it had security holes. *Source:* Docker.
+/// Address family for the kernel's cryptography. This family is refused, because programs do not
+/// need it and it has had security holes. *Source:* Docker.
 const AF_ALG: u32 = 38;
 
 const EPERM: u16 = 1;
@@ -112,8 +113,8 @@ pub const IO_PGETEVENTS: c_long = 333;
 #[cfg(not(target_arch = "x86_64"))]
 pub const IO_PGETEVENTS: c_long = 292;
 
-/// Calls that the libc crate does not have for every architecture. From 451 on, the numbers are the
-/// same on all architectures.
+/// System calls for which the libc crate lacks a constant on some architectures. The numbers from
+/// 451 upwards are the same on all architectures.
 const NEWER: &[SystemCall] = &[
     ("SYS_io_pgetevents", IO_PGETEVENTS),
     ("SYS_cachestat", 451),
@@ -129,7 +130,7 @@ const NEWER: &[SystemCall] = &[
 /// Number of the newest call in these lists (`mseal`).
 pub const NEWEST: c_long = libc::SYS_mseal;
 
-/// Additional calls that a container may use if it has this capability.
+/// Pairs of a capability and the additional system calls that this capability allows.
 const BY_CAPABILITY: &[(&str, &[SystemCall])] = &[
     ("DAC_READ_SEARCH", calls!(SYS_open_by_handle_at)),
     (
@@ -158,8 +159,8 @@ const BY_CAPABILITY: &[(&str, &[SystemCall])] = &[
 /// Calls that are allowed only with certain arguments, or refused with an unusual error.
 const SPECIAL: [(SystemCall, FilterAction); 4] = [
     (("SYS_clone", libc::SYS_clone), FilterAction::NoneOf(NAMESPACE_FLAGS)),
-    // `clone3` is refused, because its flags are in memory, where a filter cannot read them. With
-    // this error, libc uses `clone` instead.
+    // `clone3` is refused, because its flags are in memory, which a filter cannot read. When libc
+    // gets this error, it uses `clone` instead.
     (("SYS_clone3", libc::SYS_clone3), UNKNOWN),
     (("SYS_personality", libc::SYS_personality), FilterAction::OneOf(PERSONALITIES)),
     (("SYS_socket", libc::SYS_socket), FilterAction::Except(&[AF_ALG, AF_VSOCK])),

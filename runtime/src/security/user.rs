@@ -7,8 +7,8 @@ pub struct UserIds {
     pub uid: u32,
     /// Group id.
     pub gid: u32,
-    /// Supplementary groups. The main group is also one of them. Otherwise, a program could leave
-    /// its main group, and then open files that are forbidden for the members of this group.
+    /// Supplementary groups. The list also contains the main group. Otherwise, a program could
+    /// leave its main group, and then open files that are forbidden for the members of this group.
     /// *Source:* CVE-2022-36109.
     pub groups: Vec<u32>,
     /// Home directory, for the variable `HOME`.
@@ -33,7 +33,7 @@ pub enum UnknownUser {
     /// A user or group id is too large.
     #[error("uids and gids must be in range 0-{NUMBER_MAX}, and that of {name} is not")]
     OutOfRange {
-        /// The text with the id, or the name of the user.
+        /// The invalid id as text, or the name of the user who has this id.
         name: String,
     },
 }
@@ -58,7 +58,7 @@ struct GroupLine<'a> {
 }
 
 /// Finds the ids for `wanted`, which has the form `user[:group]` with names or numbers. An empty
-/// user means root.
+/// user name means root.
 ///
 /// A number is always an id, and the files do not have to contain this id. If `/etc/passwd` has no
 /// line for the user, the group is 0 and the home directory is `/`. If `wanted` contains a group,

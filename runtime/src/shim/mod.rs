@@ -2,10 +2,10 @@
 //! to run when the daemon ends.
 //!
 //! **Processes.** Each shim is a fork of the fork server. The fork server is a process of our own
-//! binary (`skep shim`). It has one thread and no async runtime. It does nothing except fork a shim
-//! when the daemon requests one. The daemon does not fork the shims itself, because it has many
-//! threads and a large address space. It also does not execute the binary again for each shim,
-//! because this would double the time to create a container, and the shims would share less memory.
+//! binary (`skep shim`), with one thread and no async runtime. Its only job is to fork a shim when
+//! the daemon requests one. The daemon does not fork the shims itself, because the daemon has many
+//! threads and a large address space. The daemon also does not execute the binary again for each
+//! shim. That would double the time to create a container, and the shims would share less memory.
 //! The shim clones the init process of the container, writes the container's output to log files,
 //! waits until the container ends, and stores the exit code.
 //!
@@ -13,11 +13,11 @@
 //! connection.
 //!
 //! **Files.** The shim writes these files to the run directory of the container, so that a
-//! restarted daemon can read them:
+//! restarted daemon can read the files:
 //! - `state` contains the process id and start time of the shim and of the init process. The shim
 //!   writes this file again when the program starts.
-//! - `exit` contains the exit code of the program. The shim creates this file atomically before it
-//!   ends.
+//! - `exit` contains the exit code of the program. The shim creates this file atomically, just
+//!   before the shim ends.
 //! - `shim.sock` is the socket for requests ([`protocol`]). The daemon that started the shim uses
 //!   another connection: a socket pair that it creates for each shim.
 //!
@@ -28,22 +28,22 @@
 //! process stops before it executes the program and waits for the start request. After this
 //! request, only `execve` is left, so that the start is fast.
 //!
-//! **Streams.** The shim reads the output of the program, writes it to the log, and copies it to
-//! each attached client. A client gives the shim the write end of a pipe. The program waits for
-//! slow clients, as in Docker. A client writes the standard input directly to the pipe or the
-//! terminal of the program.
+//! **Streams.** The shim reads the output of the program, writes the output to the container log,
+//! and copies the output to each attached client. A client gives the shim the write end of a pipe.
+//! The program waits for slow clients, as in Docker. A client writes the standard input directly to
+//! the pipe or the terminal of the program.
 //!
-//! **Exec programs** (`docker exec`) need two processes. The first one, the helper, is not in the
-//! container's pid namespace, so the container cannot see it. The helper runs the relevant steps of
-//! the init process ([`stages::InitStage::applies_to_exec`]), so that it has the same restrictions.
-//! Then it creates the second process, which the container can see and which executes the program.
-//! The shim is the parent of both processes. So exec programs continue without the daemon and end
-//! with their container.
+//! **Exec programs** (`docker exec`) need two processes. The first process is the helper. The
+//! helper is not in the container's pid namespace, so the container cannot see it. The helper runs
+//! the relevant steps of the init process ([`stages::InitStage::applies_to_exec`]), and so gets the
+//! same restrictions. Then the helper creates the second process, which is visible in the container
+//! and executes the program. The shim is the parent of both processes. So exec programs continue
+//! without the daemon and end with their container.
 //!
 //! **Versions.** Shims continue to run when the daemon is replaced by another version. The file
 //! `state` contains the version of the protocol ([`protocol::VERSION`]). A daemon can start, signal
-//! and remove the containers of every version. It refuses all other requests if the versions
-//! differ.
+//! and remove a container, whatever the version of its shim is. If the versions differ, the daemon
+//! refuses all other requests.
 //!
 //! **Crash.**
 //! - If the daemon ends before the container is created, the shim notices that its socket is closed
@@ -60,8 +60,8 @@
 //! daemon. **Why not one shim for many containers?** If this shim failed, all its containers would
 //! end.
 //!
-//! **Options.** [`options`] defines options that most containers do not use. A container without
-//! these options does not run their steps, so it starts faster.
+//! **Options.** [`options`] defines rarely used options. The steps for an option run only if the
+//! container uses the option, so other containers start faster.
 //!
 //! To learn more, read [`stages`] first, then [`protocol`] and [`run`].
 

@@ -9,8 +9,8 @@ use rustix::net::{
     recvmsg, sendmsg,
 };
 
-/// Maximum number of descriptors in one datagram: one for each standard stream. The kernel closes
-/// further descriptors.
+/// Maximum number of descriptors in one datagram: one for each standard stream. If a datagram has
+/// more descriptors, the kernel closes the extra descriptors.
 pub const DESCRIPTORS_MAX: usize = 3;
 
 /// Sends a datagram with descriptors.

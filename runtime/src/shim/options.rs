@@ -1,4 +1,5 @@
-//! Defines the options of a container that the shim applies. A plain container has none of them.
+//! Defines the container options that are applied by the shim. A plain container uses none of these
+//! options.
 
 use serde::{Deserialize, Serialize};
 
@@ -40,11 +41,11 @@ pub enum FilterChoice {
     Default,
     /// No filter.
     Unconfined,
-    /// A filter that was compiled from a profile of the user.
+    /// A filter that was compiled from a custom profile.
     Custom(Vec<FilterInstruction>),
 }
 
-/// Describes to whom a namespace of the container belongs.
+/// Describes who owns a namespace that the container uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SharedNamespace {
@@ -63,8 +64,8 @@ pub enum SharedNamespace {
 pub struct SharedNamespaces {
     /// Namespace of the network interfaces.
     pub network: SharedNamespace,
-    /// Whether the init process must switch on the loopback interface, because the daemon does not
-    /// set up the network.
+    /// Whether the init process must enable the loopback interface, because the daemon does not set
+    /// up the network.
     pub needs_loopback: bool,
     /// Namespace of the process ids.
     pub pid: SharedNamespace,
@@ -72,7 +73,7 @@ pub struct SharedNamespaces {
     pub ipc: SharedNamespace,
     /// Whether the container has the hostname of the machine.
     pub has_host_uts: bool,
-    /// Whether the container has the machine's view of the cgroups.
+    /// Whether the container uses the cgroup namespace of the machine.
     pub has_host_cgroup: bool,
 }
 
@@ -118,15 +119,15 @@ impl ShimOptions {
         oom_score_adj: 0,
     };
 
-    /// Returns whether the filter is loaded as the last step, because it may forbid system calls of
-    /// the other steps.
+    /// Returns whether the filter must be loaded as the last step. This is necessary if the filter
+    /// may forbid system calls that the other steps need.
     #[must_use]
     pub fn has_late_filter(&self) -> bool {
         matches!(self.filter, FilterChoice::Custom(_))
     }
 
-    /// Returns whether the init process needs `CAP_SYS_ADMIN` until the last step, because it
-    /// cannot load its filter without this capability.
+    /// Returns whether the init process must keep `CAP_SYS_ADMIN` until the last step, in order to
+    /// load its filter.
     #[must_use]
     pub fn needs_admin_for_filter(&self) -> bool {
         self.has_late_filter() && !self.no_new_privileges

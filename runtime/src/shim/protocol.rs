@@ -32,8 +32,8 @@ pub mod file {
 
 /// Version of this protocol. A shim runs as long as its container, so the daemon may be newer or
 /// older than the shim. The daemon sends the requests `Start` and `Signal` to every shim, so these
-/// two must never change. It sends all other requests only to shims with the same version. If the
-/// format of one of these other requests changes, this number must be increased.
+/// two requests must never change. All other requests are sent only to shims that have the same
+/// version as the daemon. If the format of such a request changes, this number must be increased.
 pub const VERSION: u32 = 1;
 
 /// Process name of a shim.
@@ -55,7 +55,7 @@ pub struct ShimConfig {
     pub command: Vec<String>,
     /// Environment, `NAME=value`.
     pub env: Vec<String>,
-    /// User and group of the program, `user[:group]`. An empty text means root.
+    /// User and group of the program, `user[:group]`. An empty string means root.
     pub user: String,
     /// Working directory.
     pub workdir: String,
@@ -74,8 +74,8 @@ pub struct ShimConfig {
     pub stdin: StdinMode,
     /// Where the output of the program is stored.
     pub log: LogConfig,
-    /// Watchdog of the container, if it has one. The name of this field in JSON must not change,
-    /// because shims of earlier versions use it.
+    /// Watchdog of the container, or `None`. The JSON name of this field must not change, because
+    /// shims of earlier versions use this name.
     #[serde(default, rename = "tether")]
     pub watchdog: Option<WatchdogConfig>,
     /// Options that a plain container does not have. `None` for a plain container.
@@ -84,7 +84,7 @@ pub struct ShimConfig {
 }
 
 impl ShimConfig {
-    /// Returns the options of the container. They are the defaults for a plain container.
+    /// Returns the options of the container. For a plain container, returns the default options.
     #[must_use]
     pub fn options(&self) -> &ShimOptions {
         static PLAIN: ShimOptions = ShimOptions::PLAIN;
@@ -121,8 +121,8 @@ pub struct WatchdogConfig {
     pub path: PathBuf,
     /// Boot id of the machine. A refresh from an earlier boot is ignored.
     pub boot_id: String,
-    /// Time limits of the watchdog. The name of this field in JSON must not change, because shims
-    /// of earlier versions use it.
+    /// Time limits of the watchdog. The JSON name of this field must not change, because shims of
+    /// earlier versions use this name.
     #[serde(rename = "line")]
     pub watchdog: Watchdog,
     /// Signal that asks the program to stop.
@@ -147,12 +147,13 @@ pub struct ShimState {
     pub init: ProcessId,
     /// Start time of the program in Unix milliseconds, or `None` if it was not started.
     pub started_ms: Option<u64>,
-    /// The shim's [`VERSION`] of the protocol. It is 0 for the first shims, which did not write it.
+    /// The protocol [`VERSION`] of the shim. The value is 0 for the oldest shims, which did not
+    /// write this field.
     #[serde(default)]
     pub version: u32,
 }
 
-/// An error of the shim or the init process. Users see its text.
+/// An error of the shim or the init process. The error text is shown to users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
     /// Text that completes "failed to ...". If the program could not be executed, the text is a
@@ -171,16 +172,16 @@ pub enum ShimRequest {
     /// Send a signal to the container's init process.
     Signal(i32),
     /// Connect a client to the streams of the program. The datagram carries the write end of a pipe
-    /// for each selected output stream. If the standard input is selected and the program has one,
-    /// the reply carries a descriptor for writing to it.
+    /// for each selected output stream. If standard input is selected and the program has a
+    /// standard input, the reply carries a descriptor for writing this input.
     Attach(StreamSelection),
     /// Set the size of the program's terminal.
     Resize(TerminalSize),
-    /// Start an exec program. The daemon has already sent its
-    /// [`ExecSpec`](crate::container::ExecSpec) in [`pieces`]. The datagram carries the read end of
-    /// a pipe for the standard input, and the write end of a pipe for each output stream, if they
-    /// are selected. The shim replies with [`ShimReply::Running`] and later with
-    /// [`ShimReply::Ended`], or only with [`ShimReply::Failed`].
+    /// Start an exec program. The daemon has already sent the program's
+    /// [`ExecSpec`](crate::container::ExecSpec) in [`pieces`]. The datagram carries one pipe end
+    /// for each selected stream: the read end for standard input, and the write end for an output
+    /// stream. The shim replies with [`ShimReply::Running`] and later with [`ShimReply::Ended`], or
+    /// only with [`ShimReply::Failed`].
     Execute {
         /// The streams for which the datagram carries a pipe.
         streams: StreamSelection,
@@ -196,8 +197,8 @@ pub enum ShimReply {
     /// The init process exists, has this process id, and is in its new namespaces. The shim sends
     /// this message without a request.
     Cloned(u32),
-    /// The container is created, and only `execve` is left. The shim sends this message without a
-    /// request.
+    /// The container is created, and the only remaining step is `execve`. The shim sends this
+    /// message without a request.
     Created,
     /// The request succeeded.
     Done,
@@ -216,8 +217,8 @@ pub enum ShimReply {
 pub enum InitReport {
     /// The process waits for the start request, which is the datagram [`START`].
     Ready,
-    /// The datagram carries both ends of the program's terminal: first the end for the shim, then
-    /// the end for programs.
+    /// The datagram carries both ends of the program's terminal: first the shim's end, then the
+    /// program's end.
     Terminal,
     /// The exec program will run in the process with this id.
     Program(u32),
@@ -225,20 +226,20 @@ pub enum InitReport {
     Failed(Failure),
 }
 
-/// The start request of the shim to the init process.
+/// The datagram with which the shim tells the init process to start the program.
 pub const START: &[u8] = b"G";
 
 /// Maximum number of bytes of a configuration in one datagram. A larger configuration is split into
-/// several datagrams, because one large datagram would need a larger socket buffer. With its tag, a
-/// datagram has at most 32 KiB.
+/// several datagrams, because one large datagram would need a larger socket buffer. Including its
+/// one-byte tag, a datagram has at most 32 KiB.
 pub const PIECE_MAX: usize = 32 * 1024 - 1;
 
 /// Maximum size of the [`ExecSpec`] of an exec program, in bytes. The kernel accepts at most 6
 /// MiB of arguments and environment. *Source:* execve(2).
 pub const SPEC_MAX: usize = 8 << 20;
 
-/// Splits the serialized configuration into datagrams. The last one begins with `L`, all others
-/// with `M`.
+/// Splits the serialized configuration into datagrams. The last datagram begins with `L`. All other
+/// datagrams begin with `M`.
 pub fn pieces(config: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let last = config.chunks(PIECE_MAX).len().saturating_sub(1);
     let tag = move |number| if number == last { b"L" } else { b"M" };
@@ -254,8 +255,8 @@ pub fn add_piece(config: &mut Vec<u8>, datagram: &[u8]) -> Option<bool> {
     Some(*tag == b'L')
 }
 
-/// Maximum length of a request or reply in bytes. A reply with the longest failure text fits into
-/// this length.
+/// Maximum length of a request or reply in bytes. This is enough for a reply with the longest
+/// possible failure text.
 pub const DATAGRAM_MAX: usize = 4096;
 
 /// Maximum length of a failure text in bytes. A longer text is cut off at this length.

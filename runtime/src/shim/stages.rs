@@ -1,6 +1,6 @@
-//! Lists the steps that the container's init process runs before it executes the program. If a user
-//! starts another program in the container with `docker exec`, its process runs some of these
-//! steps, too. Such a program is called an exec program.
+//! Lists the steps that the container's init process runs before it executes the program. An exec
+//! program is an additional program that a user starts with `docker exec`. The process of an exec
+//! program runs some of these steps, too.
 
 /// One step of the init process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,14 +10,14 @@ pub enum InitStage {
     /// Creates a cgroup namespace. This comes after the process has joined its cgroups, because the
     /// current cgroup becomes the root of the namespace.
     UnshareCgroups,
-    /// Creates a session. Marks all descriptors except the standard streams, so that `execve`
-    /// closes them.
+    /// Creates a session. Sets the close-on-exec flag on all descriptors except the standard
+    /// streams.
     Detach,
     /// Sets the parent death signal: the kernel then kills this process when the shim ends. This
     /// comes before all slow steps, so that the process never continues without its shim.
     SetDeathSignal,
-    /// Joins the namespaces of other containers. This comes before `pivot_root`, because it needs
-    /// the machine's `/proc`.
+    /// Joins the namespaces of other containers. This step needs the machine's `/proc`, so it comes
+    /// before `pivot_root`.
     JoinNamespaces,
     /// Sets the hostname in the new UTS namespace.
     Hostname,
@@ -31,21 +31,21 @@ pub enum InitStage {
     /// Mounts `/proc`, `/dev` and the other filesystems. This comes after `pivot_root`, so that a
     /// link in the image cannot lead out of the container.
     MountFilesystems,
-    /// Looks up user and groups in the files of the image. This comes after `pivot_root`, because
-    /// the files are in the new root. It comes before the change of user, because the files may be
-    /// readable only by root.
+    /// Looks up user and groups in the files of the image. This step comes after `pivot_root`,
+    /// because the files are in the new root. The step comes before the change of user, because the
+    /// files may be readable only by the user root.
     FindUser,
     /// Sets the standard streams. Makes the user the owner of the pipes, so that the program can
-    /// open `/dev/stdout`. Also opens the terminal or `/dev/null` of the container, so this comes
-    /// after the devices are created.
+    /// open `/dev/stdout`. Also opens the terminal or `/dev/null` of the container, so this step
+    /// must come after the devices are created.
     PrepareStreams,
     /// Attaches the user's mounts. This comes after the steps that use files and devices of the
     /// container, because a mount can replace these files with files of another container.
     AttachMounts,
     /// Creates the image's volumes.
     CreateVolumes,
-    /// Creates and enters the working directory as root, as Docker does. This comes after the
-    /// volumes are created, because the directory may be in a volume.
+    /// Creates and enters the working directory as the user root, as Docker does. This step comes
+    /// after the volumes are created, because the directory may be in a volume.
     EnterWorkdir,
     /// Makes the root filesystem read-only, if requested. This comes after `EnterWorkdir`, which
     /// may have to create the working directory.
@@ -53,25 +53,25 @@ pub enum InitStage {
     /// Reduces the capability bounding set. This needs `CAP_SETPCAP`, so it comes before
     /// capabilities are dropped.
     LimitBounding,
-    /// Sets the resource limits of the process. This comes after all steps that open files, because
-    /// the limit on open files may be low. It comes before capabilities are dropped, because it
-    /// needs `CAP_SYS_RESOURCE`.
+    /// Sets the resource limits of the process. This step comes after all steps that open files,
+    /// because the limit for open files may be low. This step needs `CAP_SYS_RESOURCE`, so it comes
+    /// before capabilities are dropped.
     SetLimits,
     /// Loads the system call filter. This needs `CAP_SYS_ADMIN`, so it comes before capabilities
     /// are dropped. The filter must allow the system calls of all later steps.
     LoadFilter,
-    /// Changes to the groups and the user.
+    /// Switches to the program's groups and user.
     ChangeUser,
     /// Drops the capabilities that the program will not have. This comes after the change of user,
     /// which needs `CAP_SETUID`.
     LimitCapabilities,
-    /// Sets the parent death signal again, because a change of user clears it.
+    /// Sets the parent death signal again, because a change of user clears this setting.
     SetDeathSignalAgain,
-    /// Loads a filter that a user has written. This comes after all steps that set up the process,
-    /// because the filter may forbid their system calls.
+    /// Loads a custom system call filter. This step comes after all steps that set up the process,
+    /// because the filter may forbid system calls that those steps need.
     LoadCustomFilter,
-    /// Reports that the container is ready, and waits for the start request. After the request,
-    /// only `execve` is left.
+    /// Reports that the container is ready, and waits for the start request. After the request, the
+    /// only remaining step is `execve`.
     AwaitStart,
 }
 
@@ -103,8 +103,8 @@ pub const INIT_STAGES: [InitStage; 23] = [
 ];
 
 impl InitStage {
-    /// Returns whether the process of an exec program also runs this step. It must run all steps
-    /// that restrict the program.
+    /// Returns whether the process of an exec program also runs this step. That process must run
+    /// all steps that restrict the program.
     #[must_use]
     pub fn applies_to_exec(self) -> bool {
         match self {
@@ -134,7 +134,8 @@ impl InitStage {
         }
     }
 
-    /// Returns the text of this step for error messages. The text completes "failed to ...".
+    /// Returns a description of this step. Error messages show the description after the words
+    /// "failed to".
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
@@ -162,9 +163,9 @@ impl InitStage {
     }
 }
 
-/// Returns all paths at which a program may be. `path` is the value of the variable `PATH`. A
-/// program name with a slash is already a path. Any other name is searched in the directories of
-/// `path`. For an empty name, the result is empty.
+/// Returns all paths at which a program may be found. `path` is the value of the variable `PATH`. A
+/// program name that contains a slash is used as it is. Any other name is appended to each
+/// directory in `path`. For an empty name, the result is empty.
 #[must_use]
 pub fn candidates(program: &str, path: &str) -> Vec<String> {
     if program.is_empty() {

@@ -1,4 +1,4 @@
-//! Wraps system calls of the shim that have no safe wrapper in a library.
+//! Wraps the system calls that the shim needs and for which no library has a safe wrapper.
 #![expect(unsafe_code, reason = "clone3, signal dispositions and pidfd signals have no safe wrapper")]
 
 use std::io;
@@ -13,18 +13,18 @@ pub mod reaper;
 /// too small.
 const INTO_CGROUP: u64 = 0x2_0000_0000;
 
-/// The result of a clone.
+/// The result of a `clone` call.
 #[derive(Debug)]
 pub enum Cloned {
     /// This process is the new child process.
     Child,
-    /// This process is the parent. The fields are the child's process id in the machine's pid
-    /// namespace, and its pidfd.
+    /// This process is the parent. The fields are the child's process id (in the machine's pid
+    /// namespace) and the child's pidfd.
     Parent(u32, OwnedFd),
 }
 
-/// Clones the calling process into new namespaces, and into the v2 cgroup if there is one.
-/// `namespaces` contains the flags of clone(2).
+/// Clones the calling process. The child starts in new namespaces, and in the v2 cgroup `group` if
+/// this is given. `namespaces` contains the flags of clone(2).
 ///
 /// # Errors
 /// If a system call fails.
@@ -32,7 +32,8 @@ pub fn clone_init(namespaces: i32, group: Option<BorrowedFd<'_>>) -> io::Result<
     clone(namespaces, group)
 }
 
-/// Clones the calling process without new namespaces, and into the v2 cgroup if there is one.
+/// Clones the calling process. The child gets no new namespaces, and starts in the v2 cgroup
+/// `group` if this is given.
 ///
 /// # Errors
 /// If a system call fails.
@@ -41,11 +42,11 @@ pub fn clone_process(group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
 }
 
 /// Clones the calling process. The new process has the same parent as the calling process, and is
-/// in the pid namespace that the calling process has selected with setns(2). Returns `None` in the
-/// new process, and its process id in the calling process.
+/// in the pid namespace that the calling process has selected with setns(2). In the new process,
+/// returns `None`. In the calling process, returns the id of the new process.
 ///
-/// Uses the older system call `clone`, because the system call filter of containers allows only
-/// this one.
+/// Uses the older system call `clone`, because the system call filter of containers does not allow
+/// `clone3`.
 ///
 /// # Errors
 /// If the system call fails.
@@ -86,7 +87,7 @@ fn clone(namespaces: i32, group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
 
 /// Reaps one ended child process, and returns its id and its exit code. If a signal ended the
 /// process, the code is 128 plus the number of the signal. Returns `None` if no child has ended.
-/// The process `kept` is never reaped: if it is the ended child, the result is also `None`.
+/// The process `kept` is never reaped. If the ended child is `kept`, the result is also `None`.
 ///
 /// This function uses libc, because the safe libraries cannot return the process id together with a
 /// real-time signal.
@@ -167,9 +168,9 @@ pub fn reset_signals() {
     unsafe { libc::sigprocmask(libc::SIG_SETMASK, &raw const none, std::ptr::null_mut()) };
 }
 
-/// Sets the disposition of a signal. Calls the kernel directly, because libc refuses to change the
-/// two signals that it uses internally. If the daemon ignores these two signals, a container would
-/// otherwise inherit that setting.
+/// Sets the disposition of a signal. Calls the kernel directly, because libc reserves two signals
+/// for itself and refuses to change them. The daemon may ignore these two signals, and a container
+/// must not inherit that setting.
 fn set_disposition(number: i32, disposition: libc::sighandler_t) {
     // The kernel's `sigaction`: handler, flags, restorer and mask. Only the handler is set.
     let action: [libc::sighandler_t; 4] = [disposition, 0, 0, 0];
@@ -198,9 +199,9 @@ pub fn close_all_except(kept: &OwnedFd) {
     }
 }
 
-/// Closes all descriptors with the number `first` or higher. A process must call this before it
-/// opens anything. The call removes descriptors that were inherited from the parent, so that they
-/// cannot leak into a container. *Source:* CVE-2024-21626.
+/// Closes all descriptors with the number `first` or higher, so that descriptors inherited from the
+/// parent cannot leak into a container. A process must call this function before it opens anything.
+/// *Source:* CVE-2024-21626.
 pub fn close_inherited(first: u32) {
     // SAFETY: nothing in this process owns one of these descriptors yet. A kernel without this
     // system call leaves them open.

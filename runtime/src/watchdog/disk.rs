@@ -1,5 +1,5 @@
-//! Reads and writes the file with the time of the last watchdog refresh. Also reads the uptime and
-//! the boot id of the machine.
+//! Reads and writes the file that stores the time of the last watchdog refresh. Also reads the
+//! uptime and the boot id of the machine.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the watchdog's file")]
 
 use std::fs;
@@ -12,8 +12,8 @@ use rustix::time::{ClockId, clock_gettime};
 use super::WatchdogRefresh;
 use crate::disk::replace;
 
-/// Returns the path of the file with the time of the last refresh. The name of the file must not
-/// change, because shims of earlier versions read it, too.
+/// Returns the path of the file that stores the time of the last refresh. The name of the file must
+/// not change, because shims of earlier versions also read this file.
 #[must_use]
 pub fn file_path(run_dir: &Path) -> PathBuf {
     run_dir.join("lifeline")

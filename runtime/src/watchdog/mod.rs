@@ -1,13 +1,13 @@
-//! Implements the watchdog, which stops a container when its daemon no longer has contact with the
+//! Implements the watchdog, which stops a container when the daemon has lost contact with the
 //! cluster.
 //!
 //! **Purpose.** A container normally continues to run when its daemon ends. But some tasks must
 //! never run on two nodes at the same time, for example a database that allows only one writer. If
-//! the daemon loses contact with the cluster, it stops such a container. If the daemon was killed
-//! or hangs, the shim stops the container instead, slightly later.
+//! the daemon loses contact with the cluster, the daemon stops such a container. If the daemon was
+//! killed or hangs, the shim stops the container instead, slightly later.
 //!
-//! **File.** One small file in the run directory of the runtime contains the time at which the
-//! daemon last refreshed the watchdogs, and the boot id of the machine. The daemon writes this
+//! **File.** One small file in the run directory of the runtime contains the boot id of the
+//! machine, and the time at which the daemon last refreshed the watchdogs. The daemon writes this
 //! file, and all shims read it.
 //!
 //! **In the shim.** The shim sets one timer and reads the file only when the timer expires. If the

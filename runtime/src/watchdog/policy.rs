@@ -13,8 +13,8 @@ pub struct Watchdog {
     pub grace: Duration,
 }
 
-/// The last refresh, as the watchdog file stores it. One refresh counts for the watchdogs of all
-/// containers.
+/// The last refresh, as it is stored in the watchdog file. One refresh applies to the watchdogs of
+/// all containers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchdogRefresh {
     /// Boot id of the machine at the time of the refresh.
@@ -37,7 +37,7 @@ impl WatchdogRefresh {
         Some(Self { boot_id: boot_id.to_owned(), at: Duration::from_millis(ms.parse().ok()?) })
     }
 
-    /// Returns the time of the refresh, or `None` if the machine was rebooted after it.
+    /// Returns the time of the refresh, or `None` if the machine was rebooted after the refresh.
     #[must_use]
     pub fn in_boot(self, boot_id: &str) -> Option<Duration> {
         (self.boot_id == boot_id).then_some(self.at)
@@ -62,8 +62,8 @@ impl Watchdog {
         refreshed_at.is_some_and(|refreshed_at| now < refreshed_at + self.after)
     }
 
-    /// Returns the action at `now`. `kill_at` is `None` if the watchdog has not sent the stop
-    /// signal yet.
+    /// Returns the action that the watchdog must take at the time `now`. `kill_at` is `None` if the
+    /// watchdog has not sent the stop signal yet.
     #[must_use]
     pub fn next_action(
         &self,

@@ -1,5 +1,5 @@
 //! Tests that containers continue to run without their daemon, and that the next daemon adopts
-//! them.
+//! these containers.
 
 use std::os::unix::process::CommandExt;
 
@@ -101,8 +101,8 @@ fn container_with_a_suspended_shim_can_be_removed() {
     });
 }
 
-/// Simulates a daemon that was killed after it started a shim and before the shim wrote its state
-/// file. Instead of a real shim, the test starts another program with the same process name.
+/// Simulates a daemon that started a shim, and was killed before the shim wrote its state file.
+/// Instead of a real shim, the test starts another program with the same process name.
 fn restarted_daemon_kills_a_shim_without_a_state_file() {
     with_env(async |env| {
         drop(env.open().await);

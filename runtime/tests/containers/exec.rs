@@ -154,8 +154,8 @@ fn exec_has_the_restrictions_of_the_container() {
     });
 }
 
-/// With `SYS_PTRACE`, a program in the container can control every process that it sees. So the
-/// test checks the privileges of all visible processes while exec programs start.
+/// With `SYS_PTRACE`, a program in the container can control every visible process. So the test
+/// checks the privileges of all visible processes while exec programs start.
 fn container_never_sees_a_process_with_more_privileges() {
     with_env(async |env| {
         let runtime = env.open().await;
@@ -248,8 +248,8 @@ fn exec_program_inherits_no_file_descriptors_of_the_shim() {
         let _other = runtime.exec(&id("a"), command(&["cat"]), ALL).await.unwrap();
         let (_, text) = exec(&runtime, command(&["ls", "-l", "/proc/self/fd"])).await;
         let links: Vec<&str> = text.lines().filter_map(|line| line.split(" -> ").nth(1)).collect();
-        // The fourth descriptor is the directory that `ls` reads. `ls` closes it before it reads
-        // the link of this descriptor.
+        // The fourth descriptor belongs to the directory that `ls` reads. `ls` closes this
+        // descriptor before reading its link.
         assert!(links.len() == 3 && links[0] == "/dev/null" && text.matches(":").count() >= 4, "{text}");
         assert!(links[1].starts_with("pipe:") && links[2].starts_with("pipe:"), "{text}");
         let terminal = ExecSpec { terminal: true, ..command(&["ls", "-l", "/proc/self/fd"]) };
@@ -403,9 +403,9 @@ fn exec_works_if_dev_null_was_replaced() {
     });
 }
 
-/// A program such as systemd creates cgroups below the cgroup of its container, moves itself into
-/// one of them, and enables controllers for them. The kernel then allows no process directly in the
-/// cgroup of the container.
+/// A program such as systemd creates child cgroups below the cgroup of its container, moves itself
+/// into a child cgroup, and enables controllers for the child cgroups. The kernel then allows no
+/// process directly in the cgroup of the container.
 fn exec_works_if_the_container_has_created_cgroups() {
     let trees = skep_runtime::cgroup::mounted().unwrap();
     let tree = trees.iter().find(|tree| tree.version == skep_runtime::cgroup::Version::V2);
@@ -430,8 +430,8 @@ fn exec_works_if_the_container_has_created_cgroups() {
         }
         let exec = runtime.exec(&id("a"), command(&["sleep", "1000"]), StreamSelection::default()).await.unwrap();
         let text = std::fs::read_to_string(format!("/proc/{}/cgroup", exec.pid)).unwrap();
-        // Restore the settings of the machine first, because a failed assertion would skip this
-        // step.
+        // Restore the settings of the machine before the assertions, because a failed assertion
+        // would skip the cleanup.
         runtime.remove(&id("a")).await.unwrap();
         for dir in changed.into_iter().rev().filter(|dir| dir.exists()) {
             std::fs::write(control(dir), format!("-{controller}")).unwrap();

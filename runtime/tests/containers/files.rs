@@ -46,7 +46,7 @@ async fn start(env: &TestEnv, runtime: &Arc<Runtime>, spec: ContainerSpec) -> Co
     }
 }
 
-/// Returns a specification of a container that can mount filesystems.
+/// Returns the spec of a container that is allowed to mount filesystems.
 fn mounting(script: &str) -> ContainerSpec {
     ContainerSpec { cap_add: vec!["SYS_ADMIN".to_owned()], ..shell(script) }
 }
@@ -186,7 +186,7 @@ fn files_of_an_ended_container_can_still_be_read_and_written() {
         assert!(matches!(gone, FilesError::Root { .. }), "{gone:?}");
         let files = ContainerFiles { pid: None, ..files };
         let ended = || write(&files, "/", "new", "2");
-        // The kernel removes the mounts of the container shortly after its end.
+        // The kernel removes the mounts of the container shortly after the container has ended.
         let begun = Instant::now();
         while ended().is_err() {
             assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", ended());

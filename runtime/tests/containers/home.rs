@@ -1,4 +1,5 @@
-//! Tests containers with a home directory. Their files stay when the container is removed.
+//! Tests containers that have a home directory. The files in this directory stay when the container
+//! is removed.
 
 use skep_runtime::ContainerSpec;
 use skep_runtime::logs::LogQuery;

@@ -379,8 +379,8 @@ fn image_with_a_too_large_passwd_file_is_refused() {
         let line = "app:x:1000:100::/home/app:/bin/sh\n";
         std::fs::write(&file, format!("{}\n{line}", "#".repeat(5 << 20))).unwrap();
         assert_eq!(run(&runtime, "a", app()).await.1, "1000\n");
-        // If the runtime read only the first 10 MiB of this file, the last line would be
-        // incomplete, and the program would get a wrong user id.
+        // If the runtime read only the first 10 MiB of this file, it would cut off the last line,
+        // and the program would get a wrong user id.
         std::fs::write(&file, format!("{}\n{line}", "#".repeat((10 << 20) - 9))).unwrap();
         let error = runtime.create(id("b"), app()).await.unwrap_err().to_string();
         assert!(error.contains("/etc/passwd of the image has more than 10 MiB"), "{error}");
@@ -422,8 +422,7 @@ fn container_cannot_change_the_skep_binary() {
     with_env(async |env| {
         let runtime = env.open().await;
         let init = runtime.create(id("a"), spec(&["true"])).await.unwrap().pid.unwrap();
-        // A program in the container can also open this file. It must not be able to change the
-        // file.
+        // A program in the container can also open this file, but must not be able to change it.
         let binary = std::fs::File::open(format!("/proc/{init}/exe")).unwrap();
         let flags = nix::sys::statvfs::fstatvfs(&binary).unwrap().flags();
         assert!(flags.contains(nix::sys::statvfs::FsFlags::ST_RDONLY));

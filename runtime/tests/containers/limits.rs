@@ -98,7 +98,8 @@ fn limits_are_written_to_the_cgroups() {
             block_weight: 300,
             ..Resources::default()
         };
-        // The kernel must store the reservation, unless the user is warned that it has no effect.
+        // The kernel must store the reservation, unless the runtime reports the reservation as
+        // unsupported.
         let unsupported = runtime.unsupported_limits(spec.resources.clone()).await.unwrap();
         let reservation = if unsupported.contains(&"memory reservation") { UNLIMITED } else { ["33554432"; 2] };
         runtime.create(id("a"), spec).await.unwrap();
@@ -150,8 +151,8 @@ fn updated_limits_replace_the_old_limits() {
     });
 }
 
-/// In this test, the kernel refuses a limit for a disk that does not exist, after it has accepted
-/// the other limits.
+/// In this test, the kernel first accepts some limits, and then refuses a limit for a disk that
+/// does not exist.
 fn refused_update_does_not_change_any_limit() {
     with_env(async |env| {
         let runtime = env.open().await;
@@ -260,8 +261,9 @@ fn purge_removes_a_nested_cgroup_parent() {
     });
 }
 
-/// The test has three cases: the cgroup parent exists, it was deleted, or it was deleted and
-/// another program has created it again without device rules and controllers.
+/// The test has three cases. In the first case, the parent cgroup exists. In the second case, it
+/// was deleted. In the third case, another program has created it again, without device rules and
+/// controllers.
 fn deleted_cgroup_parent_is_created_again() {
     with_env(async |env| {
         let runtime = env.open().await;
@@ -284,8 +286,8 @@ fn deleted_cgroup_parent_is_created_again() {
     });
 }
 
-/// Simulates a daemon that was killed after it created the cgroup parent and before it wrote the
-/// device rules.
+/// Simulates a daemon that created the parent cgroup, and was killed before writing the device
+/// rules.
 fn device_rules_are_written_to_an_existing_cgroup() {
     with_env(async |env| {
         let parent = std::path::Path::new("/sys/fs/cgroup/devices").join(&env.config.cgroup_parent);

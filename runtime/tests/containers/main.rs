@@ -38,7 +38,7 @@ fn main() -> ExitCode {
         println!("SKIP containers: needs root and {}", support::BUSYBOX);
         return if std::env::var_os("SKEP_REQUIRE_ALL").is_some() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
     }
-    // Some tests start hundreds of programs, and each of them needs some descriptors.
+    // Some tests start hundreds of programs, and each program needs some descriptors.
     skep_runtime::raise_open_files();
     let filter = args.iter().skip(1).find(|a| !a.to_string_lossy().starts_with('-'));
     let wanted = |name: &str| filter.is_none_or(|f| name.contains(&*f.to_string_lossy()));

@@ -1,4 +1,4 @@
-//! Tests the mounts of users: directories, files, memory filesystems and images.
+//! Tests the mounts that users can request: directories, files, memory filesystems and images.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -53,7 +53,7 @@ fn with_mounts(mounts: &[Mount], script: &str) -> ContainerSpec {
     ContainerSpec { mounts: mounts.to_vec(), ..shell(script) }
 }
 
-/// Creates a directory with a file.
+/// Creates a directory that contains one file.
 fn directory(env: &TestEnv, name: &str) -> PathBuf {
     let dir = env.path().join("machine").join(name);
     std::fs::create_dir_all(&dir).unwrap();
@@ -61,7 +61,7 @@ fn directory(env: &TestEnv, name: &str) -> PathBuf {
     dir
 }
 
-/// A memory filesystem on the machine. It is unmounted when this value is dropped.
+/// A memory filesystem on the machine. The filesystem is unmounted when this value is dropped.
 struct MachineMount(PathBuf);
 
 impl MachineMount {
@@ -98,7 +98,7 @@ fn missing_mount_points_are_created() {
     with_env(async |env| {
         let data = directory(&env, "data");
         let layer = &env.image.layers[0];
-        // Many images contain this link, but not the file to which it leads.
+        // Many images contain this link, but not the link's target.
         symlink("../usr/share/zoneinfo/UTC", layer.join("etc/localtime")).unwrap();
         symlink("/var/../run/deep", layer.join("link")).unwrap();
         let file = data.join("file");
@@ -272,7 +272,7 @@ fn image_volume_is_not_created_below_a_mount() {
     });
 }
 
-/// Without this protection, an image could show its own files to programs that trust `/proc`.
+/// Without this protection, an image could present fake files to programs that trust `/proc`.
 /// *Source:* CVE-2019-16884, CVE-2019-19921, CVE-2025-52881.
 fn symlinks_in_the_image_cannot_redirect_mounts_to_protected_paths() {
     with_env(async |env| {
@@ -349,7 +349,7 @@ fn another_container_cannot_move_a_mount_point() {
         let mounts = [bind(&data, "/data"), bind(&secret, "/data/dir")];
         let mut places = Vec::new();
         for _ in 0..60 {
-            // The attack can prevent the creation of the container, but it cannot choose the mount
+            // The attack can make the creation of the container fail, but cannot move the mount
             // point.
             let Ok(info) = runtime.create(id("a"), with_mounts(&mounts, "true")).await else { continue };
             let table = std::fs::read_to_string(format!("/proc/{}/mountinfo", info.pid.unwrap())).unwrap();

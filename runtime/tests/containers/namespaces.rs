@@ -88,7 +88,8 @@ fn containers_can_share_a_network_namespace() {
         let script = "readlink /proc/self/ns/net; hostname; grep -c late /etc/hosts; cat /proc/sys/net/ipv4/ip_unprivileged_port_start";
         let (_, output) = run(&runtime, "b", with_namespaces(shared.clone(), script)).await;
         assert_eq!(output, format!("{}\nfirst\n1\n0\n", link(&pid, "net")));
-        // The network namespace continues to exist if the container that created it ends.
+        // The network namespace continues to exist after the container that created the namespace
+        // has ended.
         runtime
             .create(id("c"), with_namespaces(shared, "busybox ping -c 1 -W 2 127.0.0.1 > /dev/null && echo up"))
             .await

@@ -1,4 +1,4 @@
-//! Tests that paused containers do not run, and that they can be resumed, stopped and removed.
+//! Tests that paused containers do not run, and can be resumed, stopped and removed.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -38,8 +38,8 @@ fn privileged_container_has_all_privileges() {
                       d=/sys/fs/cgroup/memory; test -d $d || d=/sys/fs/cgroup; mkdir $d/inner && echo group; \
                       test -c /dev/full && test -L /dev/ptmx && test ! -e /dev/console && ls /dev/pts";
         let (_, output) = run(&runtime, "a", ContainerSpec { privileged: true, ..shell(script) }).await;
-        // The test itself may not have all capabilities, so compare with the capabilities of the
-        // test.
+        // The test process itself may not have all capabilities, so compare with the capabilities
+        // of this process.
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let all = status.lines().find_map(|line| line.strip_prefix("CapEff:")).unwrap();
         assert_eq!(output, format!("CapEff:{all}\nSeccomp:\t0\nkmsg\nproc\nmount\ngroup\nptmx\n"));
@@ -132,7 +132,7 @@ fn programs_can_be_prevented_from_gaining_privileges() {
 fn container_can_have_its_own_system_call_filter() {
     with_env(async |env| {
         let runtime = env.open().await;
-        // This filter forbids the system calls with which the runtime changes the user.
+        // This filter forbids the system calls that the runtime needs to change the user.
         let profile = r#"{"defaultAction": "SCMP_ACT_ALLOW", "architectures": ["SCMP_ARCH_X86_64"], "syscalls": [
             {"names": ["setresuid", "setresgid", "setgroups", "prctl", "mkdir", "mkdirat", "seccomp"], "action": "SCMP_ACT_ERRNO"},
             {"names": ["kill"], "action": "SCMP_ACT_ERRNO", "errnoRet": 17, "args": [{"index": 1, "value": 10, "op": "SCMP_CMP_EQ"}]}]}"#;
@@ -170,8 +170,8 @@ fn protection_of_system_paths_can_be_switched_off() {
     });
 }
 
-/// Returns the limit that a container gets if the runtime requests the limit `default`. Without
-/// `CAP_SYS_RESOURCE`, the runtime cannot set a higher limit than its own hard limit.
+/// Returns the limit that a container really gets when the runtime requests the value `default`.
+/// Without `CAP_SYS_RESOURCE`, the runtime cannot exceed its own hard limit.
 fn highest(resource: Resource, default: u64) -> String {
     let (soft, hard) = getrlimit(resource).unwrap();
     let limit = if setrlimit(resource, soft, default.max(hard)).is_ok() { default } else { hard };

@@ -271,8 +271,8 @@ fn image_cannot_redirect_the_terminal() {
     });
 }
 
-/// Returns the number of open descriptors of the shim, and its private memory in KiB. Panics unless
-/// exactly one shim runs.
+/// Returns two values for the shim: the number of open descriptors, and the private memory in KiB.
+/// Panics unless exactly one shim runs.
 fn usage_of_shim(env: &TestEnv) -> (usize, u64) {
     let [shim] = shims(env.path())[..] else { panic!("one shim runs") };
     let rollup = std::fs::read_to_string(format!("/proc/{shim}/smaps_rollup")).unwrap();
@@ -380,7 +380,7 @@ fn syslog_server_gets_the_output() {
         let path = env.path().join("log.sock");
         let server = UnixDatagram::bind(&path).unwrap();
         server.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        // The queue of a datagram socket has room for few lines, so the shim must wait for the
+        // The queue of a datagram socket can hold only a few lines, so the shim must wait for the
         // server.
         let received = std::thread::spawn(move || {
             let mut buffer = [0; 1000];

@@ -1,4 +1,4 @@
-//! Tests the volumes of images.
+//! Tests the volumes that are declared in an image.
 
 use skep_runtime::{ContainerSpec, Runtime};
 

@@ -1,4 +1,4 @@
-//! Tests encrypted overlays. They use the kernel's WireGuard if it is available.
+//! Tests encrypted overlays. The tests use the kernel's WireGuard if it is available.
 
 use std::net::{IpAddr, UdpSocket};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -11,7 +11,7 @@ use crate::{examine, forged};
 
 const SERVER: [u8; 4] = [10, 5, 0, 12];
 
-/// Tells `machine` the key of `other`.
+/// Gives the public key of `other` to `machine`.
 fn give_key(machine: &Machine, other: &Machine, address: fn(u8) -> IpAddr) {
     let peer = Peer { address: address(other.number), public_key: other.mesh.public_key() };
     machine.mesh.set_peer(other.number.into(), Some(peer));

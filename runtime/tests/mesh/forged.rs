@@ -38,8 +38,8 @@ fn only_root_on_a_peer_can_send_packets_into_an_overlay() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, b) = pair(&one, &two);
     let server = b.namespace.inside(|| UdpSocket::bind("0.0.0.0:7").unwrap());
-    // Only the first sender is genuine. The others are an outside machine, two ordinary users and
-    // two containers.
+    // Only the first sender is genuine. The other senders are an outside machine, two ordinary
+    // users and two containers.
     let senders = [
         one.namespace.inside(|| bind(601)),
         bind(600),
@@ -49,7 +49,8 @@ fn only_root_on_a_peer_can_send_packets_into_an_overlay() {
         b.namespace.inside(|| bind(600)),
     ];
     let mut arrived = Vec::new();
-    // Send several rounds, so that a forged packet that passes has enough time to arrive.
+    // Send the packets several times. So if a forged packet is not blocked, it has enough time to
+    // arrive.
     wait_for("the genuine packets", || {
         (0..).zip(&senders).for_each(|(byte, socket)| send(byte, socket, ipv4(2)));
         arrived.extend(std::iter::from_fn(|| received(&server)));

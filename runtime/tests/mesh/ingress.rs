@@ -1,4 +1,4 @@
-//! Tests ports that answer on every machine.
+//! Tests ingress ports, which accept connections on every machine.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};

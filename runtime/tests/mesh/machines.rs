@@ -21,13 +21,13 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// Maximum time to wait for one UDP answer.
 const UDP_WAIT: Duration = Duration::from_millis(200);
 
-/// Id of the overlay of all tests.
+/// Id of the overlay that is used in all tests.
 pub(crate) const OVERLAY: &str = "overlay";
 
 /// VXLAN network identifier of this overlay.
 pub(crate) const VNI: u32 = 0x1001;
 
-/// Runs a shell command and returns its output. Panics if it fails.
+/// Runs a shell command and returns its output. Panics if the command fails.
 pub(crate) fn run(line: &str) -> String {
     let output = Command::new("sh").args(["-c", line]).output().unwrap();
     assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
@@ -74,8 +74,9 @@ impl Namespace {
     }
 }
 
-/// Creates `N` machines that know each other. They are numbered from 1. `address` returns the
-/// address that a machine uses for VXLAN. Returns `None` if the test cannot create namespaces.
+/// Creates `N` machines that know each other. The machines are numbered from 1. The callback
+/// `address` returns the VXLAN address of a machine. Returns `None` if the test cannot create
+/// namespaces.
 pub(crate) fn machines<const N: usize>(address: fn(u8) -> IpAddr) -> Option<[Machine; N]> {
     if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
         assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "cannot create a network namespace: {error}");
@@ -90,7 +91,7 @@ pub(crate) fn machines<const N: usize>(address: fn(u8) -> IpAddr) -> Option<[Mac
     Some(all)
 }
 
-/// The last part of the addresses of the outside client.
+/// The last number in the IP addresses of the outside client.
 pub(crate) const CLIENT: u8 = 99;
 
 pub(crate) fn ipv4(number: u8) -> IpAddr {
@@ -160,8 +161,8 @@ impl Machine {
     }
 
     /// Retries until the kernel has the desired state. An attempt can fail if another test has just
-    /// forked a child process: until its `exec`, the child keeps the sockets open that this process
-    /// has closed.
+    /// forked a child process. Until the child calls `exec`, it still holds sockets that this
+    /// process has closed.
     pub(crate) fn wait_until_idle(&self) {
         self.namespace.inside(|| {
             wait_for("the desired state", || self.mesh.apply().inspect_err(|error| println!("{error:?}")).is_ok())
@@ -173,7 +174,7 @@ impl Machine {
         self.mesh = Mesh::new(Arc::clone(&self.network), self.directory.path().join("key"));
     }
 
-    /// Returns the spec of the overlay, and tells the mesh about it.
+    /// Adds the overlay to the mesh, and returns the overlay's network spec.
     pub(crate) fn set_overlay(&self, is_encrypted: bool) -> NetworkSpec {
         let network = NetworkSpec {
             id: OVERLAY.into(),
@@ -188,7 +189,8 @@ impl Machine {
         network
     }
 
-    /// Starts a container on the overlay. `host` is the last part of its addresses, and its name.
+    /// Starts a container on the overlay. `host` is the last number in the container's addresses,
+    /// and is also the container's name.
     pub(crate) fn start(&self, host: u8) -> Container {
         self.start_with(host, false)
     }
@@ -222,7 +224,7 @@ pub(crate) fn announce(machines: &[&Machine], containers: &[&Container]) {
 pub(crate) struct Container {
     pub(crate) namespace: Namespace,
     pub(crate) endpoint: OverlayEndpoint,
-    /// Its address on the gateway network.
+    /// The container's address on the gateway network.
     pub(crate) gateway: Ipv4Addr,
 }
 
@@ -269,7 +271,7 @@ pub(crate) fn is_refused(answer: io::Result<String>) -> bool {
     answer.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// Sends data in full-size packets, and checks that the server echoes it.
+/// Sends data in full-size packets, and checks that the server sends the data back.
 pub(crate) fn echo(mut stream: &TcpStream) {
     let (sent, mut received) = (vec![7; 20_000], vec![0; 20_000]);
     stream.write_all(&sent).unwrap();
@@ -277,7 +279,7 @@ pub(crate) fn echo(mut stream: &TcpStream) {
     assert!(sent == received);
 }
 
-/// Sends a datagram, and returns the next answer, unless a short timeout expires.
+/// Sends a datagram, and returns the next answer. Waits only for a short time.
 pub(crate) fn ask_udp(socket: &UdpSocket, address: impl Into<IpAddr>, port: u16) -> Option<String> {
     let mut buffer = [0; 64];
     socket.set_read_timeout(Some(UDP_WAIT)).unwrap();
@@ -286,7 +288,7 @@ pub(crate) fn ask_udp(socket: &UdpSocket, address: impl Into<IpAddr>, port: u16)
     Some(String::from_utf8_lossy(&buffer[..count]).trim_end().to_owned())
 }
 
-/// Sends datagrams until this answer arrives.
+/// Sends datagrams until the expected answer arrives.
 pub(crate) fn wait_for_udp(socket: &UdpSocket, address: IpAddr, port: u16, answer: &str) {
     wait_for(answer, || ask_udp(socket, address, port).as_deref() == Some(answer));
 }

@@ -167,7 +167,7 @@ fn diagnosis_detects_a_dead_link_and_a_reduced_mtu() {
     announce(&[&one, &two, &three], &[&a, &b, &c]);
     let sizes = || examine(&one).paths.iter().map(|path| (path.peer, path.passed_size)).collect::<Vec<_>>();
     wait_for("both paths", || sizes() == [(2, 1450), (3, 1450)]);
-    // An interface accepts four bytes more than its MTU, for the tag of a VLAN.
+    // An interface accepts four bytes more than its MTU, to allow for a VLAN tag.
     run("ip link set port2 mtu 1400 && ip link set port3 down");
     wait_for("the faults", || matches!(sizes()[..], [(2, 1300..=1354), (3, 0)]));
 }

@@ -1,4 +1,5 @@
-//! Tests ports that are published on one address of the machine, over IPv6, or with SCTP.
+//! Tests three kinds of published ports: ports on a single address of the machine, IPv6 ports, and
+//! SCTP ports.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
@@ -69,7 +70,7 @@ fn neighbour_cannot_reach_a_port_on_the_loopback_address() {
     let (network, neighbour) = (network(), neighbour());
     let a = Container::start(&network, "a");
     network.publish(&a.id, a.lease, &[on(LOCALHOST, tcp(8080))]).unwrap();
-    // Some programs switch this setting on for all interfaces.
+    // Some programs enable this setting for all interfaces.
     run("echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet");
     neighbour.inside(|| {
         run("ip addr del 127.0.0.1/8 dev lo; ip route add 127.0.0.0/8 via 192.168.77.1; echo 1 > /proc/sys/net/ipv4/conf/eth0/route_localnet");
@@ -140,8 +141,8 @@ fn published_ports_answer_over_ipv6() {
         assert_eq!(count_answers(address, 8080, 10), [5, 5], "{address}");
     }
     assert_eq!(neighbour.inside(|| count_answers(HOST6, 8080, 10)), [5, 5]);
-    // A UDP client ignores an answer if it does not come from the address that the client has
-    // called.
+    // A UDP client ignores an answer unless the answer comes from the address to which the client
+    // sent its request.
     neighbour.inside(|| {
         for address in [HOST6, SECOND6] {
             let client = UdpSocket::bind("[::]:0").unwrap();

@@ -30,8 +30,8 @@ fn datagram(hardware: [u8; 6], source: Ipv4Addr) -> Vec<u8> {
     [&BRIDGE[..], &hardware, &[8, 0], &header, &udp].concat()
 }
 
-/// Returns a frame with an ARP reply. It tells the bridge that `address` belongs to the hardware
-/// address `hardware`. *Source:* RFC 826.
+/// Returns a frame with an ARP reply. The reply tells the bridge that `address` belongs to the
+/// hardware address `hardware`. *Source:* RFC 826.
 fn arp_reply(hardware: [u8; 6], address: Ipv4Addr) -> Vec<u8> {
     let kind = [0, 1, 8, 0, 6, 4, 0, 2];
     [&BRIDGE[..], &hardware, &[8, 6], &kind, &hardware, &address.octets(), &BRIDGE, &GATEWAY.octets()].concat()
@@ -168,8 +168,8 @@ fn machine_does_not_forward_packets_between_its_neighbours() {
     assert_eq!(settings(), before);
 }
 
-/// Creates a network namespace that represents a virtual machine, and connects it to a bridge of
-/// this machine.
+/// Creates a network namespace that represents a virtual machine, and connects the namespace to a
+/// bridge of this machine.
 fn virtual_machine(bridge: &str, address: &str, name: &'static str) -> Netns {
     let netns = Netns::new();
     run(&format!("ip link add {name} type veth peer name eth0 netns {}", netns.path()));

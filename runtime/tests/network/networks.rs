@@ -25,7 +25,7 @@ fn on(network: &NetworkSpec) -> EndpointSpec {
     EndpointSpec { network: network.clone(), ..EndpointSpec::default() }
 }
 
-/// A container with servers on port 80 that reply with its name.
+/// A container with servers on port 80. The servers reply with the container's name.
 struct Member {
     id: ContainerId,
     netns: Netns,

@@ -32,7 +32,7 @@ pub(crate) fn enter_test_machine() -> bool {
     }
 }
 
-/// Runs a shell command and returns its output. Panics if it fails.
+/// Runs a shell command and returns its output. Panics if the command fails.
 pub(crate) fn run(line: &str) -> String {
     let output = Command::new("sh").args(["-c", line]).output().unwrap();
     assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
@@ -57,17 +57,17 @@ pub(crate) fn network() -> Network {
     })
 }
 
-/// Returns a published TCP port that leads to port 80.
+/// Returns a published TCP port that is forwarded to port 80.
 pub(crate) fn tcp(published: u16) -> PublishedPort {
     PublishedPort { published, target: 80, ..PublishedPort::default() }
 }
 
-/// Returns a published UDP port that leads to port 80.
+/// Returns a published UDP port that is forwarded to port 80.
 pub(crate) fn udp(published: u16) -> PublishedPort {
     PublishedPort { protocol: Protocol::Udp, ..tcp(published) }
 }
 
-/// A network namespace. It exists as long as the file in this value is open.
+/// A network namespace. The namespace exists as long as the file in this value is open.
 #[derive(Clone)]
 pub(crate) struct Netns(pub Arc<File>);
 
@@ -126,7 +126,7 @@ pub(crate) fn send_frame(frame: &[u8]) {
     assert_eq!(send(socket.as_raw_fd(), frame, MsgFlags::empty()).unwrap(), frame.len());
 }
 
-/// A container with TCP and UDP servers on port 80 that reply with its name.
+/// A container with TCP and UDP servers on port 80. The servers reply with the container's name.
 pub(crate) struct Container {
     pub(crate) id: ContainerId,
     pub(crate) netns: Netns,
@@ -196,7 +196,8 @@ pub(crate) fn call_udp(socket: &UdpSocket, address: impl Into<IpAddr>, port: u16
     Some(String::from_utf8_lossy(&buffer[..count]).into_owned())
 }
 
-/// Opens `count` connections. Returns how many of them the containers `a` and `b` have answered.
+/// Opens `count` connections. Returns how many connections were answered by container `a`, and how
+/// many by container `b`.
 pub(crate) fn count_answers(address: impl Into<IpAddr>, port: u16, count: usize) -> [usize; 2] {
     let address = address.into();
     let answers: Vec<_> = (0..count).map(|_| call_tcp(address, port)).collect();

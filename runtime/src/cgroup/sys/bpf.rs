@@ -17,7 +17,7 @@ const LOAD: c_long = 5;
 const ATTACH: c_long = 8;
 const PROGRAM_TYPE_CGROUP_DEVICE: u32 = 15;
 const ATTACH_TYPE_CGROUP_DEVICE: u32 = 6;
-/// With this flag, device programs that are attached to the groups above stay active.
+/// With this flag, the device programs of the ancestor groups stay active.
 const ALLOW_MULTI: u32 = 2;
 
 /// The kernel requires the name of a licence. Any licence is accepted, because the program calls no

@@ -15,8 +15,9 @@ use crate::cgroup::limits::{self, Limits};
 use crate::cgroup::{CgroupError, Group, Hierarchy, Version, controllers, freezer};
 use crate::container::Resources;
 
-/// Maximum number of checks whether all processes are suspended. With [`FREEZE_PAUSE`], the checks
-/// take about two seconds. After that, the processes are resumed and the caller gets an error.
+/// How often [`freeze`] checks whether all processes are suspended. With [`FREEZE_PAUSE`] between
+/// the checks, this takes about two seconds. After that, the processes are resumed and the caller
+/// gets an error.
 const FREEZE_CHECKS: u32 = 2_000;
 
 /// Pause between two checks. The kernel normally suspends a group within this time.
@@ -39,7 +40,7 @@ pub fn replace_limits(group: &Group, limits: Limits<'_>) -> Result<(), CgroupErr
     })
 }
 
-/// Returns the major and minor number of the device of each block limit.
+/// Returns the device number (major and minor) for each block I/O limit.
 ///
 /// # Errors
 /// [`CgroupError::NoBlockDevice`] or [`CgroupError::Open`].
@@ -55,8 +56,8 @@ pub fn block_devices(resources: &Resources) -> Result<Vec<(u32, u32)>, CgroupErr
     resources.block_limits.iter().map(|limit| number(&limit.device)).collect()
 }
 
-/// Returns the CPUs (`cpuset.cpus`) or memory nodes (`cpuset.mems`) of the machine as a list.
-/// Returns an empty text if they are unknown.
+/// Returns the list of the machine's CPUs (`cpuset.cpus`) or memory nodes (`cpuset.mems`). Returns
+/// an empty string if the list is unknown.
 #[must_use]
 pub fn available_list(hierarchies: &[Hierarchy], file: &str) -> String {
     let Some(hierarchy) = hierarchies.iter().find(|h| h.has("cpuset")) else { return String::new() };
@@ -77,8 +78,8 @@ pub fn unsupported_limits(parents: &[Group], resources: &Resources) -> Vec<&'sta
     })
 }
 
-/// Returns whether the kernel stores a value in the file of the soft memory limit. Newer kernels
-/// still have this file of cgroup v1, but ignore its value.
+/// Returns whether the kernel supports the soft memory limit. Newer kernels still have the cgroup
+/// v1 file for this limit, but ignore values that are written to the file.
 fn keeps_soft_limit(path: &Path) -> bool {
     /// A limit that is too large to have an effect: 1 EiB.
     const PROBE: &str = "1152921504606846976";
@@ -128,15 +129,16 @@ pub fn is_freeze_requested(groups: &[Group]) -> bool {
     text.is_ok_and(|text| controllers::is_freeze_requested(&text))
 }
 
-/// Returns the ids of all processes of the container, including those in nested groups, which
-/// privileged containers can create.
+/// Returns the ids of all processes of the container. This includes processes in nested groups,
+/// which a privileged container can create.
 #[must_use]
 pub fn processes(groups: &[Group]) -> BTreeSet<u32> {
     let mut dirs: Vec<_> = groups.first().map(|group| group.dir.clone()).into_iter().collect();
     let mut processes = BTreeSet::new();
     while let Some(dir) = dirs.pop() {
         let text = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
-        // The kernel lists a process as 0 if it is not visible in the pid namespace of the daemon.
+        // The kernel shows the id 0 for a process that is not visible in the pid namespace of the
+        // daemon.
         processes.extend(text.lines().filter_map(|line| line.parse::<u32>().ok()).filter(|pid| *pid > 0));
         let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
         dirs.extend(entries.filter(|e| e.file_type().is_ok_and(|t| t.is_dir())).map(|e| e.path()));

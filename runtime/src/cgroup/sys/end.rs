@@ -8,11 +8,11 @@ use std::thread;
 
 use super::{Group, REMOVE_PAUSE, REMOVE_TRIES, kill_all, members};
 
-/// Maximum number of groups that [`end_all`] visits. If a container creates more nested groups,
-/// their processes are killed only on kernels with the file `cgroup.kill`, which works recursively.
+/// Maximum number of groups that [`end_all`] visits. Processes in further nested groups are killed
+/// only if the kernel has the file `cgroup.kill`, which works recursively.
 const GROUPS_MAX: usize = 10_000;
 
-/// Kills all processes in the groups and in the groups below them, and waits until they have ended.
+/// Kills all processes in the groups and their subgroups, and waits until the processes have ended.
 /// Gives up after two seconds, because any remaining processes are stuck in the kernel.
 pub fn end_all(groups: &[Group]) {
     for _ in 0..REMOVE_TRIES {

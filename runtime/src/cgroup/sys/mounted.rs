@@ -32,7 +32,7 @@ pub fn mounted() -> Result<Vec<Hierarchy>, CgroupError> {
     Ok(find_hierarchies(&read("/proc/self/mountinfo")?, &read_controllers))
 }
 
-/// Mounts all hierarchies in a new mount namespace if a hierarchy that containers need is hidden.
+/// If a needed hierarchy is hidden, creates a new mount namespace and mounts all hierarchies there.
 /// Returns whether this was necessary. The mounts of the machine do not change, and later mounts of
 /// the machine still appear in the new namespace.
 ///

@@ -1,4 +1,4 @@
-//! Adopts the containers of the previous daemon, and removes the remains of incomplete containers.
+//! Adopts the containers of the previous daemon, and removes what is left of incomplete containers.
 #![expect(clippy::disallowed_methods, reason = "driver: reads the run directory")]
 
 use std::fs;
@@ -22,7 +22,7 @@ use crate::cgroup;
 use crate::container::{ContainerId, PublishedPort, RuntimeError};
 use crate::shim::protocol::{SHIM_NAME, file};
 
-/// Adopts all complete containers, and removes the remains of all others.
+/// Adopts all complete containers, and removes what is left of incomplete containers.
 pub(crate) fn adopt_all(runtime: &Arc<Runtime>) -> Result<(), RuntimeError> {
     host_setup::make_directories(&runtime.config)?;
     for name in names(&containers_dir(&runtime.config.run_dir)) {
@@ -55,8 +55,8 @@ fn names(dir: &Path) -> Vec<String> {
     entries.filter_map(|e| e.file_name().into_string().ok()).collect()
 }
 
-/// Adopts the container whose directory has this name. Returns `None` if the container is
-/// incomplete or was created before a reboot.
+/// Adopts the container in the directory `name`. Returns `None` if the container is incomplete or
+/// was created before a reboot.
 fn adopt(runtime: &Arc<Runtime>, name: &str) -> Option<Arc<Container>> {
     let id = ContainerId::new(name).ok()?;
     let mut dirs = ContainerDirs::new(&runtime.config, name);
@@ -67,7 +67,7 @@ fn adopt(runtime: &Arc<Runtime>, name: &str) -> Option<Arc<Container>> {
     let state = read_state(&dirs.run).ok()?;
     dirs.home.clone_from(&record.spec.home);
     if let Err(e) = runtime.backend.pin(&record.image_id, &id) {
-        // Adopt the container anyway, because it does not need the image store while it runs.
+        // Adopt the container anyway, because a running container does not need the image store.
         tracing::warn!(container.id = %id, error = %e, "the image of a container cannot be pinned");
     }
     let shim = open_pidfd(state.shim);
@@ -158,13 +158,13 @@ fn remove_leftovers(runtime: &Arc<Runtime>, name: &str) {
 }
 
 /// Maximum time to wait for the end of a killed shim, in seconds. If the shim creates files after
-/// this time, the next start of the daemon removes them.
+/// this time, the daemon removes these files at its next start.
 const KILLED_SHIM_SECONDS: i64 = 5;
 
 /// Kills a shim that has not written its process id yet and whose working directory is `dir`.
-/// Returns whether there was such a shim. If it kept running, it could create the cgroups again
-/// after this daemon has removed them. No new shim can start in `dir`, because the directory was
-/// already removed.
+/// Returns whether there was such a shim. If the shim kept running, it could create the cgroups
+/// again after this daemon has removed them. No new shim can start in `dir`, because the directory
+/// was already removed.
 fn kill_unregistered_shim(dir: &fs::File) -> bool {
     let Ok(dir_metadata) = dir.metadata() else { return false };
     let works_there = |pid: &str| {
@@ -184,10 +184,10 @@ fn kill_unregistered_shim(dir: &fs::File) -> bool {
     true
 }
 
-/// Returns whether the cgroups with this name belong to a container of another daemon. This can
-/// happen if two daemons use the same cgroup parent by mistake. The owner is identified by the
-/// container's shim, whose working directory is in the run directory of its daemon. The shim is the
-/// parent of the container's first process. A container without a shim belongs to no daemon.
+/// Returns whether the cgroups called `name` belong to a container of another daemon. This can
+/// happen if two daemons use the same cgroup parent by mistake. The function finds the container's
+/// shim, which is the parent of the container's first process. The working directory of the shim is
+/// in the run directory of its daemon. A container without a shim belongs to no daemon.
 pub(crate) fn belongs_to_other_daemon(runtime: &Runtime, name: &str) -> bool {
     let groups = devices::possible_groups(runtime, name);
     let own_run_dir = ContainerDirs::new(&runtime.config, name).run;

@@ -13,8 +13,8 @@ use crate::image::{Image, ImageStore};
 use crate::network::mesh::Mesh;
 use crate::network::{Network, NetworkConfig};
 
-/// Normally the image store and the network. For tests and measurements, a single image without a
-/// network.
+/// Provides images and network to containers. Normally this is the image store and the real
+/// network. Tests and measurements use a single image and no network.
 #[derive(Debug)]
 pub(crate) enum Backend {
     Full { images: ImageStore, network: Arc<Network>, mesh: Mesh },

@@ -74,9 +74,9 @@ impl ContainerBuilder<'_> {
         match self.make_container(&connection, &shim_config, &record, &device_access) {
             Ok((live_state, pidfd)) => Ok(self.container(record, live_state, connection, pidfd)),
             Err(e) => {
-                // The shim must end before the caller cleans up, because it could create new files
-                // or cgroups. A shim that has already created the container ends only after the
-                // init process. So kill the init process first.
+                // The shim must end before the caller cleans up, because the shim could create new
+                // files or cgroups. A shim that has already created the container ends only after
+                // the init process has ended. So kill the init process first.
                 if let Ok(state) = read_state(&self.dirs.run) {
                     watch::kill_process(state.init);
                 }
@@ -167,9 +167,9 @@ impl ContainerBuilder<'_> {
         })
     }
 
-    /// Creates the container together with the shim. The daemon and the shim work at the same time:
-    /// the daemon creates the directories while the shim starts, and writes the record while the
-    /// shim sets up the container.
+    /// Creates the container in cooperation with the shim. The daemon and the shim work at the same
+    /// time. While the shim starts, the daemon creates the directories. While the shim sets up the
+    /// container, the daemon writes the record.
     fn make_container(
         &self,
         connection: &ShimConnection,

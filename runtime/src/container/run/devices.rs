@@ -1,5 +1,5 @@
-//! Finds the devices of the machine that a container can use. Also finds the cgroups of the
-//! container, because they depend on its devices.
+//! Determines which devices of the machine a container can use. Also determines the cgroups of the
+//! container, because the cgroups depend on the devices.
 #![expect(clippy::disallowed_methods, reason = "driver: lists the devices of the machine")]
 
 use std::fs::{self, Metadata};
@@ -15,15 +15,15 @@ use crate::cgroup::{self, DeviceAccess, Group};
 use crate::container::{ContainerSpec, Device, OptionError};
 use crate::rootfs::{DeviceNode, targets};
 
-/// Directory with the devices of the machine. Privileged containers get all of them.
+/// Directory with the devices of the machine. Privileged containers get all these devices.
 const DEVICES: &str = "/dev";
 
 /// Files and directories that are not copied from [`DEVICES`], because each container has its own.
 /// *Source:* Docker.
 const OWN_DEVICES: [&str; 9] = ["console", "ptmx", "pts", "shm", "fd", "mqueue", ".lxc", ".lxd-mounts", ".udev"];
 
-/// Maximum number of devices of a container. Real machines have fewer devices, so a path with more
-/// is probably a mistake.
+/// Maximum number of devices of a container. Real machines have fewer devices, so a path that
+/// contains more devices is probably a mistake.
 const DEVICES_MAX: usize = 10_000;
 
 /// The devices of a container.
@@ -131,7 +131,7 @@ pub(crate) fn groups(runtime: &Runtime, id: &str, spec: &ContainerSpec) -> Vec<G
     groups
 }
 
-/// Returns all cgroups that a container with this id can have. Some of them may not exist.
+/// Returns all cgroups that the container `id` can have. Some of these cgroups may not exist.
 pub(crate) fn possible_groups(runtime: &Runtime, id: &str) -> Vec<Group> {
     let groups = cgroup::groups(&runtime.hierarchies, &runtime.config.cgroup_parent, id);
     let mut others = groups.clone();

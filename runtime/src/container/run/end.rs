@@ -25,8 +25,8 @@ use crate::shim::protocol::{ShimReply, ShimRequest};
 const KILL_SECONDS: u64 = 20;
 
 /// Sends a signal to the container's init process through the shim. A paused container handles the
-/// signal when it is resumed. After SIGKILL, this function resumes the container immediately,
-/// because suspended processes cannot end.
+/// signal only after the container is resumed. If the signal is SIGKILL, this function resumes the
+/// container immediately, because suspended processes cannot end.
 pub(crate) fn signal(container: &Container, number: i32) -> Result<(), RuntimeError> {
     if container.status() == ContainerStatus::Exited {
         let (id, status) = (container.id.clone(), ContainerStatus::Exited);
@@ -55,9 +55,9 @@ fn send_signal(container: &Container, number: i32) -> Result<(), RuntimeError> {
     }
 }
 
-/// Kills the init process. The kernel then kills all processes in its pid namespace. If the shim
-/// does not answer, this function kills the container's processes directly. It then also kills the
-/// shim, because the runtime detects the exit of a container by the exit of its shim.
+/// Kills the init process. The kernel then kills all processes in the pid namespace of that
+/// process. If the shim does not answer, this function kills the container's processes directly,
+/// and also kills the shim. The runtime detects the exit of a container only when the shim exits.
 fn kill(container: &Container) {
     let Err(error) = signal(container, libc::SIGKILL) else { return };
     if let Some(init) = container.live_state.lock().init {
@@ -87,8 +87,9 @@ pub(crate) async fn kill_and_wait(container: &Arc<Container>) -> Result<Exit, Ru
     exit.map_err(|_| unkillable())?.map_err(|_| unkillable())
 }
 
-/// Sends the stop signal, and sends SIGKILL if the container still runs after the grace time. The
-/// ports are unpublished first, so that the stopping program gets no new connections.
+/// Stops the container. First unpublishes the ports, so that the program gets no new connections.
+/// Then sends the stop signal, and sends SIGKILL if the container still runs after the grace
+/// period.
 pub(crate) async fn stop(
     runtime: &Arc<Runtime>,
     container: &Arc<Container>,
@@ -135,9 +136,9 @@ pub(crate) fn erase(
     results.into_iter().collect()
 }
 
-/// Moves a data directory to the trash and removes it there in the background. Deleting a writable
-/// layer with many files can take long, and the caller does not have to wait for it. After a crash,
-/// the next daemon empties the trash.
+/// Moves a data directory to the trash, where the directory is deleted in the background. So the
+/// caller need not wait, even if the writable layer has many files. After a crash, the next daemon
+/// empties the trash.
 pub(crate) fn discard_data(runtime: &Runtime, data: &Path) -> Result<(), RuntimeError> {
     let name = runtime.discarded.fetch_add(1, Ordering::Relaxed).to_string();
     let trash = trash_dir(&runtime.config.data_dir);
@@ -154,8 +155,8 @@ pub(crate) fn discard_data(runtime: &Runtime, data: &Path) -> Result<(), Runtime
     }
 }
 
-/// Returns the trash directory. It contains the data directories of removed containers until they
-/// are deleted.
+/// Returns the trash directory. The data directories of removed containers wait there for their
+/// deletion.
 pub(crate) fn trash_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("trash")
 }

@@ -1,4 +1,5 @@
-//! Connects containers to their networks and disconnects them, also while they run.
+//! Connects containers to their networks and disconnects them. This also works for a running
+//! container.
 #![expect(clippy::disallowed_methods, reason = "driver: opens namespaces and writes the list of endpoints")]
 
 use std::fs::{self, File};
@@ -28,9 +29,9 @@ const FILE: &str = "endpoints";
 #[serde(default)]
 pub(crate) struct Connections {
     pub(crate) endpoints: Vec<Endpoint>,
-    /// Whether the container uses the name server of the daemon. Once true, this stays true even
-    /// after the container has left all networks with DNS names, because its programs may not read
-    /// `resolv.conf` again.
+    /// Whether the container uses the name server of the daemon. The value never changes back to
+    /// false, even if the container leaves all networks with DNS names, because programs may read
+    /// `resolv.conf` only once.
     pub(crate) has_name_server: bool,
 }
 
@@ -40,12 +41,13 @@ impl Connections {
         self.endpoints.extend(endpoints);
     }
 
-    /// Returns the address to which the published ports lead.
+    /// Returns the address to which the published ports are forwarded.
     pub(crate) fn port_address(&self) -> Option<Ipv4Addr> {
         port_address(&self.endpoints)
     }
 
-    /// Reads the connections that a container got after its creation.
+    /// Reads the stored connections of a container. They are stored only if they have changed since
+    /// the container was created.
     pub(crate) fn read(run_dir: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(run_dir.join(FILE)).ok()?).ok()
     }
@@ -79,8 +81,8 @@ impl Runtime {
         self.change_endpoints(id, "connect", move |change| change.connect(vec![spec])).await
     }
 
-    /// Disconnects a created or running container from a network. Does nothing if it is not
-    /// connected to this network.
+    /// Disconnects a created or running container from a network. Does nothing if the container is
+    /// not connected to this network.
     ///
     /// # Errors
     /// If the container has ended, or if the kernel refuses a change.
@@ -145,8 +147,8 @@ struct EndpointChange<'a> {
 }
 
 impl EndpointChange<'_> {
-    /// Adds endpoints. They are stored before their interfaces are created, so that after a crash
-    /// the next daemon knows their addresses and can create the missing interfaces.
+    /// Adds endpoints. The endpoints are stored before their interfaces are created. So after a
+    /// crash, the next daemon knows the addresses and can create the missing interfaces.
     fn connect(&self, specs: Vec<EndpointSpec>) -> Result<(), RuntimeError> {
         let (id, spec) = (&self.container.id, &self.container.record.spec);
         let before = self.container.connections();
@@ -204,7 +206,7 @@ impl EndpointChange<'_> {
         self.announce()
     }
 
-    /// Redirects the published ports of a running container if its address has changed.
+    /// Redirects the published ports of a running container if the container's address has changed.
     fn move_ports(&self, before: &Connections, after: &Connections) -> Result<(), RuntimeError> {
         let chosen = self.container.live_state.lock().ports.clone();
         let ports = chosen.unwrap_or_else(|| self.container.record.spec.ports.clone());
@@ -237,8 +239,8 @@ impl EndpointChange<'_> {
     }
 }
 
-/// Adds the gateway network to `specs` if the container needs it. This depends on both `specs` and
-/// the `existing` endpoints.
+/// Adds the gateway network to `specs` if the container needs this network. The decision depends on
+/// both `specs` and the `existing` endpoints.
 fn with_gateway(
     network: &Network,
     existing: &[Endpoint],
@@ -252,7 +254,7 @@ fn with_gateway(
     specs
 }
 
-/// Leases the endpoints of a new container.
+/// Allocates the addresses for the endpoints of a new container.
 pub(crate) fn lease(runtime: &Runtime, id: &ContainerId, spec: &ContainerSpec) -> Result<Connections, RuntimeError> {
     let mut connections = Connections::default();
     let Some(network) = runtime.backend.network() else { return Ok(connections) };
@@ -314,9 +316,9 @@ pub(crate) fn adopt(runtime: &Runtime, container: &Container) -> Result<(), Runt
     EndpointChange { runtime, network, container, netns: netns.as_fd() }.announce()
 }
 
-/// Frees the DNS names and the published ports of an ended container. Also frees its addresses,
-/// because another container may request the same ones. Exception: a container that is only on the
-/// default network keeps its address.
+/// Frees the DNS names and the published ports of an ended container. Also frees the addresses,
+/// because another container may request the same addresses. Exception: a container that is only on
+/// the default network keeps its address.
 pub(crate) fn end(runtime: &Runtime, container: &Container) -> Result<(), RuntimeError> {
     unwire(runtime, &container.id);
     if container.connections().endpoints.iter().all(|endpoint| endpoint.network().id == DEFAULT_NETWORK) {
@@ -325,7 +327,7 @@ pub(crate) fn end(runtime: &Runtime, container: &Container) -> Result<(), Runtim
     runtime.backend.release(&container.id)
 }
 
-/// Repairs the networks of the node, and creates the interfaces that containers have lost.
+/// Repairs the networks of the node, and creates missing interfaces of containers again.
 pub(crate) fn reconcile(runtime: &Runtime) -> Result<(), RuntimeError> {
     let Some(network) = runtime.backend.network() else { return Ok(()) };
     let mut result = network.reconcile();
@@ -344,7 +346,7 @@ pub(crate) fn reconcile(runtime: &Runtime) -> Result<(), RuntimeError> {
 fn namespace(container: &Container, action: &'static str) -> Result<OwnedFd, RuntimeError> {
     let ended = || RuntimeError::WrongState { id: container.id.clone(), action, status: ContainerStatus::Exited };
     let init = container.live_state.lock().init.ok_or_else(ended)?;
-    // Check the process after opening the namespace, because its id may have been reused.
+    // Check the process after opening the namespace, because the process id may have been reused.
     open_namespace(init.pid).ok().filter(|_| is_alive(init)).ok_or_else(ended)
 }
 

@@ -101,7 +101,7 @@ impl Environment {
     }
 }
 
-/// Refuses a home directory that the runtime would delete.
+/// Refuses a home directory whose path is relative, or that the runtime would delete.
 fn check_home(runtime: &Runtime, spec: &ContainerSpec) -> Result<(), OptionError> {
     let Some(path) = &spec.home else { return Ok(()) };
     let own = [&runtime.config.run_dir, &runtime.config.data_dir].map(|root| containers_dir(root));
@@ -208,9 +208,8 @@ fn read_in_container(process: ProcessId, path: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Returns the hostname of a container. If a container shares the network of the machine or of
-/// another container, it has the hostname of that machine or container by default. *Source:*
-/// Docker.
+/// Returns the hostname of a container. A container that shares the network of the machine or of
+/// another container also shares that hostname by default. *Source:* Docker.
 fn hostname(id: &ContainerId, spec: &ContainerSpec, network: &NetworkFiles) -> Result<String, OptionError> {
     match (&spec.hostname, &spec.namespaces.uts) {
         (Some(_), NamespaceMode::Host) => {

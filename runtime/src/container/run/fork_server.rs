@@ -15,8 +15,8 @@ use rustix::net::{
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the limit on open files of this process to the maximum. Containers do not inherit this
-/// limit, because they have fixed limits.
+/// Raises this process's limit for open files to the maximum. Containers do not inherit this limit,
+/// because they have fixed limits.
 pub fn raise_open_files() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     // Ignore errors, because the daemon also works with the original limit.
@@ -34,8 +34,8 @@ pub(crate) struct ForkServer {
     process: Mutex<Option<ForkServerProcess>>,
 }
 
-/// The process of the fork server, with the connection to it. The process exits when the connection
-/// is closed.
+/// The fork server process and the connection to that process. The process exits when the
+/// connection is closed.
 #[derive(Debug)]
 struct ForkServerProcess {
     requests: OwnedFd,
@@ -95,7 +95,8 @@ impl ForkServerProcess {
 }
 
 impl Drop for ForkServerProcess {
-    /// Killing the fork server is safe, because it has no state and shims are independent of it.
+    /// Killing the fork server is safe, because the fork server has no state, and shims do not
+    /// depend on it.
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

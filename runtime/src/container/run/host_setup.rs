@@ -24,8 +24,8 @@ pub(crate) fn make_directories(config: &RuntimeConfig) -> Result<(), RuntimeErro
         let dir = containers_dir(root);
         fs::create_dir_all(&dir).map_err(file_error("create", &dir))?;
         // Only root may enter this directory, because it contains the files of all containers.
-        // Programs in a container can still read their files, because they use the mounts of the
-        // container and not this directory.
+        // Programs in a container can still read their files, because the programs reach the files
+        // through the mounts of the container.
         fs::set_permissions(&dir, Permissions::from_mode(0o700)).map_err(file_error("set the mode of", &dir))?;
         spread_directories(&dir);
     }
@@ -45,13 +45,14 @@ fn spread_directories(dir: &Path) {
 }
 
 /// Returns the lowest layer of every container. This layer contains the mount points that all
-/// containers need but few images have. Creating them in the writable layer of each container would
-/// take ten times as long as the mounts themselves. Files of the image override this layer.
+/// containers need and that most images lack. Creating these mount points in the writable layer of
+/// each container would take ten times as long as the mounts themselves. Files of the image
+/// override this layer.
 pub(crate) fn base_layer(data_dir: &Path) -> PathBuf {
     data_dir.join("base")
 }
 
-/// A marker file that tells programs that they run in a container. *Source:* Docker.
+/// A marker file. Programs use it to detect that they run in a container. *Source:* Docker.
 const MARK: &str = "/.dockerenv";
 
 /// Programs read the list of mounts from this file.
@@ -78,8 +79,8 @@ fn make_base_layer(base: &Path) -> io::Result<()> {
 
 impl Runtime {
     /// Prepares the machine before the first container is created. Later calls only check the
-    /// cgroup parent. If the cgroup parent was deleted, or was created again without its settings,
-    /// this function repairs it.
+    /// parent cgroup. They repair this cgroup if it was deleted, or if it was created again without
+    /// its settings.
     pub(super) fn set_up_host(&self) -> Result<(), RuntimeError> {
         let mut prepared = self.prepared.lock();
         if prepared.is_none() {
@@ -108,8 +109,8 @@ impl Runtime {
         Ok(())
     }
 
-    /// Applies the device rules to the new cgroup of a container, unless the cgroup inherits them
-    /// or the shim writes them.
+    /// Applies the device rules to the new cgroup of a container. Does nothing if the cgroup
+    /// inherits the rules, or if the shim writes the rules.
     pub(crate) fn restrict_devices(&self, groups: &[Group], access: &DeviceAccess) -> Result<(), RuntimeError> {
         let restricted = match (cgroup::device_control(groups), access, self.device_program.get()) {
             (Some(DeviceControl::Inherited), DeviceAccess::Standard, _) => Ok(()),
@@ -173,7 +174,7 @@ pub(super) fn resolv_conf(runtime: &Runtime, spec: &ContainerSpec, has_name_serv
     text
 }
 
-/// Returns the warning if the machine has no name server for containers.
+/// Returns a warning if the machine has no name server for containers.
 fn dns_warning() -> Option<&'static str> {
     resolver_texts().iter().all(|text| files::reachable(text).next().is_none()).then_some(NO_NAME_SERVER)
 }

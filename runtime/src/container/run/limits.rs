@@ -1,4 +1,4 @@
-//! Limits, pauses and resumes containers.
+//! Sets the resource limits of containers, and pauses and resumes containers.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ impl Runtime {
     }
 }
 
-/// Returns a copy of each cgroup in `groups`, together with the settings that limit a new
+/// Returns a copy of each cgroup in `groups`, with the settings for the resource limits of a new
 /// container.
 pub(crate) fn limited_groups(
     runtime: &Runtime,
@@ -41,7 +41,7 @@ pub(crate) fn limited_groups(
     Ok(groups.iter().map(limited).collect())
 }
 
-/// Checks the limits. Returns the device number of each disk that the limits name.
+/// Checks the limits. Returns the device number of each disk that has a limit.
 fn check(runtime: &Runtime, id: &ContainerId, resources: &Resources) -> Result<Vec<(u32, u32)>, RuntimeError> {
     let hierarchies = &runtime.hierarchies;
     cgroup::check_limits(resources, &|file| cgroup::available_list(hierarchies, file))
@@ -79,7 +79,7 @@ fn replace(container: &Container, resources: &Resources, devices: &[(u32, u32)])
     replaced.map_err(failed(&container.id, "limit"))
 }
 
-/// Stores the limits in the record of the container, so that the next daemon can read them there.
+/// Stores the limits in the record of the container, so that the next daemon knows the limits.
 fn save(container: &Container, resources: &Resources) -> Result<(), RuntimeError> {
     let mut record = ContainerRecord::clone(&container.record);
     record.spec.resources.clone_from(resources);

@@ -1,5 +1,5 @@
-//! Public functions for running containers: they connect to streams, start exec programs,
-//! pause containers and change limits.
+//! Public functions that act on a running container: connect to its streams, start exec programs,
+//! pause it, and change its limits.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::container::{ContainerId, Resources, RuntimeError};
 use crate::logs::{LogItem, LogQuery};
 
 impl Runtime {
-    /// Connects a client to the standard streams of the container's program. If the client connects
-    /// before the program starts, it misses no output. Several clients can be connected at the same
-    /// time, and each of them gets all output.
+    /// Connects a client to the standard streams of the container's program. A client that connects
+    /// before the program starts misses no output. Several clients can be connected at the same
+    /// time, and each client gets all output.
     ///
     /// # Errors
     /// If the container does not exist or has ended.

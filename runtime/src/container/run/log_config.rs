@@ -1,4 +1,4 @@
-//! Checks the options for the log of a container, and finds the log server.
+//! Checks the logging options of a container, and finds the log server.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 
@@ -55,8 +55,8 @@ fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, LogOptionError> {
     if found.is_empty() { Err(failed("it has no address".to_owned())) } else { Ok(found) }
 }
 
-/// Returns the fields that all journal entries of the container have. *Source:* Docker's log driver
-/// `journald`.
+/// Returns the fields that are common to all journal entries of the container. *Source:* Docker's
+/// log driver `journald`.
 fn journal_fields(values: &TagValues<'_>, tag: &str) -> Vec<(String, String)> {
     let fields = [
         ("CONTAINER_ID", crate::logs::tag::short(values.id)),

@@ -14,12 +14,12 @@ use crate::rootfs::targets;
 /// Maximum size of a file in bytes. A larger file is not changed.
 const FILE_MAX: u64 = 1 << 20;
 
-/// The type of a filesystem in memory. *Source:* statfs(2).
+/// The magic number of the filesystem type tmpfs. *Source:* statfs(2).
 const TMPFS: u64 = 0x0102_1994;
 
-/// Replaces the text of a generated file. Does nothing if the user has mounted another file there,
-/// or if the file is read-only. An error is only logged, because the container may have replaced the
-/// file on purpose.
+/// Replaces the text of a generated file. Does nothing if the user has mounted another file at this
+/// path, or if the file is read-only. An error is only logged, because the container may have
+/// replaced the file on purpose.
 pub(super) fn edit(container: &Container, path: &str, change: impl FnOnce(String) -> String) {
     let spec = &container.record.spec;
     if spec.read_only || targets::is_covered(&spec.mounts, path) {

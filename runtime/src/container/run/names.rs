@@ -1,9 +1,9 @@
 //! Registers the names of containers with the DNS server, and starts a DNS listener in the network
 //! namespace of each container.
 //!
-//! A link (`--link`) is a name that only one container can resolve. Its records are stored in a
-//! private network of the DNS server, which only this container sees. The records are updated when
-//! the target of the link restarts with another address.
+//! A link (`--link`) is a name that only one container can resolve. The DNS server stores the
+//! records of a link in a private network, which only this container sees. The records are updated
+//! when the target of the link restarts with another address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::BorrowedFd;
@@ -41,7 +41,8 @@ impl ContainerNames {
         &self.server
     }
 
-    /// Lets a container resolve the names on the networks of these endpoints, and no others.
+    /// Starts to answer the DNS queries of a container. The container can resolve only the names on
+    /// the networks of `endpoints`.
     pub(crate) fn serve(
         &self,
         id: &ContainerId,
@@ -107,7 +108,7 @@ impl PublishedNames {
     }
 }
 
-/// Returns the records of an endpoint. A reverse lookup returns its first name.
+/// Returns the DNS records of an endpoint. A reverse lookup returns the first name of the endpoint.
 fn records(endpoint: &Endpoint) -> Vec<NameRecord> {
     let record = |(position, name): (usize, &String)| NameRecord {
         name: name.clone(),
@@ -123,7 +124,7 @@ fn link_network(id: &ContainerId) -> String {
 }
 
 /// Returns the names that a container can resolve. A container without external access must not use
-/// the machine's name servers, because it could send data out in its queries.
+/// the machine's name servers, because the container could leak data through DNS queries.
 fn view(id: &ContainerId, spec: &ContainerSpec, endpoints: &[Endpoint]) -> DnsView {
     let has_links = endpoints.iter().any(|endpoint| !endpoint.spec.links.is_empty());
     let links = has_links.then(|| DnsNetwork { id: link_network(id), name: "links".to_owned() });

@@ -26,8 +26,8 @@ impl Runtime {
         result.and(self.purge_unused().await)
     }
 
-    /// Removes the cgroup parent, the directories, the bridge and the nftables table, but only if
-    /// no container exists. They are created again when the next container is created.
+    /// If no container exists, removes the parent cgroup, the directories, the bridge and the
+    /// nftables table. The runtime creates these again for the next container.
     ///
     /// # Errors
     /// Returns the first error, but still removes all other parts.

@@ -32,9 +32,10 @@ pub(crate) struct ContainerRecord {
     pub(crate) image_id: String,
     pub(crate) command: Vec<String>,
     pub(crate) stop_signal: i32,
-    /// The address on the default network. Older versions know only this field.
+    /// The address on the default network. Older versions of Skep know this field, but not
+    /// `connections`.
     pub(crate) lease: Option<Lease>,
-    /// The networks at the time of the creation.
+    /// The networks that the container had when it was created.
     #[serde(default)]
     pub(crate) connections: Connections,
     pub(crate) created_ms: u64,
@@ -46,8 +47,8 @@ pub(crate) struct ContainerDirs {
     pub(crate) run: PathBuf,
     /// Directory of the writable layer. It does not exist if the container has a home directory.
     pub(crate) data: PathBuf,
-    /// Directory of a durable writable layer. It belongs to the caller, so the runtime never
-    /// removes it.
+    /// Directory of a durable writable layer. The directory belongs to the caller, so the runtime
+    /// never removes it.
     pub(crate) home: Option<PathBuf>,
 }
 
@@ -86,8 +87,8 @@ pub(crate) struct LiveState {
     pub(crate) started_ms: Option<u64>,
     /// The current networks.
     pub(crate) connections: Connections,
-    /// Published ports, if the runtime chose any of their numbers. `None` if the ports in the
-    /// container's spec are already complete.
+    /// The published ports. `None` if the runtime did not have to choose a port number, because the
+    /// container's spec contains all numbers.
     pub(crate) ports: Option<Vec<PublishedPort>>,
     /// The current resource limits. `None` if they have not changed since this daemon created or
     /// adopted the container.
@@ -142,14 +143,14 @@ impl Container {
     }
 
     /// Sends a request to the shim and waits for the reply. After an error, the connection is
-    /// closed, and the next request opens a new one. On the old connection, a late reply could be
-    /// confused with the reply to the next request.
+    /// closed, and the next request opens a new connection. On the old connection, a late reply
+    /// could be mistaken for the reply to the next request.
     pub(crate) fn request(&self, request: ShimRequest) -> Result<ShimReply, RuntimeError> {
         self.request_with(request, &[]).map(|(reply, _)| reply)
     }
 
-    /// Sends a request and file descriptors to the shim. Returns the reply and the descriptors that
-    /// the shim has sent with it.
+    /// Sends a request and file descriptors to the shim. Returns the shim's reply and the
+    /// descriptors that came with the reply.
     pub(crate) fn request_with(
         &self,
         request: ShimRequest,
@@ -243,7 +244,7 @@ impl ContainerRegistry {
         }
     }
 
-    /// Returns whether there are no containers. Containers that are being created count, too.
+    /// Returns whether there are no containers, not even containers that are still being created.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }

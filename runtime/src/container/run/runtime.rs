@@ -39,10 +39,10 @@ pub struct Runtime {
     pub(crate) hierarchies: Vec<Hierarchy>,
     pub(crate) boot_id: String,
     pub(crate) registry: ContainerRegistry,
-    /// Inode numbers of the cgroup parent, recorded when the runtime last prepared the machine.
-    /// They are used to detect that the cgroup was deleted and created again. `None` if the machine
-    /// is not prepared yet. This happens only with the first container, so that a node without
-    /// containers is not changed.
+    /// Inode numbers of the parent cgroup, recorded when the runtime last prepared the machine.
+    /// Different numbers show that the cgroup was deleted and created again. `None` if the machine
+    /// is not prepared yet. The runtime prepares the machine only when the first container is
+    /// created, so that a node without containers is not changed.
     pub(super) prepared: Mutex<Option<Vec<u64>>>,
     /// The eBPF program with the device rules, if the machine needs it (cgroup v2). It is loaded
     /// when the first container is created.
@@ -69,8 +69,8 @@ impl Drop for Runtime {
 }
 
 impl Runtime {
-    /// Opens the runtime. Adopts the containers of the previous daemon, and removes the remains of
-    /// containers whose creation was not completed.
+    /// Opens the runtime. Adopts the containers of the previous daemon, and removes what is left of
+    /// partly created containers.
     ///
     /// # Errors
     /// If the directories or the image store cannot be opened.
@@ -159,8 +159,8 @@ impl Runtime {
         }
     }
 
-    /// Returns the directory of the layer that is the lowest layer of every container. Callers need
-    /// it for [`crate::files::ContainerFiles`].
+    /// Returns the directory of the base layer, which is the lowest layer of every container.
+    /// Callers need this directory for [`crate::files::ContainerFiles`].
     #[must_use]
     pub fn base_layer(&self) -> PathBuf {
         host_setup::base_layer(&self.config.data_dir)
@@ -184,8 +184,8 @@ impl Runtime {
         self.backend.network().expect("a bare runtime has no network")
     }
 
-    /// Returns the cgroup versions that have controllers on this machine: `1`, `2`, `1+2` if both
-    /// have controllers, or `none`.
+    /// Returns the cgroup versions that have controllers on this machine: `1`, `2`, `1+2` (both
+    /// versions) or `none`.
     #[must_use]
     pub fn cgroup_version(&self) -> &'static str {
         let carried_by = |version| self.hierarchies.iter().any(|h| h.version == version && !h.controllers.is_empty());
@@ -202,7 +202,7 @@ impl Runtime {
     ///
     /// # Errors
     /// If the watchdog file cannot be written. If no later refresh succeeds, each watchdog stops
-    /// its container when its time limit ends.
+    /// its container after its timeout.
     pub fn refresh_watchdog(&self, at: Duration) -> Result<(), RuntimeError> {
         let dir = &self.config.run_dir;
         let path = watchdog::disk::file_path(dir);
@@ -232,7 +232,7 @@ impl Runtime {
         Self::blocking(move || runtime.set_up_and_create(&id, spec)).await
     }
 
-    /// Starts the program and publishes the ports.
+    /// Publishes the ports and starts the program.
     ///
     /// # Errors
     /// [`RuntimeError::Execute`] if the program cannot be executed. The container has then exited.
@@ -252,8 +252,8 @@ impl Runtime {
         end::wait_for_exit(&container).await.map_err(|_| RuntimeError::NotFound { id: id.clone() })
     }
 
-    /// Stops the container. Unpublishes its ports, sends the stop signal, and kills the remaining
-    /// processes after `grace`, which is limited to [`STOP_GRACE_MAX`].
+    /// Stops the container. Unpublishes its ports and sends the stop signal. After the time
+    /// `grace`, kills the remaining processes. `grace` is limited to [`STOP_GRACE_MAX`].
     ///
     /// # Errors
     /// [`RuntimeError::NotFound`] or [`RuntimeError::Unkillable`].
@@ -270,8 +270,8 @@ impl Runtime {
         Self::blocking(move || end::signal(&container, number)).await
     }
 
-    /// Removes the container with its processes, mounts, cgroups, network and files. Kills it first
-    /// if it runs.
+    /// Kills the container if it runs, and then removes it with its processes, mounts, cgroups,
+    /// network and files.
     ///
     /// # Errors
     /// If a part of the container cannot be removed. The container then stays registered, and the

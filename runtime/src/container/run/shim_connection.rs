@@ -17,9 +17,9 @@ use crate::shim::protocol::{self, DATAGRAM_MAX, ShimReply, ShimRequest, file};
 /// forever.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
 
-/// Timeout for connecting to the shim, and for the reply to a SIGKILL request. Connecting takes
-/// longer only if the shim hangs. If the shim does not answer a SIGKILL request, the daemon kills
-/// the processes itself.
+/// Timeout for connecting to the shim, and for the reply to a SIGKILL request. This timeout expires
+/// only if the shim hangs. If the shim does not answer a SIGKILL request, the daemon itself kills
+/// the processes.
 const SHORT_ANSWER_MAX: Duration = Duration::from_secs(5);
 
 /// A socket connection to a shim. Each datagram is one message.
@@ -77,15 +77,15 @@ impl ShimConnection {
     }
 
     /// Tells the shim to stop the creation of the container, and waits until the shim and the init
-    /// process have ended. If they hang in the kernel, this function returns after [`ANSWER_MAX`].
-    /// The processes are then killed when the cgroups are removed.
+    /// process have ended. If these processes hang in the kernel, this function returns after
+    /// [`ANSWER_MAX`]. The processes are then killed when the cgroups are removed.
     pub(crate) fn abort_creation(self) {
         let _ = rustix::net::shutdown(&self.0, Shutdown::Write);
         while self.receive().is_ok() {}
     }
 
-    /// Sends a request and file descriptors to the shim. Returns the reply and the descriptors that
-    /// the shim has sent with it.
+    /// Sends a request and file descriptors to the shim. Returns the shim's reply and the
+    /// descriptors that came with the reply.
     pub(crate) fn request(
         &self,
         request: ShimRequest,
@@ -97,7 +97,7 @@ impl ShimConnection {
         self.receive_with_descriptors()
     }
 
-    /// Returns the socket, so that a task can wait for a later reply.
+    /// Returns the socket, so that a tokio task can wait for a later reply.
     pub(crate) fn into_socket(self) -> OwnedFd {
         self.0
     }

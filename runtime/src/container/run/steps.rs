@@ -1,5 +1,5 @@
-//! Functions for callers that stop and remove a container step by step, and report each step to
-//! their users.
+//! Functions for the single steps of stopping and removing a container. Callers use these functions
+//! if they must report each step to a user.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl Runtime {
     /// filesystem as the data directory.
     ///
     /// # Errors
-    /// If the directory cannot be removed. A missing directory is no error.
+    /// If the directory cannot be removed. A missing directory is not an error.
     pub async fn discard(self: &Arc<Self>, dir: PathBuf) -> Result<(), RuntimeError> {
         let runtime = Arc::clone(self);
         Self::blocking(move || end::discard_data(&runtime, &dir)).await

@@ -20,8 +20,8 @@ use crate::container::{
 use crate::shim::net;
 use crate::shim::protocol::{DATAGRAM_MAX, Failure, SPEC_MAX, ShimReply, ShimRequest, VERSION};
 
-/// Exit code of an exec program whose container was killed before the shim could report the real
-/// code: 128 plus the number of SIGKILL.
+/// The exit code that is used for an exec program if the container was killed before the shim could
+/// report the real code. The value is 128 plus the number of SIGKILL.
 const KILLED: i32 = 137;
 
 /// The pipes for the streams of a program.
@@ -75,7 +75,8 @@ pub(crate) fn attach(container: &Container, streams: StreamSelection) -> Result<
 /// Reopens the write end of a pipe, so that the client gets its own blocking mode. Otherwise all
 /// clients would share the mode, because they get the same write end from the shim.
 fn reopen(pipe: OwnedFd) -> OwnedFd {
-    // Without the non-blocking mode, this call would wait if the program has closed its end.
+    // Without the non-blocking mode, this call would wait if the program has closed its end of the
+    // pipe.
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let path = format!("/proc/self/fd/{}", pipe.as_raw_fd());
     let opened = rustix::fs::openat(CWD, path, flags, Mode::empty());
@@ -112,7 +113,7 @@ pub(crate) fn exec(
         let reason = "the arguments and the environment are too long".to_owned();
         return Err(RuntimeError::Execute { id: container.id.clone(), reason, code: 126 });
     }
-    // A terminal has no pipe for standard input and only one output stream.
+    // A program in a terminal needs no pipe for standard input, and has only one output stream.
     let piped = StreamSelection {
         stdin: streams.stdin && !spec.terminal,
         stdout: streams.stdout,
@@ -133,7 +134,7 @@ pub(crate) fn exec(
     Ok(RunningExec { pid, streams: pipes.near, terminal, exit })
 }
 
-/// Starts a task that waits for the exit code of a program that [`exec`] has started. The task also
+/// Starts a tokio task that waits for the exit code of a program started by [`exec`]. The task also
 /// ends when the receiver is dropped.
 fn watch_exit(socket: OwnedFd) -> io::Result<watch::Receiver<Option<i32>>> {
     let socket = sys::watch_readable(socket)?;
@@ -154,8 +155,8 @@ fn watch_exit(socket: OwnedFd) -> io::Result<watch::Receiver<Option<i32>>> {
     Ok(receiver)
 }
 
-/// Returns an error if the container has ended. Also returns an error if its shim has another
-/// protocol version, because this shim could misunderstand the requests in this file.
+/// Returns an error if the container has ended. Also returns an error if the container's shim has a
+/// different protocol version, because that shim could misunderstand the requests of this module.
 fn check(container: &Container, action: &'static str) -> Result<(), RuntimeError> {
     let id = || container.id.clone();
     if container.status() == ContainerStatus::Exited {

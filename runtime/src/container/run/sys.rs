@@ -25,8 +25,8 @@ pub(crate) fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     Ok(registered?)
 }
 
-/// Takes the path of a program in another mount namespace, and returns its path in this mount
-/// namespace. Fails if that path leads to a different file here.
+/// Converts the path of a program in another mount namespace to the path in this mount namespace.
+/// Fails if the converted path leads to a different file.
 fn local_path(program: &Path) -> io::Result<PathBuf> {
     let path = program.canonicalize()?;
     let (here, there) = (path.metadata()?, program.metadata()?);

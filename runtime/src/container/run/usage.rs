@@ -22,8 +22,8 @@ use crate::shim::protocol::ProcessId;
 /// Size of the buffer for a file in cgroupfs or `/proc`. One read is enough for almost all files.
 const FILE_BYTES: usize = 8 << 10;
 
-/// Maximum number of bytes of all command lines in one list of processes. If there are many
-/// processes, each command line is cut to an equal share of this number. Without this limit, a
+/// Maximum total size of all command lines in one process list, in bytes. If there are many
+/// processes, each command line is shortened to an equal share of this size. Without this limit, a
 /// container could fill the daemon's memory.
 const COMMANDS_BYTES_MAX: usize = 8 << 20;
 
@@ -111,7 +111,7 @@ fn read_text(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8(bytes).unwrap_or_else(|e| String::from_utf8_lossy(e.as_bytes()).into_owned()))
 }
 
-/// Returns the memory of the machine in bytes.
+/// Returns the memory size of the machine in bytes.
 fn machine_memory() -> u64 {
     static MEMORY: OnceLock<u64> = OnceLock::new();
     *MEMORY.get_or_init(|| {

@@ -19,8 +19,8 @@ use crate::shim::protocol::ProcessId;
 /// Exit code of a container whose shim was killed: 128 plus the number of SIGKILL.
 const KILLED: i32 = 137;
 
-/// The reason that users see after the shim was killed. The text avoids the word "shim", because
-/// users do not know this term.
+/// The error message that users see if the shim was killed. The message avoids the word "shim",
+/// because users do not know this term.
 const SHIM_KILLED: &str =
     "killed from outside: the machine lost power or was restarted, or something killed the container's processes";
 
@@ -50,8 +50,8 @@ async fn wait_for(shim: OwnedFd) {
     }
 }
 
-/// Records the exit of a container whose shim has ended. The shim has written the result to a file,
-/// unless it was killed.
+/// Records the exit of a container whose shim has ended. Unless the shim was killed, it has written
+/// the result to a file.
 pub(crate) fn record_exit(runtime: &Runtime, container: &Container) {
     let recorded = fs::read(container.dirs.exit()).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
     let exit: Exit = recorded.unwrap_or_else(|| exit_of_killed_shim(container));

@@ -1,4 +1,4 @@
-//! Asks upstream servers for the names that no network knows.
+//! Forwards queries for unknown names to upstream servers.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -19,14 +19,15 @@ use super::{DNS_ADDRESS, DNS_PORT, Upstreams};
 /// not used.
 const SERVERS_MAX: usize = 3;
 
-/// Time after which the next server is asked. Clients wait 5 seconds by default, so they still get
-/// the answer of the third server.
+/// Timeout for one server. After this time, the next server is asked. Clients wait 5 seconds by
+/// default, which is long enough for an answer from the third server.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for the last server. It is longer, because there is no other server left to ask.
 const LAST_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the answer of the first server that works, or else an answer that reports the failure.
+/// Returns the answer of the first server that works. If no server works, returns an answer that
+/// reports the failure.
 pub(super) async fn forward(
     query: &[u8],
     transport: Transport,
@@ -50,8 +51,8 @@ pub(super) async fn forward(
     error_answer(query, ErrorCode::ServerFailure)
 }
 
-/// Returns the name servers of the machine. The file is read for each query, because it changes
-/// when the machine changes its network.
+/// Returns the name servers of the machine. `/etc/resolv.conf` is read again for each query,
+/// because the file changes when the machine moves to another network.
 async fn machine_servers() -> Vec<IpAddr> {
     let text = tokio::fs::read_to_string("/etc/resolv.conf").await.unwrap_or_default();
     let words = text.lines().filter_map(|line| line.strip_prefix("nameserver")?.split_whitespace().next());

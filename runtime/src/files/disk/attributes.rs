@@ -29,7 +29,7 @@ impl FoundFile {
         rustix::fs::utimensat(CWD, magic_path(&self.fd), &times, AtFlags::empty())
     }
 
-    /// Returns the attributes, to set them on a copy of the file.
+    /// Returns the attributes of the file, so that they can be set on a copy.
     pub(crate) fn attributes(&self) -> rustix::io::Result<MemberAttributes> {
         Ok(MemberAttributes {
             uid: self.stat.st_uid,
@@ -41,9 +41,9 @@ impl FoundFile {
     }
 }
 
-/// Sets an extended attribute. An attribute that the filesystem does not support is skipped. The
-/// exception is file capabilities: they cause an error, because the program would fail later
-/// without them.
+/// Sets an extended attribute. Skips an attribute that the filesystem does not support. Only
+/// unsupported file capabilities cause an error, because a program would fail later without its
+/// capabilities.
 fn set_xattr(path: &str, name: &[u8], value: &[u8]) -> rustix::io::Result<()> {
     match rustix::fs::setxattr(path, name, value, XattrFlags::empty()) {
         Err(Errno::OPNOTSUPP) if name != b"security.capability" => Ok(()),

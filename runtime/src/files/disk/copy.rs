@@ -1,5 +1,5 @@
-//! Copies a directory tree with everything that belongs to it: owners, modes, times, extended
-//! attributes, hard links, holes in files, devices, pipes and sockets.
+//! Copies a directory tree exactly. Preserves owners, modes, times, extended attributes, hard
+//! links, holes in files, devices, pipes and sockets.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -112,8 +112,8 @@ fn copy_content(file: &FoundFile, dir: BorrowedFd<'_>, name: &[u8]) -> io::Resul
     Ok(to.into())
 }
 
-/// Returns the range of the next data in a file after `position`, or `None` if only a hole follows.
-/// If the filesystem cannot report holes, returns the rest of the file.
+/// Returns the first range after `position` that contains data, or `None` if the rest of the file
+/// is a hole. If the filesystem cannot report holes, returns the rest of the file.
 fn next_data(file: &File, position: u64, size: u64) -> io::Result<Option<(u64, u64)>> {
     match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(position)) {
         Ok(start) => {

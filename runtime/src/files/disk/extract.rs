@@ -1,12 +1,13 @@
 //! Unpacks an archive into a directory of a container.
 //!
-//! The directory is the root for all paths of the archive: links in the archive and links in the
-//! container cannot lead out of it. *Source:* Docker since 28.5 (GHSA-hfg8-hc9c-6c3h).
+//! The directory is the root for all paths of the archive. Neither links in the archive nor links
+//! in the container can lead out of this directory. *Source:* Docker since 28.5
+//! (GHSA-hfg8-hc9c-6c3h).
 //!
 //! Programs of the container can change the directory at the same time. So existing files are never
-//! opened for writing, and never changed by name: a new file replaces the old one, and its
-//! attributes are set through its descriptor. An archive that would replace a mount point is
-//! refused.
+//! opened for writing, and never changed by name. Instead, a new file replaces the old file, and
+//! the attributes are set through the descriptor of the new file. An archive that would replace a
+//! mount point is refused.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -31,7 +32,7 @@ use crate::image::header::{MemberAttributes, MemberKind, TarMember};
 /// Size of one read in bytes.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// Limits for the archives of users. There is no limit for the size, because users copy whole
+/// Limits for archives that users upload. There is no limit for the size, because users copy whole
 /// databases. The limit for the compression ratio is the same as for images.
 const LIMITS: Limits = Limits {
     layer_bytes: u64::MAX,
@@ -49,8 +50,8 @@ const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CL
 const CREATE_FILE: OFlags =
     OFlags::WRONLY.union(OFlags::CREATE).union(OFlags::EXCL).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Mode of an implied directory: it appears in the path of a member, but is not itself a member of
-/// the archive. *Source:* Docker.
+/// Mode of an implied directory. Such a directory appears in the path of an archive member, but is
+/// not itself a member. *Source:* Docker.
 const IMPLIED_DIRECTORY_MODE: u32 = 0o755;
 
 /// Unpacks an archive, which may be compressed, into the directory `target`. If `owner` is set, all
@@ -86,7 +87,7 @@ pub(crate) fn extract(
     Ok(())
 }
 
-/// The place of a file: the directory that contains it, and its name in this directory.
+/// The location of a file: its parent directory and its name.
 #[derive(Clone, Copy)]
 struct Place<'a> {
     dir: BorrowedFd<'a>,
@@ -99,8 +100,8 @@ struct Extractor<'a> {
     owner: Option<(u32, u32)>,
     /// Path and descriptor of the directory that contains the last unpacked member.
     parent: Option<(Vec<u8>, OwnedFd)>,
-    /// Modification times of the unpacked directories. They are set at the end, because each new
-    /// file in a directory changes the time of this directory.
+    /// Modification times of the unpacked directories. The times are set at the end, because each
+    /// new file changes the modification time of its directory.
     directories: BTreeMap<MemberPath, (i64, u32)>,
 }
 
@@ -125,7 +126,7 @@ impl Extractor<'_> {
         added
     }
 
-    /// Unpacks one member of the archive to this place. Replaces an existing file.
+    /// Unpacks one member of the archive to `place`. Replaces an existing file.
     fn put(
         &mut self,
         place: Place<'_>,
@@ -171,7 +172,7 @@ impl Extractor<'_> {
         finish_file(place, file_type, &attributes).map_err(failed)
     }
 
-    /// Removes the existing file or directory at this place. If a directory would replace a
+    /// Removes the existing file or directory at `place`. Exception: if a directory would replace a
     /// directory, removes nothing and returns true. The caller then merges the new content into the
     /// existing directory.
     fn make_room(&self, place: Place<'_>, path: &MemberPath, is_dir: bool) -> Result<bool, FilesError> {
@@ -265,7 +266,7 @@ fn open_directory(target: BorrowedFd<'_>, path: &[u8]) -> rustix::io::Result<Own
     open_in(target, path, DIRECTORY)
 }
 
-/// Creates the missing directories of a path. The new directories belong to root.
+/// Creates the missing directories of a path. The new directories are owned by the user root.
 fn make_directories(target: BorrowedFd<'_>, path: &[u8]) -> rustix::io::Result<OwnedFd> {
     let (mut reached, mut dir) = (Vec::new(), open_directory(target, b"")?);
     for name in components(path) {
@@ -309,7 +310,7 @@ fn write_file(
 }
 
 /// Sets the attributes of a new file or directory. Does nothing if a program of the container has
-/// already replaced it with a file of another type.
+/// already replaced the file with a file of another type.
 fn finish_file(place: Place<'_>, kind: FileType, attributes: &MemberAttributes) -> rustix::io::Result<()> {
     let file = FoundFile::open(place.dir, place.name)?;
     if file.kind() == kind { file.set_attributes(attributes) } else { Ok(()) }

@@ -17,7 +17,8 @@ use crate::image::archive::keeps_xattr;
 
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Maximum number of attempts to read a value that keeps growing while it is read.
+/// Maximum number of attempts to read a value. An attempt fails if the value has grown too large
+/// for the buffer.
 const TRIES_MAX: usize = 10;
 
 /// A file with its attributes.
@@ -46,7 +47,8 @@ impl FoundFile {
         self.kind() == FileType::Directory
     }
 
-    /// Returns whether this file is a whiteout: overlayfs uses it to hide a file of a lower layer.
+    /// Returns whether this file is a whiteout. Overlayfs uses a whiteout to hide a file of a lower
+    /// layer.
     pub(crate) fn is_whiteout(&self) -> bool {
         self.kind() == FileType::CharacterDevice && self.stat.st_rdev == 0
     }
@@ -70,7 +72,7 @@ impl FoundFile {
         Ok(rustix::fs::readlinkat(&self.fd, "", Vec::new())?.into_bytes())
     }
 
-    /// Returns the extended attributes that archives and volumes keep, sorted by name.
+    /// Returns the extended attributes that are preserved in archives and volumes, sorted by name.
     pub(crate) fn xattrs(&self) -> rustix::io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
         if self.kind() == FileType::Symlink {
             return Ok(Vec::new());

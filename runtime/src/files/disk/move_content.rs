@@ -9,8 +9,8 @@ use super::file::FoundFile;
 
 /// Moves all files and subdirectories of `source` to `target`, and then copies the attributes of
 /// `source` to `target`. Both directories must be on the same filesystem. An entry stays in
-/// `source` if `target` already has an entry with the same name. After an interruption, another
-/// call completes the move.
+/// `source` if `target` already has an entry with the same name. If the move is interrupted, a
+/// second call completes it.
 pub(crate) fn move_content(source: &FoundFile, target: &FoundFile) -> rustix::io::Result<()> {
     let (from, to) = (source.open_dir()?, target.open_dir()?);
     let mut names = Vec::new();

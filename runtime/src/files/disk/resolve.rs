@@ -20,8 +20,8 @@ const USERS_BYTES_MAX: u64 = 10 << 20;
 /// machine is renamed or mounted at the same time. *Source:* openat2(2), `EAGAIN`.
 const TRIES_MAX: usize = 1_000;
 
-/// Opens a path. Neither links nor `..` lead out of `root`. Fails if the path leads through a
-/// special link of `/proc`, for example `/proc/1/root`.
+/// Opens a path within `root`. Links and `..` cannot lead out of `root`. Fails if the path contains
+/// a special link of `/proc`, for example `/proc/1/root`.
 pub(crate) fn open_in(root: BorrowedFd<'_>, path: &[u8], flags: OFlags) -> rustix::io::Result<OwnedFd> {
     // An empty path means the root itself.
     let path = [b"/", path].concat();
@@ -31,13 +31,13 @@ pub(crate) fn open_in(root: BorrowedFd<'_>, path: &[u8], flags: OFlags) -> rusti
     attempts.into_iter().find(|opened| !matches!(opened, Err(Errno::AGAIN))).unwrap_or_else(attempt)
 }
 
-/// Finds the file at a path. If the last part of the path is a link, follows it only if a slash
-/// comes after it, as in a shell.
+/// Finds the file at a path. A link at the end of the path is followed only if the path ends with a
+/// slash, as in a shell.
 pub(crate) fn find(root: BorrowedFd<'_>, path: &str) -> Result<FoundFile, FilesError> {
     open(root, path, OFlags::NOFOLLOW)
 }
 
-/// Finds the file to which a path leads. If the last part of the path is a link, always follows it.
+/// Finds the file to which a path leads. A link at the end of the path is always followed.
 pub(crate) fn find_target(root: BorrowedFd<'_>, path: &str) -> Result<FoundFile, FilesError> {
     open(root, path, OFlags::empty())
 }
@@ -49,9 +49,9 @@ fn open(root: BorrowedFd<'_>, path: &str, more: OFlags) -> Result<FoundFile, Fil
     })
 }
 
-/// Returns the final target of a chain of symbolic links. Do not open a file with the returned
-/// path, because a program in the container can change the links at any time. The path is only
-/// information for users.
+/// Returns the final target of a chain of symbolic links. Do not use the returned path to open a
+/// file, because a program in the container can change the links at any time. The path is only
+/// shown to users.
 pub(crate) fn link_target(root: BorrowedFd<'_>, path: &str) -> String {
     let mut ahead: Vec<String> = path.split('/').rev().map(str::to_owned).collect();
     let (mut resolved, mut links) = (Vec::<String>::new(), 0);
@@ -80,7 +80,7 @@ pub(crate) fn link_target(root: BorrowedFd<'_>, path: &str) -> String {
     format!("/{}", resolved.join("/"))
 }
 
-/// Reads a small file of the container. Returns an empty text if the file is missing or is not a
+/// Reads a small file of the container. Returns an empty string if the file is missing or is not a
 /// regular file.
 pub(crate) fn read_text(root: BorrowedFd<'_>, path: &str) -> Result<String, FilesError> {
     let failed = |source| FilesError::File { action: "read", path: path.to_owned(), source };

@@ -1,4 +1,4 @@
-//! Measures directory trees.
+//! Computes the size of directory trees.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -9,15 +9,15 @@ use rustix::io::Errno;
 
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Maximum number of nested directories. One descriptor is open for each of them.
+/// Maximum number of nested directories. Each level needs one open descriptor.
 const DEPTH_MAX: usize = 512;
 
 /// Number of fractional bits in the fixed-point sum of the sizes.
 const FRACTION_BITS: u32 = 32;
 
-/// Returns the size in bytes of all files below a directory. A file with several names counts once.
-/// Other mounts are not included. *Source:* Docker, which also uses the length of the files and not
-/// the space on the disk.
+/// Returns the total size in bytes of all files below a directory. A file with several hard links
+/// is counted once. Other mounts are not included. *Source:* Docker, which also uses the length of
+/// the files and not the space on the disk.
 ///
 /// # Errors
 /// If the directory cannot be read, or if it has more than 512 nested directories.
@@ -55,7 +55,8 @@ pub fn size_bytes(dir: &Path) -> io::Result<u64> {
     Ok(u64::try_from(rounded).unwrap_or(u64::MAX))
 }
 
-/// Returns `None` for a file that has just been removed or replaced, and for another mount.
+/// Converts the error to `None` if the file has just been removed or replaced, or is on another
+/// mount.
 fn existing<T>(result: rustix::io::Result<T>) -> rustix::io::Result<Option<T>> {
     match result {
         Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV) => Ok(None),

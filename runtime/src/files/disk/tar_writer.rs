@@ -14,7 +14,7 @@ use crate::files::member::{NewMember, NewMemberKind};
 /// Size of one read in bytes.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// Size in bytes of the zeros that mark the end of an archive.
+/// Number of zero bytes that mark the end of an archive.
 const END_BYTES: usize = 1024;
 
 /// Writes one archive.
@@ -52,7 +52,7 @@ impl<'a> TarWriter<'a> {
         content.map_or(Ok(()), |content| self.add_content(&name, content, size))
     }
 
-    /// Adds a member without content.
+    /// Adds a member that has no content.
     pub(crate) fn add_header(&mut self, member: &NewMember) -> Result<(), FilesError> {
         self.write(&member.encode())
     }
@@ -63,8 +63,8 @@ impl<'a> TarWriter<'a> {
         self.output.flush().map_err(|source| FilesError::Output { source })
     }
 
-    /// Returns the type of the new member, and the open file if it has content. Returns `None` for
-    /// a socket.
+    /// Returns the type of the new archive member. If the member has content, also returns the open
+    /// file. Returns `None` for a socket.
     fn kind(&mut self, name: &[u8], file: &FoundFile) -> io::Result<Option<(NewMemberKind, Option<File>)>> {
         let (stat, device) = (&file.stat, file.stat.st_rdev);
         if matches!(file.kind(), FileType::Socket | FileType::Unknown) {

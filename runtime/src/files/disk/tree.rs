@@ -9,10 +9,9 @@ use super::tar_writer::TarWriter;
 use super::walk::Walk;
 use crate::files::FilesError;
 
-/// Filesystems that contain settings and state of the kernel, and no files of users: proc, sysfs,
-/// cgroup, cgroup2, devpts, mqueue, debugfs, tracefs, securityfs, bpf, configfs, efivarfs,
-/// binfmt_misc, fusectl and nsfs. Some of their files block a reader or have no end. *Source:*
-/// statfs(2).
+/// Filesystems that contain only settings and state of the kernel: proc, sysfs, cgroup, cgroup2,
+/// devpts, mqueue, debugfs, tracefs, securityfs, bpf, configfs, efivarfs, binfmt_misc, fusectl and
+/// nsfs. Reading some of their files blocks or never ends. *Source:* statfs(2).
 const KERNEL_FILESYSTEMS: [i64; 15] = [
     0x9fa0,
     0x6265_6572,
@@ -43,8 +42,8 @@ pub(crate) enum Inclusion {
 }
 
 /// Adds the files below the directory `start` to the archive. Each name in the archive begins with
-/// `prefix`. `select` decides how much of each file is added. It gets the path of the file relative
-/// to `start`.
+/// `prefix`. The callback `select` gets the path of each file, relative to `start`, and decides how
+/// much of the file is added.
 pub(crate) fn add_content(
     tar: &mut TarWriter<'_>,
     start: &FoundFile,
@@ -70,8 +69,8 @@ pub(crate) fn add_content(
     Ok(())
 }
 
-/// Recognises system directories: `/dev`, and kernel filesystems such as `/proc`. When a directory
-/// above them is copied, they are copied without their content, as in Docker.
+/// Recognises system directories: `/dev`, and kernel filesystems such as `/proc`. If a copied tree
+/// contains a system directory, the content of the system directory is omitted, as in Docker.
 pub(crate) struct SystemMounts {
     /// Device number of the directory that is copied.
     outside: u64,
@@ -80,7 +79,7 @@ pub(crate) struct SystemMounts {
 }
 
 impl SystemMounts {
-    /// `start` is the directory that is copied, and `root` the root directory of the container.
+    /// `start` is the directory that is copied. `root` is the root directory of the container.
     pub(crate) fn new(start: &FoundFile, root: BorrowedFd<'_>) -> Self {
         let devices = FoundFile::open(root, "dev").ok().filter(|dev| dev.stat.st_dev != start.stat.st_dev);
         Self { outside: start.stat.st_dev, devices: devices.map(|dev| (dev.stat.st_dev, dev.stat.st_ino)) }

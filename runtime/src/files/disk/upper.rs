@@ -2,7 +2,7 @@
 //! image. *Source:* the kernel's Documentation/filesystems/overlayfs.rst.
 //!
 //! - A character device with the number 0/0 (a whiteout) hides a file of the image.
-//! - An opaque directory hides the whole content that the image has in this directory.
+//! - An opaque directory hides all files of the image in this directory.
 //! - If a program changes only the attributes of a file, the kernel still copies the whole file to
 //!   the writable layer.
 //! - The writable layer also contains all directories above a changed file.
@@ -32,7 +32,7 @@ struct UpperFile {
     /// the writable layer if a program opened it for writing but wrote nothing, or created a hard
     /// link to it.
     change: Option<ChangeKind>,
-    /// Whether the content that the image has in this directory is hidden.
+    /// Whether this directory hides all files of the image in the same directory.
     is_opaque: bool,
 }
 
@@ -52,9 +52,10 @@ impl<'a> UpperReader<'a> {
         Ok(Self { walk: Walk::new(upper)?, image, mount_points, waiting: Vec::new() })
     }
 
-    /// Returns the next file, preceded by its parent directories that were not returned yet.
-    /// Returns an empty list at the end of the layer. Skips files for which `is_wanted` returns
-    /// false. `is_wanted` is not called for directories.
+    /// Returns a list that ends with the next file. The list begins with the parent directories of
+    /// this file, unless an earlier call has returned them. Returns an empty list at the end of the
+    /// layer. Skips files for which `is_wanted` returns false. `is_wanted` is not called for
+    /// directories.
     fn next(&mut self, is_wanted: impl Fn(&UpperFile) -> bool) -> Result<Vec<UpperFile>, FilesError> {
         while let Some(file) = self.walk.next()? {
             let depth = self.walk.depth();
@@ -92,7 +93,7 @@ impl<'a> UpperReader<'a> {
         Ok(UpperFile { path, file, change, is_opaque })
     }
 
-    /// Returns whether the engine has created this file or directory to mount something there.
+    /// Returns whether the engine has created this file or directory as a mount point.
     fn is_mount_point(&self, found: &UpperFile) -> rustix::io::Result<bool> {
         if !self.mount_points.contains(&found.path) {
             return Ok(false);
@@ -104,9 +105,9 @@ impl<'a> UpperReader<'a> {
         }
     }
 
-    /// Opens the file that the image has at a path. Does not follow links in the image: if the
-    /// container has replaced a link with a directory, the files in this directory must count as
-    /// new.
+    /// Opens the file at `path` in the image. Does not follow links in the image. The reason: if
+    /// the container has replaced a link with a directory, the files in this directory must be
+    /// reported as new.
     fn in_image(&self, path: &[u8]) -> Option<FoundFile> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH;
@@ -155,8 +156,8 @@ pub(crate) fn changes(
     }
 }
 
-/// Returns the files that the image has in this directory and that the container has removed. The
-/// directory is opaque, so the writable layer has no whiteouts for these files.
+/// Returns the files of the image that the container has removed from this directory. The directory
+/// is opaque, so the writable layer has no whiteouts for these files.
 fn removed_entries(reader: &UpperReader<'_>, dir: &UpperFile) -> Result<Vec<Change>, FilesError> {
     let failed =
         |error: rustix::io::Errno| FilesError::File { action: "compare", path: shown(&dir.path), source: error.into() };
@@ -187,8 +188,8 @@ pub(crate) fn write_layer(
 ) -> Result<(), FilesError> {
     let mut reader = UpperReader::new(upper, image, mount_points)?;
     loop {
-        // Files without a change are included, because other files of the layer can be hard links
-        // to them.
+        // Unchanged files are included, because other files of the layer can be hard links to these
+        // files.
         let found = reader.next(|file| file.change.is_some() || !file.file.is_whiteout())?;
         if found.is_empty() {
             return Ok(());
@@ -219,8 +220,8 @@ fn add_to_layer(tar: &mut TarWriter<'_>, found: &UpperFile) -> Result<(), FilesE
 }
 
 /// Returns whether a file or directory of the writable layer is only a reference to the image, and
-/// not a full copy. Overlayfs creates such references if certain options are on, as they are by
-/// default in some distributions.
+/// not a full copy. Overlayfs creates such references if certain options are enabled. Some
+/// distributions enable these options by default.
 fn is_reference(file: &FoundFile) -> bool {
     let attribute: &[u8] = match file.kind() {
         FileType::Directory => b"trusted.overlay.redirect",
@@ -230,7 +231,7 @@ fn is_reference(file: &FoundFile) -> bool {
     file.xattr(attribute).is_ok_and(|value| value.is_some())
 }
 
-/// Returns an empty archive member. Its name marks files of the lower layers as removed.
+/// Returns an empty archive member whose name marks files of the lower layers as removed.
 fn marker(name: Vec<u8>) -> NewMember {
     NewMember { name, kind: NewMemberKind::File(0), mode: 0o600, ..NewMember::default() }
 }

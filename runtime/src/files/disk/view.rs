@@ -1,4 +1,4 @@
-//! Opens the root filesystem of a container, whether it runs or not.
+//! Opens the root filesystem of a running or stopped container.
 #![expect(clippy::disallowed_methods, reason = "driver: prepares the writable layer")]
 
 use std::fs::{self, File, Permissions};
@@ -51,7 +51,7 @@ impl RootView {
         Self::of_layers(lower_layers(files).into_iter().chain(upper).collect(), &files.mounts)
     }
 
-    /// Opens the root filesystem for reading, without volumes and other mounts.
+    /// Opens the root filesystem for reading. Volumes and other mounts are not included.
     pub(crate) fn without_mounts(files: &ContainerFiles) -> Result<Self, FilesError> {
         match files.pid {
             Some(pid) => open_root_only(pid).map(Self::Running).map_err(failed("enter the container")),
@@ -72,8 +72,8 @@ impl RootView {
         Ok(Self::Locked { mounted, _lock: lock })
     }
 
-    /// Mounts a read-only root filesystem from `layers`, which begin with the lowest layer. Also
-    /// mounts the volumes and other mounts in `mounts`.
+    /// Mounts a read-only root filesystem from `layers` (lowest layer first). Also mounts the
+    /// volumes and other mounts in `mounts`.
     pub(crate) fn of_layers(layers: Vec<PathBuf>, mounts: &[Mount]) -> Result<Self, FilesError> {
         let (upper, work) = (PathBuf::new(), PathBuf::new());
         let overlay = Overlay { layers, upper, work, is_durable: false, target: PathBuf::new() };
@@ -87,8 +87,8 @@ impl RootView {
             Ok((dir, (stat.st_dev, stat.st_ino)))
         };
         let found = open_dir(&format!("/proc/{pid}/root")).and_then(|(root, identity)| {
-            // If the container has ended, its process id may have been reused by a process of the
-            // machine. So refuse the machine's own root.
+            // If the container has ended, a process outside of all containers may have reused the
+            // process id. So return an error if the directory is the machine's own root directory.
             if identity == open_dir("/")?.1 { Err(Errno::SRCH) } else { Ok(root) }
         });
         found.map(Self::Running).map_err(failed("find the container's process"))

@@ -1,4 +1,4 @@
-//! Walks through a directory tree in the order of the names, without following links.
+//! Walks through a directory tree in sorted order. Does not follow links.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -8,15 +8,15 @@ use rustix::io::Errno;
 use super::file::FoundFile;
 use crate::files::FilesError;
 
-/// Maximum number of nested directories. One descriptor is open for each of them. Real trees have
-/// up to about 50 levels.
+/// Maximum number of nested directories. Each level needs one open descriptor. Real trees have up
+/// to about 50 levels.
 const DEPTH_MAX: usize = 512;
 
-/// Maximum size in bytes of all names that the walk holds at once. The limit is reached in a
-/// directory with more than a million files.
+/// Maximum total size in bytes of the file names that the walk keeps in memory. A directory needs
+/// more than a million files to reach this limit.
 const NAMES_BYTES_MAX: usize = 128 << 20;
 
-/// Memory in bytes that a name needs in addition to its characters.
+/// Memory overhead of each stored name, in bytes.
 const NAME_OVERHEAD: usize = 40;
 
 /// A walk through a directory tree. [`Self::next`] returns the next file or directory. To descend
@@ -40,7 +40,7 @@ struct Level {
 }
 
 impl Walk {
-    /// Begins to walk through the directory `start`, which was opened for reading.
+    /// Begins to walk through the directory `start`, which must be open for reading.
     pub(crate) fn new(start: OwnedFd) -> Result<Self, FilesError> {
         let mut walk = Self { levels: Vec::new(), path: Vec::new(), held_bytes: 0 };
         walk.push(start)?;
@@ -69,7 +69,7 @@ impl Walk {
         Ok(None)
     }
 
-    /// Continues with the content of the directory that [`Self::next`] returned last.
+    /// Descends into the directory that the last call of [`Self::next`] returned.
     pub(crate) fn enter(&mut self, found: &FoundFile) -> Result<(), FilesError> {
         let dir = found.open_dir().map_err(|error| self.error("open", error))?;
         self.push(dir)
@@ -86,12 +86,13 @@ impl Walk {
         self.path.rsplit(|byte| *byte == b'/').next().unwrap_or_default()
     }
 
-    /// Returns the number of directories in [`Self::path`] above the last returned file.
+    /// Returns the depth of the last returned file, which is the number of parent directories in
+    /// [`Self::path`].
     pub(crate) fn depth(&self) -> usize {
         self.levels.len() - 1
     }
 
-    /// Creates the error for the last returned file.
+    /// Creates an error that contains the path of the last returned file.
     pub(crate) fn error(&self, action: &'static str, source: impl Into<std::io::Error>) -> FilesError {
         FilesError::File { action, path: shown(&self.path), source: source.into() }
     }

@@ -1,5 +1,5 @@
-//! Tests operations on the files of containers that do not run. `tests/containers/files.rs` tests
-//! running containers. Most tests need root, because they mount layers.
+//! Tests file operations on stopped containers. The tests for running containers are in
+//! `tests/containers/files.rs`. Most tests need root, because they mount layers.
 
 mod archives;
 mod differences;
@@ -16,7 +16,7 @@ use tar::{EntryType, Header};
 use crate::container::{Mount, MountAccess, MountSource, Propagation};
 use crate::files::{ContainerFiles, FilesError, WriteOptions};
 
-/// Returns from the calling test if it does not run as root.
+/// Ends the calling test early if the process does not run as root.
 macro_rules! needs_root {
     () => {
         if !rustix::process::geteuid().is_root() {

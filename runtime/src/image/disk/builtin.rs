@@ -55,9 +55,9 @@ pub(crate) struct BuiltinContents {
 }
 
 /// Writes the layer of `skep/hello` and its skeleton to a temporary directory. The kernel copies
-/// the executable, and shares the disk blocks if the filesystem supports this. The digest of the
-/// layer is that of a tar archive with the same files. The same executable always gives the same
-/// image.
+/// the executable, and shares the disk blocks if the filesystem supports this. The layer gets the
+/// digest that a tar archive with the same files would have. The same executable always gives the
+/// same image.
 ///
 /// # Errors
 /// If the executable cannot be read, or if the disk is full.
@@ -134,7 +134,8 @@ fn copy_executable(source: &mut File, to: &Path, mtime: u64) -> io::Result<u64> 
     Ok(bytes)
 }
 
-/// The parts of the layer's archive before and after the content of the executable.
+/// The two parts of the layer's tar archive that come before and after the content of the
+/// executable.
 struct ArchiveFrame {
     head: Vec<u8>,
     tail: Vec<u8>,

@@ -26,11 +26,12 @@ pub(crate) enum Compression {
 /// with a header of a few bytes.
 const XZ_MEMORY_KIB_MAX: u32 = 100 << 10;
 
-/// A stream whose first bytes were already read. The stream returns these bytes again.
+/// A stream whose first bytes were already inspected. A reader of the stream still gets these
+/// bytes.
 pub(crate) type Peeked<R> = io::Chain<Cursor<Vec<u8>>, R>;
 
 /// Reads the first `count` bytes of a stream, or all bytes if the stream is shorter. Returns these
-/// bytes, and a stream that still contains them.
+/// bytes, and a stream that still begins with these bytes.
 pub(crate) fn peek<R: Read>(mut input: R, count: u64) -> io::Result<(Vec<u8>, Peeked<R>)> {
     let mut start = Vec::new();
     Read::by_ref(&mut input).take(count).read_to_end(&mut start)?;

@@ -2,13 +2,13 @@
 //! directory.
 //!
 //! The writer opens a path one component at a time, relative to the parent directory, and never
-//! lets the kernel follow a link. If a path leads through a symbolic link of the layer,
-//! `resolve_links` follows it within the layer's root, as a program in the container would. If two
-//! members have the same path, the second one replaces the first.
+//! lets the kernel follow a link. If a path contains a symbolic link of the layer, `resolve_links`
+//! follows the link within the layer's root, as a program in the container would. If two archive
+//! members have the same path, the second member replaces the first.
 //!
 //! The writer sets owner, mode and times of directories at the end. Otherwise, new files would
-//! change the times of their directory, and they would inherit the directory's group or its default
-//! access control list.
+//! change the times of their directory. The files would also inherit the directory's group or
+//! default access control list.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Write};
@@ -26,8 +26,8 @@ pub(super) const OPEN_DIRECTORY: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 const CREATE_FILE: OFlags =
     OFlags::WRONLY.union(OFlags::CREATE).union(OFlags::EXCL).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
-/// Extended attribute of a directory that hides the content of the same directory in lower layers.
-/// *Source:* the kernel's Documentation/filesystems/overlayfs.rst.
+/// The extended attribute that marks an opaque directory. Such a directory hides the content of the
+/// same directory in lower layers. *Source:* the kernel's Documentation/filesystems/overlayfs.rst.
 pub(super) const OPAQUE: (&str, &[u8]) = ("trusted.overlay.opaque", b"y");
 
 mod attributes;
@@ -47,13 +47,13 @@ pub(crate) struct LayerWriter {
     directories: BTreeMap<MemberPath, MemberAttributes>,
     /// Size of all files in bytes.
     pub(crate) file_bytes: u64,
-    /// Path of the last written file. It contains no symbolic links.
+    /// Path of the last written file. The path contains no symbolic links.
     pub(crate) last_file: MemberPath,
     /// Directory to which a file is moved when a later member replaces it. If this is `None`,
     /// replaced files are removed.
     replaced_dir: Option<PathBuf>,
     /// The files that were moved to `replaced_dir`, each with its old path and its new name. The
-    /// caller removes the elements that it has read.
+    /// caller removes entries from this list after reading them.
     pub(crate) replaced: Vec<(MemberPath, u64)>,
     next_replaced: u64,
 }
@@ -73,7 +73,7 @@ enum FileKind {
 /// The reason why a member could not be written.
 enum WriteError {
     Refused(ArchiveRefusal),
-    /// A part of the path is a symbolic link. [`LayerWriter::open_parent`] follows it.
+    /// A part of the path is a symbolic link. [`LayerWriter::open_parent`] follows the link.
     ThroughLink,
     Kernel(Errno),
     Input(io::Error),
@@ -93,8 +93,8 @@ impl From<Errno> for WriteError {
 }
 
 impl LayerWriter {
-    /// Creates a writer for an empty directory. If a later member replaces a file, the file is
-    /// moved to `replaced_dir`, or removed if this is `None`.
+    /// Creates a writer for an empty directory. If a later archive member replaces a file, the old
+    /// file is moved to `replaced_dir`. If `replaced_dir` is `None`, the old file is removed.
     ///
     /// # Errors
     /// If the directory cannot be opened.
@@ -144,7 +144,8 @@ impl LayerWriter {
         self.write_whiteout(path, hidden, budget).map_err(|error| self.image_error(path, error))
     }
 
-    /// Hides all files that the lower layers have in the directory that contains `path`.
+    /// Makes the parent directory of `path` opaque. This hides all files of the lower layers in
+    /// that directory.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::add`].
@@ -152,8 +153,9 @@ impl LayerWriter {
         self.write_opaque(path, budget).map_err(|error| self.image_error(path, error))
     }
 
-    /// Sets owner, mode and times of all directories, innermost first, because a parent's new mode
-    /// could prevent access to its children. Returns the size of all files.
+    /// Sets owner, mode and times of all directories, and returns the size of all files. Begins
+    /// with the innermost directories, because a parent's new mode could prevent access to its
+    /// children.
     ///
     /// # Errors
     /// If a file operation fails.
@@ -215,8 +217,8 @@ impl LayerWriter {
         }
     }
 
-    /// Creates a device that all containers are allowed to use. Refuses other devices. Skips
-    /// members of `/dev`, because each container gets a new `/dev`.
+    /// Creates a device node if all containers are allowed to use this device. Refuses other
+    /// devices. Skips archive members below `/dev`, because each container gets a new `/dev`.
     fn make_device(
         &mut self,
         path: &MemberPath,
@@ -265,7 +267,8 @@ impl LayerWriter {
         set_attributes(file.as_fd(), attributes)
     }
 
-    /// Creates a directory. If it exists, its content stays, and its attributes are replaced.
+    /// Creates a directory. If the directory already exists, keeps its content and replaces its
+    /// attributes.
     fn make_directory(
         &mut self,
         path: &MemberPath,

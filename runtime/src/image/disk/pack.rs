@@ -74,8 +74,8 @@ struct Packer<W: Write> {
     members_max: u64,
 }
 
-/// Names and values for the extended header of a member, for example the extended attributes of a
-/// file.
+/// Key-value pairs for the extended header of an archive member, for example the extended
+/// attributes of a file.
 type Records = Vec<(String, Vec<u8>)>;
 
 impl<W: Write> Packer<W> {
@@ -226,8 +226,8 @@ fn whiteout_header() -> Header {
     header
 }
 
-/// Opens a regular file. Returns `None` if the name now belongs to another type of file. Opening a
-/// device could have side effects, so the type is checked before the file is really opened.
+/// Opens a regular file. Returns `None` if the file was replaced by a file of another type. Opening
+/// a device could have side effects, so the type is checked before the file is opened for reading.
 fn open_regular_file(dir: BorrowedFd<'_>, name: &[u8]) -> Result<Option<OwnedFd>, PackError> {
     let found = rustix::fs::openat(dir, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
     if FileType::from_raw_mode(rustix::fs::fstat(&found)?.st_mode) != FileType::RegularFile {
@@ -265,7 +265,7 @@ fn attributes(fd: BorrowedFd<'_>) -> Result<(Records, bool), PackError> {
 }
 
 /// Calls a function that fails if the buffer is too small, and enlarges the buffer until the value
-/// fits. The kernel limits both attributes and lists of names to 64 KiB.
+/// fits. The kernel limits an attribute value, and also the list of attribute names, to 64 KiB.
 fn read_growing(read: impl Fn(&mut [u8]) -> Result<usize, Errno>) -> Result<Vec<u8>, Errno> {
     let mut buffer = vec![0; 256];
     loop {

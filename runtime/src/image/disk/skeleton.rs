@@ -43,8 +43,8 @@ mod kind {
     pub(super) const REPLACED: u8 = 2;
 }
 
-/// Writes a skeleton. After a failure, it ignores all further calls, and [`Self::finish`] returns
-/// the error.
+/// Writes a skeleton. After a failure, the writer ignores all further calls, and [`Self::finish`]
+/// returns the error.
 pub(crate) struct SkeletonWriter {
     directory: PathBuf,
     output: GzEncoder<BufWriter<File>>,
@@ -196,9 +196,9 @@ impl RebuiltArchive {
         Ok(rustix::fs::open(place, flags, Mode::empty())?.into())
     }
 
-    /// Returns the path to which a file was moved, or `None` if it was not moved. A file is moved
-    /// when a later member replaces the file itself or a directory above it. Only the first such
-    /// member counts.
+    /// Returns the path to which a file was moved, or `None` if the file was not moved. A file is
+    /// moved when a later archive member replaces the file or one of its parent directories. If
+    /// several members do this, the first one determines the path.
     fn place(&self, path: &[u8]) -> Option<PathBuf> {
         if self.replaced.is_empty() {
             return None;
@@ -266,7 +266,7 @@ impl RecordReader {
         Ok(Self { input: BufReader::new(input), bytes_left: 0, position: 0 })
     }
 
-    /// Returns the next record. Skips bytes of the last record that were not read.
+    /// Returns the next record. Skips any unread bytes of the previous record.
     fn next(&mut self) -> io::Result<Option<Record>> {
         io::copy(&mut self.input.by_ref().take(self.bytes_left), &mut io::sink())?;
         self.bytes_left = 0;

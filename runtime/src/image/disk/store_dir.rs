@@ -1,9 +1,9 @@
-//! Manages the directory of the image store. It contains `index.json`, the image configurations
-//! `configs/HEX`, the layers `layers/HEX/`, their skeletons `skeletons/HEX/`, the manifests and
-//! compressed layers `blobs/HEX`, and `tmp/` for unfinished and removed files.
+//! Manages the directory of the image store. The directory contains `index.json`, image
+//! configurations (`configs/HEX`), layers (`layers/HEX/`), skeletons of layers (`skeletons/HEX/`),
+//! manifests and compressed layers (`blobs/HEX`), and unfinished or removed files (`tmp/`).
 //!
-//! New files are created in `tmp/` and then renamed, so all files outside `tmp/` are complete.
-//! Files that are not in the index are left from a crash. They are removed when the store is
+//! New files are created in `tmp/` and then renamed, so all files outside `tmp/` are complete. A
+//! crash can leave files that are not in the index. Such files are removed when the store is
 //! opened.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the store's files")]
 
@@ -170,8 +170,8 @@ impl StoreDir {
         }
     }
 
-    /// Returns the used and the total space of the filesystem in bytes. The space that is reserved
-    /// for root does not count, as in df(1).
+    /// Returns the used and the total space of the filesystem in bytes. As in df(1), the space that
+    /// is reserved for the user root is not included.
     ///
     /// # Errors
     /// If the system call fails.
@@ -206,13 +206,13 @@ impl StoreDir {
     /// If a file operation fails.
     pub(crate) fn discard_layer(&self, layer: &Digest) -> Result<TempPath, ImageError> {
         let trash = self.move_to_temp(&self.layers().join(layer.hex()))?;
-        // Ignore an error. Layers from registries have no skeleton, and a skeleton that is left
-        // behind is removed when the store is next opened.
+        // Ignore an error. Layers from registries have no skeleton. If a skeleton stays behind, it
+        // is removed the next time the store is opened.
         drop(fs::rename(self.skeleton(layer), trash.path.join("skeleton")));
         Ok(trash)
     }
 
-    /// Returns the directory with the skeleton of a layer. Layers from registries have none.
+    /// Returns the directory with the skeleton of a layer. Layers from registries have no skeleton.
     pub(crate) fn skeleton(&self, layer: &Digest) -> PathBuf {
         self.skeletons().join(layer.hex())
     }
@@ -254,8 +254,8 @@ impl StoreDir {
         self.blob(blob).is_file()
     }
 
-    /// Moves an unpacked layer and its skeleton to their final paths, and replaces a layer that is
-    /// already there.
+    /// Moves an unpacked layer and its skeleton to their final paths. Replaces an existing layer at
+    /// that path.
     ///
     /// # Errors
     /// If a file operation fails.
@@ -337,8 +337,8 @@ impl StoreDir {
             file.sync_all()
         });
         written.map_err(|error| {
-            // Remove the incomplete file, because the disk may be full. Ignore an error of this
-            // removal.
+            // Remove the incomplete file, because the disk may be full. If the removal fails,
+            // ignore the error.
             let _ = fs::remove_file(&path);
             ImageError::disk("write", &path, error)
         })?;

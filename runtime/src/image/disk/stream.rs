@@ -7,7 +7,7 @@ use std::rc::Rc;
 use crate::image::archive::{ArchiveRefusal, Limits};
 use crate::image::digest::{Digest, Hasher};
 
-/// Counts the bytes that it reads, and optionally computes their digest.
+/// A reader that counts the bytes of a stream, and optionally computes their digest.
 pub(crate) struct CountingReader<R> {
     input: R,
     hasher: Option<Hasher>,
@@ -16,8 +16,8 @@ pub(crate) struct CountingReader<R> {
 
 impl<R: Read> CountingReader<R> {
     /// Creates a reader. If `hashed` is true, the reader computes the digest. Callers should set
-    /// `hashed` only if they need the digest, because hashing takes a third of the time to unpack a
-    /// layer.
+    /// `hashed` only if they need the digest, because hashing takes a third of the total unpacking
+    /// time.
     pub(crate) fn new(input: R, hashed: bool) -> Self {
         Self { input, hasher: hashed.then(Hasher::new), count: Rc::default() }
     }

@@ -1,5 +1,5 @@
 //! Unpacks a layer in one pass: hashes the compressed bytes, decompresses them, hashes the tar
-//! archive, and writes the files in it.
+//! archive, and extracts its files.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
@@ -37,7 +37,7 @@ pub(crate) struct UnpackedLayer {
 }
 
 impl UnpackedLayer {
-    /// Returns the size of the layer in the form that the catalogue stores.
+    /// Returns the size of the layer as it is stored in the catalogue.
     pub(crate) fn size(&self) -> LayerSize {
         LayerSize { file_bytes: self.file_bytes, tar_bytes: self.tar_bytes }
     }
@@ -143,8 +143,8 @@ fn write_member(
     }
 }
 
-/// Writes a member that is not a whiteout. Records the written file in the skeleton, and also each
-/// file that the member has replaced.
+/// Writes an archive member that is not a whiteout. Adds the written file to the skeleton, together
+/// with any files that the member has replaced.
 fn add_member(
     writer: &mut LayerWriter,
     member: TarMember,

@@ -23,8 +23,8 @@ pub(super) type LayerArchive = CountingReader<Box<dyn Read>>;
 
 impl ImageStore {
     /// Returns the uncompressed archive of a layer. The disk may be damaged, so the caller must
-    /// check the digest with [`check_archive`] after it has read the archive. The caller needs a
-    /// lease on the layer, so that the layer is not removed in the meantime.
+    /// read the archive and then check the digest with [`check_archive`]. The caller needs a lease
+    /// on the layer, so that the layer is not removed in the meantime.
     pub(super) fn layer_archive(&self, catalogue: &Catalogue, layer: &Digest) -> Result<LayerArchive, ImageError> {
         let dir = &self.inner.dir;
         let skeleton = dir.skeleton(layer);
@@ -75,8 +75,8 @@ impl ImageStore {
         self.lease(layer).ok_or_else(|| ImageError::NoLayer { layer: layer.to_string() })
     }
 
-    /// Returns the size of a layer's archive. Older versions of Skep did not store this size. For
-    /// their layers, the function reads the whole archive.
+    /// Returns the size of a layer's archive. Older versions of Skep did not store this size. If
+    /// the size is missing, the function reads the whole archive.
     fn archive_bytes(&self, catalogue: &Catalogue, layer: &Digest) -> Result<u64, ImageError> {
         match catalogue.size(layer).tar_bytes {
             0 => check_archive(layer, self.layer_archive(catalogue, layer)?),
@@ -131,8 +131,8 @@ pub(super) fn check_archive(layer: &Digest, archive: LayerArchive) -> Result<u64
     }
 }
 
-/// A reader that remembers read errors. After a failed copy, this tells the caller whether the
-/// reader or the writer has failed.
+/// A reader that remembers read errors. So after a failed copy, the caller knows whether the reader
+/// or the writer has failed.
 struct SourceReader<R> {
     input: R,
     failed: Option<io::Error>,

@@ -1,5 +1,6 @@
-//! Reads a saved image in one pass. The manifest may come last, so everything that it could refer
-//! to is kept: JSON documents in memory, and layers unpacked on disk.
+//! Reads a saved image in one pass. The manifest may be the last member of the archive, so all
+//! files that the manifest could refer to are kept. JSON documents are kept in memory, and layers
+//! are unpacked to disk.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read};
@@ -20,8 +21,8 @@ use crate::image::manifest::{is_blob, link_target};
 /// Number of bytes that are needed to distinguish a layer from a JSON document. This is the size of
 /// a tar header.
 const START_BYTES: u64 = 512;
-/// Maximum number of links that are followed one after the other. Archives from Docker need only
-/// one, because their links never point to other links.
+/// Maximum length of a chain of links. Archives from Docker need a length of only 1, because their
+/// links never point to other links.
 const LINKS_MAX: usize = 8;
 
 /// The contents of a saved image.
@@ -31,7 +32,7 @@ pub(super) struct ArchiveContents<'a> {
     json_bytes_left: u64,
 }
 
-/// A member of the archive that a manifest could name.
+/// A member of the archive to which a manifest could refer.
 pub(super) enum ArchiveItem {
     Json(Vec<u8>),
     /// A JSON document that exceeds the size limit.
@@ -41,12 +42,12 @@ pub(super) enum ArchiveItem {
     /// A layer that already exists in the store.
     KnownLayer(ContentLease),
     Link(MemberPath),
-    /// A layer that was refused. The load fails only if a manifest names this layer.
+    /// A layer that was refused. The load fails only if a manifest refers to this layer.
     Refused(ImageError),
 }
 
 impl ArchiveItem {
-    /// Returns the reason if the item is a refused layer.
+    /// If the item is a refused layer, returns the error that explains the refusal.
     pub(super) fn refusal(self) -> Option<ImageError> {
         match self {
             Self::Refused(error) => Some(error),
@@ -95,7 +96,7 @@ impl<'a> ArchiveContents<'a> {
         }
     }
 
-    /// Returns the item at `path`, and its path after all links were followed.
+    /// Follows all links in `path`. Returns the resolved path and the item at that path.
     pub(super) fn layer(&self, path: &MemberPath) -> Option<(MemberPath, &ArchiveItem)> {
         let path = self.follow_links(path);
         self.items.get(&path).map(|item| (path, item))
@@ -128,8 +129,8 @@ impl<'a> ArchiveContents<'a> {
         if reader.has_end_marker() { Ok(()) } else { Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated }) }
     }
 
-    /// Stores an item. If two members have the same name, the last one replaces the first one, as
-    /// in every tar archive.
+    /// Stores an item. If two archive members have the same name, the later member replaces the
+    /// earlier member, as usual for tar archives.
     fn insert(&mut self, path: MemberPath, item: ArchiveItem, budget: &mut Budget<'_>) -> Result<(), ImageError> {
         let target = if let ArchiveItem::Link(target) = &item { target.as_bytes().len() } else { 0 };
         let spent = budget.spend_metadata(path.as_bytes().len() + target);

@@ -11,9 +11,9 @@ use crate::image::disk::builtin;
 use crate::image::error::ImageError;
 
 impl ImageStore {
-    /// Makes the image `skep/hello` if `text` refers to this image and it is missing or outdated.
-    /// The image is outdated if the executable of Skep has changed or the machine was rebooted. If
-    /// a user gave the name `skep/hello` to another image, that image keeps the name.
+    /// Builds the image `skep/hello` if `text` refers to this image and the image is missing or
+    /// outdated. The image is outdated if the executable of Skep has changed or the machine was
+    /// rebooted. If a user gave the name `skep/hello` to another image, that image keeps the name.
     pub(super) fn refresh_builtin(&self, text: &str) -> Result<(), ImageError> {
         if !refers_to_builtin(&self.catalogue(), text) {
             return Ok(());
@@ -29,8 +29,9 @@ impl ImageStore {
         let made = builtin::build(&self.inner.builtin_executable, &temp)?;
         let new_image = NewImage::new(&made.document, Some(builtin::NAME.to_owned()));
         let diff_id = new_image.oci_config.rootfs.diff_ids[0].clone();
-        // Replace a layer from before the last boot, because a power loss may have damaged it. Keep
-        // a layer from this boot, because containers may use it.
+        // Replace a layer that was written before the last boot, because a power loss may have
+        // damaged the layer. Keep a layer that was written since the boot, because containers may
+        // use it.
         let replaces = catalogue.builtin.as_ref().is_some_and(|old| old.stamp.boot != made.stamp.boot);
         let staged = StagedLayer { diff_id, size: made.size, temp, replaces };
         let current = Builtin { image: new_image.id.clone(), stamp: made.stamp };

@@ -35,8 +35,8 @@ pub(crate) struct StagedBlob {
     pub(crate) path: PathBuf,
 }
 
-/// New content that becomes part of the store with one change. Its files stay in temporary
-/// directories until then.
+/// New content that is added to the store in one atomic change. Until this change, the files stay
+/// in temporary directories.
 #[derive(Debug, Default)]
 pub(crate) struct StagedContent {
     pub(crate) layers: Vec<StagedLayer>,
@@ -82,8 +82,8 @@ impl ImageStore {
         Arc::clone(&self.inner.state.lock().catalogue)
     }
 
-    /// Returns an image after checking that the directories of its layers exist. Without this
-    /// check, a missing directory would cause an unclear error from the mount.
+    /// Checks that the directories of all layers of an image exist, and returns the image. Without
+    /// this check, a missing directory would cause an unclear error from the mount.
     pub(super) fn checked_image(&self, catalogue: &Catalogue, id: &Digest) -> Result<Image, ImageError> {
         let image = catalogue.image(id, &self.inner.dir.layers());
         let image = image.ok_or_else(|| ImageError::NotFound { reference: id.to_string() })?;
@@ -133,11 +133,11 @@ impl ImageStore {
         Ok(ids.iter().filter_map(|id| catalogue.image(id, &layers)).collect())
     }
 
-    /// Changes the catalogue with `change`, and stores it.
+    /// Applies `change` to the catalogue, and stores the new catalogue.
     ///
-    /// New content is moved to its final path before the new index is written. Old content is
-    /// removed after the new index was written. So a crash can leave unused files, which the next
-    /// start removes. But the index never refers to a missing layer.
+    /// The order is: move new content to its final path, write the new index, remove old content.
+    /// So the index never refers to a missing layer. A crash can leave unused files, which are
+    /// removed at the next start.
     pub(super) fn commit<T>(
         &self,
         staged: &StagedContent,
@@ -196,9 +196,9 @@ impl ImageStore {
         }
     }
 
-    /// Writes the index and replaces the catalogue. Checks the pins after the write, because the
-    /// lock `state` is not held during the slow write, and a container can pin an image in the
-    /// meantime.
+    /// Writes the index and replaces the catalogue. The pins are checked after the write. The
+    /// reason: the lock `state` is not held during the slow write, so a container can pin an image
+    /// in the meantime.
     fn publish(&self, before: &Catalogue, after: Catalogue) -> Result<(), ImageError> {
         let prepared = self.inner.dir.prepare_index(&after.index())?;
         {
@@ -225,7 +225,7 @@ impl ImageStore {
 }
 
 impl State {
-    /// Returns the containers that use each image.
+    /// Returns, for each image, the containers that use the image.
     pub(super) fn users(&self) -> ImageUsers {
         let mut users = ImageUsers::default();
         for (user, images) in &self.pins {
@@ -240,7 +240,7 @@ impl State {
         users
     }
 
-    /// Returns an error if the change removes an image that a container uses.
+    /// Returns an error if the change would remove an image that is used by a container.
     fn check_pins(&self, before: &Catalogue, after: &Catalogue) -> Result<(), ImageError> {
         let users = self.users();
         let gone = before.all_ids().find(|id| users.contains(id) && after.entry(id).is_none());

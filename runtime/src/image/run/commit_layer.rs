@@ -17,7 +17,7 @@ use crate::image::disk::unpack::BUFFER_BYTES;
 use crate::image::document::{HistoryEntry, ImageDocument};
 use crate::image::error::ImageError;
 
-/// SHA-256 of a tar archive without members. A layer with this digest changes nothing.
+/// SHA-256 of an empty tar archive. A layer with this digest changes nothing.
 const EMPTY_TAR: &str = "5f70bf18a086007016e948b04aed3b82103a36bea41755b6cddfaf10ace3c6ef";
 
 /// The files of a new layer.
@@ -25,8 +25,8 @@ pub enum LayerFiles<'a> {
     /// A directory in the format of overlayfs, such as the writable layer of a container. The
     /// directory is not changed.
     Directory(&'a Path),
-    /// A tar archive, which may be compressed. A file `.wh.NAME` in the archive means that the new
-    /// image does not contain the file NAME of its parent.
+    /// A tar archive, which may be compressed. A file `.wh.NAME` in the archive means that the file
+    /// NAME of the parent image is removed in the new image.
     Archive(&'a mut dyn Read),
 }
 
@@ -56,7 +56,7 @@ pub struct NewLayer {
     pub comment: String,
 }
 
-/// The parent of a new image. The leases prevent the removal of its layers.
+/// The parent of a new image. The leases prevent the removal of the parent's layers.
 struct Parent {
     id: Digest,
     document: ImageDocument,
@@ -65,7 +65,8 @@ struct Parent {
 
 impl ImageStore {
     /// Adds an image that has the layers of a parent image and one more layer. If the new layer is
-    /// empty, the image has only the layers of its parent. Blocks while it copies the files.
+    /// empty, the image has only the layers of its parent. The call blocks while the files are
+    /// copied.
     ///
     /// # Errors
     /// If the parent does not exist, if the name is invalid, or if the files are refused or cannot
@@ -114,8 +115,8 @@ impl ImageStore {
         Ok(Parent { id, document, _leases: leases })
     }
 
-    /// Unpacks a layer into a temporary directory. Refuses an archive without an end marker,
-    /// because it is truncated.
+    /// Unpacks a layer into a temporary directory. Refuses an archive that has no end marker,
+    /// because such an archive is truncated.
     pub(super) fn stage_whole(&self, archive: impl Read, budget: &mut Budget<'_>) -> Result<StagedLayer, ImageError> {
         let (staged, unpacked) = self.stage(archive, budget)?;
         if unpacked.has_end_marker {

@@ -11,7 +11,7 @@ use crate::image::digest::Digest;
 use crate::image::document::{HistoryEntry, ImageDocument};
 use crate::image::error::ImageError;
 
-/// An image with everything that is stored about it.
+/// An image with all its stored details.
 #[derive(Clone, Debug)]
 pub struct StoredImage {
     /// The image.
@@ -23,12 +23,12 @@ pub struct StoredImage {
     /// Digest and size in bytes of each unpacked layer, lowest first. The same layer can occur
     /// several times.
     pub layers: Vec<(Digest, u64)>,
-    /// Time at which a user last gave the image a name, in Unix seconds. 0 if this never happened.
-    /// Names from pulls and loads do not count.
+    /// Time at which a user last tagged the image, in Unix seconds, or 0 if this never happened.
+    /// Pulls and loads do not change this time.
     pub tagged_s: u64,
 }
 
-/// The disk space that the images use.
+/// The disk space that is used by images.
 #[derive(Clone, Debug, Default)]
 pub struct ImageDiskUsage {
     /// Size of all unpacked layers in bytes.
@@ -57,7 +57,7 @@ impl ImageUsage {
 }
 
 impl ImageStore {
-    /// Returns an image with everything that is stored about it.
+    /// Returns an image with all its stored details.
     ///
     /// # Errors
     /// If the image does not exist or is damaged.
@@ -75,7 +75,7 @@ impl ImageStore {
         })
     }
 
-    /// Returns the disk space that the images use, and the number of containers of each image.
+    /// Returns the disk usage of the images, and the number of containers of each image.
     #[must_use]
     pub fn usage(&self) -> ImageDiskUsage {
         let (catalogue, users) = {

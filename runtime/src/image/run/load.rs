@@ -26,20 +26,20 @@ const DESCRIPTORS_MAX: usize = 1_000;
 /// is needed because each level uses space on the thread's stack.
 const NESTING_MAX: usize = 8;
 
-/// The result of a load.
+/// The result of loading an archive.
 #[derive(Debug, PartialEq)]
 pub struct LoadedImages {
-    /// The images for this machine, with the names that the archive gives to them.
+    /// The loaded images, with their names from the archive.
     pub images: Vec<Image>,
-    /// The other images and artifacts in the archive, which were not loaded. Each text contains the
-    /// reason, for example `web:1 (only for linux/s390x)`.
+    /// The other images and artifacts in the archive, which were not loaded. Each entry also says
+    /// why, for example `web:1 (only for linux/s390x)`.
     pub left_out: Vec<String>,
 }
 
 impl ImageStore {
     /// Loads a `docker save` archive or an OCI layout. The tar archive may be compressed with gzip,
-    /// zstd, xz or bzip2. Only images for the platform of this machine are loaded. The names of
-    /// other images are returned.
+    /// zstd, xz or bzip2. Only images for the platform of this machine are loaded. The result also
+    /// lists the skipped images.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::import`]. Also fails if a digest does not match its
@@ -77,7 +77,7 @@ impl ImageStore {
     }
 }
 
-/// Returns the names that the archive gives to each image.
+/// Returns the names that each image has in the archive.
 fn names_by_id(new_images: &[NewImage]) -> BTreeMap<String, BTreeSet<String>> {
     let mut names: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for new_image in new_images {
@@ -86,8 +86,8 @@ fn names_by_id(new_images: &[NewImage]) -> BTreeMap<String, BTreeSet<String>> {
     names
 }
 
-/// Removes duplicates from `images`. Replaces the names of each image by the names that the archive
-/// gives to it.
+/// Removes duplicates from `images`. Replaces the names of each image with its names from the
+/// archive.
 fn with_loaded_names(images: Vec<Image>, mut named: BTreeMap<String, BTreeSet<String>>) -> Vec<Image> {
     let once = images.into_iter().filter_map(|image| Some((named.remove(&image.id)?, image)));
     once.map(|(names, image)| Image { references: names.into_iter().collect(), ..image }).collect()
@@ -137,7 +137,7 @@ fn printable_path(path: &MemberPath) -> String {
     printable(path.as_bytes())
 }
 
-/// Returns the bytes of a JSON document after checking its digest.
+/// Checks the digest of a JSON document, and returns the document's bytes.
 fn verified_bytes<'a>(contents: &'a ArchiveContents<'_>, blob: &Blob) -> Result<&'a [u8], ImageError> {
     let bytes = contents.json(&blob.path)?.ok_or_else(|| missing_member(&blob.path))?;
     let found = blob.digest.as_ref().map_or_else(|| Digest::of(bytes), |expected| expected.same_kind_of(bytes));
@@ -161,7 +161,7 @@ fn verified_json<T: DeserializeOwned>(contents: &ArchiveContents<'_>, blob: &Blo
     serde_json::from_slice(bytes).map_err(|source| ImageError::InvalidJson { name: printable_path(&blob.path), source })
 }
 
-/// Searches an OCI layout for images for this machine.
+/// Searches an OCI layout for images that can run on this machine.
 struct PlatformSearch<'a, 'b> {
     contents: &'a ArchiveContents<'b>,
     left: usize,
@@ -175,9 +175,8 @@ struct PlatformSearch<'a, 'b> {
 type MatchingManifest = (Digest, OciManifest, Blob);
 
 impl PlatformSearch<'_, '_> {
-    /// Returns the images of an OCI layout. If several entries have the same name, they are
-    /// variants of one image for different platforms. The first variant that fits this machine is
-    /// used.
+    /// Returns the images of an OCI layout. Entries that have the same name are variants of one
+    /// image for different platforms. The first variant that fits this machine is used.
     fn images(mut self, index: OciIndex) -> Result<ManifestEntries, ImageError> {
         let mut matching = BTreeMap::new();
         let mut others = BTreeMap::new();
@@ -211,9 +210,9 @@ impl PlatformSearch<'_, '_> {
         Ok(ManifestEntries { entries: entries.collect(), left_out })
     }
 
-    /// Returns the manifest to which the descriptor refers, or `None` if it is not for this
-    /// machine. If the descriptor refers to an index, returns the first manifest for this machine
-    /// in the index.
+    /// Returns the manifest to which the descriptor refers, or `None` if the manifest is for
+    /// another platform. If the descriptor refers to an index, returns the first manifest in the
+    /// index that fits this machine.
     fn matching(&mut self, descriptor: &Descriptor, depth: usize) -> Result<Option<MatchingManifest>, ImageError> {
         let left = self.left.checked_sub(1);
         self.left = left.ok_or_else(|| inconsistent("index.json", "it refers to more than 1,000 manifests"))?;
@@ -241,8 +240,9 @@ impl PlatformSearch<'_, '_> {
         Ok(Some((descriptor.digest.clone(), manifest, config)))
     }
 
-    /// Records a manifest that is not for this machine. If its platform is `unknown/unknown`, it is
-    /// counted as an artifact, because build tools mark attestations in this way.
+    /// Records a manifest that is for another platform. A manifest with the platform
+    /// `unknown/unknown` is counted as an artifact, because build tools use this platform for
+    /// attestations.
     fn count_mismatch(&mut self, platform: Option<Platform>) {
         match platform.filter(|platform| platform.os != "unknown") {
             Some(platform) => drop(self.present.insert(platform.to_string())),
@@ -275,7 +275,8 @@ struct LayerSet {
 }
 
 impl LayerSet {
-    /// Adds an image after checking that its configuration and layers match the manifest.
+    /// Checks that the configuration and the layers of an image match the manifest, and adds the
+    /// image.
     fn add_image(
         &mut self,
         contents: &mut ArchiveContents<'_>,
@@ -331,8 +332,8 @@ impl LayerSet {
         Ok(())
     }
 
-    /// Moves the layers out of `contents` and returns them. For layers that the store already had,
-    /// returns leases.
+    /// Moves the layers out of `contents` and returns them. For layers that are already in the
+    /// store, returns leases instead.
     fn into_layers(self, contents: &mut ArchiveContents<'_>) -> (Vec<StagedLayer>, Vec<ContentLease>) {
         let (mut staged, mut leases) = (Vec::new(), Vec::new());
         for path in self.paths.values() {

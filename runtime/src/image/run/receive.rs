@@ -1,5 +1,5 @@
-//! Receives an image from a registry. The caller downloads the parts of the image. This file
-//! verifies, unpacks and stores them.
+//! Receives an image from a registry. The caller downloads the parts of the image. This module
+//! verifies, unpacks and stores these parts.
 #![expect(clippy::disallowed_methods, reason = "driver: writes the manifests")]
 
 use std::fs::File;
@@ -28,7 +28,7 @@ use crate::image::oci::{Descriptor, Document, OciManifest};
 #[derive(Debug)]
 pub struct IncomingImage {
     store: ImageStore,
-    /// The index of the image, if it has one, and then its manifest.
+    /// The index of the image, if there is one, followed by the manifest.
     documents: Vec<Document>,
     config: Document,
     oci_config: OciConfig,
@@ -108,13 +108,14 @@ impl IncomingImage {
         &self.layers
     }
 
-    /// Unpacks a layer while it arrives, and also stores its compressed bytes. Different layers can
-    /// be written at the same time. Blocks while it waits for the disk or for `content`.
+    /// Unpacks a layer during its download, and also stores the compressed bytes. Different layers
+    /// can be written at the same time. The call blocks while it waits for the disk or for
+    /// `content`.
     ///
     /// # Errors
-    /// If the content does not match the layer's size or digests, if it is refused, or if the disk
-    /// is full. After an error, the files of the layer are removed, and the layer can be written
-    /// again.
+    /// If the content does not match the layer's size or digests, if the content is refused, or if
+    /// the disk is full. After an error, the files of the layer are removed, and the layer can be
+    /// written again.
     pub fn write_layer(&self, layer: &IncomingLayer, content: impl Read) -> Result<(), ImageError> {
         let limits = &self.store.inner.limits;
         let before = *self.spent.lock();
@@ -140,8 +141,8 @@ impl IncomingImage {
         Ok(())
     }
 
-    /// Adds the image to the store. The image gets the name `name`, or no name if `name` contains a
-    /// digest. Before this call, the caller must write all layers that the store did not have.
+    /// Adds the image to the store under the name `name`. If `name` contains a digest, the image
+    /// gets no tag. The caller must first write all layers that were missing in the store.
     ///
     /// # Errors
     /// If the disk is full, or if a file operation fails. The store is then unchanged.
@@ -186,7 +187,7 @@ fn check_layer_digest(expected: &Digest, found: &Digest) -> Result<(), ImageErro
     Err(ImageError::WrongDigest { what: format!("layer {expected}"), expected, found })
 }
 
-/// Checks that an unpacked layer has the digest that the image configuration names.
+/// Checks that the digest of an unpacked layer matches the digest in the image configuration.
 fn check_diff_id(layer: &Digest, expected: &Digest, found: &Digest) -> Result<(), ImageError> {
     if expected == found {
         return Ok(());
@@ -220,8 +221,8 @@ impl<R: Read> CopyingReader<R> {
     /// SHA-256.
     ///
     /// # Errors
-    /// If the copy could not be written, or if the input was longer than the layer. This error is
-    /// more precise than the one that `read` has already returned for the same problem.
+    /// If the copy could not be written, or if the input was longer than the layer. `read` has
+    /// already returned an error for the same problem, but this error is more precise.
     fn finish(self, path: &Path) -> Result<Option<Digest>, ImageError> {
         if let Some(error) = self.write_error {
             return Err(ImageError::disk("write", path, error));

@@ -1,5 +1,5 @@
-//! Removes one image by its name or id, all unused images, or some unused images if the disk is
-//! almost full.
+//! Removes images in three ways: one image by its name or id, all unused images, or enough unused
+//! images to free space on an almost full disk.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the clock")]
 
 use std::sync::Arc;
@@ -51,9 +51,10 @@ pub(super) struct ContainerImage {
 
 impl ImageStore {
     /// Prevents the removal of a container's image until [`Self::release_container`] is called.
-    /// Call this function for every container that can be started, even if it is stopped, because
-    /// [`Self::pin`] protects an image only during one run of a container. Call it again with the
-    /// new `is_running` when the container starts or ends.
+    /// Call this function for every container that can be started, including stopped containers.
+    /// [`Self::pin`] is not enough, because a pin protects an image only during one run of a
+    /// container. When the container starts or ends, call this function again with the new
+    /// `is_running`.
     ///
     /// # Errors
     /// If the image does not exist.
@@ -70,12 +71,13 @@ impl ImageStore {
         self.inner.state.lock().containers.remove(container);
     }
 
-    /// Removes a name of an image. If this was the last name, also removes the image and all layers
-    /// that no other image uses. If `reference` is an id, removes the image with all its names.
+    /// Removes a name of an image. If this was the last name, also removes the image and its
+    /// layers, except layers that other images use. If `reference` is an id, removes the image with
+    /// all its names.
     ///
-    /// `force` allows two things: removing an image with several names by its id, and removing an
-    /// image that stopped containers use. These containers can still be started. An image that a
-    /// running container uses is never removed.
+    /// With `force`, an image with several names can be removed by its id. `force` also removes an
+    /// image that is used by stopped containers, and these containers can still be started. An
+    /// image that is used by a running container is never removed.
     ///
     /// # Errors
     /// If the image does not exist or is still needed.
@@ -84,7 +86,7 @@ impl ImageStore {
     }
 
     /// Removes all unused images that have no tag. If `all` is true, also removes unused images
-    /// that have a tag. Images for which `keep` returns true stay.
+    /// that have a tag. An image is kept if `keep` returns true for it.
     ///
     /// # Errors
     /// If the disk fails.
@@ -99,8 +101,8 @@ impl ImageStore {
         })
     }
 
-    /// If the disk is almost full, removes unused images until enough space is free, least recently
-    /// used first. Keeps named images that cannot be pulled again.
+    /// If the disk is almost full, removes unused images until enough space is free. Begins with
+    /// the least recently used image. An image with a name is kept if it cannot be pulled again.
     ///
     /// # Errors
     /// If the disk fails.
@@ -116,7 +118,7 @@ impl ImageStore {
     }
 
     /// Removes unused images until at least `wanted_bytes` have become free, or until no more
-    /// images may be removed. Images whose last use is less than `recent_use` ago are not removed.
+    /// images may be removed. Keeps images that were used within the last `recent_use`.
     pub(super) fn free_space(&self, wanted_bytes: u64, recent_use: Duration) -> Result<RemovedImages, ImageError> {
         let users = self.inner.state.lock().users();
         if self.garbage(&self.catalogue(), &users, recent_use).is_empty() {

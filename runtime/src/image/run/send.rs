@@ -1,4 +1,4 @@
-//! Prepares an image for a registry. The caller uploads the parts of the image.
+//! Prepares an image for a push to a registry. The caller uploads the parts of the image.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -23,7 +23,8 @@ use crate::image::oci::{Document, OciManifest, new_manifest};
 /// creates the same file. *Source:* RFC 1952.
 const UNKNOWN_SYSTEM: u8 = 255;
 
-/// An image that is being sent to a registry. Its content is not removed while this value exists.
+/// An image that is being sent to a registry. While this value exists, the content of the image is
+/// not removed.
 #[derive(Debug)]
 pub struct OutgoingImage {
     store: ImageStore,
@@ -44,10 +45,9 @@ pub struct OutgoingLayer {
     pub diff_id: Digest,
     /// Size of the unpacked layer in bytes.
     pub size_bytes: u64,
-    /// Names of the repositories from which this layer was pulled or to which it was pushed, in
-    /// short form.
+    /// Short names of the repositories that this layer was pulled from or pushed to.
     pub repositories: BTreeSet<String>,
-    /// Digest of the compressed layer, or `None` if it must be compressed first.
+    /// Digest of the compressed layer, or `None` if the layer is not compressed yet.
     packed: Option<Digest>,
 }
 
@@ -65,7 +65,7 @@ pub struct PackedLayer {
 }
 
 impl ImageStore {
-    /// Begins to send an image. If a registry has sent the image, its manifest and its compressed
+    /// Begins to send an image. If the image came from a registry, its manifest and its compressed
     /// layers are sent unchanged, so the digest stays the same.
     ///
     /// # Errors
@@ -105,9 +105,8 @@ impl ImageStore {
         Ok(OutgoingImage { store: self.clone(), id, config, manifest, index, layers, leases: leases.into() })
     }
 
-    /// Returns a stored manifest of the image for which the store has all compressed layers. If
-    /// there are several, prefers a manifest that belongs to `repository`. Returns `None` if there
-    /// is none.
+    /// Returns a stored manifest of the image whose compressed layers are all in the store. Prefers
+    /// a manifest that belongs to `repository`. Returns `None` if there is no such manifest.
     fn stored_manifest(&self, catalogue: &Catalogue, id: &Digest, repository: &str) -> Option<(Document, OciManifest)> {
         let record = &catalogue.entry(id)?.record;
         let dir = &self.inner.dir;
@@ -168,7 +167,7 @@ impl OutgoingImage {
         self.index.as_ref()
     }
 
-    /// Returns the compressed copy of a layer. If there is none, compresses the layer and stores
+    /// Returns the compressed copy of a layer. If no copy exists, compresses the layer and stores
     /// the result for later pushes. The same layer always gives the same result. Blocks during the
     /// compression.
     ///

@@ -83,10 +83,10 @@ impl ImageStore {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Returns the image with this name, digest or unique id prefix, and pins it. `user` is the id
-    /// of the container that will use the image. A pinned image cannot be removed until the
-    /// container has ended and [`Self::unpin`] is called. Also stores the current time as the time
-    /// of the last use of the image.
+    /// Finds an image by its name, digest or unique id prefix, pins the image, and returns it.
+    /// `user` is the id of the container that will use the image. A pinned image cannot be removed
+    /// until the container has ended and [`Self::unpin`] is called. Also records that the image was
+    /// used now.
     ///
     /// # Errors
     /// [`ImageError::NotFound`], or an error if a layer is missing.
@@ -104,8 +104,8 @@ impl ImageStore {
         image.inspect_err(|_| self.undo_pin(user, &id, fresh))
     }
 
-    /// Removes the new pin of a failed [`Self::pin`]. Does nothing if the user had already pinned
-    /// this image before.
+    /// Removes the pin that a failed call of [`Self::pin`] has added. Does nothing if `user` had
+    /// already pinned this image before that call.
     fn undo_pin(&self, user: &str, id: &Digest, fresh: bool) {
         let mut state = self.inner.state.lock();
         if let Some(images) = state.pins.get_mut(user).filter(|_| fresh) {
@@ -130,8 +130,8 @@ impl ImageStore {
         self.checked_image(&catalogue, &id)
     }
 
-    /// Returns whether an image exists, without reading its files. The built-in image always
-    /// exists, because it is made when it is needed.
+    /// Returns whether an image exists. Does not read the files of the image. The built-in image
+    /// always exists, because it is built on demand.
     #[must_use]
     pub fn contains(&self, reference: &str) -> bool {
         let catalogue = self.catalogue();
@@ -195,16 +195,16 @@ pub(super) struct ContentLease {
 impl ImageStore {
     /// Takes a lease on a layer. Returns `None` if the layer is not in the store.
     pub(super) fn lease(&self, layer: &Digest) -> Option<ContentLease> {
-        // Wait for a change of the store that is in progress. If that change has already checked
-        // the leases, it would remove the layer despite the new lease.
+        // Wait until any current change of the store has finished. If that change has already
+        // checked the leases, it would remove the layer despite the new lease.
         let _writer = self.inner.writer.lock();
         let mut state = self.inner.state.lock();
         let whole = state.catalogue.layers.contains_key(layer) && self.inner.dir.has_layer(layer);
         whole.then(|| self.add_lease(&mut state, layer))
     }
 
-    /// Takes leases on a compressed layer and on its unpacked copy, and returns them in this order.
-    /// Returns `None` if the store does not have both.
+    /// Takes leases on a compressed layer and on its unpacked copy, and returns the leases in this
+    /// order. Returns `None` if one of the two is not in the store.
     pub(super) fn lease_packed(&self, blob: &Digest) -> Option<[ContentLease; 2]> {
         let _writer = self.inner.writer.lock();
         let mut state = self.inner.state.lock();

@@ -1,8 +1,8 @@
-//! Stores values that several owners may set for the same key.
+//! A map in which several owners can set a value for the same key.
 //!
 //! An address can move from one owner to another, and the two owners are updated in any order. So
 //! each owner has its own claim on a key, and the newest claim wins. Removing the old claim does
-//! not affect the new one.
+//! not affect the new claim.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,7 +58,7 @@ impl<K: Copy + Ord, V: PartialEq> Claims<K, V> {
         self.by_key.iter().filter_map(|(key, claims)| Some((*key, &claims.last()?.1)))
     }
 
-    /// Marks the keys whose value meets the condition as changed.
+    /// Marks a key as changed if its value meets `condition`.
     pub(super) fn touch(&mut self, condition: impl Fn(&V) -> bool) {
         let keys: Vec<K> = self.iter().filter(|(_, value)| condition(value)).map(|(key, _)| key).collect();
         self.changed.extend(keys);

@@ -1,5 +1,5 @@
-//! Creates the requests for VXLAN devices, and compares the kernel's devices with the desired ones.
-//! *Source:* `linux/if_link.h`.
+//! Creates netlink requests for VXLAN devices, and compares the devices in the kernel with the
+//! desired devices. *Source:* `linux/if_link.h`.
 
 use std::net::IpAddr;
 
@@ -31,14 +31,14 @@ pub(super) struct Transport {
     /// Source address of the packets. If it is unspecified, the kernel chooses one.
     pub(super) source: IpAddr,
     pub(super) port: u16,
-    /// Index of the encrypted tunnel, if the packets must use it.
+    /// Index of the encrypted tunnel, or `None` if the packets do not use the tunnel.
     pub(super) tunnel: Option<u32>,
 }
 
 /// The purpose of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum DeviceRole {
-    /// The device is a port of this bridge, and has its MTU.
+    /// The device is a port of this bridge, and has the same MTU as the bridge.
     Port { bridge: String },
     /// The machine routes packets over the device.
     Routed { hardware: Hardware, mtu: u32, group: u32 },
@@ -57,7 +57,7 @@ pub(super) struct DeviceSpec {
 #[derive(Debug)]
 pub(super) struct KernelDevice {
     pub(super) link: Link,
-    /// The encoded attributes that belong to the type of the device.
+    /// The encoded attributes that are specific to the device type.
     settings: Vec<u8>,
 }
 
@@ -82,8 +82,8 @@ impl DeviceSpec {
             .u8(IFLA_VXLAN_PROXY, u8::from(matches!(self.role, DeviceRole::Port { .. })))
     }
 
-    /// Returns whether the device matches this spec in all properties that cannot be changed after
-    /// its creation.
+    /// Returns whether the device matches this spec. Compares only the properties that cannot be
+    /// changed after the device is created.
     pub(super) fn is_met_by(&self, device: &KernelDevice) -> bool {
         // The kernel omits some attributes if they are zero.
         let has = |(kind, wanted): (u16, &[u8])| match attribute(&device.settings, kind) {
@@ -99,7 +99,7 @@ impl DeviceSpec {
         device.link.kind == VXLAN && has_hardware && attributes(self.settings().as_bytes()).all(has)
     }
 
-    /// Returns the request that creates the device. The new device is switched off.
+    /// Returns the request that creates the device. The new device is in the state "down".
     pub(super) fn create(&self) -> Message {
         let info = Attributes::new().text(IFLA_INFO_KIND, VXLAN).nest(IFLA_INFO_DATA, &self.settings());
         let list = Attributes::new().text(IFLA_IFNAME, &self.name).nest(IFLA_LINKINFO, &info);
@@ -116,14 +116,15 @@ pub(super) fn delete(index: u32) -> Message {
     Message::new(RTM_DELLINK, 0, &link::header(index, false), &Attributes::new())
 }
 
-/// Returns the request that keeps a device from getting an automatic IPv6 address.
+/// Returns the request that disables automatic IPv6 addresses on a device.
 pub(super) fn without_automatic_address(index: u32) -> Message {
     let mode = Attributes::new().u8(IFLA_INET6_ADDR_GEN_MODE, IN6_ADDR_GEN_MODE_NONE);
     let list = Attributes::new().nest(IFLA_AF_SPEC, &Attributes::new().nest(AF_INET6, &mode));
     Message::new(RTM_NEWLINK, 0, &link::header(index, false), &list)
 }
 
-/// Returns the request that sets the MTU of a device, and its bridge. The index 0 means no bridge.
+/// Returns the request that sets the MTU and the bridge of a device. If `bridge` is 0, the device
+/// belongs to no bridge.
 pub(super) fn place(index: u32, mtu: u32, bridge: u32) -> Message {
     let list = Attributes::new().u32(IFLA_MTU, mtu).u32(IFLA_MASTER, bridge);
     Message::new(RTM_NEWLINK, 0, &link::header(index, false), &list)

@@ -34,8 +34,8 @@ pub(super) enum EntryKey {
     Neighbour(IpAddr),
 }
 
-/// The content of an entry. Each variant belongs to the variant of [`EntryKey`] at the same
-/// position.
+/// The content of an entry. The variants correspond to the variants of [`EntryKey`], in the same
+/// order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EntryValue {
     Peer(IpAddr),
@@ -43,11 +43,11 @@ pub(super) enum EntryValue {
     Hardware(Hardware),
 }
 
-/// The interface on another peer to which an entry leads.
+/// The remote interface to which an entry leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Remote {
     pub(super) hardware: Hardware,
-    /// Number of the peer. `None` if no peer has the interface.
+    /// Number of the peer that has the interface, or `None` if there is no such peer.
     pub(super) peer: Option<u16>,
 }
 
@@ -104,7 +104,7 @@ pub(super) fn parse(body: &[u8]) -> Option<KernelEntry> {
     Some(KernelEntry { device: number(&head[4..])?, key, value })
 }
 
-/// Returns the requests for all entries of a device.
+/// Returns the requests that list all entries of a device.
 pub(super) fn lists(device: u32) -> [Message; 2] {
     let neighbours = Attributes::new().u32(NDA_IFINDEX, device);
     [
@@ -113,8 +113,9 @@ pub(super) fn lists(device: u32) -> [Message; 2] {
     ]
 }
 
-/// Returns the request that sets an entry, or that deletes it if `value` is `None`. `tunnel` is the
-/// index of the interface through which the device reaches the peers, if it must use one.
+/// Returns the request that sets an entry. If `value` is `None`, the request deletes the entry.
+/// `tunnel` is the index of the tunnel through which the device reaches the peers, or `None` if the
+/// device uses no tunnel.
 pub(super) fn change(device: u32, key: EntryKey, value: Option<EntryValue>, tunnel: Option<u32>) -> Message {
     let list = Attributes::new();
     let (family, state, flags, list) = match key {

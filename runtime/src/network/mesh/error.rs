@@ -5,7 +5,7 @@ use std::io;
 
 use crate::network::NetworkError;
 
-/// An operation of the mesh that failed. The text completes "failed to …".
+/// An operation of the mesh failed. Error messages show this error after the words "failed to".
 #[derive(Debug, thiserror::Error)]
 pub enum MeshError {
     /// The kernel refused to read or change an nftables table.
@@ -42,7 +42,7 @@ pub enum MeshError {
         #[source]
         source: io::Error,
     },
-    /// A device cannot be set up, because a part on which it depends has failed.
+    /// A device cannot be set up, because it depends on another part that has failed.
     #[error("connect this machine to the others, because {missing} is not in place")]
     Dependency {
         /// Description of the other part.
@@ -65,7 +65,7 @@ pub enum MeshError {
     /// The virtual addresses of a container cannot be set up.
     #[error("set up the virtual addresses of the container: {problem}")]
     Attach {
-        /// The reason, as a sentence.
+        /// A sentence that describes the problem.
         problem: String,
     },
     /// Test packets cannot be sent.

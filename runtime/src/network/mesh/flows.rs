@@ -1,7 +1,8 @@
 //! Reads and deletes the UDP flows in the kernel's connection tracking.
 //!
-//! A UDP client with a fixed source port keeps its backend as long as it sends packets. So its flow
-//! must be deleted when this backend is removed. *Source:* `linux/netfilter/nfnetlink_conntrack.h`.
+//! A UDP client with a fixed source port stays with the same backend as long as the client sends
+//! packets. So the client's flow must be deleted when this backend is removed. *Source:*
+//! `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::net::SocketAddr;
 
@@ -21,26 +22,26 @@ const CTA_PROTO_NUM: u16 = 1;
 const CTA_STATS_GLOBAL_ENTRIES: u16 = 1;
 const UDP: u8 = 17;
 
-/// The attributes of the IPv4 address, the IPv6 address and the port of one side of a flow.
+/// The attribute types for one side of a flow: IPv4 address, IPv6 address and port.
 const SOURCE: [u16; 3] = [1, 3, 2];
 const DESTINATION: [u16; 3] = [2, 4, 3];
 
 /// A UDP flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Flow {
-    /// The destination to which the client sends.
+    /// The destination to which the client sends its packets.
     pub(super) called: SocketAddr,
     /// The destination after address translation.
     pub(super) reached: SocketAddr,
 }
 
-/// Returns the request for the connections of both families.
+/// Returns the request that lists all IPv4 and IPv6 connections.
 pub(super) fn list() -> Message {
     Message::new(IPCTNL_MSG_CT_GET, 0, &[0; 4], &Attributes::new())
 }
 
-/// Returns the request for the number of connections. It is much cheaper than [`list`], which walks
-/// through the connections of all namespaces.
+/// Returns the request that reads the number of connections. This request is much cheaper than
+/// [`list`], which walks through the connections of all namespaces.
 pub(super) fn count() -> Message {
     Message::new(IPCTNL_MSG_CT_GET_STATS, 0, &[0; 4], &Attributes::new())
 }
@@ -50,7 +51,8 @@ pub(super) fn parse_count(body: &[u8]) -> Option<u32> {
     attribute(body.get(4..)?, CTA_STATS_GLOBAL_ENTRIES)?.first_chunk().map(|bytes| u32::from_be_bytes(*bytes))
 }
 
-/// Returns the request that deletes the connection in `body`, if it is a stale UDP flow.
+/// If the connection in `body` is a stale UDP flow, returns the request that deletes the
+/// connection.
 pub(super) fn delete_if(body: &[u8], is_stale: impl Fn(Flow) -> bool) -> Option<Message> {
     let (head, list) = body.split_at_checked(4)?;
     let original = attribute(list, CTA_TUPLE_ORIG)?;

@@ -1,9 +1,9 @@
 //! Connects the containers of several machines (peers): overlay networks, virtual addresses, and
 //! ports that answer on every peer (ingress).
 //!
-//! **Input.** The caller describes the desired state with the `set_*` calls of [`Mesh`]. They only
-//! store values. [`Mesh::apply`] sends the differences to the kernel. The cost of a change depends
-//! on its size, and not on the size of the whole state.
+//! **Input.** The caller describes the desired state with the `set_*` methods of [`Mesh`]. These
+//! methods only store values. [`Mesh::apply`] sends the differences to the kernel. The cost of a
+//! change depends on the size of the change, and not on the size of the whole state.
 //!
 //! **Overlays.** An overlay is a bridge (created by the parent module `network`) with one more
 //! port, a VXLAN device. The device neither learns addresses nor floods frames. It has one
@@ -16,22 +16,23 @@
 //! answers go directly over the bridge and bypass the machine's IP layer.
 //!
 //! **Ingress** (`tables/ingress.rs`). When a connection arrives, a peer with local backends chooses
-//! one of them. A peer without local backends chooses another peer that has some, and forwards the
-//! packet over the ingress device without source NAT. The receiving peer stores the sender in the
-//! conntrack zone of the connection, and routes the answers back to that sender. So the backend
-//! sees the address of the client.
+//! one of these backends. A peer without local backends chooses another peer that has backends, and
+//! forwards the packet over the ingress device without source NAT. The receiving peer stores the
+//! sender in the conntrack zone of the connection, and routes the answers back to that sender. So
+//! the backend sees the address of the client.
 //!
 //! **Encryption.** The devices of encrypted overlays send their packets through one WireGuard
 //! tunnel (`run/tunnel.rs`), between link-local IPv6 addresses. The kernel binds such a device to
-//! the tunnel in both directions, and removes it together with the tunnel. So unencrypted packets
-//! can neither leave nor arrive, even without firewall rules. IPsec would depend on such rules.
+//! the tunnel in both directions, and removes the device together with the tunnel. So unencrypted
+//! packets can neither leave nor arrive, even without firewall rules. IPsec would depend on such
+//! rules.
 //!
 //! **Invariants**
-//! - VXLAN packets are accepted only from the kernel of a peer, and not from its users or
+//! - VXLAN packets are accepted only from the kernel of a peer, and not from the peer's users or
 //!   containers. The guard table (`tables/guard.rs`) checks this, and is created before the first
 //!   device.
 //! - Packets from the ingress device reach only published ports, and never a third peer.
-//! - A port has rules only while this process holds its reservation. So the mesh never takes the
+//! - A port has rules only while this process has reserved the port. So the mesh never takes the
 //!   connections of another program.
 //! - A change of a table is one atomic batch.
 //!

@@ -1,5 +1,5 @@
-//! Defines the values that describe the desired state, and the names and addresses that follow from
-//! them.
+//! Defines the values that describe the desired state of the mesh. Also computes names and
+//! addresses from these values.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 use std::ops::Range;
@@ -17,16 +17,17 @@ pub const INGRESS_VNI: u32 = 4096;
 /// packets that an ordinary user of a peer has forged.
 pub(super) const SOURCE_PORTS: Range<u16> = 512..1024;
 
-/// Network of the ingress devices. It is in the reserved range 240.0.0.0/4, which Linux routes like
-/// any other. So it does not overlap the networks of the operator.
+/// The subnet of the ingress devices. The subnet is in the reserved range 240.0.0.0/4, so it does
+/// not overlap the networks of the operator. Linux routes this range like any other range.
 pub(super) const INGRESS_NETWORK: (Ipv4Addr, u8) = (Ipv4Addr::new(247, 90, 0, 0), 15);
 
-/// Next hop of all answers to other peers, and its hardware address. Both are placeholders that no
-/// peer has. When an answer leaves, a rule replaces the hardware address with that of the real
-/// peer.
+/// The IP address and the hardware address of the next hop for all answers to other peers. Both
+/// addresses are placeholders and belong to no peer. When an answer leaves the machine, a rule
+/// replaces the hardware address with the address of the real peer.
 pub(super) const ANSWER_HOP: (Ipv4Addr, Hardware) = (Ipv4Addr::new(247, 91, 0, 1), [2, 0x5b, 0, 1, 0, 1]);
 
-/// Packet mark of answers to other peers, and its mask. The low 16 bits are the peer's number.
+/// The packet mark and the mask for answers to other peers. The low 16 bits of the mark are the
+/// peer's number.
 pub(super) const ANSWER_MARK: (u32, u32) = (0x5b5b_0000, 0xffff_0000);
 
 /// Network of the addresses inside the encrypted tunnel. The last 16 bits are the peer's number.
@@ -44,7 +45,7 @@ pub(super) type PortId = (Protocol, u16);
 /// This machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalPeer {
-    /// Number of this machine, from 1. No other peer may have the same number.
+    /// Number of this machine, at least 1. No other peer may have the same number.
     pub number: u16,
     /// The address at which the other peers reach this machine.
     pub address: IpAddr,
@@ -59,7 +60,7 @@ impl LocalPeer {
     }
 }
 
-/// The other end of the encrypted tunnel to one peer.
+/// The remote end of the encrypted tunnel to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TunnelPeer {
     pub(super) key: PublicKey,
@@ -80,7 +81,8 @@ pub struct Peer {
 pub struct Overlay {
     /// The VXLAN network identifier, below 2^24.
     pub vni: u32,
-    /// Name of the bridge to which the local containers are connected. It need not exist yet.
+    /// Name of the bridge to which the local containers are connected. The bridge need not exist
+    /// yet.
     pub bridge: String,
     /// Whether packets between peers are encrypted.
     pub is_encrypted: bool,
@@ -102,8 +104,8 @@ pub struct OverlayEndpoint {
 pub struct Balancer {
     /// The virtual address.
     pub address: IpAddr,
-    /// Addresses of the backends. Addresses of the other family are ignored. Without a backend,
-    /// connections are refused immediately.
+    /// Addresses of the backends. A backend is ignored if its IP version differs from that of the
+    /// virtual address. Without a backend, connections are refused immediately.
     pub backends: Vec<IpAddr>,
 }
 
@@ -116,8 +118,8 @@ pub struct IngressPort {
     pub is_local_only: bool,
     /// The backends on this machine.
     pub backends: Vec<SocketAddrV4>,
-    /// The other peers with backends: the peer's number, and how many backends it has. They get
-    /// connections only if this machine has no backend.
+    /// The other peers that have backends, as pairs of the peer's number and its count of backends.
+    /// These peers get connections only if this machine has no backend.
     pub peers: Vec<(u16, u32)>,
 }
 
@@ -151,12 +153,13 @@ pub(super) fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Returns the address that consists of these 4 or 16 bytes.
+/// Converts 4 or 16 bytes to an IP address.
 pub(super) fn address_from(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// Returns the number of bytes that VXLAN adds to a packet between addresses of this family.
+/// Returns the number of bytes that VXLAN adds to a packet if the peers use the IP version of
+/// `address`.
 pub(super) const fn vxlan_overhead(address: IpAddr) -> u32 {
     if address.is_ipv4() { 50 } else { 70 }
 }
@@ -164,7 +167,8 @@ pub(super) const fn vxlan_overhead(address: IpAddr) -> u32 {
 /// The names of all interfaces and tables of one mesh.
 #[derive(Clone, Debug)]
 pub(super) struct MeshNames {
-    /// Start of all interface names. It has at most 7 bytes, because a name has at most 15.
+    /// The prefix of all interface names. The prefix has at most 7 bytes, because an interface name
+    /// has at most 15 bytes.
     prefix: String,
     table: String,
 }

@@ -20,19 +20,19 @@ pub struct MeshReport {
 /// A device, a table or a port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MeshPart {
-    /// For example `device skep0-in`.
+    /// Name of the part, for example `device skep0-in`.
     pub name: String,
     /// Id of the overlay to which the part belongs, if any.
     pub network_id: Option<String>,
     /// Number of objects that should be in the kernel: the part itself, and its entries or rules.
     pub wanted: usize,
-    /// Number of these objects that the examination found in the kernel.
+    /// Number of the wanted objects that were found in the kernel.
     pub found: usize,
     /// The reason why the part does not work.
     pub problem: Option<String>,
 }
 
-/// A change that another program made, and that the mesh has undone.
+/// A repair: another program made a change, and the mesh has undone this change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MeshRepair {
     /// Time of the repair.
@@ -43,7 +43,7 @@ pub struct MeshRepair {
     pub damage: String,
 }
 
-/// The result of test packets to one peer.
+/// The result of sending test packets to one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerPath {
     /// Number of the peer.

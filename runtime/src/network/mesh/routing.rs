@@ -1,4 +1,4 @@
-//! Creates the requests for addresses, routes and routing rules. *Source:* `linux/rtnetlink.h`,
+//! Creates netlink requests for addresses, routes and routing rules. *Source:* `linux/rtnetlink.h`,
 //! `linux/fib_rules.h`.
 
 use std::net::IpAddr;
@@ -27,8 +27,8 @@ const FRA_TABLE: u16 = 15;
 const FRA_FWMASK: u16 = 16;
 const FR_ACT_TO_TBL: u8 = 1;
 
-/// Multicast groups for changes of links, neighbours, addresses of both families, and IPv4 routes
-/// and rules.
+/// The multicast groups that report changes of links, neighbours, IPv4 and IPv6 addresses, IPv4
+/// routes and IPv4 rules.
 pub(super) const NOTIFICATIONS: u32 = 0x1 | 0x4 | 0x10 | 0x100 | 0x40 | 0x80;
 
 /// Number of the routing table for answers to other peers.
@@ -45,7 +45,7 @@ pub(super) const fn family(address: IpAddr) -> u8 {
     if address.is_ipv4() { AF_INET } else { AF_INET6 }
 }
 
-/// Returns the request for all addresses of both families.
+/// Returns the request that lists all IPv4 and IPv6 addresses.
 pub(super) fn list_addresses() -> Message {
     Message::new(RTM_GETADDR, 0, &[0; 8], &Attributes::new())
 }
@@ -57,8 +57,9 @@ pub(super) fn parse_address(body: &[u8]) -> Option<(u32, IpAddr)> {
     Some((number(&head[4..])?, address_from(address)?))
 }
 
-/// Returns the request for the route to the Internet, in the same address family as `like`. It asks
-/// for an address that is reserved for documentation (RFC 5737, RFC 3849).
+/// Returns the request that looks up the route to the Internet, in the same address family as
+/// `like`. The request uses a destination address that is reserved for documentation (RFC 5737, RFC
+/// 3849).
 pub(super) fn default_route(like: IpAddr) -> Message {
     let (target, bits) = match like {
         IpAddr::V4(_) => (IpAddr::from([192, 0, 2, 1]), 32),
@@ -68,7 +69,7 @@ pub(super) fn default_route(like: IpAddr) -> Message {
     Message::new(RTM_GETROUTE, 0, &head, &Attributes::new().bytes(RTA_DST, &octets(target)))
 }
 
-/// Returns the request that adds an address if it is missing.
+/// Returns the request that adds an address, unless the address already exists.
 pub(super) fn add_address(device: u32, address: IpAddr, prefix_len: u8) -> Message {
     address_request((RTM_NEWADDR, IF_MISSING), device, address, prefix_len)
 }
@@ -84,8 +85,8 @@ fn address_request((kind, flags): (u16, u16), device: u32, address: IpAddr, pref
     Message::new(kind, flags, &head, &Attributes::new().bytes(IFA_LOCAL, &bytes).bytes(IFA_ADDRESS, &bytes))
 }
 
-/// Returns the requests that add the address and the routes of the ingress device if they are
-/// missing, each with a description.
+/// Returns the requests that add the missing address and routes of the ingress device. Each request
+/// comes with a description.
 pub(super) fn ingress_routes(device: u32, name: &str, local: u16) -> [(&'static str, Message); 5] {
     let (network, prefix_len) = INGRESS_NETWORK;
     let own = ingress_address(local);

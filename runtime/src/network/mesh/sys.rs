@@ -14,10 +14,10 @@ struct InterfaceRequest {
     rest: [u8; 22],
 }
 
-/// The device exchanges IP packets without a further header.
+/// With these flags, the device exchanges plain IP packets that have no additional header.
 const IFF_TUN_AND_NO_PI: u16 = 0x1 | 0x1000;
 
-/// Opens the TUN device with this name in the thread's network namespace, and creates it if it is
+/// Opens the TUN device `name` in the thread's network namespace. Creates the device if it is
 /// missing. The device stays when the descriptor is closed, and then drops all packets.
 pub(super) fn open_tun(name: &str) -> io::Result<OwnedFd> {
     let fd = rustix::fs::open("/dev/net/tun", OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK, Mode::empty())?;

@@ -34,14 +34,14 @@ const WGALLOWEDIP_A_FAMILY: u16 = 1;
 const WGALLOWEDIP_A_IPADDR: u16 = 2;
 const WGALLOWEDIP_A_CIDR_MASK: u16 = 3;
 
-/// Returns the request that creates a device. It fails if the kernel has no WireGuard.
+/// Returns the request that creates a device. The request fails if the kernel has no WireGuard.
 pub(super) fn create(name: &str) -> Message {
     let info = Attributes::new().text(IFLA_INFO_KIND, WIREGUARD);
     let list = Attributes::new().text(IFLA_IFNAME, name).nest(IFLA_LINKINFO, &info);
     Message::new(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, &link::header(0, false), &list)
 }
 
-/// Returns the request for the number of WireGuard's netlink family.
+/// Returns the request that looks up the number of WireGuard's netlink family.
 pub(super) fn get_family() -> Message {
     let name = Attributes::new().text(CTRL_ATTR_FAMILY_NAME, WIREGUARD);
     Message::new(GENL_ID_CTRL, 0, &[CTRL_CMD_GETFAMILY, 1, 0, 0], &name)
@@ -52,7 +52,7 @@ pub(super) fn parse_family(body: &[u8]) -> Option<u16> {
     attribute(body.get(4..)?, CTRL_ATTR_FAMILY_ID)?.first_chunk().map(|bytes| u16::from_ne_bytes(*bytes))
 }
 
-/// Returns the keys in the body of one reply to [`WireguardDevice::list_peers`].
+/// Parses the public keys from the body of one reply to [`WireguardDevice::list_peers`].
 pub(super) fn parse_peers(body: &[u8]) -> Option<Vec<PublicKey>> {
     let peers = attributes(attribute(body.get(4..)?, WGDEVICE_A_PEERS)?);
     Some(peers.filter_map(|(_, peer)| attribute(peer, WGPEER_A_PUBLIC_KEY)?.try_into().ok()).collect())

@@ -71,13 +71,13 @@ pub(crate) fn attribute(list: &[u8], kind: u16) -> Option<&[u8]> {
     attributes(list).find_map(|(found, payload)| (found == kind).then_some(payload))
 }
 
-/// Returns the text of a string attribute without the final zero byte.
+/// Returns the text of a string attribute. The final zero byte is removed.
 pub(crate) fn text(payload: &[u8]) -> &str {
     let end = payload.iter().position(|&b| b == 0).unwrap_or(payload.len());
     std::str::from_utf8(&payload[..end]).unwrap_or_default()
 }
 
-/// Returns a 32-bit number in the machine's byte order.
+/// Decodes a 32-bit number that has the machine's byte order.
 pub(crate) fn number(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().map(|b| u32::from_ne_bytes(*b))
 }

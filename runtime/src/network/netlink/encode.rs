@@ -43,7 +43,7 @@ impl Attributes {
         self.bytes(kind, &value.to_be_bytes())
     }
 
-    /// Adds a string with a final zero byte.
+    /// Adds a string, followed by a zero byte.
     pub(crate) fn text(self, kind: u16, value: &str) -> Self {
         let mut bytes = value.as_bytes().to_vec();
         bytes.push(0);
@@ -61,7 +61,7 @@ impl Attributes {
     }
 }
 
-/// A message without its sequence number, which the socket adds.
+/// A netlink message that has no sequence number yet. The socket adds the sequence number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Message {
     kind: u16,
@@ -76,7 +76,8 @@ impl Message {
         Self { kind, flags, body: [fixed, attributes.as_bytes()].concat() }
     }
 
-    /// Changes the protocol family of a request, which is the first byte of its fixed part.
+    /// Changes the protocol family of a request. The family is the first byte of the request's
+    /// fixed part.
     pub(crate) fn with_family(mut self, family: u8) -> Self {
         self.body.iter_mut().take(1).for_each(|byte| *byte = family);
         self

@@ -20,8 +20,8 @@ pub(crate) const RTM_GETADDR: u16 = 22;
 pub(crate) const RTM_NEWROUTE: u16 = 24;
 pub(crate) const RTM_GETROUTE: u16 = 26;
 
-/// Multicast groups as bits of the socket address: changes of links, of addresses, of IPv4 routes,
-/// and of IPv4 settings such as forwarding.
+/// Multicast groups, encoded as bits of the socket address. The groups report changes of links,
+/// addresses, IPv4 routes, and IPv4 settings such as forwarding.
 pub(crate) const RTMGRP_LINK: u32 = 0x1;
 pub(crate) const RTMGRP_IPV4_IFADDR: u32 = 0x10;
 pub(crate) const RTMGRP_IPV4_ROUTE: u32 = 0x40;
@@ -42,7 +42,8 @@ pub(crate) const IFLA_AF_SPEC: u16 = 26;
 pub(crate) const IFLA_GROUP: u16 = 27;
 pub(crate) const IFLA_NET_NS_FD: u16 = 28;
 pub(crate) const IFLA_EXT_MASK: u16 = 29;
-/// Omits the packet counters from the description of an interface. They are the largest part of it.
+/// Omits the packet counters from the description of an interface. The counters are the largest
+/// part of the description.
 pub(crate) const RTEXT_FILTER_SKIP_STATS: u32 = 8;
 pub(crate) const IFLA_INFO_KIND: u16 = 1;
 pub(crate) const IFLA_INFO_DATA: u16 = 2;

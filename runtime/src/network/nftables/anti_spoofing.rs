@@ -1,10 +1,11 @@
-//! Computes the table of the bridge family, which restricts each bridge port to its own addresses.
+//! Computes the nftables table that allows each bridge port to use only its own addresses. The
+//! table is in the `bridge` family.
 //!
 //! A container with `CAP_NET_RAW`, which is in Docker's default set, can write any address into a
-//! frame. With the address of another container, it could receive the packets for that container,
-//! or send packets that seem to come from it. So each bridge port may use only the addresses of its
-//! own endpoint. A table of the bridge family also sees frames between containers. This table has one
-//! set for each kind of address, with an element for each port:
+//! frame. An attacker could use the address of another container to receive that container's
+//! packets, or to send packets in that container's name. So each bridge port may use only the
+//! addresses of its own endpoint. A table of the bridge family also sees frames between containers.
+//! This table has one set for each kind of address, with an element for each port:
 //! ```text
 //! table bridge skep {
 //!   set own { type iface_index . ipv4_addr; elements = { 7 . 10.9.0.2, 9 . 10.9.0.3 } }
@@ -41,7 +42,8 @@ use super::wire::{
 /// The nftables family for frames on a bridge. *Source:* `linux/netfilter.h`.
 pub(crate) const BRIDGE_FAMILY: u8 = 7;
 
-/// Priority of the chain. With this value, it runs before all other chains of the bridge family.
+/// Priority of the chain. With this value, the chain runs before all other chains of the bridge
+/// family.
 const FIRST: i32 = -300;
 
 /// Maximum number of elements in one message. Each element has at most 32 bytes, so all elements
@@ -51,7 +53,8 @@ const ELEMENTS_MAX: usize = 1000;
 const META_PROTOCOL: u32 = 1;
 const META_IIF: u32 = 4;
 const META_PKTTYPE: u32 = 19;
-/// The kinds of frames by their destination: for this machine, and for one other interface.
+/// Packet types. The first means that a frame is for this machine. The second means that a frame is
+/// for one other interface.
 const FOR_MACHINE: [u8; 1] = [0];
 const FOR_OTHER: [u8; 1] = [3];
 /// Protocol numbers in a frame.
@@ -62,7 +65,7 @@ const IPV6: [u8; 2] = [0x86, 0xdd];
 const ICMPV6: [u8; 1] = [58];
 const ADVERTISEMENT: [u8; 1] = [136];
 
-/// A set of pairs of a port and an address.
+/// An nftables set whose elements are pairs: a bridge port and an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum OwnSet {
     Ipv4,
@@ -92,12 +95,13 @@ impl OwnSet {
     }
 }
 
-/// The interface index of a port and an address that it may use, as an element of a set.
+/// A set element that allows a bridge port to use an address. Contains the interface index of the
+/// port, and the address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PortAddress(OwnSet, Vec<u8>);
 
 impl PortAddress {
-    /// Returns the elements that allow the port with this index to use the endpoint's addresses.
+    /// Returns the set elements that allow the bridge port `index` to use the endpoint's addresses.
     pub(crate) fn of(index: u32, endpoint: &Endpoint) -> Vec<Self> {
         let element = |set, address: &[u8]| Self(set, [&index.to_ne_bytes(), address].concat());
         let addresses = [OwnSet::Ipv4, OwnSet::Ipv6].into_iter().zip(endpoint.addresses());
@@ -118,11 +122,12 @@ pub(crate) struct PortRule {
 /// may route packets of other networks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ForbiddenFrame {
-    /// The sender's hardware address is not that of the port.
+    /// The sender's hardware address is not the hardware address of the port.
     Hardware,
-    /// The source of a packet is another address of the subnet.
+    /// The source address is in the subnet, but does not belong to the port.
     Source(IpNet),
-    /// An ARP message or a neighbour advertisement claims another address of the subnet.
+    /// An ARP message or a neighbour advertisement claims an address that is in the subnet, but
+    /// does not belong to the port.
     Claim(IpNet),
     /// The frame is for another container.
     ForContainer,
@@ -160,9 +165,9 @@ impl PortRule {
     }
 }
 
-/// Returns the interface group of the ports of a bridge: a hash of its name (FNV-1a). The two
-/// highest bits are fixed, so that it cannot collide with the small group numbers that
-/// administrators choose.
+/// Returns the interface group for the ports of a bridge. The group is a hash (FNV-1a) of the
+/// bridge's name. The two highest bits are fixed, so that the group cannot collide with the small
+/// group numbers that administrators choose.
 pub(crate) fn group(bridge: &str) -> u32 {
     let hash = bridge.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     (hash & 0x3fff_ffff) | 0x4000_0000
@@ -184,20 +189,21 @@ pub(crate) fn chains(bridges: &[Bridge]) -> BTreeMap<String, Chain> {
     BTreeMap::from([("guard".to_owned(), Chain { hook: Some(hook), rules: rules.collect() })])
 }
 
-/// Creates a request for the elements of a set.
+/// Creates a request that lists the elements of a set.
 pub(crate) fn list_port_addresses(table: &str, set: OwnSet) -> Message {
     let list = Attributes::new().text(NFTA_SET_ELEM_LIST_TABLE, table).text(NFTA_SET_ELEM_LIST_SET, set.layout().0);
     message(NFT_MSG_GETSETELEM, 0, &list).with_family(BRIDGE_FAMILY)
 }
 
-/// Returns the elements of `set` in the body of one message.
+/// Parses the elements of `set` from the body of one message.
 pub(crate) fn parse_port_addresses(set: OwnSet, body: &[u8]) -> Vec<PortAddress> {
     let elements = attribute(body.get(4..).unwrap_or_default(), NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
     let key = |element| attribute(attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE);
     attributes(elements).filter_map(|(_, element)| Some(PortAddress(set, key(element)?.to_vec()))).collect()
 }
 
-/// Returns the messages that create the sets with these elements in an empty table.
+/// Returns the messages that create the sets in an empty table, and fill the sets with
+/// `port_addresses`.
 pub(crate) fn new_sets(table: &str, port_addresses: &BTreeSet<PortAddress>) -> Vec<Message> {
     let sets = OwnSet::ALL.into_iter().zip(1..).map(|(set, number)| {
         let (name, kind, length) = set.layout();

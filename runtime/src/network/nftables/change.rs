@@ -43,7 +43,7 @@ pub(crate) enum Change {
     AddRule { chain: String, rule: Rule },
     /// Removes a published port from its map.
     DeletePort { key: PortKey },
-    /// Adds a published port to its map. The map then sends the packets of this port to `chain`.
+    /// Adds a published port to its map. Packets for this port then go to `chain`.
     AddPort { key: PortKey, chain: String },
     /// Removes a chain. The chain must be empty, and no rule or map may refer to it.
     DeleteChain { chain: String },
@@ -64,8 +64,8 @@ impl fmt::Display for Change {
     }
 }
 
-/// Returns the changes for the whole table. They add missing objects, replace wrong objects and
-/// remove unneeded ones.
+/// Returns the changes for the whole table. The changes add missing objects, replace wrong objects
+/// and remove unneeded objects.
 pub(crate) fn diff(base: &BTreeMap<String, Chain>, ports: &Ports, have: &Snapshot) -> Vec<Change> {
     let mut changes = diff_base(base, have);
     let keys: BTreeSet<PortKey> = ports.keys().chain(have.ports.keys().copied()).collect();
@@ -77,7 +77,7 @@ pub(crate) fn diff(base: &BTreeMap<String, Chain>, ports: &Ports, have: &Snapsho
 }
 
 /// Returns the changes for the table itself, its maps and its base chains. The maps come first,
-/// because rules refer to them.
+/// because rules refer to the maps.
 fn diff_base(base: &BTreeMap<String, Chain>, have: &Snapshot) -> Vec<Change> {
     let mut changes = Vec::new();
     if !have.has_maps() {
@@ -96,8 +96,9 @@ pub(crate) fn diff_chains(chains: &BTreeMap<String, Chain>, have: &Snapshot) -> 
     plain.into_iter().chain(hooked).flat_map(|(name, want)| diff_chain(name, want, have.chains.get(name))).collect()
 }
 
-/// Returns the changes for one port. The number of changes does not depend on the other ports. The
-/// chain is created before the map element that refers to it, and is removed after this element.
+/// Returns the changes for one port. The number of changes does not depend on the other ports. A
+/// map element refers to the port's chain. So the chain is created before the element, and is
+/// removed after the element.
 pub(crate) fn diff_port(ports: &Ports, have: &Snapshot, key: PortKey) -> Vec<Change> {
     let name = ruleset::chain_name(key);
     let listed = have.ports.get(&key);
@@ -146,7 +147,8 @@ fn delete_chain(name: &str) -> [Change; 2] {
 }
 
 impl Snapshot {
-    /// Applies a change to the snapshot, as the kernel applies it to the table.
+    /// Applies a change to the snapshot, in the same way as the kernel applies the change to the
+    /// table.
     pub(crate) fn apply(&mut self, change: &Change) {
         match change {
             Change::AddTable => {}
@@ -193,7 +195,7 @@ pub(crate) fn encode(table: &str, change: &Change, set: u32) -> Vec<Message> {
     }
 }
 
-/// Returns the message that creates a table if it does not exist.
+/// Returns the message that creates a table, unless the table already exists.
 pub(crate) fn new_table(table: &str) -> Message {
     message(NFT_MSG_NEWTABLE, NLM_F_CREATE, &Attributes::new().text(NFTA_TABLE_NAME, table))
 }
@@ -252,8 +254,8 @@ fn new_rule(table: &str, chain: &str, rule: &Rule, set: u32) -> Vec<Message> {
 }
 
 fn balance_map(table: &str, set: u32, backends: &[Backend]) -> Vec<Message> {
-    // Only the program `nft` uses this information, to print the map. The keys have the machine's
-    // byte order (1), and the data has network byte order (2).
+    // Only the program `nft` uses this information, when it prints the map. The keys have the
+    // machine's byte order (1), and the data has network byte order (2).
     let byte_orders = [[0, 4], [1, 0], [0, 0], [1, 4], [2, 0], [0, 0]].concat();
     let attributes = Attributes::new()
         .text(NFTA_SET_TABLE, table)
@@ -298,7 +300,7 @@ fn port_element(kind: u16, table: &str, key: PortKey, chain: Option<&str>) -> Me
     message(kind, if chain.is_some() { NLM_F_CREATE } else { 0 }, &attributes)
 }
 
-/// Encodes a text as user data of a rule, which `nft` and `iptables` show as a comment.
+/// Encodes `text` as the user data of a rule. `nft` and `iptables` show this data as a comment.
 pub(crate) fn comment(text: &str) -> Vec<u8> {
     let length = u8::try_from(text.len() + 1).unwrap_or(u8::MAX);
     let kept = &text.as_bytes()[..usize::from(length - 1)];

@@ -40,8 +40,8 @@ impl PortMap {
     }
 }
 
-/// Number of the first 16-byte register. Its second and third words can also be used as separate
-/// 4-byte registers, which have their own numbers.
+/// Number of the first 16-byte register. The second and third 4-byte words of this register can
+/// also be used as separate registers, which have their own numbers.
 pub(super) const REGISTER: u32 = 1;
 pub(super) const SECOND_WORD: u32 = 9;
 const THIRD_WORD: u32 = 10;
@@ -59,44 +59,42 @@ const STATE_KNOWN: u32 = 0x6;
 /// A rule. Rules refer to a bridge by its name and not by its index, so that they still work after
 /// the bridge was deleted and created again.
 ///
-/// The comment of a rule in the kernel is a digest of its debug format. So if the name of a variant
-/// or field changes, all daemons replace their rules after the update.
+/// In the kernel, each rule has a comment, which is a digest of the rule's `Debug` output. So if a
+/// variant or field is renamed, all daemons replace their rules after the upgrade.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
-    /// Drops packets from containers to 127.0.0.0/8. Without this rule, these packets could reach
-    /// services that are meant only for programs on this machine, because `route_localnet` is
-    /// switched on.
+    /// Drops packets from containers to 127.0.0.0/8. Because `route_localnet` is enabled, such
+    /// packets could otherwise reach services that are meant only for programs on this machine.
     GuardLoopback { bridge: String },
-    /// Drops packets from containers if the reply to their source address would not return to the
-    /// bridge. Such a source address is forged, because it belongs to this machine, its loopback
-    /// interface or another network.
+    /// Drops a packet from a container if a reply to the packet's source address would not return
+    /// to the bridge. Such a source address is forged, because it belongs to this machine, the
+    /// loopback interface or another network.
     GuardSource { bridge: String },
-    /// Accepts packets to 127.0.0.0/8 without translating their destination, so that they reach no
-    /// published port. This rule applies only to packets from other machines. It protects ports
-    /// that are published on 127.0.0.1, even if another program has switched on `route_localnet`
-    /// for all interfaces.
+    /// Skips destination NAT for packets to 127.0.0.0/8, so that these packets reach no published
+    /// port. This rule applies only to packets from other machines. The rule protects ports that
+    /// are published on 127.0.0.1, even if another program has enabled `route_localnet` for all
+    /// interfaces.
     IgnoreLoopback,
-    /// Sends packets that are addressed to this machine to the chain of their destination address
-    /// and port.
+    /// Sends a packet for this machine to the chain for the packet's destination address and port.
     DispatchAddress,
-    /// Sends packets that are addressed to this machine to the chain of their destination port.
+    /// Sends a packet for this machine to the chain for the packet's destination port.
     Dispatch,
-    /// Sends each new connection to the next backend in turn.
+    /// Distributes new connections over the backends by round robin.
     Balance { key: PortKey, backends: Vec<Backend> },
-    /// Replaces the source address of packets that leave the container network by the address of
-    /// this machine.
+    /// Applies to packets that leave the container network. Replaces their source address with the
+    /// address of this machine.
     MasqueradeOut { bridge: String, subnet: IpNet },
-    /// Replaces the source address of packets that a container sends to a container through a
-    /// published port. The new source address is the address of this machine, so the replies return
-    /// through the machine.
+    /// Applies to packets from one container to another through a published port. Replaces their
+    /// source address with the address of this machine, so that the replies return through the
+    /// machine.
     MasqueradeBack { bridge: String, subnet: IpNet },
-    /// Replaces the source address of packets from 127.0.0.1 to a container by the address of the
-    /// bridge, because a container cannot reply to 127.0.0.1.
+    /// Applies to packets from 127.0.0.1 to a container. Replaces their source address with the
+    /// address of the bridge, because a container cannot reply to 127.0.0.1.
     MasqueradeLoopback { bridge: String },
     /// Accepts all packets from containers.
     AcceptFrom { bridge: String },
-    /// Accepts all packets to containers. This rule is used in chains of other programs. It can
-    /// accept all packets, because our own table already drops forbidden packets.
+    /// Accepts all packets to containers. This rule is used in chains of other programs. Accepting
+    /// all packets is safe, because our own table already drops forbidden packets.
     AcceptTo { bridge: String },
     /// Accepts packets of connections through a published port. Such connections continue after the
     /// port was unpublished.
@@ -106,17 +104,19 @@ pub(crate) enum Rule {
     /// Drops packets to containers, unless an earlier rule has accepted them. As a result, another
     /// machine can reach only published ports, even if it has a route to this network.
     DropTo { bridge: String },
-    /// Accepts packets that stay within a bridge. With `bridge-nf-call-iptables`, the kernel checks
-    /// the frames between two ports of a bridge with the chain for forwarded packets, too.
+    /// Accepts packets that stay within a bridge. This rule is needed because, with
+    /// `bridge-nf-call-iptables`, frames between two ports of a bridge also pass the `forward`
+    /// chain.
     AcceptWithin { bridge: String },
     /// Drops packets between interfaces that are not Skep's bridges, because the machine must
     /// forward packets only for containers.
     DropForeign,
-    /// Sends packets from a bridge to a chain. They return if the chain does not decide.
+    /// Sends packets from a bridge to a chain. If that chain gives no verdict, the packet continues
+    /// with the next rule.
     JumpFrom { bridge: String, chain: String },
     /// Sends packets for a bridge to a chain.
     JumpTo { bridge: String, chain: String },
-    /// Drops packets that go to another interface than this bridge.
+    /// Drops packets that go to any interface other than this bridge.
     DropLeaving { bridge: String },
     /// Drops all packets from a bridge.
     DropFrom { bridge: String },
@@ -129,7 +129,8 @@ pub(crate) enum Rule {
 }
 
 impl Rule {
-    /// Returns the comment of the rule in the kernel, which is a digest of the rule's content.
+    /// Returns the comment that the rule has in the kernel. The comment is a digest of the rule's
+    /// content.
     pub(crate) fn tag(&self) -> String {
         Digest::of(format!("{self:?}").as_bytes()).hex()[..16].to_owned()
     }
@@ -218,8 +219,8 @@ impl Expressions {
         self.then("cmp", &Attributes::new().be32(1, REGISTER).be32(2, how).nest(3, &value(bytes)))
     }
 
-    /// Sets all bits of the register to zero that are not in `mask`. The mask has the same byte
-    /// order as the register's value.
+    /// Clears all bits of the register that are not set in `mask`. The mask has the same byte order
+    /// as the register's value.
     fn mask(self, mask: &[u8]) -> Self {
         let attributes = Attributes::new().be32(1, REGISTER).be32(2, REGISTER).be32(3, length(mask));
         self.then("bitwise", &attributes.nest(4, &value(mask)).nest(5, &value(&vec![0; mask.len()])))
@@ -241,7 +242,7 @@ fn length(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
 }
 
-/// Compares the name of an interface. The name is filled up with zeros to the size of the register,
+/// Compares the name of an interface. The name is padded with zeros to the size of the register,
 /// because the kernel would treat a shorter value as a prefix.
 fn interface(program: Expressions, key: u32, how: u32, name: &str) -> Expressions {
     let mut bytes = [0; 16];
@@ -285,8 +286,8 @@ fn jump(program: Expressions, chain: &str) -> Expressions {
     program.then("immediate", &Attributes::new().be32(1, VERDICT).nest(2, &verdict(JUMP, Some(chain))))
 }
 
-/// Matches a packet that arrived from the bridge if an answer to its source address would not go to
-/// the bridge, according to the routing table (`fib`).
+/// Matches a packet from the bridge that has a forged source address. The address is forged if the
+/// routing table (`fib`) does not route this address to the bridge.
 fn has_forged_source(bridge: &str) -> Expressions {
     const INTERFACE: u32 = 1;
     const OF_SOURCE_AND_ARRIVAL: u32 = 1 | 8;

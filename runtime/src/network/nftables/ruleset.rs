@@ -58,8 +58,8 @@ pub(crate) fn base(bridges: &[Bridge], foreign: Option<&ForeignTraffic>) -> BTre
     chains
 }
 
-/// Returns the chains of the IPv6 table. There are none if the machine has no IPv6 address on a
-/// bridge. `foreign_bridges` is `None` if the machine is an IPv6 router.
+/// Returns the chains of the IPv6 table. The result is empty if the machine has no IPv6 address on
+/// any bridge. `foreign_bridges` is `None` if the machine is an IPv6 router.
 pub(crate) fn ipv6(bridges: &[Bridge], foreign_bridges: Option<&BTreeSet<String>>) -> BTreeMap<String, Chain> {
     if !bridges.iter().any(Bridge::routes_ipv6) {
         return BTreeMap::new();
@@ -68,10 +68,10 @@ pub(crate) fn ipv6(bridges: &[Bridge], foreign_bridges: Option<&BTreeSet<String>
     for_bridges(bridges, true, foreign.as_ref())
 }
 
-/// Returns the chains of one address family that separate and masquerade the networks. A forwarded
-/// packet first passes the `from-` chain of its source bridge, which can drop but not accept it.
-/// Then the `to-` chain of its destination bridge decides. So only the destination network can
-/// accept a packet.
+/// Returns the chains that separate and masquerade the networks, for one address family. A
+/// forwarded packet first passes the `from-` chain of its source bridge. That chain can drop the
+/// packet, but cannot accept it. Then the `to-` chain of the destination bridge decides. So only
+/// the destination network can accept a packet.
 fn for_bridges(bridges: &[Bridge], is_ipv6: bool, foreign: Option<&ForeignTraffic>) -> BTreeMap<String, Chain> {
     let mut chains = BTreeMap::new();
     let (mut guard, mut input, mut masquerade) = (Vec::new(), Vec::new(), Vec::new());
@@ -135,8 +135,8 @@ fn masquerade_rules(bridge: &Bridge, subnet: IpNet) -> Vec<Rule> {
     rules
 }
 
-/// Returns the chain of a published port, or `None` if no container publishes it. IPv6 ports have
-/// no chain, because the relay serves them.
+/// Returns the chain of a published port, or `None` if no container publishes the port. IPv6 ports
+/// have no chain, because the relay serves these ports.
 pub(crate) fn port(ports: &Ports, key: PortKey) -> Option<Chain> {
     let backends = if key.address.is_ipv4() { ports.backends(key) } else { Vec::new() };
     (!backends.is_empty()).then(|| Chain { hook: None, rules: vec![Rule::Balance { key, backends }] })

@@ -1,4 +1,4 @@
-//! Creates the requests for the state of the nftables table in the kernel, and parses the replies.
+//! Creates the requests that read the nftables table from the kernel, and parses the replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,14 +29,14 @@ pub(crate) struct KernelChain {
 pub(crate) struct Snapshot {
     /// The chains by name.
     pub(crate) chains: BTreeMap<String, KernelChain>,
-    /// The maps of ports that the table has.
+    /// The port maps that exist in the table.
     pub(crate) maps: BTreeSet<PortMap>,
     /// The published ports in all maps, each with the name of its chain.
     pub(crate) ports: BTreeMap<PortKey, String>,
 }
 
 impl Snapshot {
-    /// Returns whether the table has all maps of ports.
+    /// Returns whether all port maps exist in the table.
     pub(crate) fn has_maps(&self) -> bool {
         PortMap::ALL.iter().all(|map| self.maps.contains(map))
     }
@@ -68,17 +68,18 @@ pub(crate) struct ListedRule {
     pub(crate) jumps_to: String,
 }
 
-/// Creates a request for the kernel's change counter, which counts the changes of all tables.
+/// Creates a request that reads the kernel's change counter. This counter covers the changes of all
+/// tables.
 pub(crate) fn get_generation() -> Message {
     message(NFT_MSG_GETGEN, 0, &Attributes::new())
 }
 
-/// Creates a request for all chains of the IPv4 family.
+/// Creates a request that lists all chains of the IPv4 family.
 pub(crate) fn list_chains() -> Message {
     message(NFT_MSG_GETCHAIN, 0, &Attributes::new())
 }
 
-/// Creates a request for the rules of a table, or of one of its chains.
+/// Creates a request that lists the rules of a table, or the rules of one chain.
 pub(crate) fn list_rules(table: &str, chain: Option<&str>) -> Message {
     let attributes = Attributes::new().text(NFTA_RULE_TABLE, table);
     let attributes = match chain {
@@ -88,7 +89,7 @@ pub(crate) fn list_rules(table: &str, chain: Option<&str>) -> Message {
     message(NFT_MSG_GETRULE, 0, &attributes)
 }
 
-/// Creates a request for the elements of a map of ports.
+/// Creates a request that lists the elements of a port map.
 pub(crate) fn list_ports(table: &str, map: PortMap) -> Message {
     let list = Attributes::new().text(NFTA_SET_ELEM_LIST_TABLE, table).text(NFTA_SET_ELEM_LIST_SET, map.name());
     message(NFT_MSG_GETSETELEM, 0, &list)

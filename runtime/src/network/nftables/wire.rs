@@ -101,8 +101,8 @@ pub(crate) fn batch_boundary(kind: u16) -> Message {
     Message::new(kind, 0, &head(NFNL_SUBSYS_NFTABLES), &Attributes::new())
 }
 
-/// Encodes a verdict. `code` accepts the packet, drops it, or sends it to another chain. In the
-/// last case, `chain` is the name of this chain.
+/// Encodes a verdict. Depending on `code`, the verdict accepts the packet, drops the packet, or
+/// sends the packet to the chain called `chain`.
 pub(crate) fn verdict(code: i32, chain: Option<&str>) -> Attributes {
     let verdict = Attributes::new().be32(NFTA_VERDICT_CODE, code.cast_unsigned());
     let verdict = match chain {

@@ -1,4 +1,4 @@
-//! Creates, repairs and removes the bridges, and switches forwarding on for them.
+//! Creates, repairs and removes the bridges, and enables forwarding for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,27 +15,27 @@ use super::super::{NetworkError, disk, veth};
 use super::link_remover;
 use super::machine_links::MachineLinks;
 
-/// Maximum number of steps in one repair of a bridge. Six steps are enough to create a bridge: five
-/// changes and a final check. If more than eight are needed, another program probably reverts the
-/// changes, so the repair stops and the next reconcile tries again.
+/// Maximum number of steps in one repair of a bridge. Creating a bridge takes six steps: five
+/// changes and a final check. If a repair exceeds this maximum, another program probably reverts
+/// the changes. The repair then stops, and the next reconcile tries again.
 const REPAIR_STEPS: u32 = 8;
 
 /// A bridge that exists in the kernel.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FoundBridge {
     pub(super) index: u32,
-    /// Maximum packet length for new interface pairs.
+    /// The MTU for new interface pairs.
     pub(super) mtu: u32,
 }
 
 /// The bridges of this node.
 #[derive(Debug)]
 pub(super) struct Bridges {
-    /// Name of the default network's bridge. The aliases of the other bridges contain it.
+    /// Name of the default network's bridge. The aliases of the other bridges contain this name.
     main: String,
     wanted: Vec<Bridge>,
     found: BTreeMap<String, FoundBridge>,
-    /// The reason why a bridge is not in `found`.
+    /// For each bridge that is missing in `found`, the error that explains why.
     failures: BTreeMap<String, NetworkError>,
     /// Names of removed bridges that may still have rules in the machine's firewall.
     removed: Vec<String>,
@@ -45,10 +45,10 @@ pub(super) struct Bridges {
     /// All interfaces that the machine had at the last repair, except the loopback interface and
     /// the interface pairs of containers.
     others: Vec<Link>,
-    /// Interfaces that forwarded packets before this component switched forwarding on.
+    /// Interfaces that had forwarding enabled before this component enabled it.
     before: Option<BTreeSet<String>>,
-    /// Whether IPv6 forwarding was off before a network needed it. `None` while no network needs
-    /// it.
+    /// Whether IPv6 forwarding was off before Skep enabled it for a network. `None` while no
+    /// network needs IPv6 forwarding.
     was_ipv6_off: Option<bool>,
 }
 
@@ -69,12 +69,12 @@ impl Bridges {
         }
     }
 
-    /// Replaces the desired state. The next repair applies it.
+    /// Replaces the desired bridges. The change takes effect at the next repair.
     pub(super) fn want(&mut self, bridges: Vec<Bridge>) {
         (self.wanted, self.needs_repair) = (bridges, true);
     }
 
-    /// Returns a bridge, or `None` if the last repair could not create it.
+    /// Returns a bridge, or `None` if the last repair could not create the bridge.
     pub(super) fn found(&self, name: &str) -> Option<FoundBridge> {
         self.found.get(name).copied()
     }
@@ -105,9 +105,9 @@ impl Bridges {
         Ok(self.needs_repair)
     }
 
-    /// Creates or repairs the wanted bridges, and removes all others. Returns all interfaces of the
-    /// machine. A bridge that cannot be repaired does not affect the others, see
-    /// [`Self::take_failure`].
+    /// Creates or repairs the wanted bridges, and removes Skep's other bridges. Returns all
+    /// interfaces of the machine. If one bridge cannot be repaired, the other bridges are not
+    /// affected. See [`Self::take_failure`].
     pub(super) fn repair(&mut self) -> Result<Vec<Link>, NetworkError> {
         self.needs_repair = true;
         let mut links = self.kernel.list(&link::list(), link::parse)?;
@@ -162,7 +162,7 @@ impl Bridges {
         Err(NetworkError::Bridge { action: "set up", bridge: want.name.clone(), source })
     }
 
-    /// Adds the route to the subnet of a bridge if somebody has deleted it.
+    /// Adds the route to the subnet of a bridge again if somebody has deleted this route.
     fn repair_route(&mut self, want: &Bridge, index: u32) -> Result<(), NetworkError> {
         let Some(message) = bridge::subnet_route(want, index) else { return Ok(()) };
         match self.kernel.change("add the route of", &want.name, &message) {
@@ -171,8 +171,9 @@ impl Bridges {
         }
     }
 
-    /// Removes the bridges of networks that this node no longer has, from the kernel and from
-    /// `links`. Switches IPv6 forwarding off again if only these networks needed it.
+    /// Removes bridges whose networks no longer exist on this node. The bridges are removed from
+    /// the kernel and from `links`. Disables IPv6 forwarding again if only these networks needed
+    /// it.
     fn remove_unwanted(&mut self, links: &mut Vec<Link>) -> Result<(), NetworkError> {
         let is_ours = |link: &Link| bridge::belongs_to(link, &self.main);
         let has_mark = links.iter().any(|link| is_ours(link) && bridge::has_ipv6_mark(link));
@@ -193,7 +194,7 @@ impl Bridges {
     }
 
     /// Returns whether the IPv6 table must drop packets between interfaces that do not belong to
-    /// Skep, because the machine was not a router.
+    /// Skep. This is the case if the machine was not an IPv6 router before.
     pub(super) fn restricts_ipv6(&self) -> bool {
         self.was_ipv6_off == Some(true)
     }
@@ -221,9 +222,9 @@ impl Bridges {
         bridges.map(|link| link.name.clone()).collect()
     }
 
-    /// Returns the interfaces that forwarded packets before Skep switched forwarding on. Uses the
-    /// names in the alias of a Skep bridge, if there is one. Otherwise, reads the current settings
-    /// of the interfaces. If forwarding is on for `default`, the result is empty: Skep has already
+    /// Returns the interfaces that had forwarding enabled before Skep enabled it. If the alias of a
+    /// Skep bridge lists these interfaces, uses that list. Otherwise, reads the current settings of
+    /// the interfaces. If forwarding is on for `default`, the result is empty: Skep has already
     /// changed the settings, so the original state is lost.
     fn find_forwarding_links(&self) -> BTreeSet<String> {
         let stored = self.others.iter().find_map(forwarding::from_alias);
@@ -234,7 +235,7 @@ impl Bridges {
         })
     }
 
-    /// Switches forwarding on for every existing and new interface, unless the machine is already a
+    /// Enables forwarding for all existing and future interfaces, unless the machine is already a
     /// router.
     pub(super) fn enable_forwarding(&self) -> Result<(), NetworkError> {
         let names = || self.others.iter().map(|link| link.name.as_str()).chain(["default"]);
@@ -259,8 +260,8 @@ impl Bridges {
         names.filter(|name| !before.contains(*name)).try_for_each(|name| disk::set_forwarding(name, false))
     }
 
-    /// Removes all bridges and their interface pairs, including those of an earlier daemon. Waits
-    /// until they are removed.
+    /// Removes all bridges and their interface pairs, even if an earlier daemon has created them.
+    /// Waits until the removal is complete.
     pub(super) fn remove_all(&mut self) -> Result<(), NetworkError> {
         let wanted = std::mem::take(&mut self.wanted);
         self.removed.extend(wanted.into_iter().map(|bridge| bridge.name));
@@ -272,7 +273,8 @@ impl Bridges {
     }
 }
 
-/// Returns whether an interface is neither the loopback interface nor the host end of a container.
+/// Returns whether an interface is neither the loopback interface nor the host end of a container's
+/// interface pair.
 fn is_other(link: &Link) -> bool {
     link.index != veth::LOOPBACK && veth::owner(link).is_none()
 }

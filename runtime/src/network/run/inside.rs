@@ -1,5 +1,5 @@
-//! Configures the interfaces and routes inside the network namespace of a container. These steps
-//! need no lock, so other containers do not wait for them.
+//! Configures the interfaces and routes inside the network namespace of a container. This work
+//! needs no lock, so it does not delay other containers.
 #![expect(clippy::disallowed_methods, reason = "driver: waits for the kernel")]
 
 use std::io;
@@ -16,8 +16,8 @@ use super::links::failed;
 use crate::container::ContainerId;
 
 /// Maximum number of attempts to set up a macvlan or ipvlan interface. The interface from the
-/// container's previous run may still hold the addresses, because the kernel removes it in the
-/// background. After the last attempt, the caller gets the error "address already in use".
+/// container's previous run may still hold the addresses, because the kernel removes that interface
+/// in the background. After the last attempt, the caller gets the error "address already in use".
 const ATTEMPTS: u32 = 200;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(25);
 
@@ -42,7 +42,8 @@ impl<'a> Inside<'a> {
         self.request("switch on the loopback", &link::switch_on(veth::LOOPBACK))
     }
 
-    /// Gives the interface `name` the name and the addresses of the endpoint, and switches it on.
+    /// Configures the interface `name` for the endpoint: renames the interface, adds the addresses,
+    /// and brings the interface up.
     pub(super) fn configure(&mut self, endpoint: &Endpoint, name: &str) -> Result<(), NetworkError> {
         let index = self.index(name)?;
         if name != endpoint.interface {
@@ -64,8 +65,8 @@ impl<'a> Inside<'a> {
         self.request("switch on the interface", &link::switch_on(index))
     }
 
-    /// Sets the default route of each address family, unless an endpoint in `before` already has it.
-    /// The interfaces must have their addresses and be switched on.
+    /// Sets the default route of each address family, unless an endpoint in `before` already has
+    /// this route. The interfaces must be up and must have their addresses.
     pub(super) fn move_routes(&mut self, before: &[Endpoint], after: &[Endpoint]) -> Result<(), NetworkError> {
         let families: [fn(&NetworkSpec) -> Option<&Subnet>; 2] = [|n| Some(&n.ipv4), |n| n.ipv6.as_ref()];
         for subnet in families {

@@ -13,8 +13,8 @@ use super::super::sys::Family;
 use super::super::veth;
 
 /// Delay before an interface pair is removed. During this delay, the kernel usually removes the
-/// pair itself, together with the container's namespace. This is cheaper, because it does not block
-/// other changes.
+/// pair automatically, together with the container's namespace. The automatic removal is cheaper,
+/// because it does not block other changes.
 const DELAY: Duration = Duration::from_millis(250);
 
 /// Interfaces that wait for their removal.
@@ -47,7 +47,8 @@ impl LinkRemover {
         let thread = std::thread::Builder::new().name("skep:links".to_owned());
         match thread.spawn(move || queue.run()) {
             Ok(_) => pending.is_running = true,
-            // The interface stays in the set, so the next call of `remove` or `finish` removes it.
+            // The interface stays in the set, so the next call of `remove` or `finish` removes the
+            // interface.
             Err(error) => tracing::warn!(%error, "cannot start the thread that removes interfaces"),
         }
     }
@@ -88,8 +89,8 @@ fn delete_and_log(links: &BTreeSet<u32>) {
     }
 }
 
-/// Removes several interfaces with one request, because the kernel then waits only once for all of
-/// them. Ignores missing interfaces.
+/// Removes several interfaces with one request, so that the kernel's slow wait happens only once.
+/// Ignores missing interfaces.
 pub(super) fn delete(links: &BTreeSet<u32>) -> io::Result<()> {
     if links.is_empty() {
         return Ok(());
@@ -105,7 +106,7 @@ pub(super) fn delete(links: &BTreeSet<u32>) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether the object of the request exists.
+/// Converts the result of a request: `true` for success, and `false` if the object does not exist.
 fn exists(result: io::Result<()>) -> io::Result<bool> {
     match result {
         Ok(()) => Ok(true),

@@ -1,4 +1,4 @@
-//! Manages the machine's side of the interfaces of containers.
+//! Manages the host ends of the containers' interface pairs.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,15 +23,16 @@ pub(super) struct Links {
 }
 
 impl Links {
-    /// Finds the host ends among the interfaces of the machine, and connects them to their bridges
-    /// again if they have lost their connection.
+    /// Finds the host ends of interface pairs among the interfaces of the machine. If a host end
+    /// was disconnected from its bridge, connects the host end again.
     pub(super) fn repair(&mut self, links: &[Link], bridges: &Bridges) -> Result<(), NetworkError> {
         self.attached.clear();
         let mut result = Ok(());
         for link in links.iter().filter(|link| link.group != veth::REMOVAL_GROUP) {
             let Some((name, id)) = veth::owner(link) else { continue };
             let Some(bridge) = bridges.found(name) else { continue };
-            // The pair of a container's last run may still exist. The new pair has a higher index.
+            // The interface pair from the container's previous run may still exist. The new pair
+            // has a higher index.
             let index = self.attached.entry((id.clone(), name.to_owned())).or_default();
             *index = link.index.max(*index);
             if link.master != bridge.index || !link.up || link.group != anti_spoofing::group(name) {
@@ -44,8 +45,8 @@ impl Links {
         result
     }
 
-    /// Creates the interface pair of an endpoint and returns the index of its host end. The host
-    /// end is still switched off and not connected to the bridge.
+    /// Creates the interface pair of an endpoint and returns the index of the host end. The host
+    /// end is still down and not connected to the bridge.
     pub(super) fn make_pair(
         &mut self,
         id: &ContainerId,
@@ -69,8 +70,8 @@ impl Links {
     }
 
     /// Creates the macvlan or ipvlan interface of an endpoint in the container's namespace, and
-    /// returns its temporary name. The final name is set later, because the kernel would refuse it
-    /// now if an interface of the machine has the same name.
+    /// returns the interface's temporary name. The final name is set later. At creation, the kernel
+    /// would refuse the final name if an interface of the machine has the same name.
     pub(super) fn make_child(
         &mut self,
         id: &ContainerId,
@@ -98,8 +99,8 @@ impl Links {
         })
     }
 
-    /// Connects a host end to its bridge and switches it on. The IP settings of the host end do not
-    /// matter, because a bridge port passes every frame to the bridge.
+    /// Connects a host end to its bridge and brings the host end up. The IP settings of the host
+    /// end do not matter, because a bridge port passes every frame to the bridge.
     pub(super) fn connect(
         &mut self,
         id: &ContainerId,
@@ -145,7 +146,8 @@ impl Links {
     }
 }
 
-/// Returns a function that converts an error of the kernel about the interfaces of a container.
+/// Returns a function that converts a kernel error to a [`NetworkError`] about the interfaces of a
+/// container.
 pub(super) fn failed<'a>(action: &'static str, id: &'a ContainerId) -> impl FnOnce(io::Error) -> NetworkError + 'a {
     move |source| NetworkError::Veth { action, id: id.clone(), source }
 }

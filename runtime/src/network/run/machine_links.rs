@@ -20,7 +20,7 @@ impl MachineLinks {
         self.0.as_mut().ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 
-    /// Returns the interface with this name.
+    /// Returns the interface called `name`.
     pub(super) fn get(&mut self, name: &str) -> Result<Option<Link>, NetworkError> {
         let found = self.socket().and_then(|socket| socket.get(&link::get(name), link::parse));
         found.map_err(|source| NetworkError::ReadLinks { source })
@@ -31,14 +31,13 @@ impl MachineLinks {
         found.map_err(|source| NetworkError::ReadLinks { source })
     }
 
-    /// Sends a request that concerns a bridge. `action` names it in the error.
+    /// Sends a request that changes a bridge. `action` describes the request in error messages.
     pub(super) fn change(&mut self, action: &'static str, bridge: &str, message: &Message) -> Result<(), NetworkError> {
         let done = self.socket().and_then(|socket| socket.request(message));
         done.map_err(|source| NetworkError::Bridge { action, bridge: bridge.to_owned(), source })
     }
 
-    /// Returns the maximum packet length on the route to the Internet, or `None` if there is no
-    /// route.
+    /// Returns the MTU of the route to the Internet, or `None` if there is no such route.
     pub(super) fn mtu(&mut self) -> Option<u32> {
         let socket = self.socket().ok()?;
         let index = socket.get(&bridge::default_route(), bridge::parse_route).ok()??;

@@ -1,4 +1,4 @@
-//! The public calls of this component: networks, endpoints and published ports.
+//! The public methods of this component, which manage networks, endpoints and published ports.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::BorrowedFd;
@@ -27,15 +27,15 @@ pub struct NetworkConfig {
 }
 
 impl NetworkConfig {
-    /// Returns the network for containers that name no other network.
+    /// Returns the default network. A container is on this network if its spec lists no network.
     #[must_use]
     pub fn default_network(&self) -> NetworkSpec {
         built_in(DEFAULT_NETWORK, self.bridge_name.clone(), self.bridge_address)
     }
 
-    /// Returns the network that gives containers on overlay networks their default route and their
-    /// published ports. Its subnet has the same size as that of the default network, and comes
-    /// directly before it.
+    /// Returns the gateway network. Containers on overlay networks get their default route and
+    /// their published ports from this network. The subnet has the same size as the subnet of the
+    /// default network, and comes directly before that subnet.
     #[must_use]
     pub fn gateway_network(&self) -> NetworkSpec {
         let default = self.bridge_address;
@@ -59,7 +59,7 @@ pub struct Network {
     state: Mutex<State>,
 }
 
-/// The calls for networks.
+/// Methods for networks.
 impl Network {
     /// Creates the state of this component. The bridges and the tables are created later, when they
     /// are first needed.
@@ -85,8 +85,8 @@ impl Network {
         self.config.gateway_network()
     }
 
-    /// Creates a network now, and keeps it even while it has no endpoints. The call can be repeated,
-    /// and must be repeated after a restart of the daemon.
+    /// Creates a network now, and keeps the network even while it has no endpoints. Calling this
+    /// function twice is harmless. After a restart of the daemon, the caller must call it again.
     ///
     /// # Errors
     /// If the spec is invalid, or if the kernel refuses a change. No part of the network is left
@@ -98,7 +98,8 @@ impl Network {
         Ok(())
     }
 
-    /// Removes a network. If it still has endpoints, it is removed after the last of them.
+    /// Removes a network. If the network still has endpoints, it stays until the last endpoint is
+    /// removed.
     ///
     /// # Errors
     /// If the kernel refuses a change. The next reconcile tries again.
@@ -108,8 +109,8 @@ impl Network {
         state.remove_unused_networks()
     }
 
-    /// Switches forwarding on, and lets the packets of an interface pass the machine's firewall.
-    /// The interface must be in the interface group of Skep. It need not exist yet.
+    /// Enables forwarding, and lets the packets of an interface pass the machine's firewall. The
+    /// interface must be in the interface group of Skep. The interface need not exist yet.
     ///
     /// # Errors
     /// If the kernel refuses a change.
@@ -133,8 +134,8 @@ impl Network {
         self.state.lock().reconcile()
     }
 
-    /// Removes the bridges, the tables and all interface pairs, including those of an earlier daemon
-    /// with this configuration. Also removes all endpoints and ports.
+    /// Removes the bridges, the tables and all interface pairs, even if an earlier daemon with the
+    /// same configuration has created them. Also removes all endpoints and ports.
     ///
     /// # Errors
     /// If the kernel refuses a change. The other objects are removed nevertheless.
@@ -146,14 +147,14 @@ impl Network {
     }
 }
 
-/// The calls for endpoints and ports.
+/// Methods for endpoints and ports.
 impl Network {
-    /// Adds endpoints to a container and chooses their addresses. Creates their networks if this
-    /// node does not have them yet.
+    /// Adds endpoints to a container and chooses the addresses of the endpoints. Also creates the
+    /// networks that do not exist on this node yet.
     ///
     /// # Errors
-    /// If a spec is invalid, an address is in use or none is free, or the kernel refuses a change.
-    /// None of the endpoints is then added.
+    /// If a spec is invalid, if a requested address is in use, if no address is free, or if the
+    /// kernel refuses a change. After an error, no endpoint is added.
     pub fn lease_endpoints(&self, id: &ContainerId, specs: &[EndpointSpec]) -> Result<Vec<Endpoint>, NetworkError> {
         let mut state = self.state.lock();
         let mut leased = Vec::new();
@@ -173,7 +174,7 @@ impl Network {
     }
 
     /// Creates the interfaces of leased endpoints in `netns`, and sets the default routes. Also
-    /// switches on the loopback interface in this namespace.
+    /// enables the loopback interface in this namespace.
     ///
     /// # Errors
     /// Returns the error of the kernel. In this case, the new interfaces are removed.
@@ -226,7 +227,8 @@ impl Network {
     }
 
     /// Returns the containers that have lost an interface pair since the last call, for example
-    /// because somebody has deleted its host end. [`Self::reattach`] repairs them.
+    /// because somebody has deleted the host end of the pair. [`Self::reattach`] repairs these
+    /// containers.
     #[must_use]
     pub fn take_damaged(&self) -> Vec<ContainerId> {
         self.state.lock().take_damaged()
@@ -241,10 +243,10 @@ impl Network {
         if lost.is_empty() { Ok(()) } else { self.attach_endpoints(id, netns, &lost) }
     }
 
-    /// Publishes `ports` of this machine for the container with this address. Several containers can
-    /// publish the same port on the same address, and new connections are then distributed to all of
-    /// them. Earlier ports of container `id` are replaced. Returns the published ports. If `ports`
-    /// contains port 0, the result contains a free port instead.
+    /// Publishes `ports` on this machine and forwards them to the container's address. Replaces the
+    /// earlier ports of container `id`. Several containers can publish the same port on the same
+    /// address. New connections are then distributed among these containers. Returns the published
+    /// ports, in which port 0 is replaced by a free port.
     ///
     /// # Errors
     /// If another process uses a port, if the machine does not have the requested address, or if
@@ -285,7 +287,7 @@ impl Network {
     }
 }
 
-/// Shorter forms of the calls, for containers that have one endpoint on the default network.
+/// Simpler methods for containers that have one endpoint on the default network.
 impl Network {
     /// Leases a free address to container `id`.
     ///
@@ -324,7 +326,7 @@ impl Network {
         self.publish_at(id, lease.address, ports)
     }
 
-    /// Returns the endpoint that a lease stands for.
+    /// Converts a lease to an endpoint on the default network.
     pub(crate) fn endpoint(&self, lease: Lease) -> Endpoint {
         let spec = EndpointSpec { network: self.default_network(), ..EndpointSpec::default() };
         let mac = bridge::hardware_address(lease.address);

@@ -1,5 +1,5 @@
-//! Relays connections to the IPv6 addresses of this machine to the containers, which have only IPv4
-//! addresses.
+//! Accepts connections on the IPv6 addresses of this machine, and relays them to containers that
+//! have only IPv4 addresses.
 //!
 //! The kernel cannot translate between the two families, so the daemon copies the data. The
 //! container sees the address of the bridge instead of the client's address, as in Docker. The
@@ -50,7 +50,7 @@ const CLIENT_IDLE: Duration = Duration::from_secs(90);
 /// ended.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 
-/// Time after which the kernel checks whether the other side of a silent connection still exists.
+/// Idle time after which the kernel checks whether the other side of a connection still exists.
 const KEEPALIVE: Duration = Duration::from_secs(600);
 
 /// Pause after an unexpected error. Such an error usually means that the daemon has too many open
@@ -83,8 +83,8 @@ impl Relay {
         Ok(())
     }
 
-    /// Relays the clients of a bound IPv6 socket to the backends in turn. The thread must already
-    /// run.
+    /// Accepts clients on a bound IPv6 socket, and distributes them over the backends by round
+    /// robin. The relay thread must already run.
     pub(crate) fn serve(&self, protocol: Protocol, socket: OwnedFd, backends: Vec<Backend>) -> io::Result<RelayedPort> {
         let (_, table) = self.0.as_ref().ok_or(io::ErrorKind::NotConnected)?;
         let socket = if protocol == Protocol::Udp { PortSocket::Udp(socket) } else { PortSocket::Tcp(socket.into()) };
@@ -106,8 +106,8 @@ impl Drop for Relay {
     }
 }
 
-/// A port that the relay serves until this value is dropped. TCP connections that are open at this
-/// time continue.
+/// A port of the relay. The relay serves the port until this value is dropped. Open TCP connections
+/// continue after the drop.
 #[derive(Debug)]
 pub(crate) struct RelayedPort {
     table: Arc<PortTable>,
@@ -198,8 +198,8 @@ async fn run(table: Arc<PortTable>, events: OwnedFd) {
     }
 }
 
-/// Serves one client of each port that has new clients or datagrams. Returns the number of these
-/// ports, or the last unexpected error.
+/// Serves one client on each ready port. A port is ready if it has new clients or datagrams.
+/// Returns the number of ready ports, or the last unexpected error.
 fn serve_ready_ports(table: &Arc<PortTable>, buffer: &mut [u8]) -> io::Result<usize> {
     let mut ready = Vec::with_capacity(EVENTS_MAX);
     epoll::wait(&table.events, spare_capacity(&mut ready), Some(&Timespec::default()))?;
@@ -231,8 +231,8 @@ fn serve_port(table: &Arc<PortTable>, number: u64, buffer: &mut [u8]) -> io::Res
             let (client, permit) = (TcpStream::from_std(client)?, Arc::clone(&port.free).try_acquire_owned());
             if let (Ok(permit), Some(backend)) = (permit, port.next_backend()) {
                 tokio::spawn(async move {
-                    // Ignore errors. They concern only this connection, and both of its ends notice
-                    // them.
+                    // Ignore errors. An error affects only this connection, and both ends of the
+                    // connection notice the error.
                     let _ = relay_connection(client, backend).await;
                     drop(permit);
                 });
@@ -263,7 +263,7 @@ impl ServedPort {
         self.backends.get(self.next % self.backends.len().max(1)).copied()
     }
 
-    /// Returns whether the container of a client still serves the port.
+    /// Returns whether the container to which a client was assigned still serves the port.
     fn is_current(&self, client: &UdpClient) -> bool {
         !client.answers.is_finished() && self.backends.contains(&client.backend)
     }

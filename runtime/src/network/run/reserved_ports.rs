@@ -23,7 +23,7 @@ enum Reservation {
     Socket(OwnedFd),
     /// The relay serves the port.
     Relayed(RelayedPort),
-    /// The kernel has no sockets of this kind, so no other process can use the port.
+    /// The kernel does not support sockets of this kind, so no other process can use the port.
     Unneeded,
 }
 
@@ -35,8 +35,8 @@ pub(super) struct ReservedPorts {
 }
 
 impl ReservedPorts {
-    /// Reserves all ports, and returns them. Port 0 is replaced by a free port. If one of the ports
-    /// cannot be reserved, the function does not reserve the others.
+    /// Reserves all ports, and returns them. Port 0 is replaced by a free port. If one port cannot
+    /// be reserved, no port is reserved.
     pub(super) fn reserve(&mut self, ports: &[PublishedPort]) -> Result<Vec<PublishedPort>, NetworkError> {
         let mut new = BTreeMap::new();
         let reserved = ports.iter().map(|port| self.reserve_one(*port, &mut new)).collect::<Result<_, _>>()?;
@@ -61,7 +61,7 @@ impl ReservedPorts {
         self.try_reserve(port, new)
     }
 
-    /// Reserves a port for all its keys. After an error, `new` has not changed.
+    /// Reserves a port for each of its [`PortKey`] values. After an error, `new` is unchanged.
     fn try_reserve(
         &self,
         mut port: PublishedPort,
@@ -102,7 +102,8 @@ impl ReservedPorts {
                     Ok(port) => Reservation::Relayed(port),
                     Err(error) => {
                         tracing::warn!(port = key.port, %error, "a published port does not answer over IPv6");
-                        // The port stays reserved, and the next change of its backends tries again.
+                        // The port stays reserved. The next change of the port's backends causes a
+                        // new attempt.
                         Reservation::Socket(socket)
                     }
                 }
@@ -142,7 +143,8 @@ fn open(key: PortKey, is_explicit: bool) -> Result<Reservation, NetworkError> {
     }
 }
 
-/// Returns whether the kernel has no sockets of this protocol or family.
+/// Returns whether the error means that the kernel does not support this protocol or address
+/// family.
 fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EAFNOSUPPORT | libc::EPROTONOSUPPORT | libc::ESOCKTNOSUPPORT))
 }

@@ -1,4 +1,5 @@
-//! The state behind the lock of this component, and the order in which it changes the kernel.
+//! Holds the lock-protected state of the network component, and applies changes to the kernel in
+//! the right order.
 
 use std::collections::BTreeSet;
 use std::os::fd::BorrowedFd;
@@ -21,7 +22,7 @@ pub(super) struct State {
     pub(super) endpoints: EndpointTable,
     pub(super) ports: Ports,
     pub(super) reserved: ReservedPorts,
-    /// The bridge of the default network. It exists whenever any other network exists.
+    /// The bridge of the default network. This bridge exists whenever any other network exists.
     main: Bridge,
     bridges: Bridges,
     links: Links,
@@ -113,9 +114,9 @@ impl State {
         self.restored.insert(id.clone());
     }
 
-    /// Creates the bridges and the tables for the first lease. Does not change existing tables until
-    /// all restored containers have published their ports. Otherwise, the rules of these ports
-    /// would be removed.
+    /// Creates the bridges and the tables when the first address is leased. Does not change
+    /// existing tables until all restored containers have published their ports. Otherwise, the
+    /// rules of these ports would be removed.
     fn prepare(&mut self) -> Result<(), NetworkError> {
         if self.is_prepared {
             return Ok(());
@@ -161,8 +162,8 @@ impl State {
         self.links.repair(&links, &self.bridges)
     }
 
-    /// Repairs the tables, and then the forwarding settings. In this order, forwarding is switched
-    /// on only after the table drops packets between other interfaces.
+    /// Repairs the tables, and then the forwarding settings. So forwarding is enabled only after
+    /// the table blocks packets between non-Skep interfaces.
     fn repair_table(&mut self) -> Result<(), NetworkError> {
         if !self.is_settled {
             let ipv6 = self.bridges.restricts_ipv6().then(|| self.bridges.foreign_bridges());
@@ -176,7 +177,8 @@ impl State {
         Ok(())
     }
 
-    /// Creates the interface of an endpoint in `netns`, and returns its current name there.
+    /// Creates the interface of an endpoint in `netns`, and returns the current name of the
+    /// interface in that namespace.
     pub(super) fn make_interface(
         &mut self,
         id: &ContainerId,
@@ -211,7 +213,7 @@ impl State {
         self.links.connect(id, port, (&name, bridge?))
     }
 
-    /// Repairs the bridges, and returns one of them.
+    /// Repairs all bridges, and returns the bridge called `name`.
     fn find_again(&mut self, name: &str) -> Result<FoundBridge, NetworkError> {
         self.read_links()?;
         self.bridges.take_failure(Some(name))?;
@@ -239,8 +241,8 @@ impl State {
 
     /// Releases the ports and all endpoints of a container.
     pub(super) fn release(&mut self, id: &ContainerId) -> Result<(), NetworkError> {
-        // Release the addresses last. Otherwise, another container could get an address while a
-        // published port still leads to it.
+        // Release the addresses last. Otherwise, another container could get an address to which a
+        // published port is still forwarded.
         let unpublished = self.publish(id, None);
         self.restored.remove(id);
         let networks: Vec<String> = self.endpoints.of(id).iter().map(|e| e.network().id.clone()).collect();
@@ -260,7 +262,7 @@ impl State {
 
     pub(super) fn remove_all(&mut self) -> Result<(), NetworkError> {
         self.links.finish();
-        // Switch forwarding off before the rules that separate the interfaces are removed.
+        // First disable forwarding, and then remove the rules that separate the interfaces.
         // Otherwise, the machine would be a router for a short time.
         let links = self.bridges.remove_all();
         self.table.forget(self.bridges.take_removed());

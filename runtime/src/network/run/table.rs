@@ -21,8 +21,8 @@ use super::super::ports::{PortKey, Ports};
 use super::super::sys::Family;
 use super::super::{NetworkError, disk, firewall};
 
-/// Interval for checks of legacy iptables. Its rules rarely change, and each check starts two
-/// processes.
+/// Time between two checks of legacy iptables. The legacy rules rarely change, and each check
+/// starts two processes.
 const LEGACY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Manages the tables, and remembers their last known state in the kernel.
@@ -63,8 +63,8 @@ impl Table {
         self.update_chains();
     }
 
-    /// Lets the packets of an interface pass the machine's firewall, from the next repair on.
-    /// Returns `false` if they already pass it.
+    /// Lets the packets of an interface pass the machine's firewall. The change takes effect at the
+    /// next repair. Returns `false` if the interface was already allowed.
     pub(super) fn allow(&mut self, interface: &str) -> bool {
         let is_new = self.allowed.insert(interface.to_owned());
         if is_new {
@@ -73,7 +73,7 @@ impl Table {
         is_new
     }
 
-    /// Makes the next repair remove the rules of these interfaces from the machine's firewall,
+    /// Marks the firewall rules of these interfaces for removal. The next repair removes the rules,
     /// unless they are needed again by then.
     pub(super) fn forget(&mut self, interfaces: Vec<String>) {
         if !interfaces.is_empty() {
@@ -182,10 +182,11 @@ impl Table {
         self.repair_firewall(&chains)
     }
 
-    /// Replaces the table of a family in one step by a table with these sets and chains. Without
-    /// chains, the table is removed.
+    /// Atomically replaces the table of a family. The new table has the given sets and chains. If
+    /// there are no chains, the table is removed.
     fn replace(&mut self, family: u8, sets: Vec<Message>, chains: &BTreeMap<String, Chain>) -> io::Result<()> {
-        // Create the table first, so that deleting it succeeds even if it did not exist.
+        // Create the table first, so that the following deletion succeeds even if the table did not
+        // exist before.
         let mut messages = vec![change::new_table(&self.name), change::delete_table(&self.name)];
         messages.extend((!chains.is_empty()).then(|| change::new_table(&self.name)));
         messages.extend(sets);
@@ -242,7 +243,7 @@ impl Table {
     }
 
     /// Adds a bridge port and its addresses to the anti-spoofing table. If the table is missing,
-    /// creates it again with all ports from `all`.
+    /// creates the table again with all ports from `all`.
     pub(super) fn add_port_addresses(
         &mut self,
         port_addresses: &[PortAddress],

@@ -1,5 +1,5 @@
-//! Attaches the mounts of users to a container. Their sources are opened before `pivot_root`, and
-//! their targets afterwards.
+//! Attaches the mounts that a user has requested for a container. The sources of the mounts are
+//! opened before `pivot_root`. The targets are opened afterwards.
 
 use std::ffi::CString;
 use std::fs;
@@ -34,9 +34,9 @@ const PROC: (i64, u64) = (0x9fa0, 1);
 pub struct MountSources(Vec<Option<OwnedFd>>);
 
 impl MountSources {
-    /// Opens the sources of mounts with shared or slave propagation. Later mounts of the machine
-    /// below such a source must also appear in the container. This works only if the source is
-    /// opened before all mounts are made private.
+    /// Opens the sources of mounts that have shared or slave propagation. If the machine later
+    /// mounts something below such a source, this new mount must also appear in the container. This
+    /// works only if the source is opened before all mounts are made private.
     ///
     /// # Errors
     /// If a source cannot be opened, or if it is on a mount without the requested propagation.
@@ -97,7 +97,8 @@ fn describe(mount: &Mount, error: &io::Error) -> io::Error {
     io::Error::other(format!("{}: {error}", mount.target))
 }
 
-/// Returns a path that refers to a descriptor. Some system calls accept a path but no descriptor.
+/// Returns a path that refers to a descriptor. This is needed for system calls that accept only
+/// paths.
 fn descriptor_path(fd: &OwnedFd) -> String {
     format!("/proc/self/fd/{}", fd.as_raw_fd())
 }
@@ -106,7 +107,8 @@ fn is_shared(propagation: Propagation) -> bool {
     !matches!(propagation, Propagation::Private | Propagation::Rprivate)
 }
 
-/// Opens a path of the machine. The kernel resolves `subpath` and does not let it leave `path`.
+/// Opens a path of the machine. The kernel resolves `subpath` and ensures that the result stays
+/// within `path`.
 fn open_path(path: &Path, subpath: &str) -> io::Result<OwnedFd> {
     let base = openat(CWD, path, HANDLE, Mode::empty())
         .map_err(|e| io::Error::other(format!("{} on the machine: {}", path.display(), io::Error::from(e))))?;
@@ -182,7 +184,7 @@ fn move_tree(tree: &OwnedFd, target: &OwnedFd) -> io::Result<()> {
     Ok(move_mount(tree.as_fd(), "", target.as_fd(), "", flags)?)
 }
 
-/// Attaches one mount. Returns the path of the target, in which all links are resolved.
+/// Attaches one mount. Returns the path of the target, with all links resolved.
 fn attach(mount: &Mount, source: Option<OwnedFd>) -> io::Result<String> {
     let is_directory = source.as_ref().map_or(Ok(true), is_directory)?;
     let (target, is_new) = paths::open_mount_point(Path::new(&mount.target), is_directory)?;
@@ -214,8 +216,8 @@ fn is_proc_root(source: &OwnedFd) -> io::Result<bool> {
     Ok((fstatfs(source)?.f_type, fstat(source)?.st_ino) == PROC)
 }
 
-/// Mounts a new memory filesystem. If the options have no mode, the filesystem gets the mode of the
-/// directory that it covers. *Source:* runc.
+/// Mounts a new tmpfs. If the options contain no mode, the tmpfs gets the mode of its mount point.
+/// *Source:* runc.
 fn mount_tmpfs(options: &str, access: MountAccess, target: &OwnedFd, is_new: bool) -> io::Result<()> {
     let mut options = tmpfs::parse(options).map_err(|option| io::Error::other(format!("unknown option {option:?}")))?;
     options
@@ -254,8 +256,8 @@ fn restrict(mount: &Mount, tree: &OwnedFd) -> io::Result<()> {
     }
 }
 
-/// Makes only the mount itself read-only. This works on all kernels. The call replaces all flags of
-/// the mount, so the flags that protect the machine are set again.
+/// Makes the mount read-only, but not its submounts. This works on all kernels. The system call
+/// replaces all flags of the mount, so the flags that protect the machine are set again.
 fn make_top_readonly(tree: &OwnedFd) -> io::Result<()> {
     let found = fstatvfs(tree)?.f_flag;
     let mut flags = MountFlags::BIND | MountFlags::RDONLY;

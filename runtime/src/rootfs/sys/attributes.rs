@@ -4,7 +4,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// Makes a mount read-only. If `is_recursive` is true, also makes all mounts below it read-only.
+/// Makes a mount read-only. If `is_recursive` is true, also makes all submounts read-only.
 ///
 /// # Errors
 /// If a system call fails. The error is `ENOSYS` if the kernel is older than 5.12.

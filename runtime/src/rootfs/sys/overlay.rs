@@ -56,8 +56,8 @@ fn mount_layers(overlay: &Overlay) -> io::Result<()> {
     Ok(move_mount(tree.as_fd(), "", CWD, &overlay.target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
 
-/// Maximum length of the option string of the `mount` call: one page without the final zero byte.
-/// The kernel would ignore the rest of a longer string without an error, so layers would be
+/// Maximum length of the option string of the `mount` call: the size of one page, minus the final
+/// zero byte. The kernel would silently ignore the rest of a longer string, so layers would be
 /// missing.
 const OPTIONS_MAX: usize = 4095;
 
@@ -87,9 +87,10 @@ fn one_call_options(overlay: &Overlay, layers: &[Vec<u8>]) -> Vec<u8> {
     [durability.as_bytes(), b",", &lower, b",upperdir=", &upper, b",workdir=", &work].concat()
 }
 
-/// Creates a symbolic link to each layer, highest layer first, and enters the directory with these
-/// links. The name of each link is a number, so that the option string is short. The links are on a
-/// memory filesystem below the mount point of the new root, so they disappear with the old root.
+/// Creates a symbolic link to each layer, highest layer first, and enters the directory that
+/// contains these links. The name of each link is a number, so that the option string is short. The
+/// links are on a memory filesystem below the mount point of the new root, so they disappear with
+/// the old root.
 fn link_layers(overlay: &Overlay) -> io::Result<Vec<Vec<u8>>> {
     mount("tmpfs", &overlay.target, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, None)?;
     chdir(&overlay.target)?;
@@ -103,7 +104,7 @@ fn link_layers(overlay: &Overlay) -> io::Result<Vec<Vec<u8>>> {
         .collect()
 }
 
-/// Escapes commas and colons in a path, because they separate options and layers.
+/// Escapes commas and colons in a path, because these characters separate options and layers.
 fn escaped(path: &Path) -> Vec<u8> {
     let special = |b: &u8| matches!(b, b',' | b':' | b'\\');
     path.as_os_str().as_bytes().iter().flat_map(|b| special(b).then_some(b'\\').into_iter().chain([*b])).collect()

@@ -33,8 +33,8 @@ pub(super) fn retry_interrupted(attempt: impl Fn() -> rustix::io::Result<OwnedFd
     (1..TRIES_MAX).map(|_| attempt()).find(|opened| !interrupted(opened)).unwrap_or_else(attempt)
 }
 
-/// Opens a directory, and creates the missing directories of its path. New directories belong to
-/// root, and only root can write to them.
+/// Opens a directory, and creates any missing directories in the path. New directories are owned by
+/// the user root, and only root can write to them.
 ///
 /// # Errors
 /// If the path leads through a file or a link of `/proc`, or if a system call fails.
@@ -95,8 +95,8 @@ fn path_error(error: Errno) -> io::Error {
     }
 }
 
-/// Opens a file of the root filesystem, and creates it if it is missing. Replaces a link whose
-/// target is missing or on another filesystem.
+/// Opens a file of the root filesystem. Creates the file if it is missing. If the path is a link
+/// whose target is missing or on another filesystem, the link is replaced.
 ///
 /// # Errors
 /// If a system call fails.
@@ -122,9 +122,8 @@ pub(super) fn open_file(path: &Path) -> io::Result<OwnedFd> {
 /// needed only if links form a loop.
 const STEPS_MAX: usize = 10_000;
 
-/// Opens the path at which something will be mounted. Creates the missing parts of the path as
-/// directories, and the last part as a directory or an empty file. Returns the opened path, and
-/// whether a part of it was created.
+/// Opens a mount point. Missing parent directories are created. A missing last part is created as a
+/// directory or an empty file. Returns the descriptor, and whether anything was created.
 ///
 /// The function follows links itself, one part after the other, so that it can create the missing
 /// target of a link. If the path is in a volume, another container can swap links at the same time
@@ -179,7 +178,8 @@ fn parts(path: &Path) -> Vec<OsString> {
     path.components().rev().filter_map(part).collect()
 }
 
-/// Creates a directory or an empty file. Does nothing if another container has just created it.
+/// Creates a directory or an empty file. Does nothing if another container has just created the
+/// same path.
 fn create_part(dir: &OwnedFd, name: &OsStr, is_directory: bool) -> io::Result<()> {
     let created = if is_directory {
         mkdirat(dir, name, Mode::from_raw_mode(0o755))

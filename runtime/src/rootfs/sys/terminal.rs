@@ -20,12 +20,12 @@ fn open_directory(path: &str) -> io::Result<OwnedFd> {
     Ok(openat2(CWD, path, DIRECTORY, Mode::empty(), resolve)?)
 }
 
-/// Opens a new terminal of the container. Returns the end for the shim, which is in non-blocking
-/// mode, and the end for programs.
+/// Opens a new terminal of the container. Returns both ends of the terminal: the shim's end, which
+/// is in non-blocking mode, and the program's end.
 ///
-/// Only the kernel can create files in a `devpts` filesystem, so `ptmx` in it is never a link. The
-/// end for programs is opened through the end for the shim, and not by its path. *Source:*
-/// CVE-2025-52565.
+/// Only the kernel can create files in a `devpts` filesystem, so the file `ptmx` there is never a
+/// link. The program's end of the terminal is opened through the shim's end, and not by its path.
+/// *Source:* CVE-2025-52565.
 ///
 /// # Errors
 /// If a system call fails, or if no `devpts` filesystem is mounted at `/dev/pts`.

@@ -25,8 +25,8 @@ use crate::rootfs::Overlay;
 
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
-/// A directory that exists on every machine and contains no layers. A temporary filesystem covers
-/// it in the new namespace.
+/// A directory that exists on every machine and contains no layers. In the new namespace, a
+/// temporary filesystem is mounted over this directory.
 const SCRATCH: &str = "/sys";
 
 /// A mounted root filesystem that only this process can reach.
@@ -34,7 +34,7 @@ const SCRATCH: &str = "/sys";
 pub struct MountedRoot {
     /// The root directory. The volumes are mounted below it.
     pub root: OwnedFd,
-    /// Keeps the mounts until this descriptor is closed.
+    /// The mount namespace. The mounts exist until this descriptor is closed.
     _namespace: OwnedFd,
 }
 
@@ -46,7 +46,7 @@ pub struct MountedRoot {
 /// image at its path are visible instead.
 ///
 /// # Errors
-/// If a source does not exist, or if a system call fails. The text names the failed step.
+/// If a source does not exist, or if a system call fails. The error says which step has failed.
 pub fn mount_root(mut overlay: Overlay, mounts: &[Mount], is_read_only: bool) -> io::Result<MountedRoot> {
     on_own_thread(|| {
         nix::sched::unshare(CloneFlags::CLONE_NEWNS)?;
@@ -72,8 +72,8 @@ pub fn mount_root(mut overlay: Overlay, mounts: &[Mount], is_read_only: bool) ->
     })
 }
 
-/// Opens the root filesystem of a running container without its other mounts. `pid` is a process of
-/// the container.
+/// Opens the root filesystem of a running container. Volumes and other mounts are not included.
+/// `pid` is a process of the container.
 ///
 /// # Errors
 /// If the process has ended, or if a system call fails.
@@ -105,7 +105,8 @@ fn make_scratch(scratch: &Path) -> io::Result<()> {
     fs::set_permissions(scratch.join("upper"), Permissions::from_mode(0o755))
 }
 
-/// Opens the sources that are paths of this machine, in the order of the mounts.
+/// Opens the mount sources that are paths on this machine. The result is in the order of the
+/// mounts.
 fn open_paths(mounts: &[Mount]) -> io::Result<Vec<Option<OwnedFd>>> {
     let open = |mount: &Mount| match &mount.source {
         MountSource::Path { path, subpath, recursive } => open_source(path, subpath, *recursive).map(Some),

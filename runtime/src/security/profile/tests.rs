@@ -179,8 +179,8 @@ fn holds(op: &str, argument: u64, value: u64, value_two: u64) -> bool {
     }
 }
 
-/// Returns random numbers. Many of them are edge cases, for example numbers that differ only in
-/// their upper 32 bits.
+/// Returns random numbers. Many of these numbers are edge cases, for example numbers that differ
+/// only in their upper 32 bits.
 fn number() -> impl Strategy<Value = u64> {
     let edges = [0, 1, u64::from(u32::MAX), 1 << 32, (1 << 32) + 1, u64::MAX - 1, u64::MAX];
     prop_oneof![prop::sample::select(edges.to_vec()), any::<u64>()]

@@ -1,4 +1,5 @@
-//! Runs exec programs. A user starts them in a running container, for example with `docker exec`.
+//! Runs exec programs. An exec program is a program that a user starts in a running container, for
+//! example with `docker exec`.
 
 use std::fs::File;
 use std::io;
@@ -25,11 +26,12 @@ use crate::shim::net;
 use crate::shim::protocol::{DATAGRAM_MAX, Failure, InitReport, ShimConfig, ShimReply};
 use crate::shim::sys::{self, Cloned};
 
-/// Name of the operation in the error message for a failed clone. The usual cause is the process
-/// limit.
+/// The operation that the error message shows if `clone` fails. The usual cause of this failure is
+/// the process limit.
 pub(super) const CREATE_PROCESS: &str = "create a process in the container";
 
-/// Converts the error of a failed clone. If the process limit is reached, the new error says so.
+/// Converts the error of a failed `clone` call. If the process limit was reached, the new error
+/// explains this.
 pub(super) fn explain(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::WouldBlock => io::Error::other("it has reached its limit on processes"),
@@ -37,7 +39,8 @@ pub(super) fn explain(error: io::Error) -> io::Error {
     }
 }
 
-/// Maximum number of exec programs that run in a container at the same time. More requests fail.
+/// Maximum number of exec programs that run in a container at the same time. Further exec requests
+/// fail.
 const EXECS_MAX: usize = 1_000;
 
 /// Maximum number of descriptors that the shim needs for each exec program.
@@ -48,22 +51,23 @@ const DESCRIPTORS_OTHER: u64 = 512;
 
 /// A request of the daemon to start an exec program.
 pub(super) struct ExecRequest {
-    /// The [`ExecSpec`] as JSON. Only the new process parses it, which saves memory in the shim.
+    /// The [`ExecSpec`] as JSON. The JSON is parsed only in the new process, to save memory in the
+    /// shim.
     pub(super) spec: Vec<u8>,
     pub(super) streams: StreamSelection,
     pub(super) terminal: bool,
-    /// Pipes for the streams that `streams` selects.
+    /// Pipes for the streams that are selected in `streams`.
     pub(super) descriptors: Vec<OwnedFd>,
 }
 
-/// The result of the clone that starts an exec program.
+/// The result of the `clone` call that starts an exec program.
 pub(super) enum Spawned {
     /// The calling process is the new process.
     Child(Box<ExecChild>),
     Shim(Exec),
 }
 
-/// Data that the new process of an exec program needs.
+/// The data that is needed by the new process of an exec program.
 pub(super) struct ExecChild {
     spec: Vec<u8>,
     join_files: Vec<File>,
@@ -74,7 +78,8 @@ pub(super) struct ExecChild {
 
 /// All exec programs of the container.
 pub(super) struct Execs {
-    /// The place of an ended program becomes `None`, so that the other programs keep their indexes.
+    /// When a program ends, its element becomes `None`, so that the other programs keep their
+    /// indexes.
     all: Vec<Option<Exec>>,
     /// Becomes readable when a child process of the shim has ended. The shim must reap every ended
     /// child, because zombie processes would prevent the container from ending.
@@ -86,8 +91,8 @@ pub(super) struct Execs {
     count_max: usize,
 }
 
-/// An event of an exec program. The first number is the index of the program, and the second number
-/// is its output stream.
+/// An event of an exec program. The first number is the index of the program. The second number, if
+/// present, selects the output stream.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ExecEvent {
     ChildEnded,
@@ -111,11 +116,11 @@ pub(super) struct Exec {
     exit_code: Option<i32>,
     failure: Option<Failure>,
     outputs: [OutputStream; 2],
-    /// Pipe to the client for the output of the terminal. `None` as soon as the shim has the
-    /// terminal.
+    /// The pipe that carries the terminal's output to the client. Becomes `None` when the shim has
+    /// received the terminal.
     client: Option<OwnedFd>,
-    /// Both ends of the terminal. The shim keeps the program's end open, so that the output does
-    /// not end if the program closes its terminal for some time.
+    /// Both ends of the terminal. The shim keeps the program's end open. Otherwise, the output
+    /// stream would end if the program temporarily closed its terminal.
     terminal: Vec<OwnedFd>,
 }
 
@@ -231,22 +236,22 @@ impl Execs {
             }
         }
         if self.all.iter().flatten().all(|exec| exec.status.is_none()) {
-            // The shim now knows the ids of all programs, so the unclaimed processes belong to no
-            // program.
+            // The shim now knows the process ids of all exec programs, so the unclaimed processes
+            // do not belong to an exec program.
             self.unclaimed.clear();
         }
     }
 
-    /// Kills all exec programs and waits for their end. The kernel has already killed them, unless
-    /// the container shares its pid namespace.
+    /// Kills all exec programs and waits until they have ended. If the container has its own pid
+    /// namespace, the kernel has already killed these programs.
     pub(super) fn kill_all(mut self, buffer: &mut [u8], init: u32) {
         for exec in self.all.iter_mut().flatten() {
             exec.status = None;
             exec.kill();
         }
         loop {
-            // Reap before the first wait, because no new event reports processes that ended before
-            // this loop.
+            // Reap before the first wait, because processes that ended before this loop will not
+            // cause a new event.
             self.remove_ended(buffer, init);
             if self.all.iter().all(Option::is_none) {
                 return;
@@ -299,8 +304,9 @@ impl Exec {
             received => received.unwrap_or_default(),
         };
         match InitReport::decode(&message[..length]) {
-            // After the report `Program`, all reports come from a process that the container can
-            // see. The shim does not trust this process, so it accepts only failures.
+            // After the report `Program`, all reports come from a process that is visible in the
+            // container. The shim does not trust this process, and accepts only failure reports
+            // from it.
             Some(InitReport::Terminal) if self.program.is_none() => self.use_terminal(descriptors),
             Some(InitReport::Program(pid)) if self.program.is_none() => self.program = Some(pid),
             Some(InitReport::Failed(failure)) => self.failure = Some(failure),
@@ -348,7 +354,7 @@ impl Exec {
         self.status.is_none() && self.helper.is_none() && (self.program.is_none() || self.exit_code.is_some())
     }
 
-    /// Sends the remaining output to the clients, and the result to the daemon.
+    /// Sends the remaining output to the clients, and sends the result to the daemon.
     fn finish(mut self, buffer: &mut [u8]) {
         self.outputs.iter_mut().for_each(|output| output.finish(buffer, |_| {}));
         let killed = || Failure { text: "start the program: its process was killed".to_owned(), code: None };

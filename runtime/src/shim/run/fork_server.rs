@@ -29,8 +29,7 @@ pub(super) struct SpawnRequest {
 /// Values that are the same for all shims. They are computed only once, when the fork server
 /// starts.
 pub(super) struct ShimDefaults {
-    /// Whether the daemon and the processes that it starts are protected from the out-of-memory
-    /// killer.
+    /// Whether the daemon and its child processes are protected from the out-of-memory killer.
     pub(super) is_protected: bool,
     /// The system call filter for the default capabilities.
     filter: (CapabilitySet, Vec<FilterInstruction>),
@@ -54,8 +53,8 @@ impl ShimDefaults {
     }
 }
 
-/// Initializes the fork server process. Its standard input is the connection to the daemon. Returns
-/// this connection, and replaces standard input with `/dev/null`.
+/// Initializes the fork server process. The standard input of this process is the connection to the
+/// daemon. Returns this connection, and replaces standard input with `/dev/null`.
 ///
 /// # Errors
 /// If a system call fails.
@@ -66,7 +65,8 @@ pub(super) fn open() -> io::Result<OwnedFd> {
     sys::reset_signals();
     sys::ignore_signals();
     sys::ignore_child_exits();
-    // All containers inherit these default limits. So no container needs a system call to set them.
+    // All containers inherit these default limits. So containers need no system calls to set the
+    // limits.
     security::sys::set_default_limits();
     let requests = io::stdin().as_fd().try_clone_to_owned()?;
     nix::unistd::dup2_stdin(File::open("/dev/null")?)?;
@@ -74,7 +74,8 @@ pub(super) fn open() -> io::Result<OwnedFd> {
 }
 
 /// Forks a shim for each request until the daemon disconnects. In each new shim, this function
-/// returns the request. In the fork server, it returns `None` at the end.
+/// returns the request. In the fork server, the function returns `None` after the daemon has
+/// disconnected.
 pub(super) fn serve(requests: OwnedFd) -> Option<(SpawnRequest, ShimDefaults)> {
     let defaults = ShimDefaults::new();
     loop {

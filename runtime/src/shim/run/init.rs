@@ -1,5 +1,5 @@
-//! Runs the init process of the container until it executes the program. The steps of the init
-//! process are listed in [`stages::INIT_STAGES`].
+//! Contains the code that the container's init process runs before it executes the program. The
+//! steps of the init process are listed in [`stages::INIT_STAGES`].
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -37,13 +37,13 @@ const NAMESPACES: CloneFlags = CloneFlags::CLONE_NEWNS
     .union(CloneFlags::CLONE_NEWCGROUP)
     .union(CloneFlags::CLONE_NEWPID);
 
-/// Data and descriptors that the steps of the init process need. The process of an exec program has
-/// the same steps and also uses this type.
+/// Data and descriptors for the steps of the init process. The process of an exec program runs the
+/// same steps and also uses this type.
 pub(super) struct Init {
     pub(super) config: ShimConfig,
     pub(super) defaults: ShimDefaults,
-    /// Files of the v1 cgroups. The init process joins a cgroup when it writes `0` to the file of
-    /// this cgroup.
+    /// One file for each v1 cgroup. To join a cgroup, the init process writes `0` to the cgroup's
+    /// file.
     pub(super) join_files: Vec<File>,
     /// The program's ends of the pipes for its standard streams. If a pipe is `None`, the program
     /// gets `/dev/null` instead. A program in a terminal has no pipes.
@@ -53,11 +53,11 @@ pub(super) struct Init {
     /// Socket for reports to the shim and for the start request. `execve` closes this socket, which
     /// tells the shim that the program was started.
     pub(super) status: OwnedFd,
-    /// Mounts of the files that the runtime generates, such as `/etc/hosts`. These mounts are
-    /// opened before `pivot_root` and attached after it.
+    /// Mounts of the generated files, such as `/etc/hosts`. These mounts are opened before
+    /// `pivot_root` and attached afterwards.
     pub(super) files: Vec<OwnedFd>,
-    /// Mounts that the user has requested. They are opened before `pivot_root` and attached after
-    /// it.
+    /// Mounts that the user has requested. These mounts are opened before `pivot_root` and attached
+    /// afterwards.
     pub(super) mounts: OpenedMounts,
     /// Pidfd of the container's init process, if this process starts an exec program. Otherwise
     /// `None`.
@@ -86,11 +86,12 @@ impl Init {
     /// Starts an exec program in a running container. If something fails, reports the error and
     /// returns the exit code.
     ///
-    /// This process is not in the pid namespace of the container, so the container cannot see it.
-    /// It enters the other namespaces and drops all privileges that the program will not have. Only
-    /// then does it create the process that the container sees. So no program in the container can
-    /// attach to a process with more privileges or with descriptors of the machine, even with
-    /// `SYS_PTRACE`. *Source:* CVE-2016-9962, CVE-2024-21626.
+    /// This process is not in the pid namespace of the container, so it is invisible in the
+    /// container. This process enters the other namespaces and drops all privileges that the
+    /// program will not have. Only after that, it creates the process that is visible in the
+    /// container. So no program in the container can attach to a process with more privileges or
+    /// with descriptors of the machine, even with `SYS_PTRACE`. *Source:* CVE-2016-9962,
+    /// CVE-2024-21626.
     pub(super) fn run_in_container(mut self: Box<Self>) -> ExitCode {
         let _ = rustix::thread::set_name(c"skep:exec");
         rustix::process::umask(Mode::from_raw_mode(0o022));
@@ -125,8 +126,8 @@ impl Init {
         Ok(())
     }
 
-    /// Reports that a step has failed. If an exec program cannot enter its working directory, its
-    /// exit code is the same as in Docker.
+    /// Reports that a step has failed. If an exec program cannot enter its working directory, the
+    /// reported exit code is the same as in Docker.
     fn report_stage(&self, stage: InitStage, error: &io::Error) -> ExitCode {
         let (text, code) = match stage {
             InitStage::EnterRoot if self.container.is_some() => ("enter the container", None),
@@ -185,8 +186,8 @@ impl Init {
         }
     }
 
-    /// Creates a session. Marks all descriptors except the standard streams, so that `execve`
-    /// closes them.
+    /// Creates a session. Sets the close-on-exec flag on all descriptors except the standard
+    /// streams.
     fn detach(&self) -> io::Result<()> {
         rustix::process::setsid()?;
         sys::restore_signals();
@@ -248,8 +249,8 @@ impl Init {
         own.try_for_each(|stream| Ok(rustix::fs::fchown(stream, owner, None)?))
     }
 
-    /// Opens a terminal for the program and sends it to the shim. The terminal of the container's
-    /// first program is also `/dev/console`.
+    /// Opens a terminal for the program and sends the terminal to the shim. The terminal of the
+    /// container's first program is also mounted at `/dev/console`.
     fn open_terminal(&self) -> io::Result<OwnedFd> {
         let (near, far) = rootfs::sys::open_terminal()?;
         set_terminal_size(near.as_fd(), self.terminal_size)?;
@@ -291,7 +292,8 @@ impl Init {
         let (candidates, mut worst) = (stages::candidates(program, path), libc::ENOENT);
         for name in candidates.iter().filter_map(|candidate| CString::new(candidate.as_str()).ok()) {
             let Err(e) = nix::unistd::execve(&name, &args, &env);
-            // If a file exists but cannot be executed, return its error and not "not found".
+            // If a file exists but cannot be executed, return the error for this file instead of
+            // "not found".
             if !matches!(e as i32, libc::ENOENT | libc::ENOTDIR) {
                 worst = e as i32;
             }

@@ -37,8 +37,8 @@ impl ContainerLog {
         self.store(&records);
     }
 
-    /// Stores the last line of each stream, even if it does not end with a newline. Then waits for
-    /// the log receiver, but only for a short time.
+    /// Stores the last line of each stream, even if the line has no final newline. Then waits a
+    /// short time for the log receiver to accept the remaining lines.
     pub(super) fn finish(&mut self) {
         let mut records = Vec::new();
         self.splitters.iter_mut().for_each(|splitter| splitter.finish(now_ns(), &mut records));
@@ -76,7 +76,7 @@ impl ContainerLog {
         self.receiver.as_ref()?.time_left()
     }
 
-    /// Sends waiting lines to the log receiver.
+    /// Sends queued lines to the log receiver.
     pub(super) fn serve_receiver(&mut self) {
         if let Some(receiver) = &mut self.receiver {
             receiver.flush();

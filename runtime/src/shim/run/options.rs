@@ -1,5 +1,5 @@
-//! Applies the options that only some containers have, such as shared namespaces or a system call
-//! filter of the user.
+//! Applies the options that only some containers have, such as shared namespaces or a custom system
+//! call filter.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -26,18 +26,19 @@ use crate::{cgroup, network};
 /// Path of the shared memory of a container.
 const SHARED_MEMORY: &str = "/dev/shm";
 
-/// Clones the init process into the new namespaces of its container, and into the v2 cgroup if
-/// there is one.
+/// Creates the init process with `clone`. The process starts in the new namespaces of its
+/// container, and in the v2 cgroup if the container has one.
 ///
 /// If the container shares its pid namespace, processes of other containers can see the init
-/// process while it still has all privileges. They must not read its memory or use its descriptors.
-/// So this function clears the dumpable flag, which the init process inherits. `execve` sets the
-/// flag again. *Source:* CVE-2016-9962.
+/// process while the init process still has all privileges. These processes must not access the
+/// memory or the descriptors of the init process. So this function clears the dumpable flag, which
+/// the init process inherits. `execve` sets the flag again. *Source:* CVE-2016-9962.
 pub(super) fn clone_init(options: &ShimOptions, group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
     if options.namespaces.pid != SharedNamespace::Own {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     }
-    // A process can choose the pid namespace of its future children, but not its own.
+    // A process can choose the pid namespace of its future children, but cannot change its own pid
+    // namespace.
     if let SharedNamespace::Process(process) = options.namespaces.pid {
         join(process, "pid", LinkNameSpaceType::ProcessID)?;
     }
@@ -56,8 +57,8 @@ fn join(process: ProcessId, name: &str, kind: LinkNameSpaceType) -> io::Result<(
     Ok(move_into_link_name_space(namespace.as_fd(), Some(kind))?)
 }
 
-/// Joins the namespaces that the container shares with other containers. Also switches on the
-/// loopback interface if the daemon does not set up the container's network.
+/// Joins the namespaces that the container shares with other containers. Also enables the loopback
+/// interface if the daemon does not set up the container's network.
 pub(super) fn join_namespaces(options: &ShimOptions) -> io::Result<()> {
     if let SharedNamespace::Process(process) = options.namespaces.network {
         join(process, "net", LinkNameSpaceType::Network)?;
@@ -71,7 +72,7 @@ pub(super) fn join_namespaces(options: &ShimOptions) -> io::Result<()> {
     Ok(())
 }
 
-/// Mounts of a container that are opened before `pivot_root` and attached after it.
+/// Mounts of a container that are opened before `pivot_root` and attached afterwards.
 #[derive(Default)]
 pub(super) struct OpenedMounts {
     sources: MountSources,
@@ -116,9 +117,9 @@ fn open_shared_memory(process: ProcessId) -> io::Result<OwnedFd> {
     opened.map_err(|e| io::Error::other(format!("open {SHARED_MEMORY} of the other container: {}", io::Error::from(e))))
 }
 
-/// Sets the limits for each process, and forbids new privileges if this was requested. With the
-/// option `init`, this process stays in the container as its first process. The program must not
-/// read the memory of this process, so this function clears its dumpable flag.
+/// Sets the resource limits, and forbids new privileges if this was requested. With the option
+/// `init`, this process stays in the container as the first process. The program must not read the
+/// memory of this process, so this function clears the dumpable flag of this process.
 pub(super) fn set_limits(options: &ShimOptions) -> io::Result<()> {
     if options.has_init {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
@@ -138,8 +139,8 @@ pub(super) fn filter<'a>(config: &'a ShimConfig, defaults: &'a ShimDefaults) -> 
     }
 }
 
-/// Loads the system call filter. Two steps call this function. The earlier step loads only the
-/// default filter. The last step sets `is_last`, and loads only a custom filter.
+/// Loads the system call filter. Two steps of the init process call this function. The earlier step
+/// loads only the default filter. The last step passes `is_last`, and loads only a custom filter.
 pub(super) fn load_filter(config: &ShimConfig, defaults: &ShimDefaults, is_last: bool) -> io::Result<()> {
     match filter(config, defaults) {
         Some(program) if config.options().has_late_filter() == is_last => security::sys::load_filter(&program),
@@ -157,7 +158,7 @@ pub(super) fn become_user(options: &ShimOptions, user_ids: &UserIds) -> io::Resu
 }
 
 /// Drops the capabilities that the program will not have. Keeps `CAP_SYS_ADMIN` if the last step
-/// needs it to load the system call filter.
+/// needs this capability to load the system call filter.
 pub(super) fn limit_capabilities(config: &ShimConfig) -> io::Result<()> {
     let needs_admin = config.options().needs_admin_for_filter();
     let keep = if needs_admin { config.capabilities.with_admin() } else { config.capabilities };
@@ -173,8 +174,8 @@ pub(super) fn drop_admin(config: &ShimConfig, user_ids: &UserIds) -> io::Result<
     security::sys::replace_capabilities(keep)
 }
 
-/// Kills the remaining processes of the container after the end of its first process. If the
-/// container has its own pid namespace, the kernel has already killed them.
+/// Kills the remaining processes of the container after the first process has ended. If the
+/// container has its own pid namespace, the kernel has already killed these processes.
 pub(super) fn end_processes(config: &ShimConfig) {
     if config.options().namespaces.pid != SharedNamespace::Own {
         cgroup::end_all(&config.groups);

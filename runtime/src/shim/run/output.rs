@@ -1,4 +1,4 @@
-//! Reads the output of a program and copies it to the attached clients.
+//! Reads the output of a program and copies this output to the attached clients.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -14,11 +14,11 @@ pub(super) const READ_MAX: usize = 32 * 1024;
 /// Maximum number of clients of one stream. Further clients are refused.
 const CLIENTS_MAX: usize = 100;
 
-/// Size of a pipe in bytes, if the kernel does not report it. *Source:* pipe(7).
+/// The assumed size of a pipe in bytes, if the kernel does not report the size. *Source:* pipe(7).
 const PIPE_BYTES: usize = 64 * 1024;
 
-/// Maximum size in bytes to which the shim enlarges a client's pipe after the program has ended. If
-/// a client does not read, it loses the output that does not fit into its pipe.
+/// After the program has ended, the shim can enlarge a client's pipe up to this size in bytes. A
+/// client that does not read loses the output that does not fit into the pipe.
 const CLIENT_PIPE_MAX: usize = 16 << 20;
 
 /// Maximum number of reads from a terminal after the program has ended. The kernel stores at most
@@ -34,7 +34,7 @@ pub(super) fn output_pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((source, program_end))
 }
 
-/// The side of an output stream on which something has happened.
+/// An event on an output stream, from either the program or the clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OutputEvent {
     /// The program has written something or has closed the stream.
@@ -49,8 +49,8 @@ pub(super) struct OutputStream {
     /// The shim's end of the pipe, or the terminal. `None` after the stream has ended.
     source: Option<OwnedFd>,
     clients: Vec<Client>,
-    /// The last chunk of output, until all clients have received it. During this time, the shim
-    /// reads no more output, so the program waits for the slowest client.
+    /// The last chunk of output. The chunk is kept until all clients have received it. During this
+    /// time, the shim reads no more output, so the program waits for the slowest client.
     pending: Vec<u8>,
 }
 
@@ -70,7 +70,8 @@ impl OutputStream {
         Self { source, clients: Vec::new(), pending: Vec::new() }
     }
 
-    /// Adds a client, which receives all later output. `pipe` is the write end of its pipe.
+    /// Adds a client, which receives all later output. `pipe` is the write end of the client's
+    /// pipe.
     pub(super) fn attach(&mut self, pipe: OwnedFd) -> io::Result<()> {
         if self.clients.len() >= CLIENTS_MAX {
             return Err(io::Error::other(format!("it has {CLIENTS_MAX} clients already")));
@@ -82,9 +83,9 @@ impl OutputStream {
         Ok(())
     }
 
-    /// Returns the descriptors that the shim must wait for. If `is_paused` is set, the program must
-    /// wait, so the shim does not read its output. The kernel reports a disconnected client even
-    /// without a poll flag.
+    /// Returns the descriptors that the shim must wait for. If `is_paused` is set, the shim does
+    /// not read the program's output, so that the program has to wait. The kernel reports a
+    /// disconnected client even without a poll flag.
     pub(super) fn waiting_for(&self, is_paused: bool) -> impl Iterator<Item = (OutputEvent, PollFd<'_>)> {
         let source = self.source.iter().filter(move |_| self.pending.is_empty() && !is_paused);
         let source = source.map(|source| (OutputEvent::Source, PollFd::new(source, PollFlags::IN)));
@@ -134,9 +135,9 @@ impl OutputStream {
         }
     }
 
-    /// Reads the remaining output of an ended program, and passes it to the clients and to `store`.
-    /// Does not wait for the clients, but enlarges their pipes if necessary. Afterwards, the
-    /// clients get EOF.
+    /// Reads the remaining output of an ended program, and passes the output to the clients and to
+    /// `store`. Does not wait for the clients, but enlarges their pipes if necessary. Afterwards,
+    /// the clients get EOF.
     pub(super) fn finish(&mut self, buffer: &mut [u8], mut store: impl FnMut(&[u8])) {
         let chunk = std::mem::take(&mut self.pending);
         self.clients.retain_mut(|client| client.write_all(&chunk));
@@ -153,8 +154,8 @@ impl OutputStream {
     }
 
     /// Returns the maximum number of reads after the end of the program. The number is enough to
-    /// empty a full pipe, even if the program has enlarged it. Without this limit, the shim might
-    /// read forever, because another process may still write to the pipe.
+    /// empty a full pipe, even if the program has enlarged the pipe. Without this limit, the shim
+    /// might read forever, because another process may still write to the pipe.
     fn reads_max(&self) -> usize {
         match self.source.as_ref().map(fcntl_getpipe_size) {
             Some(Ok(size)) => size.max(PIPE_BYTES) / READ_MAX + 2,

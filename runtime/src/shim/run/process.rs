@@ -1,4 +1,4 @@
-//! Contains the main function of the fork server, and the steps of a shim from its fork to its main
+//! Contains the main function of the fork server, and the code that a new shim runs before its main
 //! loop.
 
 use std::ffi::OsString;
@@ -31,8 +31,8 @@ const BACKLOG: i32 = 64;
 /// the start time.
 const STAT_MAX: usize = 1024;
 
-/// Runs the fork server. Standard input is the socket for its requests. This function returns after
-/// the daemon has disconnected.
+/// Runs the fork server. The fork server receives its requests on standard input, which is a
+/// socket. This function returns after the daemon has disconnected.
 ///
 /// Forked processes also return from this function if they fail, for example an init process that
 /// could not execute the program.
@@ -65,7 +65,7 @@ fn run_shim(request: SpawnRequest, mut defaults: ShimDefaults) -> ExitCode {
     }
 }
 
-/// The role of this process after the clone of the init process.
+/// The role of this process after the `clone` call that creates the init process.
 enum AfterClone {
     Init(Box<Init>),
     Shim(Box<(ShimConfig, ShimDefaults, InitProcess)>),
@@ -121,7 +121,8 @@ fn create_container(dir: &Path, config: ShimConfig, defaults: ShimDefaults) -> R
     }
 }
 
-/// The pipes for the standard streams of the container's program. A program in a terminal has none.
+/// The pipes for the standard streams of the container's program. A program in a terminal has no
+/// pipes.
 #[derive(Default)]
 struct Streams {
     /// The program's ends of the pipes.
@@ -150,7 +151,7 @@ impl Streams {
 }
 
 /// Creates the connection on which a new process sends reports to the shim. Returns the shim's end
-/// and the end of the process.
+/// and the new process's end.
 pub(super) fn status_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }
@@ -181,8 +182,8 @@ fn cgroup_failure(error: &dyn std::error::Error) -> Failure {
     Failure { text: format!("{error}{cause}"), code: None }
 }
 
-/// Runs the shim after it has cloned the init process. First sends the id of the init process to
-/// the daemon, so that the daemon can attach the network while the init process sets up the root
+/// Runs the shim after the init process was created. First sends the id of the init process to the
+/// daemon, so that the daemon can attach the network while the init process sets up the root
 /// filesystem.
 fn supervise_container(parts: (ShimConfig, ShimDefaults, InitProcess), control: OwnedFd) -> ExitCode {
     let (config, defaults, child) = parts;

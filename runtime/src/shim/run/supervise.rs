@@ -30,7 +30,7 @@ mod requests;
 
 use requests::Connections;
 
-/// The container's init process, and the shim's ends of the pipes to it.
+/// The container's init process, and the shim's ends of the pipes to this process.
 pub(super) struct InitProcess {
     pub(super) pid: u32,
     pub(super) pidfd: OwnedFd,
@@ -65,13 +65,13 @@ pub(super) struct Shim {
     /// Pipe to the standard input of the program. Clients that attach get a copy of this
     /// descriptor.
     input: Option<OwnedFd>,
-    /// Both ends of the program's terminal. The shim keeps the program's end open, so that the
-    /// output does not end if the program closes its terminal for some time.
+    /// Both ends of the program's terminal. The shim keeps the program's end open. Otherwise, the
+    /// output stream would end if the program temporarily closed its terminal.
     terminal: Vec<OwnedFd>,
     log: ContainerLog,
     connections: Connections,
-    /// Exec programs. `None` until a user requests the first one, so that the shims of most
-    /// containers need less memory.
+    /// The exec programs. `None` until a user starts the first exec program, so that the shims of
+    /// most containers need less memory.
     execs: Option<Execs>,
     failure: Option<Failure>,
     buffer: Vec<u8>,
@@ -178,9 +178,9 @@ impl Shim {
         Ok(ready.map(|(source, _)| *source).collect())
     }
 
-    /// Returns all descriptors that the shim must wait for. The status socket comes before the init
-    /// process, so that the shim reads an error of the init process before it handles the end of
-    /// this process.
+    /// Returns all descriptors that the shim must wait for. The status socket comes before the
+    /// pidfd of the init process. So the shim reads an error report of the init process before
+    /// handling the exit of this process.
     fn sources(&self) -> Vec<(EventSource, PollFd<'_>)> {
         let mut all = Vec::with_capacity(8);
         all.extend(self.status.iter().map(|fd| (EventSource::Status, PollFd::new(fd, PollFlags::IN))));
@@ -312,7 +312,8 @@ impl Shim {
     }
 
     /// Waits for the init process, and kills the other processes of the container. Returns the exit
-    /// code of the init process, or 128 plus the number of the signal that ended it.
+    /// code of the init process. If a signal ended the init process, returns 128 plus the signal
+    /// number.
     fn wait_exit_code(&self) -> i32 {
         let status = waitid(WaitId::PidFd(self.pidfd.as_fd()), WaitIdOptions::EXITED);
         end_processes(&self.config);

@@ -1,5 +1,5 @@
-//! Runs the watchdog of a container in its shim. The watchdog uses one timer, which also counts the
-//! time while the machine is suspended.
+//! Runs the watchdog of a container inside the shim. The watchdog uses one timer, which keeps
+//! running while the machine is suspended.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -30,13 +30,14 @@ pub(super) struct WatchdogTimer {
 }
 
 impl WatchdogTimer {
-    /// Creates the watchdog. It does nothing until the first call of [`WatchdogTimer::check`].
+    /// Creates the watchdog. The watchdog does nothing until the first call of
+    /// [`WatchdogTimer::check`].
     pub(super) fn new(config: WatchdogConfig) -> io::Result<Self> {
         let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
         Ok(Self { config, timer, kill_at: None, has_fired: false })
     }
 
-    /// Returns the timer. When it expires, [`WatchdogTimer::check`] must be called.
+    /// Returns the timer. When the timer expires, [`WatchdogTimer::check`] must be called.
     pub(super) fn timer(&self) -> BorrowedFd<'_> {
         self.timer.as_fd()
     }
@@ -48,7 +49,7 @@ impl WatchdogTimer {
         (!is_fresh).then(|| format!("start the container: {}", self.reason()))
     }
 
-    /// Returns the reason for the container's end if the watchdog has stopped it.
+    /// If the watchdog has stopped the container, returns a message that explains why.
     pub(super) fn stop_reason(&self) -> Option<String> {
         self.has_fired.then(|| self.reason())
     }
@@ -61,8 +62,8 @@ impl WatchdogTimer {
         read(&self.config.path, &self.config.boot_id)
     }
 
-    /// Stops or kills the container if the time limit of the watchdog has ended, and sets the timer
-    /// for the next check.
+    /// Stops or kills the container if the watchdog has timed out. Also sets the timer for the next
+    /// check.
     pub(super) fn check(&mut self, init: BorrowedFd<'_>) {
         let mut buffer = [0; 8];
         let _ = rustix::io::read(&self.timer, &mut buffer);

@@ -1,18 +1,18 @@
-//! Runs the first process of a container with the option `init`. This process forwards signals to
-//! the program, and reaps orphaned processes. At the end, it exits with the exit code of the
-//! program.
+//! Implements the first process of a container that has the option `init`. This process forwards
+//! signals to the program, and reaps orphaned processes. When the program ends, this process exits
+//! with the program's exit code.
 //!
-//! This process is a copy of the container's init process, so the image needs no executable file
-//! for it. It has the same user, capabilities and system call filter as the program. It uses only
-//! common system calls, because the filter may forbid others.
+//! This process is a copy of the container's init process, so no additional executable is needed in
+//! the image. The process has the same user, capabilities and system call filter as the program.
+//! The process uses only common system calls, because the filter may forbid other calls.
 
 use std::io;
 
 use libc::{c_int, pid_t};
 use nix::unistd::{Pid, getpid, setpgid, tcsetpgrp};
 
-/// Number of descriptors that the first process closes, beginning with descriptor 0. It never has
-/// more open descriptors than this.
+/// Number of descriptors that the first process closes, beginning with descriptor 0. The process
+/// never has more open descriptors than this number.
 const DESCRIPTORS_MAX: c_int = 256;
 
 /// Forks the calling process. The child returns from this function and then runs the program. The
@@ -38,9 +38,9 @@ pub fn fork_program() -> io::Result<()> {
     }
 }
 
-/// Moves the calling process into its own process group, and makes this group the foreground group
-/// of the terminal, if there is one. Otherwise, the program would get each signal of the terminal
-/// twice: from the terminal, and from the first process.
+/// Moves the calling process into its own process group. If there is a terminal, makes this group
+/// the terminal's foreground group. Otherwise, the program would get each terminal signal twice:
+/// once from the terminal, and once from the container's first process.
 fn enter_foreground() {
     let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
     // Without a terminal, this call fails, which does no harm. With a terminal, the kernel would
@@ -60,7 +60,8 @@ fn run(program: pid_t) -> ! {
         match unsafe { libc::sigwaitinfo(&raw const signals, std::ptr::null_mut()) } {
             libc::SIGCHLD => {
                 if let Some(code) = reap(program) {
-                    // SAFETY: this ends the process immediately. It has no data to write.
+                    // SAFETY: this ends the process immediately. The process has no buffered data
+                    // to write.
                     unsafe { libc::_exit(code) };
                 }
             }
@@ -72,8 +73,8 @@ fn run(program: pid_t) -> ! {
     }
 }
 
-/// Reaps ended child processes. If the program has ended, returns its exit code, or 128 plus the
-/// number of the signal that ended it.
+/// Reaps ended child processes. If the program has ended, returns its exit code. If a signal ended
+/// the program, the code is 128 plus the signal number.
 fn reap(program: pid_t) -> Option<c_int> {
     loop {
         let mut status = 0;

@@ -1,4 +1,4 @@
-//! Tests the copy of an image directory to a new volume.
+//! Tests that a directory of an image is copied correctly to a new volume.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown};

@@ -9,11 +9,13 @@ use super::WriteError;
 use crate::image::archive::ArchiveRefusal;
 use crate::image::header::MemberAttributes;
 
-/// Mode of directories that appear only in the path of another member. *Source:* Docker.
+/// Mode of directories that are not archive members themselves, but appear in the path of a member.
+/// *Source:* Docker.
 const IMPLIED_DIRECTORY_MODE: u32 = 0o755;
 
-/// Returns the attributes of directories that appear only in the path of another member. These
-/// directories belong to the user of this process, which is root in the daemon.
+/// Returns the attributes of directories that are not archive members themselves, but appear in the
+/// path of a member. These directories belong to the user of this process. For the daemon, this
+/// user is root.
 pub(super) fn default_attributes() -> MemberAttributes {
     let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     MemberAttributes { uid, gid, mode: IMPLIED_DIRECTORY_MODE, ..MemberAttributes::default() }
@@ -32,9 +34,9 @@ pub(super) fn set_attributes(fd: BorrowedFd<'_>, attributes: &MemberAttributes) 
     Ok(timestamps(attributes).map_or(Ok(()), |times| rustix::fs::futimens(fd, &times))?)
 }
 
-/// Sets an extended attribute. An attribute that the filesystem does not support is skipped, as in
-/// other tools. The exception is file capabilities: they cause an error, because the program would
-/// fail later without them.
+/// Sets an extended attribute. Skips an attribute that the filesystem does not support, as other
+/// tools do. Only unsupported file capabilities cause an error, because a program would fail later
+/// without its capabilities.
 fn set_xattr(fd: BorrowedFd<'_>, name: &[u8], value: &[u8]) -> Result<(), WriteError> {
     match rustix::fs::fsetxattr(fd, name, value, XattrFlags::empty()) {
         Err(Errno::OPNOTSUPP) if name != b"security.capability" => Ok(()),

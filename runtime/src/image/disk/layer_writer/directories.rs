@@ -12,8 +12,9 @@ use crate::image::archive::{ArchiveRefusal, Budget, MemberPath, components};
 pub(super) const LINKS_MAX: usize = 40;
 
 impl LayerWriter {
-    /// Opens the directory of a member and returns the member's path without symbolic links.
-    /// Missing directories are created if `budget` is given. Otherwise, they are an error.
+    /// Opens the parent directory of an archive member. Returns the member's path with all symbolic
+    /// links resolved. If `budget` is given, missing directories are created. Otherwise, a missing
+    /// directory is an error.
     pub(super) fn open_parent(
         &mut self,
         path: &MemberPath,
@@ -63,8 +64,8 @@ impl LayerWriter {
             .map_err(WriteError::Refused)
     }
 
-    /// Opens a directory. Begins at the nearest parent directory that is already open. Missing
-    /// directories are created if `budget` is given. Otherwise, they are an error.
+    /// Opens a directory. Begins at the nearest parent directory that is already open. If `budget`
+    /// is given, missing directories are created. Otherwise, a missing directory is an error.
     pub(super) fn open_directory(
         &mut self,
         path: &[u8],
@@ -79,7 +80,8 @@ impl LayerWriter {
         Ok(())
     }
 
-    /// Opens a subdirectory of the current directory. Its name is the last element of `names`.
+    /// Opens a subdirectory of the current directory. The last element of `names` is the name of
+    /// the subdirectory.
     fn open_child(&mut self, names: &[&[u8]], budget: Option<&mut Budget<'_>>) -> Result<(), WriteError> {
         let name = *names.last().expect("the list has at least one name");
         let fd = match (rustix::fs::openat(self.current_dir(), name, OPEN_DIRECTORY, Mode::empty()), budget) {
@@ -109,7 +111,8 @@ impl LayerWriter {
         }
     }
 
-    /// Creates a directory that appears only in the path of another member.
+    /// Creates a directory that is not an archive member itself, but appears in the path of a
+    /// member.
     fn make_implied_directory(&mut self, names: &[&[u8]], budget: &mut Budget<'_>) -> Result<OwnedFd, WriteError> {
         let name = *names.last().expect("the list has at least one name");
         let path = MemberPath::from_components(names);

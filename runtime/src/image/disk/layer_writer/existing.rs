@@ -10,7 +10,8 @@ use super::{FileKind, LayerWriter, WriteError};
 use crate::image::archive::{ArchiveRefusal, MemberPath};
 
 impl LayerWriter {
-    /// Removes an earlier member with this path. Returns whether it was a whiteout.
+    /// Removes the file that an earlier archive member has created at `path`. Returns whether this
+    /// file was a whiteout.
     pub(super) fn remove_existing(&mut self, path: &MemberPath) -> Result<bool, WriteError> {
         let (_, name) = path.parent_and_name().ok_or(ArchiveRefusal::BadPath)?;
         let found = self.file_kind(name)?;
@@ -32,8 +33,8 @@ impl LayerWriter {
         Ok(found == FileKind::Whiteout)
     }
 
-    /// Moves a file out of the layer if the skeleton of the archive needs it. Returns whether it
-    /// was moved.
+    /// Moves a replaced file out of the layer if the file is still needed to rebuild the archive.
+    /// Returns whether the file was moved.
     fn keep_replaced(&mut self, path: &MemberPath, name: &[u8]) -> Result<bool, WriteError> {
         let Some(dir) = &self.replaced_dir else { return Ok(false) };
         let place = dir.join(self.next_replaced.to_string());

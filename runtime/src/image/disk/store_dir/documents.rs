@@ -49,7 +49,7 @@ impl StoreDir {
         config.inspect_err(damaged).ok().map(Arc::new)
     }
 
-    /// Stores the current time as the time of the last use of an image.
+    /// Records that an image was used now.
     pub(crate) fn touch_config(&self, id: &Digest) {
         let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
         let times = Timestamps { last_access: now, last_modification: now };
@@ -58,14 +58,14 @@ impl StoreDir {
         }
     }
 
-    /// Returns the time of the last use of an image.
+    /// Returns when an image was last used.
     pub(crate) fn last_use(&self, id: &Digest) -> SystemTime {
         let metadata = fs::metadata(self.configs().join(id.hex()));
         metadata.and_then(|metadata| metadata.modified()).unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
-    /// Removes the configuration of an image. If this fails, the store removes the file when it is
-    /// next opened.
+    /// Removes the configuration of an image. If this fails, the file is removed the next time the
+    /// store is opened.
     pub(crate) fn discard_config(&self, id: &Digest) {
         if let Err(error) = fs::remove_file(self.configs().join(id.hex())) {
             tracing::debug!(image.id = %id, %error, "could not remove an image's configuration");

@@ -15,17 +15,18 @@ use super::pass::{Depth, PartStatus, Pass};
 use crate::network::link::{self, Link};
 use crate::network::net::{Socket, is_missing};
 
-/// Returns the address at which a device reaches a peer, or `None` if it cannot reach the peer.
+/// Returns the address at which a device reaches a peer, or `None` if the device cannot reach the
+/// peer.
 pub(super) type Locate<'a> = &'a dyn Fn(u16) -> Option<IpAddr>;
 
-/// The access to the kernel's links during one pass.
+/// Gives access to the kernel's network interfaces during one update pass.
 #[derive(Debug)]
 pub(super) struct LinkAccess<'a> {
     pub(super) socket: &'a mut Socket,
     pub(super) notices: &'a Notices,
 }
 
-/// A device as this process has last set it up.
+/// The state of a device after this process last set it up.
 #[derive(Debug, PartialEq, Eq)]
 struct Installed {
     spec: DeviceSpec,
@@ -53,7 +54,7 @@ impl Device {
         &self.name
     }
 
-    /// Returns the name in logs and reports.
+    /// Returns the name of the device as it appears in logs and reports.
     pub(super) fn part(&self) -> String {
         format!("device {}", self.name)
     }
@@ -70,8 +71,9 @@ impl Device {
         self.status.report(self.part(), network_id)
     }
 
-    /// Updates the device. It is removed if `spec` is `None`, and also if `spec` is an error: a
-    /// device must not exist without the parts that protect it.
+    /// Updates the device. Removes the device if `spec` is `None` or an error. An error means that
+    /// a part which protects the device is missing, and the device must not exist without this
+    /// protection.
     pub(super) fn update(
         &mut self,
         spec: Result<Option<DeviceSpec>, MeshError>,
@@ -102,7 +104,8 @@ impl Device {
         Ok(())
     }
 
-    /// After an error, `installed` is `None`, so that the next pass compares everything.
+    /// Sets up the device. After an error, `installed` is `None`, so that the next pass compares
+    /// everything.
     fn install(
         &mut self,
         spec: DeviceSpec,
@@ -186,7 +189,8 @@ fn placement(spec: &DeviceSpec, socket: &mut Socket) -> io::Result<Option<(u32, 
 fn create(spec: &DeviceSpec, socket: &mut Socket) -> io::Result<Link> {
     socket.request(&spec.create())?;
     let link = socket.get(&link::get(&spec.name), link::parse)?.ok_or(io::ErrorKind::NotFound)?;
-    // Ignore the error. The request fails on a kernel without IPv6, where it is not needed.
+    // Ignore the error. The request fails on a kernel without IPv6, but such a kernel does not need
+    // the request.
     let _ = socket.request(&device::without_automatic_address(link.index));
     Ok(link)
 }
@@ -210,13 +214,14 @@ impl DeviceEntries<'_> {
     }
 
     /// Returns whether a notification contradicts the desired entries. Notifications about our own
-    /// changes match these entries, so they do not count.
+    /// changes never do, because they match the desired entries.
     fn is_suspect(&self, notices: &Notices) -> bool {
         let mut own = notices.entries.get(&self.index).into_iter().flatten();
         notices.is_incomplete || own.any(|entry| entry.value != self.wanted(entry.key))
     }
 
-    /// Sets or deletes these entries. A refused entry does not stop the others.
+    /// Sets or deletes the entries with these keys. If the kernel refuses one entry, the other
+    /// entries are still sent.
     fn send(&self, socket: &mut Socket, keys: impl IntoIterator<Item = EntryKey>) -> io::Result<()> {
         let mut result = Ok(());
         for key in keys {

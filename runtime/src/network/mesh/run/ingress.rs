@@ -25,11 +25,11 @@ use crate::network::Network;
 use crate::network::bridge::GROUP;
 use crate::network::net::{Socket, is_missing};
 
-/// Kernel settings of the device. The first lets programs on this machine reach other peers through
-/// 127.0.0.1. The second makes the reverse path filter use the route for answers.
+/// Kernel settings of the device. The first setting lets programs on this machine reach other peers
+/// through 127.0.0.1. The second setting makes the reverse path filter use the route for answers.
 const SETTINGS: [&str; 2] = ["route_localnet", "src_valid_mark"];
 
-/// The names of two parts in logs and reports.
+/// The names under which two parts of the ingress appear in logs and reports.
 const ROUTES: &str = "ingress routes";
 const FORWARDING: &str = "ingress forwarding";
 
@@ -39,12 +39,12 @@ pub(super) struct Ingress {
     pub(super) ports: IngressPorts,
     pub(super) device: Device,
     /// Whether any port was ever published. The tables stay after the last port is removed, because
-    /// its open connections still need them.
+    /// open connections to that port still need the tables.
     pub(super) is_used: bool,
     main: (KernelTable, TableContent),
     answers: (KernelTable, TableContent),
     /// The index of the device for which the routes were set up. The index 0 means that the routes
-    /// were removed, and `None` that their state is unknown.
+    /// were removed. `None` means that the state of the routes is unknown.
     routed: Option<u32>,
     routes: PartStatus,
     network: Arc<Network>,
@@ -82,7 +82,7 @@ impl Ingress {
         (self.main.0, self.answers.0) = (old.main.0, old.answers.0);
     }
 
-    /// Adds the entries and elements of a peer, or removes them.
+    /// Adds or removes the device entries and the table elements for a peer.
     pub(super) fn set_peer(&mut self, number: u16, address: IpAddr, is_peer: bool) {
         ingress::set_peer([&mut self.main.1, &mut self.answers.1], number, address, is_peer);
         let remote = Remote { hardware: ingress_hardware(number), peer: Some(number) };
@@ -109,8 +109,8 @@ impl Ingress {
         shared.into_iter().flatten().chain(self.ports.report())
     }
 
-    /// Updates all parts. The main table exists before the device, because it restricts the packets
-    /// from the device.
+    /// Updates all parts. The main table is created before the device, because the table restricts
+    /// the packets from the device.
     pub(super) fn update(
         &mut self,
         underlay: &Underlay,
@@ -184,8 +184,8 @@ impl Ingress {
         pass.finish(ROUTES, &mut self.routes, result.map_err(|source| MeshError::Device { name, source }));
     }
 
-    /// Deletes the flows to these UDP ports of this machine that do not lead to a current target.
-    /// This includes flows that began before the port was published.
+    /// Deletes the UDP flows to `ports` on this machine, unless a flow leads to a current target.
+    /// Flows that began before the port was published are deleted, too.
     fn delete_stale_flows(&mut self, ports: &BTreeSet<u16>, socket: &mut Socket) -> io::Result<()> {
         if ports.is_empty() {
             return Ok(());
@@ -201,7 +201,7 @@ impl Ingress {
 }
 
 /// Adds the address, the routes, the routing rules and the settings of the device. Returns the
-/// number of these objects, and descriptions of those that were missing.
+/// number of these objects, and a description of each object that was missing.
 fn add_routes(socket: &mut Socket, index: u32, name: &str, local: u16) -> io::Result<(usize, Vec<&'static str>)> {
     let requests = routing::ingress_routes(index, name, local);
     let mut missing = Vec::new();
@@ -221,7 +221,7 @@ fn add_routes(socket: &mut Socket, index: u32, name: &str, local: u16) -> io::Re
     Ok((requests.len() + SETTINGS.len(), missing))
 }
 
-/// Removes the routing rules. The result has the same meaning as that of [`add_routes`].
+/// Removes the routing rules. The return value has the same meaning as in [`add_routes`].
 fn remove_rules(socket: &mut Socket, name: &str) -> io::Result<(usize, Vec<&'static str>)> {
     for request in routing::delete_rules(name) {
         match socket.request(&request) {

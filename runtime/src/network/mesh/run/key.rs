@@ -1,8 +1,8 @@
 //! Stores the private key of this machine.
 //!
-//! The key is stored in a file, so that it survives a restart of the daemon: the peers may be
-//! unable to learn a new key at that time. The file is in the run directory, so a reboot deletes
-//! the key.
+//! The key is stored in a file, so that it survives a restart of the daemon. This matters because
+//! the peers may be unable to learn a new key during the restart. The file is in the run directory,
+//! so a reboot deletes the key.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the file of the key")]
 
 use std::fs::{self, OpenOptions};
@@ -30,7 +30,7 @@ impl KeyFile {
         Self { path, key: None }
     }
 
-    /// Returns the key. Creates one if the file is missing or incomplete.
+    /// Returns the key. Creates a new key if the file is missing or incomplete.
     pub(super) fn get(&mut self) -> io::Result<&StaticSecret> {
         let key = self.key.take().map_or_else(|| self.load().map(StaticSecret::from), Ok)?;
         Ok(self.key.insert(key))

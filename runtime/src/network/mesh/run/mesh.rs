@@ -1,4 +1,4 @@
-//! The public calls of the mesh, and the thread that repairs it.
+//! The public methods of the mesh, and the thread that repairs the mesh.
 #![expect(clippy::disallowed_methods, reason = "driver: its thread ends when the mesh is dropped")]
 
 use std::io;
@@ -24,7 +24,7 @@ use crate::network::sys::{self, Family};
 /// Time between two checks. A repair must be finished within a second.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Maximum number of paths that one examination tests. Further peers are left out.
+/// Maximum number of paths to peers that [`Mesh::examine`] tests. Any further peers are not tested.
 const PATHS_MAX: usize = 256;
 
 /// Connects the containers of this machine with those of its peers. Clones share their state.
@@ -63,7 +63,7 @@ impl Mesh {
     }
 
     /// Sets or removes a peer. A peer with this machine's own number is ignored. Ingress between
-    /// two peers works only if each of them knows the other.
+    /// two peers works only if both peers know each other.
     pub fn set_peer(&self, number: u16, peer: Option<Peer>) {
         self.change().set_peer(number, peer);
     }
@@ -74,8 +74,8 @@ impl Mesh {
         state.overlays.set(network_id, overlay, &state.names, &mut state.guard.1);
     }
 
-    /// Replaces the endpoints of one owner on an overlay. `owner` is any name under which the
-    /// caller groups endpoints. Endpoints on this machine are ignored.
+    /// Replaces the endpoints of one owner on an overlay. `owner` is a name that the caller chooses
+    /// for a group of endpoints. Endpoints on this machine are ignored.
     pub fn set_endpoints(&self, network_id: &str, owner: &str, endpoints: Vec<OverlayEndpoint>) {
         let entries = entry::of_endpoints(&endpoints);
         let overlays = &mut self.change().overlays;
@@ -99,8 +99,8 @@ impl Mesh {
     }
 
     /// Declares that the whole desired state has been set. Before this call, the mesh does not
-    /// touch the kernel objects of an earlier process. After this call, it removes all objects that
-    /// are not in the desired state.
+    /// touch the kernel objects of an earlier process. After this call, the mesh removes all
+    /// objects that are not in the desired state.
     pub fn set_complete(&self) {
         self.change().is_complete = true;
     }
@@ -130,13 +130,13 @@ impl Mesh {
         Ok(())
     }
 
-    /// Returns the reason why a port does not work on this machine after the last update.
+    /// If a port did not work on this machine after the last update, returns the reason.
     #[must_use]
     pub fn port_problem(&self, protocol: Protocol, published: u16) -> Option<String> {
         self.0.state.lock().ingress.problem((protocol, published)).cloned()
     }
 
-    /// Returns the reason why an overlay does not reach the peers after the last update.
+    /// If an overlay did not reach the peers after the last update, returns the reason.
     #[must_use]
     pub fn overlay_problem(&self, network_id: &str) -> Option<String> {
         let state = self.0.state.lock();
@@ -145,7 +145,8 @@ impl Mesh {
         state.tunnel.problem().filter(|_| is_encrypted).or(overlay.device.problem()).cloned()
     }
 
-    /// Returns the largest MTU of an overlay whose packets fit into the network between the peers.
+    /// Returns the largest MTU that an overlay can have, so that its packets still fit into the
+    /// network between the peers.
     #[must_use]
     pub fn overlay_mtu(&self, is_encrypted: bool) -> u32 {
         let underlay = self.0.state.lock().underlay();
@@ -153,7 +154,8 @@ impl Mesh {
     }
 
     /// Returns the public key that the peers need for encrypted overlays, or `None` if the private
-    /// key cannot be stored. The key changes with [`Self::remove_all`] and when its file is lost.
+    /// key cannot be stored. The key changes after [`Self::remove_all`], and when the key file is
+    /// lost.
     #[must_use]
     pub fn public_key(&self) -> Option<[u8; 32]> {
         let mut state = self.0.state.lock();
@@ -162,8 +164,9 @@ impl Mesh {
         key.ok().map(|key| boringtun::x25519::PublicKey::from(key).to_bytes())
     }
 
-    /// Gives a container the virtual addresses of these overlays, and removes those of all other
-    /// overlays. `netns` is its network namespace, which stays alive until [`Self::detach`].
+    /// Gives a container the virtual addresses of the given overlays, and removes the virtual
+    /// addresses of all other overlays. `netns` is the container's network namespace. The mesh
+    /// keeps this namespace open until [`Self::detach`].
     ///
     /// # Errors
     /// If the kernel refuses the rules.
@@ -185,7 +188,7 @@ impl Mesh {
         problem.map_or(Ok(()), |problem| Err(MeshError::Attach { problem }))
     }
 
-    /// Forgets a container. Does nothing if it is not attached.
+    /// Forgets a container. Does nothing if the container is not attached.
     pub fn detach(&self, id: &ContainerId) {
         let client = self.0.state.lock().overlays.detach(id);
         // Close the socket without holding the lock, because closing can be slow.
@@ -196,14 +199,15 @@ impl Mesh {
     /// up to six seconds if packets are lost.
     ///
     /// # Errors
-    /// If test packets cannot be sent. Problems of the parts are in the report.
+    /// If test packets cannot be sent. A problem with a part is not an error, but is listed in the
+    /// report.
     pub fn examine(&self) -> Result<MeshReport, MeshError> {
         let mut state = self.0.state.lock();
         if !state.is_complete {
             return Ok(MeshReport::default());
         }
-        // Run two passes. The first one creates new parts, so that the second one does not report
-        // them as missing.
+        // Run two passes. The first pass creates new parts, so that the second pass does not report
+        // these parts as missing.
         let _ = (state.update(Depth::Nothing), state.update(Depth::Everything));
         let (report, paths) = (state.report(), state.paths());
         drop(state);
@@ -217,8 +221,8 @@ impl Mesh {
         Ok(MeshReport { paths: clear.into_iter().chain(encrypted).map(|(path, _)| path).collect(), ..report })
     }
 
-    /// Forgets the desired state, and removes all objects from the kernel, including those of an
-    /// earlier process. The mesh can be used again afterwards.
+    /// Forgets the desired state, and removes all objects of the mesh from the kernel. This
+    /// includes objects that an earlier process has created. The mesh can be used again afterwards.
     ///
     /// # Errors
     /// If the kernel refuses a change. The other objects are removed nevertheless.

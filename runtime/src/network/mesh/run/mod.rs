@@ -6,8 +6,8 @@
 //! - `table` and `device` keep one nftables table or one VXLAN device in its desired state.
 //! - `overlays` manages the devices of overlays, and the virtual addresses in containers.
 //! - `ingress` manages the ingress device and its tables. `ports` reserves the published ports.
-//! - `tunnel` manages the encrypted tunnel, and `key` its key. `user_tunnel` replaces the kernel's
-//!   WireGuard if it is missing.
+//! - `tunnel` manages the encrypted tunnel, and `key` manages the private key. `user_tunnel` is
+//!   used if the kernel has no WireGuard.
 //! - `probe` sends test packets to the peers.
 
 mod device;

@@ -11,7 +11,8 @@ use crate::network::netlink::replies;
 use crate::network::netlink::wire::{RTM_DELLINK, RTM_NEWLINK};
 use crate::network::{link, sys};
 
-/// Maximum number of datagrams that are read at once. If more are waiting, all devices are compared.
+/// Maximum number of datagrams that are read at once. If more datagrams are waiting, all devices
+/// are compared with their desired state.
 const DATAGRAMS_MAX: usize = 10_000;
 
 /// The notifications since the previous pass.
@@ -59,7 +60,7 @@ impl NoticeQueue {
         sys::listen(NOTIFICATIONS).map(Self)
     }
 
-    /// Returns the waiting notifications. An empty queue costs one system call.
+    /// Returns the waiting notifications. If the queue is empty, this costs only one system call.
     pub(super) fn take(&self) -> Notices {
         let mut notices = Notices::default();
         let mut buffer = [0; 8192];

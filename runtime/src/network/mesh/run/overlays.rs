@@ -1,4 +1,5 @@
-//! Manages the devices of the overlays, and the virtual addresses in their containers.
+//! Manages the devices of the overlays, and the virtual addresses in the containers on these
+//! overlays.
 #![expect(clippy::disallowed_methods, reason = "driver: limits the time for the deletion of flows")]
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,9 +20,9 @@ use crate::container::ContainerId;
 use crate::network::link;
 use crate::network::net::Socket;
 
-/// Maximum time that one call spends on stale flows. The remaining containers wait for the next
-/// call. Each container takes a few milliseconds, because the kernel walks through the connections
-/// of all namespaces.
+/// Maximum time that one call spends on deleting stale flows. The remaining containers are handled
+/// by the next call. Each container takes a few milliseconds, because the kernel walks through the
+/// connections of all namespaces.
 const FLOWS_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// One overlay.
@@ -47,7 +48,8 @@ pub(super) struct Client {
 /// Describes how overlays reach the peers. There is one value for encrypted overlays and one for
 /// unencrypted overlays.
 pub(super) struct PeerRoute<'a> {
-    /// The transport, `None` if there are no peers, or a description of the part that is missing.
+    /// The transport to the peers. `Ok(None)` if there are no peers. The error describes the part
+    /// that is missing.
     pub(super) transport: Result<Option<Transport>, &'static str>,
     pub(super) locate: Locate<'a>,
 }
@@ -59,7 +61,7 @@ pub(super) struct Overlays {
     clients: BTreeMap<ContainerId, Client>,
     /// The queue of containers whose stale flows must still be deleted.
     waiting: VecDeque<ContainerId>,
-    /// Whether the devices of overlays that no longer exist have been removed from the kernel.
+    /// Whether the devices of removed overlays have been deleted from the kernel.
     is_swept: bool,
 }
 
@@ -172,7 +174,7 @@ impl Overlays {
         self.clients.values_mut().any(|client| client.table.is_suspect())
     }
 
-    /// Sends the changes of the virtual addresses to the containers on their overlays.
+    /// Sends the changes of each overlay's virtual addresses to the containers on that overlay.
     pub(super) fn update_clients(&mut self, pass: &mut Pass<'_>) {
         let changed = self.take_changes();
         for (id, client) in &mut self.clients {
@@ -201,7 +203,8 @@ impl Overlays {
         }
     }
 
-    /// Returns the changes of each overlay, and its addresses that can have stale flows.
+    /// Returns two things for each overlay: its changes, and the virtual addresses that can have
+    /// stale flows.
     fn take_changes(&mut self) -> BTreeMap<String, (ContentChanges, Vec<IpAddr>)> {
         let mut changed = BTreeMap::new();
         for (id, OverlayState { balancers, content, .. }) in &mut self.by_id {

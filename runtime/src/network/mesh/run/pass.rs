@@ -7,7 +7,8 @@ use std::time::SystemTime;
 use super::super::tables::listing::Tally;
 use super::super::{MeshError, MeshPart, MeshRepair};
 
-/// Maximum number of stored repairs. A further repair replaces the oldest one.
+/// Maximum number of stored repairs. When the list is full, a new repair replaces the oldest
+/// repair.
 const REPAIRS_MAX: usize = 100;
 
 /// The state of one part after its last update.
@@ -27,7 +28,8 @@ impl PartStatus {
     }
 }
 
-/// Selects the parts that a pass compares with the kernel even if no change was reported.
+/// Selects which parts an update pass compares with the kernel, even if the kernel has reported no
+/// change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Depth {
     Nothing,
@@ -36,7 +38,7 @@ pub(super) enum Depth {
     Everything,
 }
 
-/// One update of all parts. A failed part does not stop the others.
+/// One update of all parts of the mesh. If one part fails, the other parts are still updated.
 #[derive(Debug)]
 pub(super) struct Pass<'a> {
     pub(super) depth: Depth,
@@ -59,7 +61,7 @@ impl Pass<'_> {
         self.fail_if(result);
     }
 
-    /// Stores an error that belongs to no single part.
+    /// If `result` is an error, stores it. This is for errors that do not belong to a single part.
     pub(super) fn fail_if(&mut self, result: Result<(), MeshError>) {
         self.needs_retry |= result.is_err();
         self.first_error = self.first_error.take().or(result.err());

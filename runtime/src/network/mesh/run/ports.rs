@@ -1,4 +1,5 @@
-//! Reserves the ingress ports, relays their IPv6 clients, and computes their rules.
+//! Reserves the ingress ports, relays connections from IPv6 clients, and computes the rules for the
+//! ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,8 +26,8 @@ enum Held {
     /// The port is not reserved, and does not answer.
     #[default]
     No,
-    /// A bound socket that accepts no connections. It is `None` if the kernel has no sockets of
-    /// this kind. In that case no other program can use the port either.
+    /// A bound socket that accepts no connections. The socket is `None` if the kernel does not
+    /// support sockets of this kind. In that case no other program can use the port either.
     Closed {
         _socket: Option<OwnedFd>,
     },
@@ -78,7 +79,7 @@ impl IngressPorts {
         self.by_id.iter().filter_map(|(id, state)| state.status.report(part(*id), None))
     }
 
-    /// Returns the destinations of a UDP port's new flows.
+    /// Returns the destinations for new flows to a UDP port.
     pub(super) fn udp_targets(&self, port: u16) -> &[SocketAddrV4] {
         let rules = self.by_id.get(&(Protocol::Udp, port)).and_then(|state| state.rules.as_ref());
         rules.map_or(&[], |rules| &rules.targets)
@@ -102,8 +103,8 @@ impl IngressPorts {
                     self.changed.insert(id);
                     pass.needs_retry = true;
                 }
-                // A missing address is no error: it may belong to another peer, or this machine may
-                // get it later.
+                // A missing address is not an error. The address may belong to another peer, or
+                // this machine may get the address later.
                 let is_elsewhere = matches!(reserved, Err(NetworkError::NoAddress { .. }));
                 state.status.tally =
                     Tally { wanted: usize::from(!is_elsewhere), found: reserved.is_ok().into(), foreign: 0 };
@@ -148,7 +149,8 @@ impl PortState {
         }
     }
 
-    /// Relays the IPv6 clients to the targets. Without a target, connections are refused.
+    /// Relays connections from IPv6 clients to the targets. Without a target, connections are
+    /// refused.
     fn relay(
         &mut self,
         id: PortId,
@@ -193,7 +195,7 @@ const fn ipv4_address(address: Option<IpAddr>) -> Option<Ipv4Addr> {
     }
 }
 
-/// Binds a socket. Returns `None` if the kernel has no sockets of this protocol or family.
+/// Binds a socket. Returns `None` if the kernel does not support this protocol or address family.
 fn open((protocol, port): PortId, address: IpAddr) -> Result<Option<OwnedFd>, NetworkError> {
     let source = match sys::reserve(protocol, SocketAddr::new(address, port)) {
         Ok(socket) => return Ok(Some(socket)),

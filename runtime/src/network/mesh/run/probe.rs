@@ -1,4 +1,4 @@
-//! Sends ICMP echo requests to the peers, and finds the largest packet that each of them answers.
+//! Sends ICMP echo requests to the peers, to find the largest packet size that reaches each peer.
 //! *Source:* RFC 792, RFC 4443.
 #![expect(clippy::disallowed_methods, reason = "driver: waits for answers")]
 
@@ -16,27 +16,28 @@ use super::super::PeerPath;
 /// Size in bytes of the smallest test packet.
 const SIZE_MIN: u32 = 64;
 
-/// Maximum time to wait for the answer to the smallest and to the largest packet. It is long,
+/// Timeout for the answers to the smallest and the largest test packet. The timeout is long,
 /// because a missing answer is reported as a fault.
 const FIRST_WAIT: Duration = Duration::from_millis(1500);
 
-/// Timeout for each answer during the search for the largest size that passes.
+/// Timeout for each answer during the search for the largest working packet size.
 const SEARCH_WAIT: Duration = Duration::from_millis(300);
 
-/// Number of times that a request is sent during one wait, because single packets can be lost.
+/// How often a request is sent before its timeout ends. Requests are repeated because single
+/// packets can be lost.
 const ATTEMPTS: u32 = 3;
 
 /// Size of the receive buffer, which must hold the answers of all peers.
 const BUFFER_BYTES: usize = 4 << 20;
 
-/// The current bounds in the search for the largest packet size that passes.
+/// The current bounds in the search for the largest working packet size.
 struct Search {
     target: SocketAddr,
     passed: u32,
     failed: u32,
 }
 
-/// Tests paths of one address family, and sets their `passed_size`.
+/// Tests paths that all have the same address family, and sets `passed_size` of each path.
 pub(super) fn measure(paths: &mut [(PeerPath, SocketAddr)]) -> io::Result<()> {
     let Some((_, first)) = paths.first() else { return Ok(()) };
     let socket = EchoSocket::open(first.is_ipv4())?;
@@ -103,7 +104,7 @@ impl EchoSocket {
         bytes
     }
 
-    /// Returns the sender and the size of the next packet, if it is an echo reply.
+    /// Receives the next packet. If it is an echo reply, returns its sender and its size.
     fn receive(&self, buffer: &mut [u8]) -> io::Result<Option<(SocketAddr, u32)>> {
         let (count, _, sender) = match rustix::net::recvfrom(&self.fd, &mut *buffer, RecvFlags::empty()) {
             Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => return Ok(None),

@@ -25,15 +25,15 @@ use crate::network::Network;
 use crate::network::net::Socket;
 use crate::network::sys::Family;
 
-/// Placeholder for this machine until the caller sets the real values. With it, no peer can be
-/// reached.
+/// Placeholder for this machine until the caller sets the real values. While the placeholder is
+/// used, no peer can be reached.
 const ALONE: LocalPeer = LocalPeer { number: 0, address: IpAddr::V4(Ipv4Addr::LOCALHOST), port: DEFAULT_PORT };
 
-/// Number of checks after which a failed part is tried again.
+/// A failed part is tried again after this many periodic checks.
 const RETRY_CHECKS: u64 = 4;
 
-/// Number of checks after which all devices are compared with the kernel. The kernel sends no
-/// notification for some changes, for example of settings.
+/// All devices are compared with the kernel after this many periodic checks. This is needed because
+/// the kernel sends no notification for some changes, for example for changed settings.
 const DEVICE_CHECKS: u64 = 240;
 
 /// The desired state, and the last known state of the kernel.
@@ -130,7 +130,8 @@ impl MeshState {
         self.underlay.clone().or_else(read).unwrap_or(Underlay::assumed(self.local))
     }
 
-    /// Does the regular check: repairs changes of other programs, and tries failed parts again.
+    /// Runs the periodic check: undoes changes that other programs have made, and retries failed
+    /// parts.
     pub(super) fn check(&mut self) {
         self.checks += 1;
         let notices = self.sockets.as_ref().map(|(_, queue)| queue.take()).unwrap_or_default();
@@ -167,7 +168,7 @@ impl MeshState {
     }
 
     /// Updates all parts in a safe order. The guard table is installed before devices are created,
-    /// and removed after they are deleted.
+    /// and is removed after the devices are deleted.
     fn update_parts(&mut self, access: &mut LinkAccess<'_>, pass: &mut Pass<'_>) {
         let underlay = self.update_underlay(access, pass);
         self.touch_changed_peers();
@@ -256,7 +257,7 @@ impl MeshState {
         table.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
     }
 
-    /// Describes all parts as the last comparison has found them.
+    /// Reports the state of all parts, as found by the last comparison with the kernel.
     pub(super) fn report(&self) -> MeshReport {
         let parts = self
             .guard
@@ -298,7 +299,7 @@ impl MeshState {
     }
 }
 
-/// Returns the address of a peer if this machine can send VXLAN packets to it.
+/// Returns the address of a peer, or `None` if this machine cannot send VXLAN packets to the peer.
 fn locate(peers: &BTreeMap<u16, Peer>, local: LocalPeer, number: u16) -> Option<IpAddr> {
     let address = peers.get(&number)?.address;
     let is_other = number != local.number && address != local.address;

@@ -35,9 +35,9 @@ enum Known {
 #[derive(Debug)]
 pub(super) struct KernelTable {
     id: TableId,
-    /// The name in logs and reports.
+    /// The name of the table as it appears in logs and reports.
     part: String,
-    /// The socket that owns the table. It is opened at its first use.
+    /// The socket that owns the table. The socket is opened when it is first needed.
     socket: Option<Socket>,
     known: Known,
     /// Whether the kernel can protect the table from other programs.
@@ -136,8 +136,8 @@ impl KernelTable {
         }
     }
 
-    /// Compares the table with the kernel. Reads the change counter first, so that the next check
-    /// notices changes during the comparison.
+    /// Compares the desired table with the table in the kernel. Reads the change counter first, so
+    /// that the next check detects any change that is made during the comparison.
     fn compare(&mut self, wanted: &WantedTable<'_>) -> io::Result<Tally> {
         self.generation = self.read_generation()?;
         let (id, mut kernel) = (self.id.clone(), TableListing::default());

@@ -1,5 +1,6 @@
-//! Keeps the encrypted tunnel in its desired state. The tunnel is a WireGuard device of the kernel,
-//! or a TUN device with WireGuard in this process. The two kinds are compatible with each other.
+//! Keeps the encrypted tunnel in its desired state. The tunnel is either a WireGuard device of the
+//! kernel, or a TUN device for which this process runs the WireGuard protocol. The two kinds are
+//! compatible with each other.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the settings file of the tunnel")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,8 +53,7 @@ pub(super) struct Tunnel {
     name: String,
     pub(super) key: KeyFile,
     peers: BTreeMap<u16, TunnelPeer>,
-    /// The peers that have changed since the last update, each with the key that it had before the
-    /// change.
+    /// The peers that have changed since the last update, each with its previous key.
     changed: BTreeMap<u16, Option<PublicKey>>,
     running: Option<Running>,
     /// Whether the device is known not to exist.
@@ -81,7 +81,7 @@ impl Tunnel {
         self.peers.contains_key(&number)
     }
 
-    /// Returns the index of the device while the tunnel works.
+    /// Returns the index of the device, or `None` if the tunnel does not work.
     pub(super) fn index(&self) -> Option<u32> {
         self.running.as_ref().map(|running| running.index)
     }
@@ -128,7 +128,8 @@ impl Tunnel {
         socket.get(&link::get(&self.name), link::parse)
     }
 
-    /// After an error, `running` is `None`, so that the next pass sets up everything.
+    /// Sets up the tunnel. After an error, `running` is `None`, so that the next pass sets up
+    /// everything.
     fn install(&mut self, spec: TunnelSpec, access: &mut LinkAccess<'_>, pass: &mut Pass<'_>) -> io::Result<()> {
         let is_suspect =
             pass.depth >= Depth::Devices || access.notices.has_routing || access.notices.has_link(&self.name);
@@ -179,13 +180,14 @@ impl Tunnel {
         Ok(Running { spec, index: link.index, cipher })
     }
 
-    /// Sets the MTU and the address, and switches the device on. Returns the damage, if any.
+    /// Sets the MTU and the address, and brings the device up. If something had to be repaired,
+    /// returns a description of the damage.
     fn set_up(&self, link: &Link, spec: TunnelSpec, socket: &mut Socket) -> io::Result<Option<&'static str>> {
         let is_ready = link.up && link.mtu == spec.mtu;
         if !is_ready {
             socket.request(&device::place(link.index, spec.mtu, 0))?;
             socket.request(&device::without_automatic_address(link.index))?;
-            // Some machines switch IPv6 off for all new interfaces.
+            // Some machines disable IPv6 for all new interfaces.
             std::fs::write(Path::new("/proc/sys/net/ipv6/conf").join(&self.name).join("disable_ipv6"), "0")?;
             socket.request(&link::switch_on(link.index))?;
         }

@@ -9,7 +9,7 @@ use super::super::routing;
 use crate::network::net::Socket;
 use crate::network::{bridge, link};
 
-/// The MTU of Ethernet. It is used if no interface leads to other machines.
+/// The MTU of Ethernet. This value is used if no interface leads to other machines.
 const USUAL_MTU: u32 = 1500;
 
 /// The smallest MTU with which an interface can use IPv6. *Source:* RFC 8200.
@@ -26,18 +26,19 @@ pub(super) struct Underlay {
     /// Whether an interface of this machine has the address of `local`. If not, the machine is
     /// behind NAT.
     pub(super) is_own_address: bool,
-    /// Name of the interface, or an empty text.
+    /// Name of the interface, or an empty string.
     pub(super) interface: String,
     pub(super) mtu: u32,
 }
 
 impl Underlay {
-    /// Returns the properties that are assumed without information from the kernel.
+    /// Returns default properties, for the case that the kernel gives no information.
     pub(super) const fn assumed(local: LocalPeer) -> Self {
         Self { local, is_own_address: false, interface: String::new(), mtu: USUAL_MTU }
     }
 
-    /// Uses the interface with the local address, or else the interface of the default route.
+    /// Reads the properties of the interface that has the local address. If there is no such
+    /// interface, uses the interface of the default route.
     pub(super) fn read(socket: &mut Socket, local: LocalPeer) -> io::Result<Self> {
         let addresses = socket.list(&routing::list_addresses(), routing::parse_address)?;
         let own = addresses.iter().find(|(_, address)| *address == local.address).map(|(index, _)| *index);
@@ -52,7 +53,7 @@ impl Underlay {
         Ok(assumed)
     }
 
-    /// Returns the transport of devices without encryption.
+    /// Returns the transport for unencrypted devices.
     pub(super) fn transport(&self) -> Transport {
         let source = match self.local.address {
             address if self.is_own_address => address,
@@ -68,12 +69,12 @@ impl Underlay {
         self.mtu.saturating_sub(if self.local.address.is_ipv4() { 60 } else { 80 }).max(IPV6_MTU_MIN)
     }
 
-    /// Returns the MTU of devices with encryption, which use IPv6 inside the tunnel.
+    /// Returns the MTU for encrypted devices. These devices use IPv6 inside the tunnel.
     pub(super) fn encrypted_mtu(&self) -> u32 {
         self.tunnel_mtu().saturating_sub(vxlan_overhead(IpAddr::V6(Ipv6Addr::UNSPECIFIED)))
     }
 
-    /// Returns the MTU of devices without encryption.
+    /// Returns the MTU for unencrypted devices.
     pub(super) const fn clear_mtu(&self) -> u32 {
         self.mtu.saturating_sub(vxlan_overhead(self.local.address))
     }

@@ -1,4 +1,4 @@
-//! Runs WireGuard in this process, for kernels that do not have it.
+//! Runs the WireGuard protocol in this process, if the kernel has no WireGuard.
 //!
 //! One thread moves the packets between a TUN device and a UDP socket. The crate `boringtun`
 //! implements the protocol, and replaces the session keys every two minutes. While this process
@@ -23,7 +23,7 @@ use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_bu
 use super::super::model::{TunnelPeer, tunnel_address, tunnel_peer};
 use super::super::sys;
 
-/// Time between two runs of the protocol's timers.
+/// Time between two checks of the protocol's timers.
 const TICK: Duration = Duration::from_millis(250);
 
 /// Time after which an unanswered handshake is repeated. This is shorter than the protocol's five
@@ -33,16 +33,17 @@ const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
 /// Maximum size of a packet in bytes.
 const PACKET_MAX: usize = 1 << 16;
 
-/// Room for the header, the tag and the padding that encryption adds.
+/// Maximum number of bytes that encryption adds to a packet: header, tag and padding.
 const OVERHEAD_MAX: usize = 256;
 
-/// Maximum number of packets in one direction before the other direction gets its turn.
+/// Maximum number of packets that are moved in one direction before the thread serves the other
+/// direction.
 const BURST: usize = 64;
 
 /// Size of each buffer of the UDP socket. A full buffer drops packets.
 const SOCKET_BYTES: usize = 4 << 20;
 
-/// A running tunnel. It ends when this value is dropped.
+/// A running tunnel. The tunnel stops when this value is dropped.
 pub(super) struct UserTunnel {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -59,8 +60,8 @@ struct PeerTable {
     key: StaticSecret,
     by_number: BTreeMap<u16, TunnelPeer>,
     by_address: BTreeMap<IpAddr, u16>,
-    /// The sessions by peer number. A session is created only with its first packet, so idle peers
-    /// cost no CPU time.
+    /// The sessions by peer number. A session is created only when the first packet needs it, so
+    /// idle peers cost no CPU time.
     sessions: BTreeMap<u16, PeerSession>,
 }
 
@@ -92,7 +93,7 @@ impl UserTunnel {
         Ok(Self { shared, thread: Some(thread) })
     }
 
-    /// Sets or removes a peer. The session with a changed peer ends.
+    /// Sets or removes a peer. If the peer has changed, the session with this peer ends.
     pub(super) fn set_peer(&self, number: u16, peer: Option<&TunnelPeer>) {
         let mut table = self.shared.peers.lock();
         if table.by_number.get(&number) == peer {
@@ -101,7 +102,8 @@ impl UserTunnel {
         table.sessions.remove(&number);
         let old = table.by_number.remove(&number).map(|old| old.endpoint.ip());
         if let Some(old) = old.filter(|old| table.by_address.get(old) == Some(&number)) {
-            // A machine that has rejoined the cluster has two numbers until the old one is removed.
+            // A machine that has rejoined the cluster has two peer numbers until the old number is
+            // removed.
             let other = table.by_number.iter().find(|(_, peer)| peer.endpoint.ip() == old).map(|(other, _)| *other);
             table.by_address.remove(&old);
             table.by_address.extend(other.map(|other| (old, other)));
@@ -143,7 +145,7 @@ impl Shared {
             // Ignore the error. If `poll` was interrupted, the reads below just find no data.
             let _ = poll(&mut fds, Some(&timeout));
             if fds[0].revents().contains(PollFlags::ERR) {
-                // The device is deleted or switched off. Sleep to avoid a busy loop, because `poll`
+                // The device was deleted or is down. Sleep to avoid a busy loop, because `poll`
                 // would return immediately again.
                 std::thread::sleep(TICK);
             }
@@ -165,7 +167,8 @@ impl Shared {
         }
     }
 
-    /// Sends the datagram that the protocol has produced. Returns whether there was one.
+    /// Sends the datagram in `result`, if there is one. Returns whether `result` contained a
+    /// datagram.
     fn send(&self, result: TunnResult<'_>, endpoint: SocketAddr) -> bool {
         let TunnResult::WriteToNetwork(datagram) = result else { return false };
         // A datagram that cannot be sent is lost, as on any network.

@@ -16,8 +16,8 @@
 //! added.
 //!
 //! The backend is chosen at random, and not with a counter. Addresses with the same backend count
-//! share a rule, and would also share its counter. A client that calls two addresses in turn would
-//! then always get the same backends.
+//! share a rule, so they would also share the counter. A client that alternates between two
+//! addresses would then always get the same backends.
 
 use std::net::IpAddr;
 
@@ -27,14 +27,15 @@ use super::content::TableContent;
 use super::layout::{DSTNAT, IpVersion, MeshChain, OUTPUT, Set, TableLayout};
 use super::rule::{Field, destination, rule};
 
-/// Returns the layout for a container on the overlays with these contents.
+/// Returns the table layout for a container. `contents` has one element for each overlay of the
+/// container.
 pub(crate) fn layout(contents: &[&TableContent]) -> TableLayout {
     let mut layout = TableLayout::default();
     layout.sets.extend([Set::Backends(IpVersion::V4), Set::Backends(IpVersion::V6)]);
     layout.sets.extend(contents.iter().flat_map(|content| content.elements.keys()));
-    // This rule keeps connection tracking active, which the kernel does only while some rule needs
-    // it. Without this rule, removing the last backend would end the translation of open
-    // connections, and the kernel would skip this chain.
+    // This rule keeps connection tracking active. The kernel tracks connections only while some
+    // rule needs this. Without this rule, removing the last backend would end the translation of
+    // open connections, and the kernel would skip this chain.
     let mut rules = vec![rule().translated().accept()];
     for set in layout.sets() {
         let Set::Virtual(version, count) = set else { continue };
@@ -66,7 +67,8 @@ pub(crate) fn set(content: &mut TableContent, address: IpAddr, backends: Option<
     has_stale_flows
 }
 
-/// Returns whether a flow to a virtual address does not lead to one of its current backends.
+/// Returns whether a flow to a virtual address is stale. A flow is stale if it does not lead to a
+/// current backend of this address.
 pub(crate) fn is_stale(flow: Flow, backends: Option<&[IpAddr]>) -> bool {
     !backends.unwrap_or_default().contains(&flow.reached.ip())
 }

@@ -21,12 +21,12 @@ const NFT_MSG_DELSET: u16 = 11;
 const NFTA_TABLE_FLAGS: u16 = 2;
 const NFTA_HOOK_DEV: u16 = 3;
 
-/// With these flags, only the socket that has created a table can change it. The table stays when
-/// the socket is closed, and then belongs to no socket.
+/// With these flags, a table can be changed only through the socket that has created the table.
+/// When the socket is closed, the table stays and has no owner.
 const OWNER_AND_PERSIST: u32 = 0x2 | 0x4;
 
-/// Maximum number of elements in one request. Each has less than 100 bytes, so a request stays
-/// below the limit of 64 KiB for an attribute.
+/// Maximum number of set elements in one request. Each element has less than 100 bytes, so a
+/// request stays below the limit of 64 KiB for an attribute.
 const ELEMENTS_MAX: usize = 500;
 
 /// Identifies a table.
@@ -45,7 +45,8 @@ impl TableId {
         message(kind, flags, &more(Attributes::new().text(NFTA_TABLE_NAME, &self.name))).with_family(self.family as u8)
     }
 
-    /// Returns the requests that remove the table. They succeed even if it does not exist.
+    /// Returns the requests that remove the table. The requests succeed even if the table does not
+    /// exist.
     pub(crate) fn remove(&self) -> Vec<Message> {
         vec![self.request(NFT_MSG_NEWTABLE, NLM_F_CREATE, |list| list), self.request(NFT_MSG_DELTABLE, 0, |list| list)]
     }

@@ -1,15 +1,16 @@
-//! Stores the elements and the changing chains of a table, and records their changes.
+//! Stores the set elements and the dynamic chains of an nftables table, and records their changes.
 
 use std::collections::BTreeMap;
 
 use super::layout::Set;
 use super::rule::MeshRule;
 
-/// The key or the value of an element. The elements of a plain set have an empty value. In a map of
-/// verdicts, the value is the name of a chain.
+/// The key or the value of a set element. The elements of a plain set have an empty value. In a
+/// verdict map, the value is the name of a chain.
 pub(crate) type Bytes = Vec<u8>;
 
-/// The old and the new value of a changed element or chain. `None` means that it does not exist.
+/// The old and the new value of a changed set element or chain. `None` means that the element or
+/// chain does not exist.
 pub(super) type Step<T> = (Option<T>, Option<T>);
 
 /// The differences between two states of a [`TableContent`].
@@ -25,8 +26,8 @@ impl ContentChanges {
     }
 }
 
-/// Merges a step with the earlier steps of the same key. Drops the key if it is back at its
-/// original value.
+/// Merges a change with the earlier changes of the same key. Forgets the key if the key has its
+/// original value again.
 fn record<K: Ord, T: PartialEq>(steps: &mut BTreeMap<K, Step<T>>, key: K, (old, new): Step<T>) {
     let first = steps.remove(&key).map_or(old, |(first, _)| first);
     if first != new {
@@ -104,7 +105,7 @@ fn indexed(prefix: &[u8], index: u32) -> Bytes {
     [prefix, &index.to_ne_bytes()].concat()
 }
 
-/// Orders `values` so that as many of them as possible have the same place as in `old`.
+/// Orders `values` so that as many values as possible have the same index as in `old`.
 fn keep_places(old: &[Bytes], values: Vec<Bytes>) -> Vec<Bytes> {
     let count = values.len();
     let mut unplaced: BTreeMap<Bytes, usize> = BTreeMap::new();

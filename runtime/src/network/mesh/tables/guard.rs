@@ -1,17 +1,18 @@
 //! Defines the table that drops forged VXLAN packets.
 //!
 //! VXLAN has no authentication, so the table checks where a packet comes from:
-//! - The source address must be the address of a peer. This stops other machines, unless the
-//!   network between the machines allows forged source addresses.
-//! - The source port must be below 1024. This stops ordinary users of a peer.
+//! - The source address must be the address of a peer. This blocks packets from other machines,
+//!   unless the network between the machines allows forged source addresses.
+//! - The source port must be below 1024. This blocks packets from ordinary users of a peer.
 //! - A container can use such a low port, and masquerading gives its packets the address of its
 //!   machine. So each peer drops the VXLAN packets that its own containers send to other peers.
 //! - Packets of an encrypted overlay must arrive through the tunnel. No other port can be reached
 //!   through the tunnel.
 //!
 //! The table checks only packets with our VXLAN network identifiers, so other programs can use the
-//! same port. It also keeps our VXLAN packets out of connection tracking. Otherwise, each inner
-//! connection would need a second conntrack entry, because it has its own outer source port.
+//! same port. The table also excludes our VXLAN packets from connection tracking. Otherwise, each
+//! inner connection would need a second conntrack entry, because each inner connection has its own
+//! outer source port.
 
 use std::net::IpAddr;
 
@@ -73,7 +74,7 @@ pub(crate) fn set_peer(content: &mut TableContent, address: IpAddr, is_peer: boo
     content.include(Set::Peers(IpVersion::of(address)), octets(address), is_peer);
 }
 
-/// Starts or ends the checks for a network identifier.
+/// Enables or disables the checks for one VXLAN network identifier.
 pub(crate) fn set_vni(content: &mut TableContent, vni: u32, is_encrypted: bool, is_used: bool) {
     let set = if is_encrypted { Set::EncryptedVnis } else { Set::ClearVnis };
     content.include(set, (vni << 8).to_be_bytes().to_vec(), is_used);

@@ -11,7 +11,8 @@
 //!    destination. So one routing rule serves all peers. A rule for each peer would slow down every
 //!    packet of the machine, because the kernel checks routing rules one after the other.
 //!
-//! Each port has a chain with one rule, so that its backends get the connections in turn.
+//! Each port has a chain with one rule, which distributes connections over the port's backends by
+//! round robin.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
@@ -41,9 +42,9 @@ const KNOWN: u32 = 0x6;
 /// Size of the headers of IPv4 and TCP in bytes.
 const HEADERS: u32 = 40;
 
-/// Maximum number of elements for one peer in the target list of a port. A peer normally has one
-/// element for each of its backends. If a peer has more backends than this, the shares of all peers
-/// are scaled down.
+/// Maximum number of entries for one peer in the target list of a port. A peer normally has one
+/// entry for each of its backends. If a peer has more backends than this maximum, the shares of all
+/// peers are scaled down.
 const SHARES_MAX: u32 = 8;
 
 /// Returns the layout of the main table. `local` is the number of this machine.
@@ -54,7 +55,8 @@ pub(crate) fn layout(device: &str, local: u16, mtu: u32) -> TableLayout {
     let zone = vec![
         from_peer().loopback(SOURCE).discard(),
         from_peer().loopback(DESTINATION).discard(),
-        // Test packets come from the peer itself, so their answers take the normal route.
+        // Test packets come from the peer itself, so the answers to these packets take the normal
+        // route.
         from_peer().equal(PROTOCOL, &[ICMP]).equal(ICMP_TYPE, &[ECHO_REQUEST]).accept(),
         from_peer().load(&[SOURCE_HARDWARE]).map(Set::Zones).store(Field::Zone),
     ];
@@ -84,8 +86,8 @@ pub(crate) fn layout(device: &str, local: u16, mtu: u32) -> TableLayout {
         from_peer().discard(),
     ];
     let masquerade = vec![
-        // Masquerade packets that go back to the peer that sent them, because a peer drops packets
-        // with its own address as the source.
+        // Masquerade packets that go back to the sending peer, because a peer drops packets that
+        // have its own address as the source.
         to_peer().load(&[SOURCE, DESTINATION]).within(Set::Returning).masquerade(),
         to_peer().loopback(SOURCE).masquerade(),
     ];
@@ -119,7 +121,7 @@ pub(crate) fn answers_layout(device: &str) -> TableLayout {
     TableLayout { sets: [Set::Hardware].into(), chains: [("answers", chain)].into() }
 }
 
-/// Adds the elements of a peer to both tables, or removes them.
+/// Adds or removes the set elements for a peer in both tables.
 pub(crate) fn set_peer([main, answers]: [&mut TableContent; 2], number: u16, address: IpAddr, is_peer: bool) {
     let hardware = ingress_hardware(number).to_vec();
     let (zone, mark) = (number.to_ne_bytes().to_vec(), (ANSWER_MARK.0 | u32::from(number)).to_ne_bytes().to_vec());
@@ -131,8 +133,8 @@ pub(crate) fn set_peer([main, answers]: [&mut TableContent; 2], number: u16, add
     }
 }
 
-/// Returns the destinations of a port's new connections. A destination appears several times if it
-/// should get a larger share. Peers for which `is_known` returns false get no connections.
+/// Returns the destinations for new connections to a port. A destination appears several times if
+/// it should get a larger share. Peers for which `is_known` returns false get no connections.
 pub(crate) fn targets(published: u16, port: &IngressPort, is_known: impl Fn(u16) -> bool) -> Vec<SocketAddrV4> {
     if port.is_local_only || !port.backends.is_empty() {
         return port.backends.clone();
@@ -144,10 +146,10 @@ pub(crate) fn targets(published: u16, port: &IngressPort, is_known: impl Fn(u16)
     rounds.map(|(peer, _)| SocketAddrV4::new(ingress_address(*peer), published)).collect()
 }
 
-/// The rules that a port needs.
+/// Describes the rules that are needed for one port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PortRules {
-    /// The address on which the port answers. 0.0.0.0 means all addresses, and `None` no address.
+    /// The address on which the port answers. 0.0.0.0 means all addresses. `None` means no address.
     pub(crate) address: Option<Ipv4Addr>,
     /// Whether other peers may send connections to this port.
     pub(crate) is_served: bool,

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use super::rule::MeshRule;
 use crate::network::nftables::wire::NFT_DATA_VERDICT;
 
-/// The family of a table, with the kernel's number.
+/// The family of a table. Each variant has the number that the kernel uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TableFamily {
     /// IPv4 and IPv6 packets.
@@ -48,7 +48,7 @@ impl IpVersion {
     }
 }
 
-/// The number by which the program `nft` knows a type, and the length of a value in bytes.
+/// A data type: its number in the program `nft`, and the length of a value in bytes.
 pub(super) type DataType = (u32, u32);
 
 const IPV4: DataType = (7, 4);
@@ -56,8 +56,8 @@ const IPV6: DataType = (8, 16);
 const HARDWARE: DataType = (9, 6);
 const PROTOCOL: DataType = (12, 1);
 const PORT: DataType = (13, 2);
-/// The type of packet marks. It is used for plain numbers, because `nft` can print it without
-/// further information.
+/// The type of packet marks. This type is also used for plain numbers, because `nft` can print such
+/// values without further information.
 const NUMBER: DataType = (19, 4);
 /// A number of 16 bits, which `nft` prints like a port.
 const ZONE: DataType = PORT;
@@ -75,9 +75,9 @@ fn joined(parts: &[DataType]) -> DataType {
 pub(crate) enum Set {
     /// The addresses of the peers.
     Peers(IpVersion),
-    /// The identifiers of the VXLAN devices without encryption.
+    /// The identifiers of the unencrypted VXLAN devices.
     ClearVnis,
-    /// The identifiers of the VXLAN devices with encryption.
+    /// The identifiers of the encrypted VXLAN devices.
     EncryptedVnis,
     /// Maps the hardware address of a peer to its conntrack zone.
     Zones,
@@ -87,15 +87,15 @@ pub(crate) enum Set {
     Hardware,
     /// The pairs of a peer's own address and its ingress address.
     Returning,
-    /// Maps each port that is published on all addresses to its chain.
+    /// Maps a port to its chain. Contains the ports that are published on all addresses.
     AnyAddress,
-    /// Maps each port that is published on one address to its chain.
+    /// Maps a port to its chain. Contains the ports that are published on one address.
     OneAddress,
-    /// Maps each port that accepts connections from other peers to its chain.
+    /// Maps a port to its chain. Contains the ports that accept connections from other peers.
     Served,
-    /// Maps a port and an index to an address and a port.
+    /// Maps the pair (port, index) to the address and port of a backend.
     PortBackends,
-    /// Maps a virtual address and an index to an address.
+    /// Maps the pair (virtual address, index) to the address of a backend.
     Backends(IpVersion),
     /// The virtual addresses with this number of backends.
     Virtual(IpVersion, u32),
@@ -143,7 +143,7 @@ impl Set {
     }
 }
 
-/// The place where the kernel runs a chain.
+/// The netfilter hook at which the kernel runs a chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ChainHook {
     /// `filter`, `nat` or `route`.

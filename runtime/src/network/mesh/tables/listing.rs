@@ -78,17 +78,17 @@ impl TableListing {
     }
 }
 
-/// Returns the request for all rules of a table.
+/// Returns the request that lists all rules of a table.
 pub(crate) fn list_rules(table: &TableId) -> Message {
     table.request(NFT_MSG_GETRULE, 0, |list| list)
 }
 
-/// Returns the request for all elements of a set.
+/// Returns the request that lists all elements of a set.
 pub(crate) fn list_elements(table: &TableId, set: Set) -> Message {
     table.request(NFT_MSG_GETSETELEM, 0, |list| list.text(NFTA_SET_ELEM_LIST_SET, &set.name()))
 }
 
-/// Returns the keys and values in the body of one reply to [`list_elements`].
+/// Parses the keys and values from the body of one reply to [`list_elements`].
 pub(crate) fn parse_elements(body: &[u8]) -> Option<Vec<(Bytes, Bytes)>> {
     let parse = |(_, element): (u16, &[u8])| {
         let key = attribute(attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;

@@ -1,9 +1,9 @@
 //! Describes the nftables tables of the mesh, and encodes their changes.
 //!
-//! A table has two parts. Its [`layout`] is small: the sets, and the chains with their rules. Its
-//! [`content`] can be large, and records its own changes: the elements of the sets, and one chain
-//! for each published port. [`batch`] encodes changes of both parts, and [`listing`] compares them
-//! with the kernel. [`rule`] builds rules.
+//! A table has two parts. The [`layout`] is small and consists of the sets and the chains with
+//! their rules. The [`content`] can be large and consists of the set elements and one chain for
+//! each published port. The content records its own changes. [`batch`] encodes changes of both
+//! parts, and [`listing`] compares both parts with the kernel. [`rule`] builds rules.
 //!
 //! [`guard`], [`ingress`] and [`balancer`] define the tables themselves.
 

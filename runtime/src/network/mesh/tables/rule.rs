@@ -20,11 +20,11 @@ pub(super) const UDP: u8 = 17;
 /// A value that a rule can load.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Field {
-    /// A property of the packet, with the kernel's number.
+    /// A property of the packet, identified by the kernel's number for this property.
     Meta(u32),
-    /// Bytes of a header: its layer, the offset and the length.
+    /// Bytes of a packet header, given by layer, offset and length.
     Header(u32, u32, u32),
-    /// A property of the connection, with the kernel's number.
+    /// A property of the connection, identified by the kernel's number for this property.
     Connection(u32),
     /// The conntrack zone of the connection's original direction.
     Zone,
@@ -97,7 +97,8 @@ impl MeshRule {
         &self.0
     }
 
-    /// Returns the comment of the rule in the kernel, which is a digest of the expressions.
+    /// Returns the comment that the rule has in the kernel. The comment is a digest of the
+    /// expressions.
     pub(super) fn tag(&self) -> String {
         Digest::of(self.0.as_bytes()).hex()[..16].to_owned()
     }
@@ -164,7 +165,7 @@ impl MeshRule {
         self.load(&[field]).compare(Compare::Equal, bytes)
     }
 
-    /// Matches if the field has one of these bits.
+    /// Matches if at least one of these bits is set in the field.
     pub(super) fn any_bit(self, field: Field, bits: &[u8]) -> Self {
         self.load(&[field]).mask(bits).compare(Compare::Different, &vec![0; bits.len()])
     }
@@ -215,12 +216,13 @@ impl MeshRule {
         self.lookup(set, |list| list.be32(5, 1))
     }
 
-    /// Replaces the loaded value by its value in the map. Does not match if the map has none.
+    /// Uses the loaded value as a key in the map, and loads the mapped value. Does not match if the
+    /// key is not in the map.
     pub(super) fn map(self, set: Set) -> Self {
         self.lookup(set, |list| list.be32(3, DATA))
     }
 
-    /// Continues in the chain that the map has for the loaded value.
+    /// Uses the loaded value as a key in the map, and continues in the mapped chain.
     pub(super) fn dispatch(self, set: Set) -> Self {
         self.lookup(set, |list| list.be32(3, VERDICT))
     }

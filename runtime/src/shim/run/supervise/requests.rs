@@ -1,4 +1,4 @@
-//! Handles the requests that daemons send to the shim.
+//! Handles the requests from daemons to the shim.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -14,15 +14,15 @@ use crate::shim::run::process::send_with;
 use crate::shim::run::watchdog::WatchdogTimer;
 use crate::shim::{net, sys};
 
-/// Maximum number of open connections to the shim, not counting the connections of running exec
-/// programs. A new connection waits until another one is closed.
+/// Maximum number of open connections to the shim. Connections of running exec programs are not
+/// counted. At this limit, a new connection waits until another connection is closed.
 const CONNECTIONS_MAX: usize = 64;
 
 /// The connections between daemons and the shim.
 pub(super) struct Connections {
     listener: OwnedFd,
-    /// The first connection is the one to the daemon that started this shim. The place of a closed
-    /// connection becomes `None`, so that the other connections keep their indexes.
+    /// The first element is the connection to the daemon that started this shim. When a connection
+    /// is closed, its element becomes `None`, so that the other connections keep their indexes.
     all: Vec<Option<Connection>>,
 }
 
@@ -67,8 +67,8 @@ impl Connections {
 }
 
 impl Shim {
-    /// Receives a request and handles it. Returns `None`, except in the new process of an exec
-    /// program.
+    /// Receives a request and handles it. Returns a value only in the new process of an exec
+    /// program. In the shim, returns `None`.
     pub(super) fn receive_request(&mut self, index: usize) -> Option<Box<ExecChild>> {
         let connection = self.connections.all[index].as_mut()?;
         let (length, descriptors) = match net::receive(&connection.socket, &mut self.buffer, RecvFlags::DONTWAIT) {
@@ -151,7 +151,7 @@ impl Shim {
         }
         if has_input && self.config.stdin == StdinMode::Once {
             // Close the shim's copy of the write end, so that the program gets EOF when the client
-            // closes its copy.
+            // closes the client's copy.
             self.input = None;
         }
     }

@@ -5,7 +5,7 @@ use super::*;
 /// Modification time of all members.
 pub(super) const MTIME: i64 = 1_600_000_000;
 
-/// Builds a tar archive. It does not check the names of members, so that tests can use forbidden
+/// Builds a tar archive. The names of members are not checked, so that tests can use forbidden
 /// names.
 pub(super) struct Tar {
     bytes: Vec<u8>,
@@ -70,8 +70,8 @@ impl Tar {
         self.member(b"pax", b'x', &record, |_| ())
     }
 
-    /// Adds a member of any type. The name consists of up to 100 bytes with any values. `change`
-    /// can modify the header before its checksum is computed.
+    /// Adds a member of any type. The name can be any bytes, up to a length of 100. `change` can
+    /// modify the header before the checksum is computed.
     pub(super) fn member(
         mut self,
         name: &[u8],
@@ -100,7 +100,7 @@ impl Tar {
         self.bytes
     }
 
-    /// Returns the archive without its end marker.
+    /// Returns the archive, but omits the end marker.
     pub(super) fn cut(self) -> Vec<u8> {
         self.bytes
     }

@@ -1,4 +1,4 @@
-//! Tests how the store loads saved images, in all formats that tools write.
+//! Tests how the store loads saved images. Covers all archive formats that common tools produce.
 
 use serde_json::{Value, json};
 
@@ -259,7 +259,8 @@ fn content_with_a_wrong_digest_is_refused() {
     assert_eq!((fixture.count("layers"), fixture.count("tmp"), fixture.count("configs")), (0, 0, 0));
 }
 
-/// Returns the archive with one changed byte in the blob with the number `blob`.
+/// Returns a copy of the archive in which one byte of a blob is changed. `blob` is the index of
+/// this blob.
 fn tampered(tar: &[u8], blob: usize) -> Vec<u8> {
     let mut tar = tar.to_vec();
     let names: Vec<usize> = (0..tar.len() / 512)

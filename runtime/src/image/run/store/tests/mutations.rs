@@ -191,8 +191,8 @@ fn sentence(error: &ImageError) -> String {
     format!("{error}{source}")
 }
 
-/// Replaces one value of a JSON document. `at` is the number of the value. The whole document is
-/// number 0.
+/// Replaces one value of a JSON document. `at` is the index of the value, where index 0 is the
+/// whole document.
 fn replace(document: &mut Value, mut at: usize, with: &Value) {
     fn walk(value: &mut Value, at: &mut usize, with: &Value) {
         if *at == 0 {

@@ -7,7 +7,7 @@ use crate::image::RemovedImage;
 use crate::image::run::{DiskWatermarks, RemovedImages};
 
 impl Fixture {
-    /// Removes a name or an image, and returns the output lines. They are the same as in Docker.
+    /// Removes a name or an image, and returns the lines that Docker would print.
     fn remove(&self, reference: &str, force: bool) -> Result<Vec<String>, ImageError> {
         Ok(self.store.remove(reference, force)?.iter().map(ToString::to_string).collect())
     }

@@ -138,8 +138,8 @@ fn layer_is_compressed_once_for_all_pushes() {
     assert_eq!(fixture.count("blobs"), 0);
 }
 
-/// Two images share a layer, and only the removed image came with its compressed copy. The store
-/// may still need this copy to send the other image.
+/// Two images share a layer. The compressed copy of this layer was pulled with the image that is
+/// removed. The store may still need this copy to send the other image.
 #[test]
 fn shared_layer_can_be_sent_after_the_pulled_image_was_removed() {
     let fixture = Fixture::new();
