@@ -112,7 +112,7 @@ fn main() {
         for proposers in [1, 64, 1_000] {
             run_proposers(&store, proposers).await;
         }
-        // The manager may still write a snapshot. Wait until it is idle.
+        // The manager may still be writing a snapshot. Wait until the manager is idle.
         tokio::time::sleep(Duration::from_secs(3)).await;
         let before = cpu_time();
         tokio::time::sleep(Duration::from_secs(3)).await;

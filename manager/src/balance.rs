@@ -1,12 +1,12 @@
-//! Finds the task moves that rebalance a replicated service. The API calls this module on a user's
-//! request. The orchestrator calls it for services with automatic rebalancing.
+//! Decides which tasks must move to rebalance a replicated service. The API calls this module when
+//! a user requests a rebalance. The orchestrator calls it for services with automatic rebalancing.
 //!
 //! The nodes form the same tree as in the scheduler: one level for each spread preference, and then
 //! the individual nodes. A task moves between two branches of one level if their task counts differ
 //! by at least two. Such a move never unbalances a higher level, so the rebalancing terminates.
 //!
-//! A move creates a new task on the target node. The field `replaces` of the new task names the old
-//! task. The orchestrator stops the old task when the new one has run for the monitor time.
+//! A move creates a new task on the target node. The field `replaces` of the new task refers to the
+//! old task. The orchestrator stops the old task when the new task has run for the monitor time.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -18,11 +18,11 @@ use skep_proto::model::{
 
 use crate::store::{Change, Neighbor, State, Transaction};
 
-/// Maximum number of moves that one call finds. Each move reads all nodes. A later call finds the
-/// other moves.
+/// Maximum number of moves that one call returns. The search for each move reads all nodes. A later
+/// call returns the remaining moves.
 pub const MOVES_MAX: usize = 256;
 
-/// A running task, and the node that should have it.
+/// A running task, and the node to which the task should move.
 #[derive(Clone, Copy, Debug)]
 pub struct Move<'a> {
     /// The running task.
@@ -31,7 +31,7 @@ pub struct Move<'a> {
     pub to: NodeId,
 }
 
-/// One node with its tasks of the service.
+/// One node, and the tasks that the service has on this node.
 #[derive(Debug)]
 struct Share<'a> {
     node: NodeId,
@@ -61,7 +61,7 @@ pub fn obstacle(service: &Service) -> Option<&'static str> {
     table.into_iter().find(|(applies, _)| *applies).map(|(_, reason)| reason)
 }
 
-/// Returns how many moves of the service may run at the same time. An update has the same limit.
+/// Returns how many tasks of the service may move at the same time. An update has the same limit.
 #[must_use]
 pub fn moves_at_once(service: &Service) -> usize {
     usize::try_from(service.spec.update.parallelism)
@@ -71,7 +71,8 @@ pub fn moves_at_once(service: &Service) -> usize {
         .min(MOVES_MAX)
 }
 
-/// Returns the number of moves whose old task should still run.
+/// Returns the number of unfinished moves. A move is unfinished while its old task should still
+/// run.
 #[must_use]
 pub fn unfinished(state: &State, service: &Service) -> usize {
     let is_wanted = |task: &Task| task.desired.is_live();
@@ -95,7 +96,7 @@ pub fn moves<'a>(state: &'a State, service: &'a Service, limit: usize, ready_by:
     std::iter::from_fn(next).take(limit).collect()
 }
 
-/// Returns the transaction that begins these moves, or `None` if there are none.
+/// Returns the transaction that begins these moves, or `None` if `moves` is empty.
 #[must_use]
 pub fn begin(state: &State, service: &Service, moves: &[Move<'_>], now: Moment, mut seed: Seed) -> Option<Transaction> {
     // A new task must be the newest one of its slot, even if this leader's clock is behind.
@@ -120,7 +121,7 @@ pub fn begin(state: &State, service: &Service, moves: &[Move<'_>], now: Moment, 
     Some(Transaction { changes: [record].into_iter().chain(tasks).collect(), at })
 }
 
-/// Returns all nodes, sorted by their place in the tree.
+/// Returns all nodes, sorted by their position in the tree of spread preferences.
 fn shares<'a>(state: &'a State, service: &'a Service, ready_by: Moment) -> Vec<Share<'a>> {
     let placement = &service.spec.task.placement;
     let neighbors = state.neighbors(service, placement);
@@ -137,7 +138,7 @@ fn shares<'a>(state: &'a State, service: &'a Service, ready_by: Moment) -> Vec<S
     };
     let mut shares: Vec<Share<'a>> = state.nodes().map(|node| share(node)).collect();
     // The scheduler would use only the nodes that violate the fewest soft rules. So a task moves
-    // only to such a node, and never away from a node that violates even fewer rules.
+    // only to such a node. A task never leaves a node that violates fewer rules than the target.
     let best = shares.iter().filter(|share| share.room > 0).map(|share| share.misses).min().unwrap_or(0);
     shares.iter_mut().filter(|share| share.misses > best).for_each(|share| share.room = 0);
     for task in state.slots(service.id).filter_map(|(_, tasks)| movable(state, &tasks)) {
@@ -150,7 +151,8 @@ fn shares<'a>(state: &'a State, service: &'a Service, ready_by: Moment) -> Vec<S
     shares
 }
 
-/// Returns the task of a slot if it runs on an active node and no other task of the slot may run.
+/// Returns the task of a slot that can be moved. The task must run on an active node, and must be
+/// the only task of the slot that may run.
 fn movable<'a>(state: &State, tasks: &[&'a Task]) -> Option<&'a Task> {
     let mut wanted = tasks.iter().copied().filter(|task| task.desired.is_live());
     let task = wanted.next().filter(|_| wanted.next().is_none())?;
@@ -178,7 +180,7 @@ fn room(state: &State, service: &Service, node: &Node, neighbors: &[Neighbor<'_>
     limits.into_iter().flatten().fold(state.room_for_units(node, revision, None), u64::min)
 }
 
-/// A part of the tree: its number of tasks, the index of its first node, and its nodes.
+/// A branch of the node tree: the number of tasks, the index of the first node, and the nodes.
 type Branch<'s, 'a> = (u64, usize, &'s [Share<'a>]);
 
 /// Divides nodes into the branches of one level. `first` is the index of the first node.
@@ -189,7 +191,8 @@ fn branches<'s, 'a>(shares: &'s [Share<'a>], mut first: usize, level: usize) -> 
     })
 }
 
-/// Returns the indexes of the nodes for the next move, on the highest level that is uneven.
+/// Returns the indexes of the source node and the target node of the next move. Uses the highest
+/// level of the tree that is unbalanced.
 fn uneven_pair(shares: &[Share<'_>], first: usize, level: usize) -> Option<(usize, usize)> {
     let (most, from) = fullest(shares, first, level)?;
     let (fewest, to) = emptiest(shares, first, level)?;
@@ -200,16 +203,16 @@ fn uneven_pair(shares: &[Share<'_>], first: usize, level: usize) -> Option<(usiz
     deeper.find_map(|(_, first, nodes)| uneven_pair(nodes, first, level + 1))
 }
 
-/// Finds the fullest branch that can give up a task. Returns its task count, and the node that
-/// should give up the task.
+/// Finds the fullest branch from which a task can be moved. Returns the branch's task count, and
+/// the node that should lose a task.
 fn fullest(shares: &[Share<'_>], first: usize, level: usize) -> Option<(u64, usize)> {
     let able = branches(shares, first, level).filter(|(.., nodes)| nodes.iter().any(|share| !share.movable.is_empty()));
     let (tasks, first, nodes) = able.min_by_key(|(tasks, ..)| Reverse(*tasks))?;
     Some((tasks, if nodes.len() == 1 { first } else { fullest(nodes, first, level + 1)?.1 }))
 }
 
-/// Finds the emptiest branch with room. Returns its task count, and the node that should get a
-/// task.
+/// Finds the emptiest branch that can take another task. Returns the branch's task count, and the
+/// node that should get the task.
 fn emptiest(shares: &[Share<'_>], first: usize, level: usize) -> Option<(u64, usize)> {
     let able = branches(shares, first, level).filter(|(.., nodes)| nodes.iter().any(|share| share.room > 0));
     let (tasks, first, nodes) = able.min_by_key(|(tasks, ..)| *tasks)?;

@@ -17,19 +17,19 @@ pub enum Caller {
     Local,
     /// A caller without a certificate. It may only fetch the root certificate and ask to join.
     Anonymous,
-    /// A node with a valid certificate that the cluster's root signed.
+    /// A node with a valid certificate that was signed by the cluster's root.
     Node(CertifiedNode),
-    /// A node with a certificate that has expired or is not valid yet. The node has proved that it
-    /// owns the key, so it may request its next certificate, but nothing else.
+    /// A node whose certificate has expired or is not valid yet. The node has proved that it owns
+    /// the key. So it may request a new certificate, but nothing else.
     Expired(CertifiedNode),
 }
 
-/// The remote address of a connection. The listener adds it to each request.
+/// The remote address of a connection. The listener adds this address to each request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerAddress(pub SocketAddr);
 
 impl PeerAddress {
-    /// Returns the remote address of the request, or `None` if it came over a Unix socket.
+    /// Returns the remote address of the request, or `None` if the request came over a Unix socket.
     #[must_use]
     pub fn of(extensions: &Extensions) -> Option<Self> {
         extensions.get().copied()
@@ -55,7 +55,7 @@ pub enum CallerError {
     /// The caller has no certificate.
     #[error("accept the call: it needs a node certificate; join the swarm first")]
     Anonymous,
-    /// The call came over the local socket, but only nodes may make it.
+    /// The call came over the local socket, but only nodes may make this call.
     #[error("accept the call: only nodes may make it, over TCP and with their certificate")]
     NotANode,
     /// The node's certificate has expired.
@@ -76,12 +76,12 @@ pub enum CallerError {
     /// This manager has no state yet.
     #[error("accept the call: this manager has no cluster state yet; try again in a moment")]
     NoState,
-    /// The certificate belongs to another cluster with the same root.
+    /// The certificate belongs to another cluster that has the same root certificate.
     #[error("accept node {node}: its certificate belongs to another swarm, {theirs}")]
     OtherCluster {
         /// The calling node.
         node: NodeId,
-        /// The cluster in its certificate.
+        /// The cluster id in the node's certificate.
         theirs: ClusterId,
     },
     /// The node is not in the state, so it was removed.
@@ -99,8 +99,8 @@ pub enum CallerError {
 }
 
 impl Caller {
-    /// Returns the caller with this certificate. The TLS verifier has checked everything except the
-    /// validity period. A caller whose certificate does not identify a node is anonymous.
+    /// Identifies the caller from its certificate. The TLS verifier has checked everything except
+    /// the validity period. If the certificate does not identify a node, the caller is anonymous.
     #[must_use]
     pub fn from_certificate(der: &[u8], now: Moment) -> Self {
         let seconds = i64::try_from(now.0 / 1000).unwrap_or(i64::MAX);
@@ -131,8 +131,8 @@ impl Caller {
         }
     }
 
-    /// Returns the node that requests its next certificate. An expired certificate is accepted if
-    /// its key matches the node's key in the state.
+    /// Identifies a node that requests a new certificate. An expired certificate is accepted if its
+    /// key matches the node's key in the state.
     ///
     /// # Errors
     /// If the caller is not a node of this cluster, or if the state contains another key for the
@@ -149,7 +149,7 @@ impl Caller {
     /// must also be a manager in the current state. So a demoted manager is rejected.
     ///
     /// # Errors
-    /// Unless the caller uses the local socket or is a manager of this cluster.
+    /// If the caller neither uses the local socket nor is a manager of this cluster.
     pub fn require_manager(self, state: &State) -> Result<(), CallerError> {
         if self == Self::Local {
             return Ok(());

@@ -1,8 +1,8 @@
 //! Feature levels let managers of two versions work together during an upgrade.
 //!
-//! Every manager applies the log by itself. If an old manager did not know a change, or applied it
-//! in another way, its state would differ from the state of the other managers. So the cluster
-//! object contains a feature level, and `apply` follows the rules of that level:
+//! Every manager applies the Raft log by itself. If an old manager did not know a change, or
+//! applied the change in another way, its state would differ from the state of the other managers.
+//! So the cluster object contains a feature level, and `apply` follows the rules of that level:
 //!
 //! - A new version of skep knows the current level and the next one. As long as one manager runs
 //!   the old version, the level does not change, and the new managers write only log entries that
@@ -26,16 +26,17 @@ pub const OLDEST: FeatureLevel = FeatureLevel(1);
 /// The newest level that this version supports.
 pub const NEWEST: FeatureLevel = WORKLOADS;
 
-/// The first level with configs and secrets.
+/// The first level that supports configs and secrets.
 pub const OBJECTS: FeatureLevel = FeatureLevel(2);
 
-/// The first level with networks, stacks, jobs, rollbacks, and the full set of container options.
+/// The first level that supports networks, stacks, jobs, rollbacks, and the full set of container
+/// options.
 pub const WORKLOADS: FeatureLevel = FeatureLevel(3);
 
 /// The feature levels of one manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ManagerLevels {
-    /// The level in the manager's state. `None` if it has no state yet.
+    /// The feature level in the manager's state. `None` if the manager has no state yet.
     pub current: Option<FeatureLevel>,
     /// The newest level that the manager supports.
     pub newest: FeatureLevel,
@@ -48,8 +49,8 @@ impl From<ManagerLevels> for pb::FeatureLevels {
 }
 
 impl From<Option<pb::FeatureLevels>> for ManagerLevels {
-    /// Reads the feature levels in a message of another manager. A manager that does not send its
-    /// levels supports only the first level.
+    /// Reads the feature levels from a message that another manager has sent. A manager that does
+    /// not send its levels supports only the first level.
     fn from(levels: Option<pb::FeatureLevels>) -> Self {
         let levels = levels.unwrap_or_default();
         let current = (levels.current != 0).then_some(FeatureLevel(levels.current));
@@ -93,7 +94,7 @@ pub enum IncompatibleLevels {
     },
 }
 
-/// Checks whether a manager that supports levels up to `newest` can work at this level.
+/// Checks whether a manager can work at `level` if the manager supports all levels up to `newest`.
 ///
 /// # Errors
 /// If the manager does not support the level.

@@ -1,5 +1,5 @@
-//! Describes the Raft group of managers: its members, its leader and its changes. Every component
-//! may use these types. Components read and change the group through the trait
+//! Describes the Raft group of managers: the members, the leader, and membership changes. Every
+//! component may use these types. Components read and change the group through the trait
 //! [`crate::sys::Consensus`], which [`crate::raft`] implements.
 
 use std::collections::BTreeSet;
@@ -8,26 +8,26 @@ use std::time::Duration;
 use skep_proto::model::FeatureLevel;
 use tokio::sync::watch;
 
-/// Whether this manager leads, and which leader it knows.
+/// Says whether this manager is the leader, and which leader this manager knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// Whether this manager leads and has applied all entries that were committed before its
-    /// election.
+    /// Whether this manager is the leader and has applied all entries that were committed before
+    /// its election.
     pub is_leader: bool,
     /// Current Raft term.
     pub term: u64,
-    /// Raft id of the leader, which can be this member. `None` if no leader is known. After this
-    /// manager wins an election, its own id appears here only when it has applied all earlier log
-    /// entries.
+    /// Raft id of the leader, which can be this manager. `None` if no leader is known. If this
+    /// manager wins an election, its own id appears here only after all earlier log entries are
+    /// applied.
     pub leader: Option<u64>,
-    /// The last leader that this manager followed before it was elected. `None` if this manager
-    /// does not lead.
+    /// The last leader that this manager followed before this manager was elected. `None` if this
+    /// manager is not the leader.
     pub before: Option<Predecessor>,
 }
 
-/// The previous leader, and how long it was silent before this manager was elected. This silence
-/// counts towards the grace period of the previous leader's node. So the new leader marks that node
-/// as down sooner than other silent nodes.
+/// The previous leader, and how long that leader was silent before this manager was elected. This
+/// silence counts towards the grace period of the previous leader's node. So the new leader marks
+/// that node as down sooner than other silent nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Predecessor {
     /// Raft id.
@@ -54,7 +54,7 @@ pub struct MemberView {
     pub id: u64,
     /// True for a voter, false for a learner.
     pub is_voter: bool,
-    /// Index of the last log entry that this member is known to have stored.
+    /// Index of the last log entry that this member has stored, as far as the leader knows.
     pub matched: u64,
     /// Whether this member has answered within the last election timeout.
     pub is_reachable: bool,
@@ -64,17 +64,17 @@ pub struct MemberView {
 }
 
 /// Raft ids of the managers from which this manager has received a Raft message within the last
-/// election timeout. Its own id is included. On the leader, these are all members that answer its
-/// messages. A follower gets messages from its leader, but perhaps from no other member.
+/// election timeout. This manager's own id is included. On the leader, the set contains all members
+/// that answer. A follower gets messages from the leader, but perhaps from no other member.
 ///
 /// The set is empty while this manager does not know which managers answer. If there is no leader,
-/// this manager finds out when it requests votes from the other managers.
+/// this manager learns which managers answer when it requests their votes.
 pub type Reachability = watch::Receiver<BTreeSet<u64>>;
 
-/// A change of the members of the Raft group. Each change is idempotent.
+/// A change to the membership of the Raft group. Each change is idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberChange {
-    /// Adds a learner: a member that receives the log but does not vote.
+    /// Adds a learner: a member that receives the Raft log but does not vote.
     AddLearner(u64),
     /// Makes a learner a voter.
     Promote(u64),
@@ -88,8 +88,8 @@ pub enum ChangeError {
     /// Another change is in progress.
     #[error("change the group of managers: another change is under way")]
     Busy,
-    /// This manager does not lead, or lost leadership during the change. The change may or may not
-    /// have been made.
+    /// This manager is not the leader, or lost leadership during the change. The change may or may
+    /// not have been made.
     #[error("change the group of managers: this manager does not lead it")]
     NotLeader,
 }
@@ -150,7 +150,7 @@ impl QuorumLoss {
     }
 }
 
-/// Returns how many of these voters form a quorum.
+/// Returns the size of a quorum in a group with this number of voters.
 #[must_use]
 pub fn quorum(voters: usize) -> usize {
     voters / 2 + 1

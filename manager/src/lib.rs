@@ -1,16 +1,16 @@
 //! A manager keeps the cluster's state in a Raft log and decides which node runs which task.
 //!
 //! # Life of a request
-//! 1. [`forward`] sends the request to the leader, unless this manager leads.
+//! 1. [`forward`] sends the request to the leader, unless this manager is the leader.
 //! 2. [`api`] checks the request and proposes a transaction to the [`store`].
-//! 3. [`raft`] writes the transaction to disk, in one batch with other waiting transactions. It is
-//!    applied to the state as soon as it is committed.
+//! 3. [`raft`] writes the transaction to disk, in one batch with other waiting transactions. As
+//!    soon as the transaction is committed, it is applied to the state.
 //! 4. The store notifies the components that watch the changed objects.
 //!
 //! [`leader`] starts loops that run only on the leader. Each loop waits for a change, reads the
 //! state and proposes new transactions:
 //! - [`orchestrator`] creates and removes tasks.
-//! - [`autoscaler`] chooses the number of replicas from the load.
+//! - [`autoscaler`] chooses the number of replicas, based on the load.
 //! - [`allocator`] assigns published ports.
 //! - [`scheduler`] assigns tasks to nodes.
 //! - [`dispatcher`] sends each agent its tasks and receives its reports.
@@ -19,9 +19,9 @@
 //! tasks, and connects users with tasks.
 //!
 //! # Dependencies
-//! Each component makes its decisions in files without I/O. It does I/O in `run.rs` or
-//! `service.rs`. A component may import [`store`] and the model, but no other component. Only
-//! [`run`] and [`leader`] import all components. Every component may use these modules:
+//! Each component makes its decisions in files without I/O. The I/O is in `run.rs` or `service.rs`.
+//! A component may import [`store`] and the model, but no other component. Only [`run`] and
+//! [`leader`] import all components. Every component may use these modules:
 //! - [`caller`]: the caller of a request, and its permissions.
 //! - [`net`]: the listener on the manager's TCP port. It identifies callers by their certificates.
 //! - [`status`]: the gRPC code of each error.

@@ -1,10 +1,10 @@
-//! Creates proofs that this manager has the state of the cluster, and adds them to messages.
+//! Creates proofs that this manager has the state of the cluster, and adds the proofs to messages.
 //! [`skep_proto::proof`] explains these proofs.
 //!
-//! Every manager has the key of the cluster's root certificate in its state, so it can create a
-//! proof at any time. Proofs are not stored. Each new proof is signed with the newest root key.
-//! [`Store::accept_epoch_claim`] and [`Store::accept_removal`] check proofs. Only a valid proof can
-//! make a manager leave its group.
+//! Every manager has the key of the cluster's root certificate in its state, so every manager can
+//! create a proof at any time. Proofs are not stored. Each new proof is signed with the newest root
+//! key. [`Store::accept_epoch_claim`] and [`Store::accept_removal`] check proofs. Only a valid
+//! proof can make a manager leave its Raft group.
 
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use skep_proto::model::{Cluster, NodeId};
@@ -14,22 +14,22 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use crate::ca::certificate::Root;
 use crate::store::Store;
 
-/// Subject of the certificates that serve as proofs. It only informs people who read such a
-/// certificate.
+/// Subject of the certificates that serve as proofs. The subject is only information for people who
+/// read such a certificate.
 const SUBJECT: &str = "skep-epoch";
 
 /// A statement that a proof can confirm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim {
-    /// The cluster has the epoch that is in this manager's state.
+    /// The cluster's epoch is the epoch in this manager's state.
     ClusterEpoch,
-    /// The cluster has the epoch that is in this manager's state, and the given node has the state
+    /// The cluster's epoch is the epoch in this manager's state. Also, the given node has the state
     /// of the cluster.
     Holder(NodeId),
     /// The given node was removed from the cluster.
     Removed(NodeId),
-    /// The cluster has the epoch that is in this manager's state. The manager on the given node,
-    /// with the given Raft id, was removed from the group of managers.
+    /// The cluster's epoch is the epoch in this manager's state. Also, the manager with the given
+    /// node id and Raft id was removed from the Raft group.
     RemovedManager(NodeId, u64),
 }
 
@@ -41,9 +41,9 @@ pub fn proof(store: &Store, claim: Claim) -> String {
     cluster.and_then(|cluster| sign(&cluster, claim).ok()).unwrap_or_default()
 }
 
-/// Signs a claim. While the root certificate is being replaced, the new root signs. The certificate
-/// chain then also leads to the old root, so that nodes that trust only the old root accept the
-/// proof.
+/// Signs a claim. While the root certificate is being replaced, the new root is used for signing.
+/// The certificate chain then also leads to the old root, so that nodes accept the proof even if
+/// they trust only the old root.
 fn sign(cluster: &Cluster, claim: Claim) -> Result<String, rcgen::Error> {
     let (root, epoch) = (Root::of(cluster), epoch_name(cluster.id, cluster.epoch));
     let mut params = CertificateParams::new(match claim {
@@ -69,7 +69,7 @@ pub fn attach(metadata: &mut MetadataMap, proof: &str) {
     }
 }
 
-/// Returns the proof in the metadata, or an empty text if there is none.
+/// Returns the proof from the metadata, or an empty string if there is no proof.
 #[must_use]
 pub fn attached(metadata: &MetadataMap) -> String {
     let bytes = metadata.get_bin(PROOF_HEADER).and_then(|value| value.to_bytes().ok());

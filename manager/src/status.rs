@@ -1,6 +1,6 @@
 //! Maps each error to a gRPC code. This table is not part of a component, because it needs the
-//! errors of all components. The message contains the whole chain of errors, so a user sees in one
-//! line what failed and why.
+//! errors of all components. The gRPC message contains the whole chain of errors, so a user sees in
+//! one line what failed and why.
 
 use std::error::Error;
 
@@ -20,8 +20,8 @@ use crate::logs::LogError;
 use crate::membership::MembershipError;
 use crate::store::{FileError, ProposeError, Refusal};
 
-/// Creates a gRPC status. Its message is shortened, because gRPC sends it in a header of limited
-/// size, and the message can contain a long text from the caller.
+/// Creates a gRPC status. The message is shortened, because it can contain long input from the
+/// caller, and gRPC sends the message in a header of limited size.
 fn status(code: Code, error: &(dyn Error + 'static)) -> Status {
     Status::new(code, shorten(&format!("failed to {}", chain(error)), REASON_BYTES_MAX))
 }
@@ -39,8 +39,8 @@ impl From<CallerError> for Status {
             | CallerError::NotAManager { .. } => Code::PermissionDenied,
         };
         match error {
-            // Clients must be able to recognize this error. Users of a manager that was just
-            // demoted get it until that manager learns of its new role.
+            // Clients must be able to recognize this error. After a manager was demoted, its users
+            // get this error until the manager learns of its new role.
             CallerError::NotAManager { .. } => Reason::NotAManager.add_to(status(code, &error)),
             _ => status(code, &error),
         }

@@ -1,5 +1,5 @@
-//! Provides the clock, random numbers and the Raft group to the files of this crate that do I/O.
-//! All other files get times and random numbers as arguments.
+//! Provides the clock, random numbers and access to the Raft group. Only the files that do I/O use
+//! this module. All other files get times and random numbers as arguments.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the clock")]
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use crate::group::{ChangeError, Group, MemberChange};
 
-/// Returns the time of the wall clock. It is suitable for users and for comparisons with other
-/// machines. But it can jump.
+/// Returns the wall-clock time. This time is suitable for users and for comparisons with other
+/// machines, but it can jump.
 #[must_use]
 pub fn now() -> Moment {
     Moment(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis))
@@ -49,9 +49,9 @@ pub fn seed() -> Seed {
     Seed::new(uuid::Uuid::new_v4().as_u128())
 }
 
-/// The clock of a planning loop. It follows the wall clock, but never goes back. If it could go
-/// back by an hour, all planned work would be an hour late, including the regular check of the
-/// whole state.
+/// The clock of a planning loop. This clock follows the wall clock, but never goes back. If it
+/// could go back by an hour, all planned work would be an hour late, including the regular check of
+/// the whole state.
 #[derive(Debug)]
 pub struct SteadyClock {
     started: Instant,
@@ -71,9 +71,9 @@ impl SteadyClock {
     }
 }
 
-/// A monotonic clock for deadlines. Its time is the wall-clock time of its start plus the time
-/// since then. With the wall clock, a correction by an hour would make all nodes count as silent
-/// for an hour.
+/// A monotonic clock for deadlines. It starts at the wall-clock time, and then only adds the
+/// elapsed time. If deadlines used the wall clock, a correction by an hour would make all nodes
+/// count as silent for an hour.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     started: Instant,
@@ -93,7 +93,7 @@ impl Clock {
         self.at + self.started.elapsed()
     }
 
-    /// Converts a moment of this clock to the instant until which a task must sleep.
+    /// Converts a time of this clock to an `Instant`, so that an async task can sleep until then.
     #[must_use]
     pub fn instant(&self, at: Moment) -> Instant {
         self.started + at.since(self.at)
@@ -110,14 +110,14 @@ pub trait Consensus: Send + Sync + std::fmt::Debug {
     /// other members is updated with every Raft tick.
     fn group(&self) -> watch::Receiver<Group>;
 
-    /// Changes the group and waits until the change is in effect.
+    /// Changes the membership of the Raft group, and waits until the change is in effect.
     ///
     /// # Errors
-    /// If this member does not lead, or another change is in progress.
+    /// If this member is not the leader, or if another change is in progress.
     async fn change(&self, change: MemberChange) -> Result<(), ChangeError>;
 
-    /// Asks Raft to transfer leadership to the given member, or to the most suitable one if `to` is
-    /// `None`. Does not wait for the result. The receiver of [`Consensus::group`] shows it.
+    /// Asks Raft to transfer leadership to the given member, or to the most suitable member if `to`
+    /// is `None`. Does not wait. The caller can see the result through [`Consensus::group`].
     async fn transfer(&self, to: Option<u64>);
 
     /// Adds an address at which a member can be reached.

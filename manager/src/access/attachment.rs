@@ -1,4 +1,4 @@
-//! Reads the requests with which a node connects its containers to attachable networks.
+//! Parses a node's requests to connect containers to attachable networks.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,11 @@ use crate::store::State;
 const NAMES_MAX: usize = 64;
 /// Maximum length of a DNS name, and of the id of a container.
 const TEXT_LEN_MAX: usize = 253;
-/// Maximum size of all names of one attachment in bytes. A node object lists all its attachments,
-/// and it must fit into one reply of the API.
+/// Maximum total size of the names of one attachment, in bytes. A node object contains all
+/// attachments of the node, and must fit into one reply of the API.
 const NAMES_BYTES_MAX: usize = 1_024;
 
-/// Limits how often each node changes its attachments, so that one node cannot flood the log.
+/// Limits how often each node changes its attachments, so that one node cannot flood the Raft log.
 #[derive(Debug, Default)]
 pub struct AttachmentRate {
     /// For each node, the time at which its recent calls no longer count against the rate limit.
@@ -43,7 +43,7 @@ impl AttachmentRate {
     }
 }
 
-/// Returns the attachment that a request describes.
+/// Converts a request into an attachment.
 ///
 /// # Errors
 /// If the network does not exist, or if the request is malformed or too large.
@@ -59,7 +59,7 @@ pub fn attachment(state: &State, request: pb::AttachmentRequest) -> Result<Attac
     Ok(AttachedContainer { id, network, names, addresses })
 }
 
-/// Returns the network with this name, or the only one whose id begins with `word`.
+/// Returns the network whose name is `word`, or else the only network whose id begins with `word`.
 fn find_network(state: &State, word: &str) -> Option<ObjectId> {
     if let Some(object) = state.object_by_name(ObjectKind::Network, word) {
         return Some(object.id);

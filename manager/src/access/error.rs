@@ -23,7 +23,7 @@ pub enum AccessError {
         /// The task.
         task: TaskId,
     },
-    /// No service or task has the name.
+    /// No service or task has the requested name.
     #[error("find task {word:?}: there is no such task")]
     NoTask {
         /// The name or id that the user gave.
@@ -37,10 +37,10 @@ pub enum AccessError {
         /// Name of the service.
         service: String,
     },
-    /// The first message of a tunnel is missing, or names an unknown tunnel.
+    /// The first message of a tunnel is missing, or refers to an unknown tunnel.
     #[error("open the tunnel: the first message must name a task, or a tunnel that waits for this node")]
     NoStart,
-    /// No network has the name or id.
+    /// No network has the requested name or id.
     #[error("find the network: there is none with this name or id")]
     NoNetwork,
     /// The request for an attachment is malformed or too large.

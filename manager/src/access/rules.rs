@@ -37,7 +37,7 @@ impl OwnTask {
         found.ok_or(AccessError::NotOnNode { task: id })
     }
 
-    /// Returns the login of the task's service for a registry.
+    /// Returns the login that the task's service has stored for `registry`.
     #[must_use]
     pub fn login(&self, registry: &str) -> Option<pb::RegistryLogin> {
         self.service.logins.get(registry).map(Into::into)
@@ -115,7 +115,8 @@ mod tests {
     use crate::fixture::{World, node_id, replicated};
     use crate::store::Change;
 
-    /// Returns a cluster with two nodes, and a placed task with a template as its secret.
+    /// Returns a cluster with two nodes and one assigned task. The secret of the task is a
+    /// template.
     fn world() -> (World, Task) {
         let mut world = World::new(2);
         world.create_cluster(5);

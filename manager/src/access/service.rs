@@ -27,8 +27,8 @@ use crate::limits::TUNNELS_MAX;
 use crate::store::{Change, Store, Topics, Transaction};
 use crate::sys;
 
-/// Maximum time until a node accepts a tunnel. It includes the time in which the node connects to a
-/// new leader.
+/// Maximum time to wait for a node to accept a tunnel. This includes the time that the node needs
+/// to connect to a new leader.
 const ACCEPT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Delay before a tunnel is offered again, if the node is not listening for offers.
@@ -90,7 +90,8 @@ impl AccessService {
         self.store.read().node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
     }
 
-    /// Logs a new tunnel. Returns the node of its task, and the offer for this node.
+    /// Writes a log line about a new tunnel. Returns the node of the target task, and the offer to
+    /// send to that node.
     fn admit(&self, start: &pb::TunnelStart, manager: NodeId) -> Result<(NodeId, pb::TunnelOffer), AccessError> {
         let task = TaskId::from_bytes(&start.task)?;
         let found = {
@@ -128,7 +129,7 @@ impl AccessService {
     }
 }
 
-/// Returns the parts that one end of a tunnel sends, until its stream ends or breaks.
+/// Returns the data that one end of a tunnel sends, until the stream from that end closes or fails.
 fn relayed(parts: Parts) -> impl Stream<Item = pb::TunnelPart> + Send {
     parts.take_while(|part| ready(part.is_ok())).filter_map(|part| ready(part.ok()))
 }
@@ -198,7 +199,8 @@ impl TaskAccess for AccessService {
     ) -> Result<Response<Self::ListenForTunnelsStream>, Status> {
         let node = self.calling_node(&request)?;
         let (sender, offers) = mpsc::channel(TUNNELS_MAX);
-        // This drops the sender of the node's previous stream, and so ends that stream.
+        // The insert drops the sender of the node's previous stream, which closes the previous
+        // stream.
         self.tunnels.lock().listeners.insert(node, sender);
         Ok(self.until_stopped(ReceiverStream::new(offers)))
     }

@@ -1,4 +1,4 @@
-//! Finds the services that need published ports, and plans the changes that assign them.
+//! Finds the services that need published ports, and plans the changes that assign the ports.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -66,8 +66,8 @@ pub struct AllocatorPass {
 }
 
 impl AllocatorPass {
-    /// Starts a pass over the changed services, or over all services that need a port if the
-    /// changes are not known.
+    /// Starts a pass over the changed services. If `changed` is `None`, the pass covers all
+    /// services that need a port.
     #[must_use]
     pub fn new(state: &State, changed: Option<ChangedObjects>) -> Self {
         let services = changed.filter(|changed| !changed.all).map(|changed| changed.services);

@@ -2,8 +2,8 @@
 
 use skep_proto::model::{PortConfig, Protocol, PublishMode};
 
-/// The range from which ports are chosen, the same as Docker's. It ends where the ephemeral port
-/// range of Linux begins (`net.ipv4.ip_local_port_range`), so outgoing connections do not use
+/// The range from which ports are chosen. Docker uses the same range. The ephemeral ports of Linux
+/// (`net.ipv4.ip_local_port_range`) begin above this range, so outgoing connections do not use
 /// published ports.
 pub const DYNAMIC: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
@@ -11,7 +11,7 @@ pub const DYNAMIC: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("choose a published port: all ports {}-{} are taken for {protocol}", DYNAMIC.start(), DYNAMIC.end())]
 pub struct PortsExhausted {
-    /// The transport protocol without a free port.
+    /// The transport protocol that has no free port.
     pub protocol: Protocol,
 }
 
@@ -20,8 +20,8 @@ pub struct PortsExhausted {
 /// number gets its previous number if that is free, and otherwise the lowest free number.
 ///
 /// # Errors
-/// If an ingress port finds no free number. No port is then assigned, and the caller must try again
-/// later.
+/// If no number is free for an ingress port. No port is then assigned, and the caller must try
+/// again later.
 pub fn assign(
     wanted: &[PortConfig],
     previous: &[PortConfig],

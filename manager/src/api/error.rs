@@ -19,7 +19,7 @@ pub enum ApiError {
         action: &'static str,
         /// Name of the stack.
         name: String,
-        /// The reason, and the remedy.
+        /// Why the operation is not possible, and what the user can do.
         problem: String,
     },
     /// The caller has no permission.
@@ -40,7 +40,7 @@ pub enum ApiError {
     /// There is no object with the given name, or there are several.
     #[error(transparent)]
     Lookup(#[from] LookupError),
-    /// The request does not contain the version of the object that it updates.
+    /// An update request does not contain the version of the object.
     #[error("update {what}: the request has no version; read the object and send its version with the change")]
     NoVersion {
         /// Kind and name of the object.
@@ -70,7 +70,7 @@ pub enum ApiError {
         action: &'static str,
         /// Name of the service.
         name: String,
-        /// The reason, and the remedy if there is one.
+        /// Why the action is not possible, and what the user can do, if anything.
         reason: String,
     },
     /// The maximum number of backups is already running.
@@ -139,7 +139,7 @@ pub enum ApiError {
     /// The requested lifetime of the join token is too long.
     #[error("make a join token: --expires takes at most 366 days; leave it out for a token that never expires")]
     TokenLife,
-    /// The requested number of uses of the join token is too large.
+    /// The request allows the join token to be used too many times.
     #[error("make a join token: --uses takes at most {max}; leave it out for a token without a limit")]
     TokenUses {
         /// Maximum number of uses.
@@ -148,16 +148,16 @@ pub enum ApiError {
     /// The request for an additional join token contains no limit.
     #[error("make another join token: the standard one already has no limits; use --expires or --uses")]
     TokenUnlimited,
-    /// There are already too many valid join tokens with limits.
+    /// The cluster already has too many valid join tokens that have limits.
     #[error(
         "make another join token: {count} with limits are still valid; wait until some expire, or replace all of them \
          with --rotate"
     )]
     TooManyTokens {
-        /// Number of valid tokens with limits.
+        /// Number of valid tokens that have limits.
         count: usize,
     },
-    /// Another request replaced the new join token before this call could return it.
+    /// Another request replaced the new join token before this call could return the token.
     #[error("make a join token: another one has already replaced it; see `skep swarm join-token`")]
     TokenGone,
     /// The standard join token in the state cannot be parsed.
@@ -196,7 +196,7 @@ pub enum ApiError {
     Write(#[from] ProposeError),
 }
 
-/// Returns the reason why the node cannot be removed yet, and the remedy.
+/// Explains why the node cannot be removed yet, and what the user can do.
 fn not_down(state: NodeState) -> &'static str {
     match state {
         NodeState::Disconnected => "its daemon was stopped a moment ago; wait some seconds until it counts as down",

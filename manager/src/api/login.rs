@@ -11,8 +11,8 @@ use crate::store::Change;
 /// Maximum size of a login in bytes. The tokens of some cloud registries have a few kilobytes.
 const LOGIN_BYTES_MAX: usize = 16 << 10;
 
-/// Returns the change that stores the login for the registry of the service's image, or `None` if
-/// the login is missing or empty. In the transaction, this change must come after the change of the
+/// Returns the change that stores the registry login for the service's image. Returns `None` if the
+/// login is missing or empty. In the transaction, this change must come after the change of the
 /// spec.
 ///
 /// # Errors

@@ -6,14 +6,14 @@ use skep_proto::model::{Node, NodeId, Object, ObjectId, ObjectKind, Service, Ser
 
 use crate::store::State;
 
-/// Maximum number of ids in the error message for an ambiguous word. More ids would not help the
+/// Maximum number of ids in the error message if several objects match. More ids would not help the
 /// user.
 const NAMED_MAX: usize = 5;
 
 /// The reason why no object was found.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LookupError {
-    /// The word is empty.
+    /// The name or id that the user gave is empty.
     #[error("find a {kind}: its id or name is empty")]
     Empty {
         /// Kind of object.
@@ -27,7 +27,7 @@ pub enum LookupError {
         /// The name or id that the user gave.
         word: String,
     },
-    /// Several objects match the word.
+    /// Several objects match the name or id that the user gave.
     #[error("find {kind} {word:?}: it is ambiguous ({candidates}); use a full id")]
     Ambiguous {
         /// Kind of object.
@@ -71,7 +71,7 @@ pub fn node<'a>(state: &'a State, word: &str) -> Result<&'a Node, LookupError> {
     only_match("node", word, if named.is_empty() { with_id_prefix(word, all()) } else { named })
 }
 
-/// Returns the object of this kind, such as a config or a secret, with this id, name or id prefix.
+/// Finds an object of the given kind, such as a config or a secret, by id, name or id prefix.
 ///
 /// # Errors
 /// If no object matches, or if several match.

@@ -1,5 +1,5 @@
-//! Checks the networks and published ports of a service against each other and against the state,
-//! and replaces the names of networks by their ids.
+//! Checks that the networks and published ports of a service do not conflict with each other or
+//! with the state. Also replaces network names with network ids.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -9,9 +9,9 @@ use skep_proto::model::{NetworkAttachment, ObjectId, ObjectKind, PortConfig, Pro
 use super::{ApiError, lookup};
 use crate::store::State;
 
-/// Maximum number of networks of one service. Each one adds an interface to every task.
+/// Maximum number of networks of one service. Each network adds an interface to every task.
 const ATTACHMENTS_MAX: usize = 64;
-/// Maximum number of aliases on one network. Each node on the network stores them.
+/// Maximum number of aliases on one network. Each node on the network stores the aliases.
 const ALIASES_MAX: usize = 64;
 /// Maximum length of a DNS name. *Source*: RFC 1035, section 2.3.4.
 const DNS_NAME_LEN_MAX: usize = 253;
@@ -22,7 +22,7 @@ pub enum ConnectionProblem {
     /// The service cannot be connected to a network in this way.
     #[error("connect the service to network {network:?}: {rule}")]
     Network {
-        /// The network, as the user has named it.
+        /// The name or id that the user gave for the network.
         network: String,
         /// The rule that the request breaks.
         rule: &'static str,
@@ -44,7 +44,7 @@ pub enum ConnectionProblem {
     },
 }
 
-/// Replaces the names of networks in a spec by their ids, and checks the networks and ports.
+/// Replaces the network names in a spec with network ids. Also checks the networks and ports.
 ///
 /// # Errors
 /// If a network does not exist, or if the networks and ports cannot work as requested.
@@ -123,7 +123,7 @@ fn broken_port_rule(state: &State, spec: &ServiceSpec, port: &PortConfig) -> Opt
 }
 
 /// Returns whether the managers or the overlay networks use the port. Encrypted networks use the
-/// data path port plus one.
+/// port number that follows the data path port.
 fn is_used_by_swarm(state: &State, port: &PortConfig) -> bool {
     match port.protocol {
         Protocol::Tcp => {

@@ -1,5 +1,5 @@
-//! Reports whether a node has reached its requested availability. The report lists the tasks that
-//! must still leave the node or start on it, and why each of them waits.
+//! Reports whether a node has reached its requested availability. The report contains each task
+//! that must still leave the node or start on the node, and explains why the task waits.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ use super::service_progress::count_tasks;
 use super::waiting::placement_reason;
 use crate::store::{LeaderState, State};
 
-/// Maximum number of tasks that a progress report lists. Most terminals show no more lines. The
-/// counts in the report include all tasks.
+/// Maximum number of tasks that are listed in a progress report. Most terminals cannot show more
+/// lines. The totals in the report include all tasks.
 pub const MOVES_SHOWN_MAX: usize = 64;
 
 /// Returns the progress of a node. A node that does not exist is reported as converged.
@@ -44,8 +44,8 @@ struct NodeProgressBuilder<'a> {
 }
 
 impl<'a> NodeProgressBuilder<'a> {
-    /// Adds the tasks that are still on a drained node, and the replacements on other nodes that do
-    /// not run yet.
+    /// Adds two kinds of tasks to the report: tasks that are still on the drained node, and
+    /// replacements on other nodes that are not running yet.
     fn add_leaving(&mut self) {
         let mut tasks: Vec<&Task> = self.state.tasks_on(self.node.id).collect();
         tasks.sort_by_key(|task| (task.service, task.slot, task.meta.created_at));
@@ -69,8 +69,9 @@ impl<'a> NodeProgressBuilder<'a> {
         (next.is_live() && next.status.state < TaskState::Running).then_some(next)
     }
 
-    /// Adds the replacement of a task that has left the node. If no node is suitable for the
-    /// replacement, the drained node still counts as converged, because waiting would not help.
+    /// Adds the replacement of a task to the report, after the task has left the node. If no node
+    /// is suitable for the replacement, the drained node still counts as converged, because waiting
+    /// would not help.
     fn add_moved(&mut self, next: &Task) {
         match self.waiting(next) {
             Some(reason) => {
@@ -138,7 +139,7 @@ impl<'a> NodeProgressBuilder<'a> {
         })
     }
 
-    /// Adds the tasks of global services that do not run on the node yet.
+    /// Adds to the report the global tasks that are not running on the node yet.
     fn add_global_tasks(&mut self) {
         let wanted = |service: &&std::sync::Arc<Service>| {
             let wants = service.spec.mode == Mode::Global && !service.removing && service.ports_allocated();

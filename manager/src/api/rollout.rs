@@ -1,5 +1,5 @@
-//! Handles user requests that control an update: rollback, pause, resume and abort. Also tells
-//! users what the restart policy does next.
+//! Handles the requests with which users control an update: rollback, pause, resume and abort. Also
+//! tells users what the restart policy does next.
 
 use std::sync::Arc;
 
@@ -36,7 +36,8 @@ pub enum RolloutError {
     RollingBack(String),
 }
 
-/// Returns the change that rolls a service back to this spec version, or to its previous spec.
+/// Returns the change that rolls a service back to spec version `to`. If `to` is `None`, the target
+/// is the previous spec.
 ///
 /// # Errors
 /// If the service has no previous spec.
@@ -46,7 +47,7 @@ pub fn rollback(service: &Service, to: Option<u64>) -> Result<Change, RolloutErr
     Ok(Change::RollbackService { service: service.id, if_version: service.meta.version, to, cause: None })
 }
 
-/// Returns the change that pauses an update. Slots that already have a new task keep it.
+/// Returns the change that pauses an update. New tasks that already exist are kept.
 ///
 /// # Errors
 /// If no update is in progress.
@@ -86,8 +87,9 @@ pub fn abort(state: &State, service: &Service, now: Moment) -> Result<Change, Ro
     rollback(service, service.last_good_version())
 }
 
-/// Returns the status of the update if the update must still replace or monitor tasks. This
-/// includes a spec that has just changed, for which the orchestrator has not stored a status yet.
+/// Returns the status of the update if the update must still replace or monitor tasks. An update
+/// also counts as unfinished if the spec has just changed and the orchestrator has not stored a
+/// status yet.
 fn unfinished(state: &State, service: &Service, now: Moment, verb: &'static str) -> Result<UpdateStatus, RolloutError> {
     let freshness = service.freshness();
     let node_of = |task: &Task| task.node.and_then(|node| state.node(node)).map(Arc::as_ref);
@@ -107,7 +109,7 @@ fn set_status(service: &Service, status: UpdateStatus) -> Change {
     Change::SetUpdateStatus { service: service.id, if_version: service.meta.version, status: Some(status) }
 }
 
-/// Returns the specs that a service keeps, oldest first. The last one is the current spec.
+/// Returns the stored specs of a service, oldest first. The last spec is the current one.
 #[must_use]
 pub fn history(service: &Service) -> Vec<pb::SpecRecord> {
     let mut specs: Vec<pb::SpecRecord> = service.history.past.iter().map(|record| (&**record).into()).collect();

@@ -14,8 +14,8 @@ use super::single_writer::wait_reason;
 use super::waiting::placement_reason;
 use crate::store::{LeaderState, State};
 
-/// Maximum number of slots that a progress report lists. Most terminals show no more lines. The
-/// counts in the report include all slots.
+/// Maximum number of slots that are listed in a progress report. Most terminals cannot show more
+/// lines. The totals in the report include all slots.
 pub const SLOTS_SHOWN_MAX: usize = 64;
 
 /// How many tasks of a service should run, and how many run.
@@ -35,8 +35,8 @@ struct ServiceProgressBuilder<'a> {
     freshness: Freshness<'a>,
 }
 
-/// Returns the task counts that `skep service ls` shows. They include tasks of older spec versions,
-/// because these tasks still run during an update.
+/// Returns the numbers of tasks for the output of `skep service ls`. The numbers include tasks of
+/// older spec versions, because these tasks still run during an update.
 #[must_use]
 pub fn count_tasks(state: &State, service: &Service) -> TaskCount {
     let runs =
@@ -81,7 +81,7 @@ pub fn service_progress(state: &State, leader_state: &LeaderState, id: ServiceId
     progress
 }
 
-/// Returns a warning if a global service has no task because no node can run one.
+/// Returns a warning if a global service has no task because no node is suitable.
 #[must_use]
 pub fn warnings(state: &State, service: &Service) -> Vec<String> {
     let (name, nodes) = (&service.spec.name, state.nodes().filter(|node| node.accepts_tasks()).count());
@@ -121,16 +121,16 @@ impl<'a> ServiceProgressBuilder<'a> {
         let ended = tasks.last().filter(|last| self.is_counted(slot) && self.has_ended(last, live));
         progress.ended += u32::from(ended.is_some());
         progress.done += u32::from(ended.is_some_and(|last| last.status.state == TaskState::Complete));
-        // Do not list slots that no longer belong to the service, because the service was scaled
-        // down or their node was drained.
+        // Skip slots that no longer belong to the service. This happens after the service was
+        // scaled down, or after the slot's node was drained.
         let last = tasks.last().filter(|task| task.desired != DesiredState::Remove && self.is_counted(slot));
         if let (Some(task), true) = (live.or(last), progress.slots.len() < SLOTS_SHOWN_MAX) {
             progress.slots.push(self.slot_progress(slot, task, tasks));
         }
     }
 
-    /// Returns whether the service needs a running task in this slot. A global service needs none
-    /// on a paused node, although its old task there continues to run.
+    /// Returns whether the service needs a running task in this slot. A global service needs no
+    /// task on a paused node, although an old task continues to run there.
     fn is_counted(&self, slot: Slot) -> bool {
         match slot {
             Slot::Replica(_) => true,
@@ -143,8 +143,8 @@ impl<'a> ServiceProgressBuilder<'a> {
     }
 
     /// Returns whether the task still runs but must stop or be replaced. An outdated global task on
-    /// a paused node does not count, because it is replaced only after the node accepts tasks
-    /// again.
+    /// a paused node does not count, because this task is replaced only after the node accepts
+    /// tasks again.
     fn is_leftover(&self, slot: Slot, task: &Task) -> bool {
         let state = task.status.state;
         let exists = task.node.is_some() && state >= TaskState::Assigned && !state.is_terminal();
@@ -163,10 +163,9 @@ impl<'a> ServiceProgressBuilder<'a> {
         self.freshness.is_current(task, || node_of(self.state, task))
     }
 
-    /// Returns the reason why a task does not run. The first of these that exists is used: the
-    /// task's own error, the reason why it waits, the error of the slot's previous task. The
-    /// previous task matters in a crash loop, where the newest task is often just starting and has
-    /// no error yet.
+    /// Explains why a task does not run. Uses the task's own error if there is one, then the reason
+    /// why the task waits, and finally the error of the slot's previous task. The previous task
+    /// matters in a crash loop, where the newest task is often just starting and has no error yet.
     fn error<'b>(&'b self, task: &'b Task, slot_tasks: &[&'b Task]) -> &'b str {
         let status = self.leader_state.status(task);
         if !status.error.is_empty() || status.state >= TaskState::Running {
@@ -224,8 +223,8 @@ fn has_contact(state: &State, task: &Task) -> bool {
     node_of(state, task).is_some_and(Node::has_contact)
 }
 
-/// Returns whether the node of the task is down or removed. A service can converge although such a
-/// task has not stopped.
+/// Returns whether the node of the task is down or removed. A service can converge even if a task
+/// on such a node has not stopped.
 fn is_on_lost_node(state: &State, task: &Task) -> bool {
     let down = |node| state.node(node).is_none_or(|node| node.status.state == NodeState::Down);
     task.node.is_some_and(down)

@@ -6,8 +6,8 @@ use skep_proto::model::{DesiredState, Node, NodeId, NodeRole, NodeState, Task};
 use super::error::ApiError;
 use crate::store::State;
 
-/// Returns a message if a prepared task must not start yet, because an older task of its slot may
-/// still run on a node that is down.
+/// Returns a message if a prepared task must not start yet. This is the case if an older task in
+/// the same slot may still be running on a node that is down.
 #[must_use]
 pub fn wait_reason(state: &State, task: &Task) -> Option<String> {
     if task.desired != DesiredState::Ready {
@@ -30,10 +30,10 @@ pub fn count_single_writers(state: &State, node: NodeId) -> usize {
 
 /// Checks whether a node may be removed.
 ///
-/// Without force, the node must be down, and all its single-writer tasks must have stopped.
-/// Otherwise its containers could continue to run while their replacements start on other nodes.
-/// With force, the operator confirms that the machine is off. But a connected node is clearly not
-/// off. So a connected node with single-writer tasks is not removed, even with force.
+/// Without `force`, the node must be down, and all its single-writer tasks must have stopped.
+/// Otherwise the node's containers could continue to run while their replacements start on other
+/// nodes. With `force`, the operator confirms that the machine is off. But a connected node is
+/// clearly not off. So a connected node with single-writer tasks is not removed, even with `force`.
 ///
 /// A manager can be removed only if it is down, and only with force. The caller of this function
 /// must also check that the remaining managers keep a majority.

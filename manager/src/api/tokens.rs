@@ -1,4 +1,4 @@
-//! Replaces the standard join tokens, and creates additional join tokens with limits.
+//! Replaces the standard join tokens, and creates additional join tokens that have limits.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use super::error::ApiError;
 /// token that never expires.
 const LIFE_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 
-/// Maximum number of uses that a join token can have: one million. No cluster has more nodes.
+/// Highest limit for the number of times that a join token can be used: one million. No cluster has
+/// more nodes.
 const USES_MAX: u32 = 1_000_000;
 
 /// The requested properties of a new join token.
@@ -24,7 +25,7 @@ pub struct TokenOptions {
 }
 
 impl TokenOptions {
-    /// Checks the request for a new join token and returns its properties.
+    /// Checks the request for a new join token, and returns the properties of the token.
     ///
     /// # Errors
     /// If the role is missing or a limit is out of range.
@@ -55,8 +56,8 @@ impl TokenOptions {
             grant.is_rotated = true;
             ended += usize::from(grant.token == old);
         }
-        // Store the old token as replaced, so that a machine that still uses it gets a clear error.
-        // Skip this if too many tokens are stored.
+        // Keep the old token and mark it as replaced, so that a machine that still uses it gets a
+        // clear error. Skip this if too many tokens are stored.
         if ended == 0 && make_room(&mut cluster.grants, now) {
             cluster.grants.push(Grant { is_rotated: true, ..grant(old, self.role) });
         }
@@ -67,10 +68,10 @@ impl TokenOptions {
         Ok(())
     }
 
-    /// Creates an additional join token with limits.
+    /// Creates an additional join token that has limits.
     ///
     /// # Errors
-    /// If the request contains no limit, or if there are too many tokens with limits.
+    /// If the request contains no limit, or if the cluster already has too many limited tokens.
     pub fn create(self, cluster: &mut Cluster, secret: TokenSecret, now: Moment) -> Result<(), ApiError> {
         if !self.is_limited() {
             return Err(ApiError::TokenUnlimited);
@@ -93,7 +94,7 @@ impl TokenOptions {
     }
 }
 
-/// Returns the join token with this secret, unless the token was replaced.
+/// Finds the join token that contains `secret`. Returns `None` if that token was replaced.
 #[must_use]
 pub fn with_secret(cluster: &Cluster, secret: TokenSecret) -> Option<String> {
     let granted = cluster.grants.iter().filter(|grant| !grant.is_rotated).map(|grant| &grant.token);

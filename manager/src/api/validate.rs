@@ -1,5 +1,5 @@
-//! Checks the specs of services and nodes. If a service could never run, or would not do what the
-//! user expects, its spec is refused with the reason.
+//! Checks the specs of services and nodes. A spec is refused with an explanation if the service
+//! could never run, or would not do what the user expects.
 
 mod container;
 mod invalid;
@@ -119,8 +119,8 @@ fn host_ports(spec: &ServiceSpec) -> Result<(), Invalid> {
     }
 }
 
-/// Checks the total size of all texts. Each text counts as a little longer than it is, so that a
-/// million empty texts also exceed the limit.
+/// Checks the total size of all strings in the spec. A few extra bytes are counted for each string,
+/// so that a million empty strings also exceed the limit.
 fn size(spec: &ServiceSpec) -> Result<(), Invalid> {
     let (container, placement) = (&spec.task.container, &spec.task.placement);
     let texts = placement.spread.iter().map(|text| text.len() + 1);

@@ -1,5 +1,5 @@
-//! Plans a new version of a secret or config. Also plans a rolling update for each service that
-//! uses the object with `OnChange::Roll`.
+//! Plans a new version of a secret or config. Also plans a rolling update for each service that has
+//! set `OnChange::Roll` for this secret or config.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use skep_proto::pb;
 use super::ApiError;
 use crate::store::{Change, State};
 
-/// Returns the changes that give the object a new version, and the reply for the user.
+/// Returns the changes that give the object a new version. Also returns the reply for the user.
 ///
 /// # Errors
 /// If the data is empty or too large.

@@ -1,4 +1,5 @@
-//! Explains why one task waits or has stopped, if the reason does not apply to its whole service.
+//! Explains why one task waits or has stopped. Covers only reasons that do not apply to the whole
+//! service.
 
 use skep_proto::model::{Availability, NodeState, Task, TaskState};
 

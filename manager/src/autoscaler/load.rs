@@ -1,8 +1,9 @@
 //! Computes how many replicas a service needs for its current load.
 //!
-//! The needed number (the need) is the total load of all tasks, divided by the target load of one
+//! The needed number of replicas is the total load of all tasks, divided by the target load of one
 //! task. A slot without a measurement counts as idle if the service would grow, and as fully used
-//! if it would shrink. So tasks that start slowly or do not answer cause no further change.
+//! if the service would shrink. So tasks that start slowly or do not answer cause no further
+//! change.
 
 use skep_proto::model::autoscale::millis_text;
 use skep_proto::model::{Autoscale, TaskSpec};
@@ -13,7 +14,7 @@ const TOLERANCE_PERCENT: u128 = 10;
 /// Billionths of a CPU in one CPU.
 const ONE_CPU: u64 = 1_000_000_000;
 
-/// The measured load of one task. A missing value was not measured.
+/// The measured load of one task. `None` means that the value was not measured.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TaskLoad {
     pub(super) nano_cpus: Option<u64>,
@@ -25,7 +26,7 @@ pub(super) struct TaskLoad {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ReplicaNeed {
     pub(super) replicas: u32,
-    /// The measurement in a few words.
+    /// A short description of the measurement.
     pub(super) reason: String,
 }
 

@@ -1,4 +1,5 @@
-//! Chooses the number of replicas of autoscaled services from the load of their tasks.
+//! Chooses the number of replicas of each autoscaled service, based on the load of the service's
+//! tasks.
 //!
 //! - **Owns** the number of replicas of the services that have autoscale settings. The orchestrator
 //!   creates and removes the tasks.
@@ -6,9 +7,9 @@
 //!   previous round requested from the agents, proposes new replica counts, and requests new
 //!   measurements. Requests and answers pass through the leader state of the store. Agents measure
 //!   only on request, so a cluster without autoscaled services has no extra work.
-//! - **Invariants.** The number of replicas stays within its bounds. It grows only if two rounds in
-//!   a row need more replicas. It shrinks only if every round of the quiet period needs fewer. A
-//!   task without a measurement never causes a change.
+//! - **Invariants.** The number of replicas stays between its minimum and maximum. It grows only if
+//!   two rounds in a row need more replicas. It shrinks only if every round of the quiet period
+//!   needs fewer replicas. A task without a measurement never causes a change.
 //! - **Crash and leader change.** Measurements exist only in the memory of the leader. A new leader
 //!   keeps the number of replicas, and begins the quiet period again.
 //! - **Why is the quiet period counted in rounds, not in time?** A clock that jumps forward would

@@ -12,18 +12,19 @@ use crate::store::{Change, State, UsageAnswers};
 /// Time between two rounds. An agent must answer within this time.
 pub const PERIOD: Duration = Duration::from_secs(3);
 
-/// Number of rounds in a row that must need a change before the service is scaled. A single round
+/// The service is scaled only after this many rounds in a row have needed a change. A single round
 /// may only show a short peak, such as the start of a program.
 const ROUNDS_MIN: u32 = 2;
 
-/// Number of replicas that one step may always add. Beyond this number, a step at most doubles the
+/// One scaling step may always add this many replicas. A larger step at most doubles the number of
 /// replicas, so that one wrong measurement cannot fill the cluster.
 const GROWTH_ALWAYS: u32 = 4;
 
-/// The memory of the autoscaler between two rounds.
+/// The data that the autoscaler keeps between two rounds.
 #[derive(Debug, Default)]
 pub struct Autoscaler {
-    /// The answers of the previous round. The CPU use is the difference between two answers.
+    /// The measurements that the agents sent in the previous round. CPU usage is computed from the
+    /// difference between two measurements.
     previous: UsageAnswers,
     trends: BTreeMap<ServiceId, Trend>,
 }
@@ -34,7 +35,7 @@ struct Trend {
     /// The spec version and the number of replicas during these rounds.
     basis: (u64, u32),
     rounds: u32,
-    /// The need that was closest to the current number of replicas.
+    /// Among the replica counts that these rounds needed, the one closest to the current count.
     need: ReplicaNeed,
 }
 
@@ -45,7 +46,7 @@ pub struct ScalePlan {
     pub changes: Vec<Change>,
     /// The tasks that each node must measure for the next round.
     pub requests: BTreeMap<NodeId, pb::UsageRequest>,
-    /// The measurement of each service in a few words, for users.
+    /// A short description of each service's load, for users.
     pub loads: BTreeMap<ServiceId, String>,
 }
 
@@ -91,9 +92,9 @@ impl Autoscaler {
         self.trends.retain(|id, _| plan.loads.contains_key(id));
     }
 
-    /// Adds the replica count that this round needs to the service's trend. Returns the count to
-    /// scale to if the trend has lasted long enough. If the store refuses the change, the next
-    /// round retries.
+    /// Adds the replica count that this round needs to the service's trend. Returns the new replica
+    /// count if the trend has lasted long enough. If the store refuses the change, the next round
+    /// retries.
     fn follow(
         &mut self,
         service: &Service,
@@ -115,7 +116,8 @@ impl Autoscaler {
     }
 }
 
-/// Returns one running task of each slot, with its node. A slot can have two during an update.
+/// Returns one running task of each slot, together with the task's node. A slot can have two
+/// running tasks during an update.
 fn running_tasks<'a>(state: &'a State, service: &Service) -> impl Iterator<Item = (TaskId, NodeId)> + use<'a> {
     let runs = |task: &&Task| {
         let node = task.node.and_then(|node| state.node(node));

@@ -1,4 +1,5 @@
-//! Runs the autoscaler's loop: it reads the measurements, plans, proposes, and asks again.
+//! The autoscaler's loop. It reads the measurements, plans and proposes changes, and requests new
+//! measurements.
 
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
@@ -29,7 +30,7 @@ async fn scale(store: &Store) {
     }
 }
 
-/// Proposes the changes of a round. Returns whether this manager still leads.
+/// Proposes the changes of a round. Returns whether this manager is still the leader.
 async fn propose(store: &Store, changes: Vec<Change>) -> bool {
     for change in changes {
         let Change::ScaleService { service, replicas, reason, .. } = change.clone() else { continue };

@@ -80,7 +80,7 @@ impl ScaledWorld {
         self.world.run_agents();
     }
 
-    /// Runs a round in which the measured tasks share this load.
+    /// Runs a round in which the load `total` is divided among the measured tasks.
     fn round_with_load(&mut self, total: u64) -> u32 {
         let tasks: usize = self.plan.requests.values().map(|request| request.tasks.len()).sum();
         self.round(|_, _| Some(serving(total * 1000 / tasks as u64)))

@@ -18,8 +18,8 @@ use crate::limits::SIGNING_REQUEST_BYTES_MAX;
 /// manager can sign certificates.
 pub const CA_NAME: &str = "skep-ca";
 
-/// Lifetime of a root certificate. Docker uses the same value. A replacement of the root affects
-/// every node, so the root should live longer than the hardware.
+/// Lifetime of a root certificate. Docker uses the same value. Replacing the root affects every
+/// node, so the root should live longer than the hardware.
 pub const ROOT_LIFE: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 
 /// The subject of a node certificate.
@@ -40,16 +40,17 @@ pub struct Root<'a> {
     pub certificate: &'a str,
     /// PEM of the root's private key.
     pub key: &'a str,
-    /// PEM of the cross-signed certificates that link this root to an older root, which some nodes
-    /// may still trust. They are appended to each signed certificate. Empty unless the root is
-    /// being replaced.
+    /// PEM of the cross-signed certificates that link this root to an older root. Some nodes may
+    /// still trust the older root. This chain is appended to each signed certificate. It is empty
+    /// unless the root is being replaced.
     pub chain: &'a str,
     /// Lifetime of the certificates that this root signs.
     pub life: Duration,
 }
 
 impl<'a> Root<'a> {
-    /// Returns the cluster's root. During a root rotation, returns the new root.
+    /// Returns the cluster's root certificate and its key. During a root rotation, returns the new
+    /// root.
     #[must_use]
     pub fn of(cluster: &'a Cluster) -> Self {
         let life = cluster.spec.certificate_life;
@@ -106,9 +107,9 @@ pub fn sign_root(key: &KeyPair, now: Moment) -> Result<String, CaError> {
     signed.map(|c| c.pem()).map_err(|source| CaError::Sign { name: CA_NAME.to_owned(), source })
 }
 
-/// Signs the name and key of the new root with the old root, and returns this cross-signed
-/// certificate as PEM. With this certificate, nodes that still trust only the old root can verify
-/// certificates of the new root.
+/// Uses the old root to sign the name and key of the new root. Returns this cross-signed
+/// certificate as PEM. With it, nodes that still trust only the old root can verify certificates
+/// that the new root has signed.
 ///
 /// # Errors
 /// If one of the two roots cannot be used.

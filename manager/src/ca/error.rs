@@ -6,7 +6,7 @@ use skep_proto::model::{ATTEMPT_LEN, GrantError, NodeId, TokenError};
 use crate::caller::CallerError;
 use crate::store::ProposeError;
 
-/// The reason why a request for a certificate, or a change of the root certificate, failed.
+/// The reason why a certificate could not be issued, or the root certificate could not be changed.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
     /// This manager has no cluster state yet.
@@ -60,8 +60,7 @@ pub enum CaError {
     /// The new root certificate is not suitable.
     #[error("use the new root certificate: {0}")]
     InvalidRoot(&'static str),
-    /// The request contains the certificate of a new root without its key, or the key without the
-    /// certificate.
+    /// The request for a new root contains only the certificate or only the key.
     #[error("use the new root: give its certificate and its key, both or neither")]
     IncompleteRoot,
     /// The root rotation cannot abandon the node, because the node does not exist, is connected, or

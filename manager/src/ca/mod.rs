@@ -5,12 +5,13 @@
 //!   and its key are part of the cluster object, so every manager can sign certificates. A node
 //!   proves its identity with its key, and not with its address or hostname.
 //! - **Input and output.** The module receives a signing request from a machine that joins with a
-//!   token, or from a node that renews its certificate ([`service`]). It writes one transaction
-//!   that creates or updates the node object. Then it returns the certificate.
-//! - **Invariants.** The manager chooses the subject of a certificate and ignores the one in the
-//!   request. The CN is the node's id, the OU its role, and the O the cluster. The role comes from
-//!   the token's secret or, for a renewal, from the state. A refused request changes nothing. A
-//!   join token is compared with all stored tokens, each in constant time.
+//!   token, or from a node that renews its certificate ([`service`]). The module writes one
+//!   transaction that creates or updates the node object, and then returns the certificate.
+//! - **Invariants.** The manager chooses the subject of a certificate and ignores the subject in
+//!   the request. The CN is the node's id, the OU is the role, and the O is the cluster. The role
+//!   comes from the token's secret or, for a renewal, from the state. A refused request changes
+//!   nothing. A join token is compared with all stored tokens, and each comparison takes constant
+//!   time.
 //! - **Crash and leader change.** The module keeps no data in memory. If a manager crashes during a
 //!   join, a node object without a machine may remain. This node has the state `Unknown` and can be
 //!   removed. A node gets its certificate only after the commit, so the cluster state contains

@@ -1,4 +1,4 @@
-//! Checks a root certificate with which an administrator wants to replace the current one.
+//! Checks a new root certificate that an administrator provides to replace the current root.
 
 use rcgen::{DistinguishedName, DnType, DnValue, KeyPair, PublicKeyData};
 use rustls_pki_types::CertificateDer;
@@ -19,8 +19,8 @@ const PEM_LEN_MAX: usize = 64 * 1024;
 /// Checks a new root certificate and its key.
 ///
 /// `certificate` must contain exactly one certificate. This certificate must be allowed to sign
-/// other certificates, and must be valid for at least one more year. `key` must be its private key,
-/// and must differ from the key of the current root.
+/// other certificates, and must be valid for at least one more year. `key` must be the
+/// certificate's private key, and must differ from the key of the current root.
 ///
 /// # Errors
 /// If the certificate or the key is not suitable.

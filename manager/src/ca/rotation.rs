@@ -1,5 +1,5 @@
-//! Plans the replacement of the root certificate: which nodes must renew their certificates, for
-//! which nodes the rotation waits, and when it is complete.
+//! Plans the replacement (rotation) of the root certificate. Decides which nodes must renew their
+//! certificates, which nodes delay the rotation, and when the rotation is complete.
 //!
 //! The order of the steps makes the rotation safe:
 //!
@@ -18,7 +18,8 @@ use skep_proto::model::{Cluster, Moment, NodeId, NodeState, PAST_ROOTS_MAX};
 use crate::store::{LeaderState, RotationProgress, State};
 
 /// Maximum number of nodes that renew their certificates at the same time. For each node, the
-/// leader must sign a certificate and write a log entry. This takes some milliseconds.
+/// leader must sign a certificate and write an entry to the Raft log. This takes a few
+/// milliseconds.
 pub const RENEWALS_MAX: usize = 30;
 
 /// Time after which an unfinished renewal no longer counts towards [`RENEWALS_MAX`]. Another node
@@ -43,11 +44,11 @@ pub struct RotationNode {
 /// The next steps that the caller must take.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RotationPlan {
-    /// Nodes that must renew their certificates now, each with the time at which it was told to do
-    /// so.
+    /// Nodes that must renew their certificates now. The value is the time at which the node was
+    /// told to renew.
     pub renewing: BTreeMap<NodeId, Moment>,
-    /// Whether the rotation is complete: all nodes have a certificate of the new root, except for
-    /// abandoned nodes.
+    /// Whether the rotation is complete. It is complete when the new root has signed a certificate
+    /// for every node that is not abandoned.
     pub is_done: bool,
     /// The progress of the rotation, which administrators can watch.
     pub progress: RotationProgress,
@@ -112,17 +113,17 @@ fn progress(nodes: &[RotationNode]) -> RotationProgress {
     }
 }
 
-/// Returns the cluster as it is after the rotation: with the new root and without the old root.
-/// Join tokens contain the digest of the root, so all old tokens become invalid. The two given
-/// tokens replace the standard tokens, and the tokens with limits are removed. Returns `None` if no
-/// rotation is running.
+/// Returns the cluster object as it must be after the rotation: with the new root and without the
+/// old root. Join tokens contain the digest of the root, so all old tokens become invalid. The two
+/// given tokens replace the standard tokens, and the limited tokens are removed. Returns `None` if
+/// no rotation is running.
 #[must_use]
 pub fn finished(cluster: &Cluster, worker_token: String, manager_token: String) -> Option<Cluster> {
     let mut after = cluster.clone();
     let next = after.rotation.take()?;
     let replaced = std::mem::replace(&mut after.root_certificate, next.certificate);
-    // An administrator can rotate back to a past root. That root must then leave the list of past
-    // roots.
+    // An administrator can return to an earlier root. That root must then be removed from
+    // `past_roots`.
     after.past_roots.retain(|root| *root != after.root_certificate && *root != replaced);
     after.past_roots.insert(0, replaced);
     after.past_roots.truncate(PAST_ROOTS_MAX);

@@ -98,10 +98,10 @@ impl InitialCluster {
     }
 }
 
-/// Renews the certificate of this manager if it expires soon. The manager signs the new certificate
-/// itself. This is necessary after months without power, when no manager has a valid certificate
-/// and so none can call another for a renewal. Returns `None` if the certificate does not expire
-/// soon, or if the state does not contain this manager.
+/// Renews the certificate of this manager if the certificate expires soon. The manager signs the
+/// new certificate itself. This is necessary after the cluster was off for months: no manager then
+/// has a valid certificate, so no manager can ask another one for a renewal. Returns `None` if the
+/// certificate does not expire soon, or if the state does not contain this manager.
 ///
 /// # Errors
 /// If the key or the root cannot be used.
@@ -158,7 +158,7 @@ pub fn generate_root() -> Result<(String, String), CaError> {
     Ok((sign_root(&key, sys::now())?, key.serialize_pem()))
 }
 
-/// Returns a join token with a new secret.
+/// Generates a join token that contains a new secret.
 #[must_use]
 pub fn generate_token(digest: RootDigest) -> String {
     JoinToken { digest, secret: TokenSecret::new(sys::random_bits()) }.to_string()
@@ -173,7 +173,7 @@ fn generate_identity(cluster: &Cluster, node: NodeId, now: Moment) -> Result<Nod
     Ok(NodeIdentity { node, cluster: cluster.id, certificate, key, root })
 }
 
-/// Creates another manager for an existing cluster. Returns its certificate and key, and its node
+/// Creates another manager for an existing cluster. Returns the manager's certificate, key and node
 /// object.
 ///
 /// # Errors

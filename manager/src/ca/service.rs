@@ -29,7 +29,8 @@ pub struct CaService {
 }
 
 impl CaService {
-    /// Creates the service. It signs certificates with the root in this store.
+    /// Creates the service. It signs certificates with the root certificate that is stored in
+    /// `store`.
     #[must_use]
     pub fn new(store: Store) -> Self {
         Self { store }
@@ -58,8 +59,8 @@ impl CaService {
         }
     }
 
-    /// Returns the caller's node object with a new certificate. The role comes from the state, not
-    /// from the old certificate.
+    /// Signs a new certificate for the caller, and returns the updated node object. The role comes
+    /// from the state, not from the old certificate.
     fn renewed_node(&self, caller: Caller, csr: &str) -> Result<Node, CaError> {
         let cluster = self.cluster()?;
         let mut node = {

@@ -6,17 +6,17 @@ use skep_proto::model::{Cluster, Grant, JoinToken, Moment, NodeRole, RootDigest,
 
 use super::error::CaError;
 
-/// The result of the successful check of a join token.
+/// A join token that has passed the check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcceptedToken {
     /// The role of the new node.
     pub role: NodeRole,
-    /// The text of the token as the state contains it. [`crate::store::Change::UseToken`] needs
-    /// this text.
+    /// The text of the token, exactly as it is stored in the state.
+    /// [`crate::store::Change::UseToken`] needs this text.
     pub token: TokenText,
 }
 
-/// Checks a join token. `apply` checks it again, because another machine may use up the token in
+/// Checks a join token. `apply` checks the token again, because another machine may use it up in
 /// the meantime.
 ///
 /// # Errors
@@ -43,8 +43,9 @@ pub fn check_token(cluster: &Cluster, token: &str, now: Moment) -> Result<Accept
     Ok(accepted)
 }
 
-/// Gives one use back to a limited token, because the machine that joined with it never connected.
-/// Returns the changed cluster, or `None` if the uses of this token are not counted.
+/// Allows a limited token to be used once more, because a machine joined with the token but never
+/// connected. Returns the changed cluster, or `None` if the token has no limit on the number of
+/// uses.
 #[must_use]
 pub fn return_use(cluster: &Cluster, token: &str, role: NodeRole) -> Option<Cluster> {
     let token: JoinToken = token.parse().ok()?;
@@ -55,8 +56,8 @@ pub fn return_use(cluster: &Cluster, token: &str, role: NodeRole) -> Option<Clus
     Some(cluster)
 }
 
-/// Returns the digest of a root certificate as join tokens contain it. Returns `None` if the text
-/// is not a certificate.
+/// Returns the digest of a root certificate, in the form that is used in join tokens. Returns
+/// `None` if `root_pem` is not a certificate.
 #[must_use]
 pub fn digest(root_pem: &str) -> Option<RootDigest> {
     let der = CertificateDer::from_pem_slice(root_pem.as_bytes()).ok()?;

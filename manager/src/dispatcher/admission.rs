@@ -1,5 +1,5 @@
-//! Decides whether this manager serves the stream of a node, and creates the answer for nodes that
-//! it does not serve.
+//! Decides whether this manager accepts the stream of a node. Also creates the reply for a node
+//! whose stream is not accepted.
 
 use skep_proto::model::NodeId;
 use skep_proto::pb;
@@ -22,8 +22,8 @@ pub enum StreamAdmission {
 
 /// Decides whether this manager serves a stream of this caller.
 ///
-/// A removed node is told about its removal, even if it was away for a long time. Otherwise its
-/// containers would run forever. Only the leader sends this message, because a follower with a
+/// A removed node is told about its removal, even if the node was away for a long time. Otherwise
+/// its containers would run forever. Only the leader sends this message, because a follower with a
 /// stale state could mistake a new node for a removed one.
 ///
 /// # Errors
@@ -42,10 +42,11 @@ pub(super) fn removed() -> pb::EndSession {
     pb::EndSession { removed: true, ..end_session_because("the node was removed from the swarm") }
 }
 
-/// The reason that a manager gives when it does not lead.
+/// The reason that a manager sends to an agent when the manager is not the leader.
 const NO_LEADER: &str = "this manager does not lead the swarm";
 
-/// Returns HOST:PORT of the leader if it is another manager and the state contains its address.
+/// Returns HOST:PORT of the leader. Returns `None` if this manager is the leader, or if the
+/// leader's address is unknown.
 #[must_use]
 pub fn leader_address(state: &State, own: u64, leader: Option<u64>) -> Option<String> {
     let leader = state.manager(leader.filter(|id| *id != own)?)?;
@@ -53,7 +54,8 @@ pub fn leader_address(state: &State, own: u64, leader: Option<u64>) -> Option<St
     address.filter(|address| !address.is_empty())
 }
 
-/// Returns a message that ends a session and names the leader, if it is known.
+/// Returns a message that ends a session. The message contains the leader's address, if it is
+/// known.
 #[must_use]
 pub fn redirect(state: &State, own: u64, leader: Option<u64>) -> pb::EndSession {
     let leader = leader_address(state, own, leader).unwrap_or_default();

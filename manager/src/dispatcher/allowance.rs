@@ -1,11 +1,11 @@
 //! Limits the work that one node can cause for the leader. A node that sends too much must wait.
 //! Other nodes are not affected.
 //!
-//! The rate limit is a leaky bucket. For each message, the leader charges the node a price, which
-//! is a duration. The charged time decreases as real time passes. Up to [`ALLOWANCE`] can be
-//! charged without effect, so a healthy node never waits. Above that, the session stops reading
-//! from the node's stream until enough time has passed. HTTP/2 flow control then slows the agent
-//! down. A new session does not reset the charged time.
+//! The rate limit is a leaky bucket. Each message has a price, which is a duration. The leader adds
+//! the price to the node's charged time. The charged time decreases as real time passes. It has no
+//! effect up to [`ALLOWANCE`], so a healthy node never waits. Above that limit, the session stops
+//! reading from the node's stream until enough time has passed. HTTP/2 flow control then slows the
+//! agent down. A new session does not reset the charged time.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ use skep_proto::pb::agent_message::Message as FromAgent;
 
 use crate::limits::{ALLOWANCE, ENTRY_PRICE, KIB_PRICE, MESSAGE_PRICE, TASK_PRICE};
 
-/// The time that is charged to a node.
+/// The rate limit of one node. Each message adds to the node's charged time, which decreases as
+/// real time passes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Allowance {
     debt: Duration,
@@ -24,8 +25,8 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// Charges the time `price` to the node. Returns how long the node must wait before the session
-    /// reads from it again.
+    /// Adds `price` to the node's charged time. Returns how long the session must wait before it
+    /// reads from the node again.
     pub fn spend(&mut self, now: Moment, price: Duration) -> Duration {
         self.debt = self.debt(now) + price;
         self.as_of = now.max(self.as_of);
@@ -43,7 +44,7 @@ impl Allowance {
     }
 }
 
-/// Returns the time that is charged for a message.
+/// Returns how much a message adds to the charged time of its node.
 #[must_use]
 pub fn price(message: &pb::AgentMessage) -> Duration {
     let Some(message) = &message.message else { return MESSAGE_PRICE };

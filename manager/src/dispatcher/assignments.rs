@@ -1,5 +1,5 @@
-//! Compares the tasks of a node with what its session has sent, and creates messages with the
-//! difference. The size of each message is limited.
+//! Compares the tasks of a node with the assignments that were already sent to the node. Creates
+//! messages that contain the differences. The size of each message is limited.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,8 @@ use skep_proto::pb;
 
 use crate::store::{ChangedTasks, State};
 
-/// Maximum number of tasks in one message. They need about 40 KiB without their specs.
+/// Maximum number of tasks in one message. This many tasks need about 40 KiB, not counting their
+/// specs.
 pub const PAGE_TASKS_MAX: usize = 512;
 /// Maximum size of the specs in one message, in bytes. A larger spec gets its own message. gRPC
 /// allows much larger messages.
@@ -18,9 +19,9 @@ pub const PAGE_BYTES_MAX: usize = 1 << 20;
 /// The assignments that one session has sent.
 #[derive(Clone, Debug, Default)]
 pub struct SentAssignments {
-    /// Tasks that were sent, each with the desired state that was sent last.
+    /// The tasks that were sent. The value is the last desired state that was sent for the task.
     tasks: BTreeMap<TaskId, DesiredState>,
-    /// Ended tasks whose logs the agent keeps.
+    /// Tasks that have ended, and whose logs the agent must keep.
     kept: BTreeSet<TaskId>,
     /// Tasks that ended according to the agent's reports in this session.
     ended: BTreeSet<TaskId>,
@@ -35,7 +36,7 @@ pub struct SentAssignments {
 enum TaskInstruction {
     /// Bring the task to this state and keep it there.
     Run(DesiredState),
-    /// Keep the logs. The task has ended, but users may still read its logs.
+    /// Keep the task's logs. The task has ended, but users may still read its logs.
     KeepLogs,
     /// Stop the task and remove everything that belongs to it.
     Remove,
@@ -45,7 +46,7 @@ fn instruction(task: &Task) -> TaskInstruction {
     let state = task.status.state;
     if state < TaskState::Assigned || state == TaskState::Orphaned {
         // The managers marked this task as ended while its node was unreachable. If the task still
-        // runs on the node, it must stop.
+        // runs on the node, the task must stop.
         return TaskInstruction::Remove;
     }
     match (state.is_terminal(), task.desired) {
@@ -125,7 +126,7 @@ impl SentAssignments {
         match instruction {
             TaskInstruction::Remove => {}
             TaskInstruction::KeepLogs if self.complete => {
-                // If the task was never sent, the agent has no logs of it.
+                // If the task was never sent, the agent has no logs for this task.
                 if self.tasks.remove(&task.id).is_some() {
                     self.kept.insert(task.id);
                     // If the agent has not reported the end of the task, the task may still run on
@@ -150,8 +151,8 @@ impl SentAssignments {
         }
     }
 
-    /// Forgets specs that the cluster state no longer contains, because no task can use them again.
-    /// Otherwise the set of sent specs would grow until the session ends.
+    /// Forgets the specs that are no longer in the cluster state, because no task can use them
+    /// again. Otherwise the set of sent specs would grow until the session ends.
     fn forget_templates(&mut self, state: &State) {
         let exists = |(service, version): &(ServiceId, u64)| {
             state.service(*service).is_some_and(|s| s.revisions.contains_key(version))
@@ -205,7 +206,7 @@ impl PageBuilder {
         Self { done: Vec::new(), open: pb::Assignments { complete, ..Default::default() }, bytes: 0 }
     }
 
-    /// Starts a new message if the current one has no room for this many more bytes.
+    /// Starts a new message if `bytes` more bytes do not fit into the current message.
     fn room(&mut self, bytes: usize) {
         let count = self.open.tasks.len() + self.open.removed.len() + self.open.kept.len();
         if count > 0 && (count >= PAGE_TASKS_MAX || self.bytes + bytes > PAGE_BYTES_MAX) {

@@ -25,9 +25,9 @@ pub enum PendingWrite {
         /// The statuses.
         reported: Vec<ObservedStatus>,
     },
-    /// Task statuses that need no acknowledgement, for example of tasks that stopped on a silent
-    /// node. These statuses must be committed no later than a following write that marks the node
-    /// as ready. So the writes must not be reordered.
+    /// Task statuses that need no acknowledgement, for example for tasks that stopped on a silent
+    /// node. A later write may mark the node as ready, and must not be committed before these
+    /// statuses. So the writes must not be reordered.
     Statuses(Vec<ObservedStatus>),
     /// The status of a node. The newest status replaces earlier ones in the same proposal.
     Node {
@@ -58,8 +58,8 @@ pub struct Batch {
     writes: Vec<PendingWrite>,
     items: usize,
     bytes: usize,
-    /// Number of writes in the next proposal, if the last proposal was too large for the log.
-    /// `None` means all writes.
+    /// Number of writes in the next proposal. It is set if the last proposal was too large for the
+    /// Raft log. `None` means all writes.
     part: Option<usize>,
 }
 
@@ -77,15 +77,15 @@ impl Batch {
         self.items >= BATCH_MAX || self.bytes >= BATCH_BYTES_MAX
     }
 
-    /// Returns whether no write waits.
+    /// Returns whether the batch is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty()
     }
 
     /// Returns the transactions to propose. All task statuses share one transaction, because the
-    /// store skips outdated ones and accepts the others. Each node status has its own transaction,
-    /// because the store rejects a transaction about a removed node.
+    /// store skips outdated statuses and accepts the others. Each node status has its own
+    /// transaction, because the store rejects the whole transaction if the node was removed.
     #[must_use]
     pub fn transactions(&self, at: Moment) -> Vec<Transaction> {
         let (mut all, mut nodes) = (Vec::new(), BTreeMap::new());
@@ -134,8 +134,8 @@ impl Batch {
         done.into_iter().filter_map(|write| write.report_id()).collect()
     }
 
-    /// Halves the size of the next proposal. If a single item is too large, it is dropped, because
-    /// it can never be stored and would block the reports of other nodes.
+    /// Halves the size of the next proposal. A single item that is too large is dropped, because it
+    /// can never be stored and would block the reports of other nodes.
     fn split(&mut self) -> ProposalOutcome {
         let writes = self.proposed_writes();
         if writes > 1 {
@@ -169,8 +169,8 @@ impl Batch {
         outcome
     }
 
-    /// Removes the reports, because the agents send them again in their next sessions if necessary.
-    /// Keeps the statuses of nodes, because no agent would send them again.
+    /// Removes the task reports, because the agents send them again in their next sessions if
+    /// necessary. Keeps the node statuses, because no agent would send these again.
     fn forget_reports(&mut self) {
         self.writes.retain(|write| matches!(write, PendingWrite::Node { .. }));
         self.part = None;
@@ -191,7 +191,7 @@ impl PendingWrite {
         }
     }
 
-    /// Returns the approximate size of the write in the log, in bytes.
+    /// Returns approximately how many bytes this write needs in the Raft log.
     fn bytes(&self) -> usize {
         match self {
             Self::Report { reported, .. } | Self::Statuses(reported) => reported.iter().map(size).sum(),
@@ -207,17 +207,17 @@ impl PendingWrite {
     }
 }
 
-/// The next step of the caller after a proposal.
+/// Tells the caller what to do after a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProposalOutcome {
     /// Acknowledge these reports.
     Committed(Vec<ReportId>),
     /// Propose again after a pause.
     Retry,
-    /// Propose again. The proposal was too large for the log, and the next one is smaller.
+    /// Propose again. The proposal was too large for the Raft log, and the next one is smaller.
     Smaller,
-    /// Log an error: an item was dropped because it is too large for the log. The value is the node
-    /// that sent the item.
+    /// Log an error: an item was dropped because it is too large for the Raft log. The value is the
+    /// node that sent the item.
     Dropped(Option<NodeId>),
     /// End all sessions, because this manager is not the leader.
     NotLeader,
@@ -291,8 +291,8 @@ mod tests {
         assert_eq!(report_ids.iter().map(|report_id| report_id.seq).collect::<Vec<_>>(), [1, 2]);
     }
 
-    /// Proposes the batch until it is empty. The log accepts at most `max` bytes in a proposal.
-    /// Returns the committed reports, the nodes of dropped items, and the number of stored items.
+    /// Proposes the batch until it is empty. A proposal may have at most `max` bytes. Returns the
+    /// committed reports, the nodes whose items were dropped, and the number of stored items.
     fn carry(mut batch: Batch, max: usize) -> (Vec<u64>, Vec<Option<NodeId>>, usize) {
         let (mut committed, mut dropped, mut stored) = (Vec::new(), Vec::new(), 0);
         for _ in 0..1_000 {

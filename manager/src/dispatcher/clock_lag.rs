@@ -1,18 +1,18 @@
 //! Measures how late the leader checks its nodes.
 //!
 //! On a busy machine, a node's deadline can expire while its heartbeat waits unread in a socket.
-//! The leader must not mistake its own delay for silence of the node. So the leader first reads all
-//! waiting messages (see [`super::run`]). Then it measures the silence of every node up to the time
-//! at which it began to read. A message that arrived in time therefore always counts, however long
-//! the reading takes.
+//! The leader must not conclude from its own delay that the node is silent. So the leader notes the
+//! time, and reads all waiting messages (see [`super::run`]). Then the leader measures the silence
+//! of every node only up to the noted time. So a message that arrived in time always counts, even
+//! if the reading takes long.
 
 use std::time::Duration;
 
 use skep_proto::model::Moment;
 
-/// Maximum delay after which a check may still mark silent nodes as down. A longer delay means that
-/// this process was suspended or got no CPU time. Agents may then have dropped their connections
-/// and may be reconnecting now. So every node gets a new grace period.
+/// If a check of the nodes is delayed by more than this, it must not mark silent nodes as down.
+/// Such a delay means that this process was suspended or got no CPU time. Agents may then have
+/// dropped their connections and may be reconnecting now. So every node gets a new grace period.
 const STALL: Duration = Duration::from_millis(1_000);
 
 /// The delay of a check of the nodes.

@@ -1,9 +1,9 @@
 //! Measures the difference between a node's clock and the leader's clock.
 //!
-//! Each heartbeat contains its send time and its expected network delay. A heartbeat can arrive
-//! later than expected, but never earlier. So the fastest of the last few heartbeats gives the most
-//! accurate result. A late heartbeat makes the node's clock appear to be behind. So the leader
-//! needs at least two heartbeats before it reports that a clock is behind.
+//! Each heartbeat contains the time at which it was sent, and its expected network delay. A
+//! heartbeat can arrive later than expected, but never earlier. So the fastest of the last few
+//! heartbeats gives the most accurate result. If a heartbeat is late, the node's clock appears to
+//! be behind. So the leader needs at least two heartbeats before it reports that a clock is behind.
 
 use std::collections::VecDeque;
 
@@ -17,11 +17,11 @@ const BEHIND_MIN: usize = 2;
 /// A new clock difference is reported if it has changed by at least this much. Normal clocks drift
 /// by less than this in an hour.
 const STEP_MS: u64 = 100;
-/// Minimum difference at which a clock counts as wrong. With a larger difference, the timestamps in
-/// the logs of two nodes can no longer be compared.
+/// A clock counts as wrong if it differs from the leader's clock by at least this much. The
+/// timestamps in the logs of two nodes can then no longer be compared.
 const OFF_MS: u64 = 1_000;
-/// Below this difference, a wrong clock counts as right again. The gap to [`OFF_MS`] avoids
-/// repeated reports about a clock near the limit.
+/// A wrong clock counts as right again when the difference falls below this value. The value is
+/// lower than [`OFF_MS`], to avoid repeated reports about a clock near that limit.
 const IN_SYNC_MS: u64 = 500;
 
 /// The measured difference between one node's clock and the leader's clock.
@@ -35,7 +35,8 @@ pub struct ClockSkew {
 /// A change of a node's clock difference that must be reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SkewReport {
-    /// Milliseconds that the node's clock is ahead of the leader's. Negative if it is behind.
+    /// Number of milliseconds by which the node's clock is ahead of the leader's clock. Negative if
+    /// the node's clock is behind.
     pub ahead_ms: i64,
     /// `Some(true)` if the clock has just become wrong, `Some(false)` if it has just become right
     /// again.
@@ -43,9 +44,10 @@ pub struct SkewReport {
 }
 
 impl ClockSkew {
-    /// Measures the difference again with a new heartbeat. `sent_at` is the time of sending by the
-    /// node's clock, or 0 if the agent does not know the time. `delay_ms` is the expected travel
-    /// time. Returns a report if the difference has changed enough.
+    /// Measures the clock difference again, using a new heartbeat. `sent_at` is the time on the
+    /// node's clock when the heartbeat was sent, or 0 if the agent does not know the time.
+    /// `delay_ms` is the expected network delay. Returns a report if the difference has changed
+    /// enough.
     pub fn add_sample(&mut self, sent_at: u64, delay_ms: u64, received_at: Moment) -> Option<SkewReport> {
         if sent_at == 0 {
             return None;

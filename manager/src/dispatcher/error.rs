@@ -11,16 +11,16 @@ pub enum DispatchError {
     /// The caller is not allowed to open a session.
     #[error(transparent)]
     Caller(#[from] CallerError),
-    /// The first message was not a hello, or a later message was a hello.
+    /// The first message was not a `Hello`, or a later message was a `Hello`.
     #[error("open the session: the first message must be a hello, and a later one must not")]
     Hello,
-    /// The agent opened the stream and sent no hello in time.
+    /// The agent opened the stream, but did not send its `Hello` message in time.
     #[error("open the session: no hello came in time")]
     Silent,
     /// A message is malformed.
     #[error("read the agent's message")]
     Message(#[source] ConvertError),
-    /// A node reported on a task of another node.
+    /// A node sent a report about a task that belongs to another node.
     #[error("accept the report on task {task}: it is not a task of node {node}")]
     ForeignTask {
         /// The task.
@@ -40,7 +40,7 @@ pub enum DispatchError {
         /// Maximum size of the field.
         max: usize,
     },
-    /// The stream broke before the hello arrived.
+    /// The stream broke before the agent's `Hello` message arrived.
     #[error("open the session: the stream broke")]
     Broken,
 }

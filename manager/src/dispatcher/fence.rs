@@ -1,17 +1,17 @@
-//! Finds the tasks that have certainly stopped on nodes without contact to the managers.
+//! Finds the tasks that have certainly stopped because their node has no contact with the managers.
 //!
-//! A task can be configured to stop when its node loses contact with the managers. Its replacement
-//! may start only after the task has stopped. After its *fence time* without contact, the task has
-//! certainly stopped. [`skep_proto::model::disconnect`] explains this time, and why such a task
-//! never runs at the same time as its replacement. This module does the managers' part: it records
-//! how long each node was silent. If a node is down and was silent for a task's fence time, the
-//! module reports the task as stopped.
+//! A task can be configured to stop when its node loses contact with the managers. A replacement
+//! may start only after the task has stopped. The *fence time* of a task is the time without
+//! contact after which the task has certainly stopped. [`skep_proto::model::disconnect`] explains
+//! this time, and why such a task never runs at the same time as its replacement. This module does
+//! the managers' part: it records how long each node was silent. If a node is down and was silent
+//! for a task's fence time, the module reports the task as stopped.
 //!
 //! The orchestrator waits for this report before it starts a replacement. The report is final,
 //! because the node can never start the task again. To start a task, the node needs a confirmed
-//! heartbeat. The leader confirms heartbeats only after the node is marked ready again. In the log,
-//! the report comes before the entry that marks the node ready. So the node gets the order to
-//! remove the task before it gets a confirmation.
+//! heartbeat. The leader confirms heartbeats only after the node is marked ready again. In the Raft
+//! log, the report comes before the entry that marks the node ready. So the node is told to remove
+//! the task before any heartbeat is confirmed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,12 +21,12 @@ use skep_proto::model::{Moment, NodeId, NodeState, Task, TaskState, TaskStatus};
 use super::heartbeat::seconds;
 use crate::store::{ObservedStatus, State};
 
-/// Delay before a task status is written again if the first write has not reached the cluster
-/// state.
+/// If a written task status has not reached the cluster state after this time, the status is
+/// written again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// For each silent node, the time of its last message and the next time at which one of its tasks
-/// has certainly stopped.
+/// Stores two times for each silent node: when the node sent its last message, and when the fence
+/// time of its next task ends.
 #[derive(Clone, Debug, Default)]
 pub struct FenceTimers {
     heard: BTreeMap<NodeId, Moment>,
@@ -45,8 +45,8 @@ impl FenceTimers {
         };
     }
 
-    /// Restarts the timers once the node is committed as down. The node may have received more
-    /// tasks before that commit, but it receives none afterwards.
+    /// Restarts the timers of a node after the status "down" was committed. The node may have
+    /// received more tasks before that commit, but it receives none afterwards.
     pub fn restart(&mut self, state: &State, node: NodeId) {
         if let Some(&heard) = self.heard.get(&node) {
             self.start(state, node, heard);
@@ -89,7 +89,7 @@ impl FenceTimers {
 }
 
 /// Returns a final status for each task on a node that leaves the swarm. The agent has said that no
-/// task runs there any more, and it will send no further report.
+/// task runs there any more, and the agent will send no further report.
 #[must_use]
 pub fn tasks_of_leaving_node(state: &State, node: NodeId, now: Moment) -> Vec<ObservedStatus> {
     let held = state.tasks_on(node).filter(|task| task.holds_resources());
@@ -100,7 +100,7 @@ fn has_left(state: &State, node: NodeId) -> bool {
     state.node(node).is_some_and(|node| node.has_left())
 }
 
-/// Returns the tasks of a node that stop when the node loses contact, each with its fence time. If
+/// Returns the tasks that stop when this node loses contact, and the fence time of each task. If
 /// the node has left the swarm, returns all of its tasks with a fence time of zero.
 fn fenced_tasks(state: &State, node: NodeId) -> impl Iterator<Item = (&Task, Duration)> {
     let left = has_left(state, node);
@@ -127,7 +127,8 @@ mod tests {
 
     const AFTER: Duration = Duration::from_secs(30);
 
-    /// Creates a node with two running tasks. Only one of them stops when the node loses contact.
+    /// Creates a node with two running tasks. Only one of the tasks stops when the node loses
+    /// contact.
     fn world() -> (World, TaskId) {
         let mut world = World::new(1);
         let mut spec = replicated(1);

@@ -1,8 +1,8 @@
 //! Heartbeat periods, and the deadlines at which the leader checks whether a node is silent.
 //!
 //! One ordered set holds the deadlines of all nodes. A heartbeat does not change this set. When a
-//! deadline expires, the leader looks up the node's last heartbeat and moves the deadline. So the
-//! set changes once per grace period and node, not with each heartbeat.
+//! deadline expires, the leader looks up the node's last heartbeat and moves the deadline. So a
+//! node's deadline changes once per grace period, not with each heartbeat.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,15 +12,15 @@ use skep_proto::model::{Moment, NodeId};
 
 use super::clock_lag::ClockLag;
 
-/// Number of heartbeat periods without a message after which a node is marked down. So two
-/// heartbeats may be lost or late.
+/// A node is marked down after this many heartbeat periods without a message. So two heartbeats may
+/// be lost or late.
 const GRACE_PERIODS: u32 = 3;
 /// The leader checks for silence a little before the grace period ends, so that there is time to
-/// commit the new node state. The head start is the heartbeat period divided by this number.
+/// commit the new node state. The check is early by the heartbeat period divided by this number.
 const EARLY_CHECK_DIVISOR: u32 = 10;
 /// Maximum number of heartbeats per second from all nodes together. A heartbeat and its answer take
-/// about 130 microseconds on a busy machine, so the maximum uses an eighth of a CPU core. In a
-/// larger cluster, the heartbeat period becomes longer, and the load stays the same.
+/// about 130 microseconds on a busy machine, so this many heartbeats use an eighth of a CPU core.
+/// In a larger cluster, the heartbeat period becomes longer, and the load stays the same.
 const HEARTBEATS_PER_SECOND_MAX: usize = 1_000;
 /// Deadlines are rounded up to multiples of this time. So thousands of nodes wake the monitor loop
 /// at most twenty times a second.
@@ -29,14 +29,14 @@ const DEADLINE_STEP_MS: u64 = 50;
 /// An agent notices a dead manager when a ping times out. The ping timeout and the election
 /// together fit into this time.
 const RETURN_TIME_MIN: Duration = Duration::from_millis(2_900);
-/// Time that a new leader needs for each returning agent: one TLS handshake and one complete set of
-/// assignments.
+/// Time that a new leader needs for each agent that reconnects. In this time, the leader does one
+/// TLS handshake and sends one complete set of assignments.
 const RETURN_COST: Duration = Duration::from_millis(2);
 
 /// Returns the heartbeat period of all nodes, without jitter. The result is `wanted` if the leader
-/// can handle the heartbeats of all nodes at that rate. Otherwise, it is the smallest multiple of
-/// `wanted` that is long enough. Multiples keep changes of the period rare, which matters because
-/// each change must be sent to every node.
+/// can handle the heartbeats of all nodes at that rate. Otherwise, the result is the smallest
+/// multiple of `wanted` that is long enough. With multiples, the period rarely changes. This
+/// matters because each change must be sent to every node.
 #[must_use]
 pub fn scaled_period(wanted: Duration, nodes: usize) -> Duration {
     let least = nodes.saturating_mul(1_000) / HEARTBEATS_PER_SECOND_MAX;
@@ -44,8 +44,8 @@ pub fn scaled_period(wanted: Duration, nodes: usize) -> Duration {
     wanted.saturating_mul(u32::try_from(times).unwrap_or(u32::MAX))
 }
 
-/// Returns the heartbeat period of one node. It is up to a tenth shorter than `period`, depending
-/// on the node's id, so that the heartbeats of many nodes do not arrive together.
+/// Returns the heartbeat period of one node. The result is up to a tenth shorter than `period`,
+/// depending on the node's id. So the heartbeats of many nodes do not arrive together.
 #[must_use]
 pub fn jittered_period(period: Duration, node: NodeId) -> Duration {
     let tenths_of_percent = u32::try_from(node.bits() % 100).unwrap_or(0);
@@ -58,13 +58,12 @@ pub fn grace(period: Duration) -> Duration {
     period.saturating_mul(GRACE_PERIODS) - period / EARLY_CHECK_DIVISOR
 }
 
-/// The heartbeat period. After a change of the period, the old grace period still applies for some
-/// time if it is longer.
+/// The heartbeat period and the grace period. If a change shortens the grace period, the old grace
+/// period still applies for some time.
 #[derive(Clone, Copy, Debug)]
 pub struct HeartbeatSettings {
     period: Duration,
-    /// The grace period before the last change of the heartbeat period, and the time until which
-    /// this old grace period still applies.
+    /// The previous grace period, and the time until which it still applies.
     previous_grace: Option<(Duration, Moment)>,
 }
 
@@ -76,7 +75,8 @@ impl HeartbeatSettings {
     }
 
     /// Changes the heartbeat period. Nodes learn of the new period only after some time. So if the
-    /// old grace period is longer than the new one, it stays in force for one more grace period.
+    /// old grace period is longer than the new one, the old value still applies for one more grace
+    /// period.
     pub fn set_period(&mut self, period: Duration, now: Moment) {
         let grace = self.grace(now);
         if std::mem::replace(&mut self.period, period) != period {
@@ -98,10 +98,10 @@ impl HeartbeatSettings {
     }
 }
 
-/// Returns how long a node that was alive under the previous leader may take to reach the new
-/// leader. The result is the grace period, plus the time that the new leader needs to accept all
-/// agents. Docker doubles the grace period instead. In a small cluster, doubling would only delay
-/// the replacement of tasks on the dead leader's machine.
+/// Returns how much time a node gets to reach a new leader, if the node was alive under the
+/// previous leader. The result is the grace period, plus the time that the new leader needs to
+/// accept all agents. Docker doubles the grace period instead. In a small cluster, doubling would
+/// only delay the replacement of the tasks that ran on the dead leader's machine.
 #[must_use]
 pub fn return_grace(period: Duration, nodes: usize) -> Duration {
     grace(period).max(RETURN_TIME_MIN) + RETURN_COST.saturating_mul(u32::try_from(nodes).unwrap_or(u32::MAX))

@@ -1,10 +1,10 @@
-//! Checks each message from an agent on arrival, before its texts are stored in memory or in the
-//! log.
+//! Checks each message from an agent when it arrives, before its strings are stored in memory or in
+//! the Raft log.
 //!
-//! If an error text or a hostname is too long, its middle is removed. Other texts, such as a
-//! container id, would be useless if shortened. If such a text is too long, its item is refused,
-//! and the rest of the message is accepted. A long text never ends a session, because the agent
-//! would reconnect and send the same text.
+//! If an error message or a hostname is too long, its middle is removed. Other strings, such as a
+//! container id, would be useless if shortened. If such a string is too long, the item that
+//! contains it is refused, and the rest of the message is accepted. A long string never ends a
+//! session, because the agent would reconnect and send the same string.
 
 use std::fmt;
 
@@ -20,12 +20,12 @@ use crate::store::NodeCredentials;
 /// Length in bytes of a SHA-256 digest. Agents identify root certificates by such digests.
 const DIGEST_LEN: usize = 32;
 
-/// Names of the texts in a message that were shortened or removed because they were too long.
+/// Names of the message fields that were shortened or removed because they were too long.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShortenedTexts(Vec<&'static str>);
 
 impl ShortenedTexts {
-    /// Returns whether no text was too long.
+    /// Returns whether no field was too long.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -46,15 +46,15 @@ impl fmt::Display for ShortenedTexts {
     }
 }
 
-/// The contents of a hello, which is the first message of an agent.
+/// The contents of a `Hello` message, which is the first message of an agent.
 #[derive(Debug)]
 pub struct AgentHello {
     /// Description of the machine.
     pub description: Box<NodeDescription>,
-    /// The address at which the agent can be reached, according to the agent. Empty if unknown.
+    /// The address that the agent has reported for itself. Empty if unknown.
     pub address: String,
-    /// Time on the machine's clock when the agent sent the hello. 0 if the agent does not know the
-    /// time.
+    /// Time on the machine's clock when the agent sent the `Hello` message. 0 if the agent does not
+    /// know the time.
     pub clock_ms: u64,
     /// The credentials that the node uses now.
     pub credentials: Option<NodeCredentials>,
@@ -66,7 +66,7 @@ pub struct AgentHello {
     pub measures_usage: bool,
 }
 
-/// Reads a hello. Also returns the names of the texts that were too long.
+/// Reads a `Hello` message. Also returns the names of the fields that were too long.
 #[must_use]
 pub fn read_hello(hello: pb::Hello) -> (AgentHello, ShortenedTexts) {
     let (description, mut cut) = read_description(hello.description.unwrap_or_default());
@@ -143,7 +143,7 @@ pub fn read_description(said: pb::NodeDescription) -> (Box<NodeDescription>, Sho
 /// Reads the report on one task.
 ///
 /// # Errors
-/// If the report is malformed, or if a text is too long and cannot be shortened.
+/// If the report is malformed, or if a field is too long and cannot be shortened.
 pub fn read_report(said: pb::TaskReport) -> Result<(TaskId, TaskStatus), DispatchError> {
     let task = TaskId::from_bytes(&said.task).map_err(|error| DispatchError::Message(error.into()))?;
     let mut status = required(said.status, "task report", "status")?;

@@ -1,7 +1,7 @@
-//! Sends each agent the tasks of its node, and collects the agents' reports.
+//! Sends each node's tasks to its agent, and collects the agents' reports.
 //!
 //! - **Owns** the sessions of the nodes. The dispatcher decides which nodes are alive, and writes
-//!   the agents' reports into the log.
+//!   the agents' reports into the Raft log.
 //! - **Input and output.** The dispatcher reads one stream for each node ([`service`]) and the
 //!   changes of the store. It sends changed assignments to the agents, and proposes reports and
 //!   node statuses. A proposal contains everything that arrived while the previous proposal was
@@ -12,11 +12,12 @@
 //! - **Networks.** The assignments also carry the changes of the node's overlay networks and of the
 //!   ingress ports ([`networks`]).
 //! - **Reports.** A node may report only on its own tasks. The leader acknowledges a report only
-//!   after it is committed. Until then, the agent repeats the report in each new session. The task
-//!   state RUNNING and the final states are committed through Raft. The states before RUNNING stay
-//!   in the leader's memory.
-//! - **Heartbeats.** A heartbeat costs one atomic store and an empty answer. There is no timer for
-//!   each node ([`heartbeat`]). In a large cluster, the heartbeat period is longer.
+//!   after the report is committed. Until then, the agent repeats the report in each new session.
+//!   The task state RUNNING and the final states are committed through Raft. The states before
+//!   RUNNING stay in the leader's memory.
+//! - **Heartbeats.** A heartbeat costs one write to an atomic variable and an empty answer. Nodes
+//!   do not have their own timers ([`heartbeat`]). In a large cluster, the heartbeat period is
+//!   longer.
 //! - **Busy machines.** If the leader gets too little CPU time, heartbeats wait unread in its
 //!   sockets. So the leader reads all waiting messages before it decides that a node is silent. If
 //!   this check is late by more than a second, the leader marks no node as down ([`clock_lag`]). An
@@ -26,25 +27,26 @@
 //!   So a slow agent gets fewer and larger messages, and no queue grows. If the Raft log is slow,
 //!   sessions stop reading from their nodes (backpressure). These nodes do not count as silent
 //!   during that time.
-//! - **Broken agents.** A worker can send anything, and this must not harm other nodes. So there
-//!   are limits for the length of its texts ([`intake`]) and for the work that its messages cause
-//!   ([`allowance`]). An item that is too large for the log is dropped ([`batch`]).
+//! - **Broken agents.** A worker can send anything, and this must not harm other nodes. So the
+//!   dispatcher limits the length of a worker's strings ([`intake`]) and the work that its messages
+//!   cause ([`allowance`]). An item that is too large for the Raft log is dropped ([`batch`]).
 //! - **Tasks that stop when their node loses contact.** A node with such tasks asks the leader to
-//!   confirm its heartbeats. Before the leader confirms a heartbeat, it checks that it still leads,
-//!   and sends all earlier decisions to the node. [`skep_proto::model::disconnect`] and [`fence`]
-//!   explain why such a task never runs at the same time as its replacement.
-//! - **Managers that do not lead** serve no agent. They redirect agents to the leader
-//!   ([`admission`]). While there is no leader, they keep an agent's stream open for a few seconds
-//!   and wait for the election.
+//!   confirm its heartbeats. The leader first checks that it is still the leader, then sends all
+//!   earlier decisions to the node, and then confirms the heartbeat.
+//!   [`skep_proto::model::disconnect`] and [`fence`] explain why such a task never runs at the same
+//!   time as its replacement.
+//! - **Followers** serve no agent. They redirect agents to the leader ([`admission`]). While there
+//!   is no leader, they keep an agent's stream open for a few seconds and wait for the election.
 //! - **Crash and leader change.** The dispatcher stores nothing of its own. Agents find the new
 //!   leader, describe themselves and report every task again. The new leader keeps the stored node
-//!   states, so that they do not change back and forth. Before it marks a node as down, it waits
-//!   long enough for thousands of TLS handshakes, because all agents connect to it at once.
+//!   states, so that these states do not change back and forth. All agents connect to the new
+//!   leader at once. So the leader waits long enough for thousands of TLS handshakes before it
+//!   marks a node as down.
 //! - **Why there is no message for each change:** only the current state matters. After a wake-up,
-//!   a session compares its node's tasks with what it has sent. So start, normal operation and
-//!   recovery use the same code. The wake-up names the changed tasks
-//!   ([`crate::store::ChangedTasks`]), because a check of all tasks of a node would take too long.
-//!   A session that missed too many changes checks all tasks.
+//!   a session compares its node's tasks with the assignments that were already sent. So startup,
+//!   normal operation and recovery use the same code. A wake-up says which tasks have changed
+//!   ([`crate::store::ChangedTasks`]), because checking all tasks of a node would take too long. A
+//!   session that missed too many changes checks all tasks.
 //!
 //! Read next: [`session`] (the state machine of one session), [`session_queue`] (the order of its
 //! messages), [`node_monitor`] (which nodes are alive), [`run`] (the leader's loops).

@@ -1,11 +1,12 @@
-//! Sends each node the network configuration that it needs to forward traffic.
+//! Sends the network configuration to the nodes. Each node gets the part that it needs to forward
+//! traffic.
 //!
-//! A node gets only the overlay networks on which it has a live task or an attached container. It
-//! also gets the list of the other nodes and the ingress ports, but only if it has such a network
-//! or some service has an ingress port.
+//! A node gets only the overlay networks on which it has a live task or an attached container. The
+//! node also gets the list of the other nodes and the ingress ports, but only if it has such a
+//! network or if some service has an ingress port.
 //!
-//! The store's journals record only which keys have changed. The session sends the current values
-//! of these keys.
+//! The journals in the store contain only the keys that have changed. The session sends the current
+//! values of these keys.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,7 @@ use crate::store::{NetworkMember, SharedFact, State, is_ready};
 /// Size in bytes at which a page is full. Further changes go into the next page.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// What one session has told its node about networks.
+/// The network information that one session has sent to its node.
 #[derive(Clone, Debug, Default)]
 pub struct SentNetworks {
     /// The journal position up to which the changes were sent to the node. `None` before the first
@@ -34,10 +35,10 @@ pub struct SentNetworks {
 }
 
 impl SentNetworks {
-    /// Adds the node's network changes to the assignments in `pages`, and records them as sent. The
-    /// network changes come first, because the agent needs the networks of a task to prepare it.
-    /// They do not have their own message type, because older agents ignore unknown fields but not
-    /// unknown messages.
+    /// Adds the node's network changes to the assignments in `pages`, and records the changes as
+    /// sent. The network changes come first, because the agent needs the networks of a task to
+    /// prepare the task. Network changes do not have their own message type, because older agents
+    /// ignore unknown fields but not unknown messages.
     pub fn add_to(&mut self, mut pages: Vec<pb::Assignments>, node: NodeId, state: &State) -> Vec<pb::Assignments> {
         let mut updates = self.update(node, state);
         let Some(last) = updates.pop() else { return pages };
@@ -172,7 +173,7 @@ fn container_endpoint(state: &State, network: ObjectId, node: NodeId, key: u128)
     }
 }
 
-/// Returns the hostname in the spec of a task, with the values of its placeholders.
+/// Returns the hostname from the spec of a task, with the placeholders expanded.
 fn hostname(state: &State, service: &Service, task: &Task, slot: &str) -> Option<String> {
     let node = state.node(task.node?)?;
     let value = |piece| match piece {

@@ -1,5 +1,5 @@
-//! Decides which nodes are alive. Its input is the events of sessions, the time, and the changes of
-//! the cluster state. Its output is the node statuses to write and the sessions to end.
+//! Decides which nodes are alive. The inputs are session events, the time, and changes of the
+//! cluster state. The outputs say which node statuses must be written and which sessions must end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,8 +18,9 @@ use super::settings::{SessionSettings, read_settings};
 use crate::group::Predecessor;
 use crate::store::{ChangedObjects, State};
 
-/// Maximum time that an agent may be away after it said goodbye. Then its node is marked down, and
-/// its tasks are replaced on other nodes. A restart for an upgrade takes less time.
+/// Maximum time that an agent may be away after it has sent a `Goodbye` message. After this time,
+/// the node is marked down, and its tasks are replaced on other nodes. A restart for an upgrade
+/// takes less time.
 const GOODBYE_GRACE: Duration = Duration::from_secs(3);
 
 /// Status message of a node whose agent has stopped.
@@ -65,11 +66,11 @@ pub enum SessionEvent {
 pub enum SessionEnd {
     /// The connection broke, or the agent sent an invalid message.
     Lost,
-    /// The agent stops. Its containers keep running.
+    /// The agent is shutting down. Its containers keep running.
     Goodbye,
     /// The node leaves the swarm.
     Leaving,
-    /// This manager ended the session with this message.
+    /// This manager ended the session by sending the contained message.
     Closed(pb::EndSession),
 }
 
@@ -90,11 +91,10 @@ pub struct NodeMonitor {
     heartbeat: HeartbeatSettings,
     /// Number of nodes.
     nodes: usize,
-    /// For each node without a session, the last state that the monitor has written. The cluster
-    /// state may not contain it yet.
+    /// For each node without a session, the last node state that the monitor has written. This
+    /// write may not be committed yet.
     written_states: BTreeMap<NodeId, NodeState>,
-    /// For each node without a session, the latest time at which a message from it may have
-    /// arrived.
+    /// For each node without a session, a time after which no message from the node has arrived.
     heard: BTreeMap<NodeId, Moment>,
     fence: FenceTimers,
 }
@@ -102,10 +102,10 @@ pub struct NodeMonitor {
 impl NodeMonitor {
     /// Creates the monitor at the start of a term. It watches every node that is not down.
     ///
-    /// The new leader does not know when each node last had contact with an earlier leader. So it
-    /// measures the silence of each node from the start of its term. The exception is the previous
-    /// leader's node: this manager knows how long that node has already been silent, and subtracts
-    /// this time from its grace period.
+    /// The new leader does not know when each node last had contact with an earlier leader. So the
+    /// new leader measures the silence of each node from the start of the term. The exception is
+    /// the previous leader's node. This manager knows how long that node has already been silent,
+    /// and subtracts this time from the node's grace period.
     #[must_use]
     pub fn new(state: &State, now: Moment, before: Option<Predecessor>) -> Self {
         let (settings, nodes) = read_settings(state);
@@ -168,7 +168,7 @@ impl NodeMonitor {
         self.heard.insert(node, now);
         match end {
             // The grace period starts with the last message of the node. Heartbeats do not move the
-            // deadline, so it must be set here.
+            // deadline, so the deadline must be set here.
             SessionEnd::Lost | SessionEnd::Closed(_) => {
                 if self.deadlines.watches(node) {
                     self.deadlines.set(node, heard + self.heartbeat.grace(now));
@@ -231,8 +231,8 @@ impl NodeMonitor {
         Some(MonitorEffect::Write(node_write(known, status, None)))
     }
 
-    /// Marks a node as disconnected after its agent said goodbye, so that the node gets no new
-    /// tasks. Does nothing if the node was already marked down.
+    /// Marks a node as disconnected after its agent has sent a `Goodbye` message. The node then
+    /// gets no new tasks. Does nothing if the node was already marked down.
     fn mark_disconnected(&mut self, state: &State, node: NodeId) -> Option<MonitorEffect> {
         let known = state.node(node)?;
         if self.written_states.contains_key(&node) {
@@ -245,8 +245,8 @@ impl NodeMonitor {
 
     /// Processes changes of the cluster state. Forgets removed nodes and starts to watch new nodes.
     ///
-    /// The settings are updated first. Otherwise the nodes of a new cluster would be judged by a
-    /// heartbeat period of zero.
+    /// The settings are updated first. Otherwise the monitor would use a heartbeat period of zero
+    /// for the nodes of a new cluster.
     pub fn handle_changes(&mut self, state: &State, now: Moment, changes: &ChangedObjects) -> Vec<MonitorEffect> {
         if changes.all || changes.cluster || !changes.nodes.is_empty() {
             (self.settings, self.nodes) = read_settings(state);
@@ -276,9 +276,9 @@ impl NodeMonitor {
     }
 }
 
-/// Returns the write that marks a node as ready with this description, or `None` if the write would
-/// change nothing. `is_latest` must be false if an earlier write for this node may still be in
-/// flight.
+/// Returns the write that marks a node as ready and stores its description. Returns `None` if the
+/// write would change nothing. `is_latest` must be false if an earlier write for this node may
+/// still be uncommitted.
 fn ready_write(
     known: Option<&Arc<Node>>,
     is_latest: bool,
@@ -306,7 +306,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Creates a cluster of two nodes with a heartbeat period of one second, and its monitor.
+    /// Creates a cluster of two nodes, and a monitor for it. The heartbeat period is one second.
     fn two_nodes() -> (World, NodeMonitor) {
         let mut world = World::new(2);
         world.create_cluster(5);
@@ -330,7 +330,8 @@ mod tests {
         messages.collect()
     }
 
-    /// Creates the event of a node that starts a session with an empty description.
+    /// Creates the event that says that a node has started a session. The node's description is
+    /// empty.
     fn started(node: u32) -> SessionEvent {
         SessionEvent::Started { node: node_id(node), address: String::new(), description: Box::default() }
     }
@@ -468,7 +469,7 @@ mod tests {
                 SessionEvent::Started { node, address, description: Box::default() },
             );
         }
-        // The deadlines of the nodes are near, because heartbeats do not move them.
+        // The deadlines of the nodes expire soon, because heartbeats do not move the deadlines.
         world.wait(Duration::from_millis(2_800));
         let heard = world.now;
         let lost = SessionEvent::Ended { node: node_id(1), end: SessionEnd::Lost, heard };
@@ -494,8 +495,8 @@ mod tests {
         assert_eq!(closed_sessions(&monitor.handle_changes(&world.state, world.now, &changes)), [node_id(2)]);
     }
 
-    /// Creates another service with eight tasks and places them. Returns how many tasks are on node
-    /// 1 afterwards.
+    /// Creates another service with eight tasks and schedules them. Returns how many tasks are on
+    /// node 1 afterwards.
     fn add_tasks(world: &mut World, mut spec: skep_proto::model::ServiceSpec) -> usize {
         spec.name = skep_proto::model::ServiceName::new("crowd").unwrap();
         let service = world.create(spec);
@@ -567,7 +568,7 @@ mod tests {
             [(node_id(1), NodeState::Ready)]
         );
     }
-    /// Returns how many tasks the effects report as stopped.
+    /// Returns how many tasks are reported as stopped in `effects`.
     fn stopped_count(effects: &[MonitorEffect]) -> usize {
         let count = |effect: &MonitorEffect| match effect {
             MonitorEffect::Write(PendingWrite::Statuses(reported)) => reported.len(),

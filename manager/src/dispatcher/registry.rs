@@ -1,4 +1,5 @@
-//! The open sessions of all nodes, and the signals between each session and the leader's loops.
+//! Holds the open sessions of all nodes, and passes notifications between each session and the
+//! leader's loops.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,8 +51,8 @@ impl SessionHandle {
         self.last_heard_ms.store(now.0, Ordering::Relaxed);
     }
 
-    /// Charges the time `price` to the node. Returns how long the node must wait before the session
-    /// reads from it again.
+    /// Adds `price` to the node's charged time. Returns how long the session must wait before it
+    /// reads from the node again.
     pub fn spend(&self, now: Moment, price: Duration) -> Duration {
         self.allowance.lock().spend(now, price)
     }
@@ -77,19 +78,18 @@ impl SessionHandle {
         self.committed.send_if_modified(|seen| seq > std::mem::replace(seen, seq.max(*seen)));
     }
 
-    /// Returns a receiver of the numbers of committed reports.
+    /// Returns a receiver that gets the sequence numbers of committed reports.
     #[must_use]
     pub fn commits(&self) -> watch::Receiver<u64> {
         self.committed.subscribe()
     }
 
-    /// Tells the session that this manager still led after it received the heartbeat with this
-    /// number.
+    /// Tells the session that this manager was still the leader after it received heartbeat `seq`.
     pub fn leadership_confirmed(&self, seq: u64) {
         self.confirmed.send_if_modified(|seen| seq > std::mem::replace(seen, seq.max(*seen)));
     }
 
-    /// Returns a receiver of the numbers of the confirmed heartbeats.
+    /// Returns a receiver that gets the sequence numbers of confirmed heartbeats.
     #[must_use]
     pub fn confirmations(&self) -> watch::Receiver<u64> {
         self.confirmed.subscribe()
@@ -121,14 +121,14 @@ pub struct Registry(Arc<Mutex<Sessions>>);
 #[derive(Debug, Default)]
 struct Sessions {
     open: BTreeMap<NodeId, Arc<SessionHandle>>,
-    /// The remaining rate limit charges of nodes without a session. An entry can be removed when
-    /// its charge has decreased to zero.
+    /// The rate limits of nodes that have no session. An entry can be removed when its charged time
+    /// has decreased to zero.
     debts: BTreeMap<NodeId, Allowance>,
 }
 
 impl Registry {
-    /// Registers the session of a node, and ends its previous session, if any. The new session
-    /// inherits the node's rate limit charge.
+    /// Registers the session of a node, and ends the node's previous session, if any. The new
+    /// session inherits the node's rate limit, including the charged time.
     pub fn register(&self, node: NodeId, handle: Arc<SessionHandle>) {
         let mut sessions = self.0.lock();
         let owed = sessions.debts.remove(&node);

@@ -1,5 +1,5 @@
-//! The leader's loops: one watches the nodes, one commits reports and node states, and one confirms
-//! heartbeats.
+//! The dispatcher's three loops on the leader. The first watches the nodes, the second commits
+//! reports and node states, and the third confirms heartbeats.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,13 +28,13 @@ const EVENTS_MAX: usize = 1_024;
 /// Maximum number of heartbeats that wait for a confirmation. Further heartbeats are not confirmed.
 /// Their agents ask again with the next heartbeat.
 const CONFIRMATIONS_MAX: usize = 4_096;
-/// Pause after a failed proposal. It gives the log time to recover, or this manager time to learn
-/// of a new leader.
+/// Pause after a failed proposal. During the pause, the Raft log can recover, or this manager can
+/// learn of a new leader.
 const RETRY: Duration = Duration::from_millis(100);
-/// Number of times that the monitor yields to Tokio so that all waiting messages are read. In each
-/// round, Tokio runs all ready async tasks. They read from up to a thousand sockets and pass the
-/// messages on to the next async task. So eight rounds are enough for 5,000 nodes. On an idle
-/// manager, the rounds take microseconds.
+/// Number of times that the monitor yields to Tokio so that all waiting messages are read. At each
+/// yield, Tokio runs all async tasks that are ready. These tasks read from up to a thousand
+/// sockets, and pass the messages on to the next async task. So eight yields are enough for 5,000
+/// nodes. On an idle manager, they take microseconds.
 const READ_ROUNDS: usize = 8;
 /// Maximum time that the monitor loop sleeps. The value does not matter, because every deadline
 /// wakes the loop.
@@ -68,8 +68,8 @@ impl Dispatcher {
         });
     }
 
-    /// Confirms heartbeats. After a heartbeat has arrived, this manager first checks that it still
-    /// leads. All waiting heartbeats share one check.
+    /// Confirms heartbeats. When a heartbeat arrives, this manager checks that it is still the
+    /// leader, and then confirms the heartbeat. All waiting heartbeats share one check.
     async fn confirm_leadership(&self, mut asking: mpsc::Receiver<(Arc<SessionHandle>, u64)>) {
         let mut asked = Vec::new();
         while asking.recv_many(&mut asked, CONFIRMATIONS_MAX).await > 0 {
@@ -81,7 +81,7 @@ impl Dispatcher {
     }
 
     /// Proposes all waiting writes together. Writes that arrive during a proposal go into the next
-    /// one.
+    /// proposal.
     async fn propose_writes(&self, mut waiting: mpsc::Receiver<PendingWrite>) {
         let mut batch = Batch::default();
         loop {
@@ -134,8 +134,8 @@ fn fill(batch: &mut Batch, waiting: &mut mpsc::Receiver<PendingWrite>) {
 pub const TOPICS: Topics = Topics { nodes: true, cluster: true, ..Topics::NONE };
 
 /// Waits until the sessions have read all messages that are in the sockets now. A message passes
-/// from its socket to the connection's task, and from there to the session's task. Each yield lets
-/// all ready tasks run and then polls the sockets.
+/// from its socket to the async task of the connection, and from there to the async task of the
+/// session. At each yield, Tokio runs all ready async tasks and then polls the sockets.
 async fn read_waiting_messages() {
     for _ in 0..READ_ROUNDS {
         tokio::task::yield_now().await;
@@ -180,7 +180,7 @@ impl MonitorLoop {
     }
 
     /// Reads all waiting messages, and then marks silent nodes as down. If a session ends during
-    /// the reading, its event contains the time of the node's last message.
+    /// the reading, the event about its end contains the time of the node's last message.
     async fn check_silence(
         &mut self,
         due: Moment,
@@ -215,7 +215,7 @@ impl MonitorLoop {
         }
     }
 
-    /// Logs a change of a node's state. No other code logs such changes.
+    /// Writes a log line when the state of a node changes. No other code logs such changes.
     fn log_change(&self, write: &PendingWrite) {
         let PendingWrite::Node { node, status, .. } = write else { return };
         let from = self.dispatcher.store.read().node(*node).map(|known| known.status.state);

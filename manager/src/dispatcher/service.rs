@@ -33,14 +33,14 @@ use crate::store::Store;
 use crate::sys::{self, Clock};
 use open_session::OpenSession;
 
-/// A stream is closed if the agent sends no hello within this time.
+/// A stream is closed if the agent sends no `Hello` message within this time.
 const HELLO_TIME_MAX: Duration = Duration::from_secs(10);
-/// Maximum number of messages that wait for one connection. Further messages wait in the session.
-/// The session computes no new messages until all of them are sent.
+/// Maximum number of messages in the send queue of one connection. Further messages wait in the
+/// session. The session computes no new messages until all waiting messages are sent.
 const OUT_MAX: usize = 4;
-/// Maximum time that a stream waits for a new leader. It is longer than an election, and shorter
-/// than an agent's timeout for the welcome message. So agents need not reconnect repeatedly during
-/// an election.
+/// Maximum time that a stream waits for a new leader. This time is longer than an election, and
+/// shorter than an agent's timeout for the `Welcome` message. So agents need not reconnect
+/// repeatedly during an election.
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The sending side of a stream to an agent.
@@ -91,12 +91,13 @@ impl Dispatcher {
         Ok(admit(caller, leads, &self.store.read())?)
     }
 
-    /// Confirms that this manager still leads, and then decides whether it serves the stream.
+    /// Confirms that this manager is still the leader, and then decides whether to serve the
+    /// stream.
     ///
-    /// A stale leader, which does not know yet that it was replaced, must not open a session. It
-    /// could assign a task that has ended in the meantime, and the node would run the task again.
-    /// It could also tell a new node that the node was removed, and the node would then leave the
-    /// swarm. Concurrent streams share one confirmation.
+    /// A stale leader, which does not know yet that it was replaced, must not open a session. Such
+    /// a leader could assign a task that has ended in the meantime, and the node would run the task
+    /// again. It could also tell a new node that the node was removed, and the node would then
+    /// leave the swarm. Concurrent streams share one confirmation.
     async fn admit_as_leader(&self, caller: Caller) -> Result<StreamAdmission, DispatchError> {
         match self.store.barrier().await {
             Ok(()) => self.admit(caller, true),
@@ -104,7 +105,7 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the message that ends a session because this manager does not lead.
+    /// Returns the message that ends a session because this manager is not the leader.
     pub(super) fn redirect(&self) -> pb::EndSession {
         redirect(&self.store.read(), self.own, *self.leader.borrow())
     }
@@ -165,7 +166,7 @@ impl pb::dispatcher_server::Dispatcher for Dispatcher {
     }
 }
 
-/// Sends the message that ends a stream without a session. It is the only message on this stream.
+/// Ends a stream for which no session was opened. `end_session` is the only message on this stream.
 fn send_end(out: &Outgoing, end_session: pb::EndSession) {
     out.try_send(Ok(say(ToAgent::EndSession(end_session)))).expect("the channel is new and has room");
 }
@@ -176,8 +177,8 @@ struct AgentStream {
     channels: TermChannels,
     node: NodeId,
     peer: Option<PeerAddress>,
-    /// Time at which the stream was opened. It also counts as the arrival time of the hello, even
-    /// if this manager read the hello later.
+    /// Time at which the stream was opened. This also counts as the arrival time of the `Hello`
+    /// message, even if this manager read the message later.
     opened_at: Moment,
 }
 
@@ -186,8 +187,8 @@ impl AgentStream {
         let (clock, registry) = (&self.dispatcher.clock, &self.dispatcher.registry);
         let session = SessionId::new(sys::random_bits());
         let handle = Arc::new(SessionHandle::new(session, clock.now()));
-        // Register before the hello is read. If a node opens many streams, the manager then reads
-        // only the newest stream, and the older streams take no memory.
+        // Register the session before the `Hello` message is read. If a node opens many streams,
+        // the manager then reads only the newest stream, and the older streams take no memory.
         registry.register(self.node, Arc::clone(&handle));
         let end = self.serve(&handle, inbound, out).await;
         tracing::debug!(node.id = %self.node, %session, ?end, "session ended");
@@ -225,7 +226,7 @@ impl AgentStream {
         OpenSession::new(self, Arc::clone(handle), (inbound, out), hello).run().await
     }
 
-    /// Reads the hello. If the node has sent too much, waits before returning (see
+    /// Reads the `Hello` message. Then waits if the node has exceeded its rate limit (see
     /// [`super::allowance`]).
     async fn read_hello(
         &self,
@@ -266,15 +267,16 @@ fn close(out: &Outgoing, end_session: pb::EndSession) -> SessionEnd {
     SessionEnd::Closed(end_session)
 }
 
-/// Adds a proof if the message says that the node was removed. Agents ignore such a message without
-/// a proof, because a removed manager still has its certificate and could send the message too.
+/// If the message says that the node was removed, adds a proof of the removal. Agents ignore such a
+/// message without a proof, because a removed manager still has its certificate and could send the
+/// message too.
 fn with_removal_proof(store: &Store, node: NodeId, end_session: pb::EndSession) -> pb::EndSession {
     let proof = if end_session.removed { proof(store, Claim::Removed(node)) } else { String::new() };
     pb::EndSession { proof, ..end_session }
 }
 
-/// Adds a proof of the cluster's epoch to the welcome message if the agent knows only earlier
-/// epochs.
+/// If the agent knows only earlier epochs, adds a proof of the current epoch to the `Welcome`
+/// message.
 fn with_epoch_proof(store: &Store, mut message: pb::ManagerMessage, known: ClusterEpoch) -> pb::ManagerMessage {
     if let Some(ToAgent::Welcome(welcome)) = &mut message.message
         && known < ClusterEpoch(welcome.epoch)

@@ -1,5 +1,5 @@
-//! The state machine of one node's session. It turns messages from the agent into effects, and
-//! changes of the cluster's state into messages to the agent.
+//! The state machine of one node's session. It turns messages from the agent into effects. It also
+//! turns changes of the cluster state into messages to the agent.
 
 use skep_proto::chain::chain;
 use skep_proto::convert::required;
@@ -21,23 +21,24 @@ pub struct Session {
     node: NodeId,
     sent: SentAssignments,
     networks: SentNetworks,
-    /// The roots that the agent must trust.
+    /// The root certificates that the agent must trust.
     trust: TrustedRoots,
     /// The agent's credentials, as the agent has reported them.
     credentials: Option<NodeCredentials>,
     /// Whether the agent must renew its certificate now.
     is_to_renew: bool,
     /// The certificate policy that was last sent. It consists of the role, the digest of the new
-    /// roots, and whether the agent had to renew its certificate. The digest is empty if the agent
-    /// already trusted these roots.
+    /// root certificates, and whether the agent had to renew its certificate. The digest is empty
+    /// if the agent already trusted these roots.
     sent_policy: Option<(NodeRole, Vec<u8>, bool)>,
-    /// Reason why items of a report were refused. The next acknowledgement sends it to the agent.
+    /// The reason why items of a report were refused. It is sent to the agent with the next
+    /// acknowledgement.
     refused: String,
-    /// Number of the newest report.
+    /// Sequence number of the newest report.
     newest_seq: u64,
-    /// Number of the newest report with statuses that had to be committed.
+    /// Sequence number of the newest report that contained statuses to commit.
     storing_seq: u64,
-    /// Number of the newest report whose statuses are all committed.
+    /// Sequence number of the newest report whose statuses are all committed.
     stored_seq: u64,
 }
 
@@ -54,7 +55,8 @@ pub enum SessionEffect {
         /// The statuses to propose.
         reported: Vec<ObservedStatus>,
     },
-    /// Part of the message was refused or shortened, for this reason. The rest was accepted.
+    /// Part of the message was refused or shortened, and the rest was accepted. The value is the
+    /// reason.
     PartRefused(String),
     /// Keep these statuses in memory.
     KeepStatuses(Vec<(TaskId, TaskStatus)>),
@@ -62,12 +64,12 @@ pub enum SessionEffect {
     KeepUsage(pb::UsageReport),
     /// Record the new credentials of the node.
     CredentialsChanged(NodeCredentials),
-    /// Check that this manager still leads. Then call [`Session::confirm_leadership`] with this
-    /// heartbeat number.
+    /// Check that this manager is still the leader. Then call [`Session::confirm_leadership`] with
+    /// this heartbeat number.
     ConfirmLeadership(u64),
     /// Record the new description of the node.
     DescriptionChanged(Box<NodeDescription>),
-    /// End the session, because the agent stops.
+    /// End the session, because the agent is shutting down.
     End {
         /// Whether the node leaves the swarm. All of its containers are then already gone.
         leaving: bool,
@@ -99,8 +101,8 @@ impl Session {
         }
     }
 
-    /// Sets the roots that the agent must trust. The next update sends these roots if the agent
-    /// trusts other ones.
+    /// Sets the root certificates that the agent must trust. The next update sends them if the
+    /// agent currently trusts different roots.
     pub fn set_trusted_roots(&mut self, trust: &TrustedRoots) {
         self.trust.clone_from(trust);
     }
@@ -115,7 +117,7 @@ impl Session {
         self.is_to_renew = renew;
     }
 
-    /// Returns the welcome, which is the first message to the agent.
+    /// Returns the `Welcome` message, which is the first message to the agent.
     pub fn welcome(&mut self, state: &State, heartbeat_ms: u64, managers: Vec<String>) -> pb::ManagerMessage {
         let certificate_policy = self.certificate_policy(state);
         let epoch = state.cluster().map_or(0, |cluster| cluster.epoch.0);
@@ -134,8 +136,8 @@ impl Session {
         self.update(state, &ChangedTasks::Unknown)
     }
 
-    /// Does the same as [`Self::refresh`]. But if `news` names the changed tasks, it checks only
-    /// these.
+    /// Does the same as [`Self::refresh`]. But if `news` contains a list of changed tasks, only
+    /// these tasks are checked.
     pub fn update(&mut self, state: &State, news: &ChangedTasks) -> Vec<pb::ManagerMessage> {
         let certificate_policy = self.certificate_policy(state).map(ToAgent::CertificatePolicy);
         let pages = self.sent.update(self.node, state, news);
@@ -143,8 +145,8 @@ impl Session {
         certificate_policy.into_iter().chain(pages).map(say).collect()
     }
 
-    /// Returns the node's certificate policy if it has changed since it was last sent. New roots
-    /// are sent only to an agent that has reported which roots it trusts.
+    /// Returns the node's certificate policy if the policy has changed since it was last sent. New
+    /// root certificates are sent only to an agent that has reported which roots it trusts.
     fn certificate_policy(&mut self, state: &State) -> Option<pb::CertificatePolicy> {
         let role = state.node(self.node)?.role;
         let other = self.credentials.as_ref().is_some_and(|credentials| credentials.trust != self.trust.digest);
@@ -185,9 +187,9 @@ impl Session {
         }
     }
 
-    /// Returns the confirmation that this manager still led after it received heartbeat `seq`.
-    /// Messages about all earlier decisions come before the confirmation. Returns nothing if the
-    /// node is not ready, because its tasks may already have replacements.
+    /// Returns messages about all earlier decisions, followed by a confirmation. The confirmation
+    /// says that this manager was still the leader after it received heartbeat `seq`. Returns
+    /// nothing if the node is not ready, because the node's tasks may already have replacements.
     pub fn confirm_leadership(&mut self, seq: u64, state: &State) -> Vec<pb::ManagerMessage> {
         if state.node(self.node).is_none_or(|node| node.status.state != NodeState::Ready) {
             return Vec::new();
@@ -240,11 +242,11 @@ impl Session {
     /// Splits a report into statuses that must be committed and statuses that stay in the leader's
     /// memory.
     ///
-    /// Skips unknown tasks and states that are already stored, because an agent reports every task
-    /// again in each new session. Refuses an invalid item, but accepts the rest of the report.
-    /// Ending the session would not help, because the agent would send the same item again. Even an
-    /// honest agent can report a task of another node: after a restore of the cluster, the managers
-    /// may have placed the task on that other node.
+    /// Skips unknown tasks, and skips states that are already stored, because an agent reports
+    /// every task again in each new session. Refuses an invalid item, but accepts the rest of the
+    /// report. Ending the session would not help, because the agent would send the same item again.
+    /// Even a correct agent can report a task of another node: after the cluster was restored from
+    /// a backup, the managers may have placed the task on that other node.
     fn sort_report(&mut self, reports: Vec<pb::TaskReport>, state: &State) -> SortedReport {
         let mut sorted = SortedReport::default();
         for report in reports {
@@ -272,7 +274,7 @@ impl Session {
     }
 }
 
-/// The statuses of a report, sorted by their destination.
+/// The statuses of a report, grouped by where they must be stored.
 #[derive(Debug, Default)]
 struct SortedReport {
     /// Statuses to commit.
@@ -282,7 +284,7 @@ struct SortedReport {
     refused: RefusedItems,
 }
 
-/// The reason for the first refused item, and the number of further refused items.
+/// The reason why the first item was refused, and the number of further refused items.
 #[derive(Debug, Default)]
 struct RefusedItems {
     first: Option<DispatchError>,

@@ -1,9 +1,9 @@
-//! The messages of one open session, in the right order.
+//! Keeps the messages of one open session in the right order.
 //!
-//! [`Session`] decides what to send. [`SessionQueue`] decides when. It computes nothing new while a
-//! message still waits to be sent, so a slow agent gets fewer and larger messages. It reads no
-//! further message from the agent while a report waits for room in the log. So a slow log makes the
-//! agents wait, and their reports do not fill the memory.
+//! [`Session`] decides what to send. [`SessionQueue`] decides when. The queue computes nothing new
+//! while a message still waits to be sent, so a slow agent gets fewer and larger messages. While a
+//! report waits because the Raft log is busy, the queue reads no further message from the agent. So
+//! a slow Raft log makes the agents wait, and their reports do not fill the memory.
 
 use std::collections::VecDeque;
 
@@ -29,23 +29,25 @@ pub enum SessionAction {
     KeepUsage(pb::UsageReport),
     /// Record the new credentials of the node.
     CredentialsChanged(NodeCredentials),
-    /// Check that this manager still leads. Then call [`SessionQueue::confirm_leadership`] with
-    /// this heartbeat number.
+    /// Check that this manager is still the leader. Then call [`SessionQueue::confirm_leadership`]
+    /// with this heartbeat number.
     ConfirmLeadership(u64),
     /// Record the new description of the node.
     DescriptionChanged(Box<NodeDescription>),
-    /// A report waits for room in the queue of the log. Until [`SessionQueue::take_report`] is
-    /// called, the node must not be marked down because of its silence.
+    /// A report is waiting for space in the queue of writes to the Raft log. Until
+    /// [`SessionQueue::take_report`] is called, the node must not be marked down because of its
+    /// silence.
     ReportWaits,
-    /// Part of the message was refused or shortened, for this reason. The rest was accepted.
+    /// Part of the message was refused or shortened, and the rest was accepted. The value is the
+    /// reason.
     PartRefused(String),
     /// End the session.
     End(SessionEnd),
 }
 
-/// Adds the time of the hello and the current time to a welcome message. The caller must do this
-/// immediately before it sends the message. Otherwise the time in the queue would look like a slow
-/// network.
+/// Adds two timestamps to a `Welcome` message: the arrival time of the agent's `Hello`, and the
+/// current time. The caller must do this immediately before it sends the message. Otherwise the
+/// agent would mistake the time in the queue for a network delay.
 #[must_use]
 pub fn with_timestamps(mut message: pb::ManagerMessage, hello_at: Moment, now: Moment) -> pb::ManagerMessage {
     if let Some(ToAgent::Welcome(welcome)) = &mut message.message {
@@ -60,19 +62,19 @@ pub struct SessionQueue {
     machine: Session,
     node: NodeId,
     session: SessionId,
-    /// Messages that wait to be sent. New ones are computed only after all of them were sent.
+    /// Messages that wait to be sent. New messages are computed only when this queue is empty.
     outgoing: VecDeque<pb::ManagerMessage>,
-    /// A report for which the log has no room yet.
+    /// A report that is waiting for space in the queue of writes to the Raft log.
     report: Option<PendingWrite>,
     /// The settings that the agent knows.
     sent_settings: SessionSettings,
-    /// The last autoscaler round for which the agent was asked to measure. `None` if the agent
-    /// cannot measure.
+    /// The last autoscaler round in which the agent was asked to measure its tasks. `None` if the
+    /// agent cannot measure tasks.
     usage_round: Option<u64>,
 }
 
 impl SessionQueue {
-    /// Creates a session. Its first message is the welcome.
+    /// Creates a session whose first message is `Welcome`.
     #[must_use]
     pub fn new(node: NodeId, session: SessionId, settings: &SessionSettings, state: &State) -> Self {
         let period = millis(jittered_period(settings.period, node));
@@ -107,13 +109,13 @@ impl SessionQueue {
         self.outgoing.pop_front()
     }
 
-    /// Returns the waiting report. The caller must already have room for the report in the queue of
-    /// the log.
+    /// Returns the waiting report. The caller must already have reserved space for the report in
+    /// the queue of writes.
     pub fn take_report(&mut self) -> Option<PendingWrite> {
         self.report.take()
     }
 
-    /// Sets the credentials that the agent sent in its hello.
+    /// Sets the credentials that the agent sent in its `Hello` message.
     pub fn set_credentials(&mut self, credentials: NodeCredentials) {
         self.machine.set_credentials(credentials);
     }
@@ -138,24 +140,23 @@ impl SessionQueue {
         }
     }
 
-    /// Adds messages about everything that changed for the node.
+    /// Queues messages about everything that has changed for the node.
     pub fn refresh(&mut self, state: &State) {
         self.outgoing.extend(self.machine.refresh(state));
     }
 
-    /// Adds messages about changes for the node. If `news` names the changed tasks, checks only
-    /// these.
+    /// Queues messages about changes for the node. If `news` contains a list of changed tasks, only
+    /// these tasks are checked.
     pub fn update(&mut self, state: &State, news: &ChangedTasks) {
         self.outgoing.extend(self.machine.update(state, news));
     }
 
-    /// Adds an acknowledgement of the committed report with this number.
+    /// Queues an acknowledgement that report `seq` is committed.
     pub fn acknowledge_report(&mut self, seq: u64) {
         self.outgoing.push_back(self.machine.acknowledge_report(seq));
     }
 
-    /// Tells the agent that this manager still led after it received the heartbeat with this
-    /// number.
+    /// Tells the agent that this manager was still the leader after it received heartbeat `seq`.
     pub fn confirm_leadership(&mut self, seq: u64, state: &State) {
         self.outgoing.extend(self.machine.confirm_leadership(seq, state));
     }
@@ -168,8 +169,8 @@ impl SessionQueue {
         }
     }
 
-    /// Sends the heartbeat period and the managers if they have changed. Also sets the trusted
-    /// roots, which [`SessionQueue::refresh`] sends.
+    /// Sends the heartbeat period and the list of managers if they have changed. Also sets the
+    /// trusted root certificates, which [`SessionQueue::refresh`] sends later.
     pub fn apply_settings(&mut self, settings: &SessionSettings) {
         let sent_settings = std::mem::replace(&mut self.sent_settings, settings.clone());
         self.machine.set_trusted_roots(&settings.trust);

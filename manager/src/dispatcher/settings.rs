@@ -21,7 +21,7 @@ pub struct TrustedRoots {
 }
 
 impl TrustedRoots {
-    /// Returns the roots that nodes must trust now.
+    /// Returns the root certificates that nodes must trust now.
     #[must_use]
     pub fn of(cluster: &Cluster) -> Self {
         let pem = cluster.trust();
@@ -39,7 +39,7 @@ pub struct SessionSettings {
     pub period: Duration,
     /// HOST:PORT of every manager.
     pub managers: Arc<[String]>,
-    /// The roots that the agents must trust.
+    /// The root certificates that the agents must trust.
     pub trust: TrustedRoots,
 }
 

@@ -1,5 +1,5 @@
-//! Bodies of forwarded calls: request bodies that can be sent again, and answer bodies that can end
-//! early.
+//! The HTTP bodies of forwarded calls. A request body can be sent again, and a response body can
+//! end early.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use crate::limits::REQUEST_BYTES_MAX;
 #[derive(Debug)]
 pub struct ReplayBody(Arc<Mutex<BufferedBody>>);
 
-/// The request body for one attempt to forward the call. It ends with an error if a later attempt
-/// starts.
+/// The request body for one attempt to forward the call. The body ends with an error if a later
+/// attempt starts.
 #[derive(Debug)]
 pub struct AttemptBody {
     kept: Arc<Mutex<BufferedBody>>,
@@ -69,8 +69,9 @@ impl ReplayBody {
         (first || kept.is_stored).then(|| AttemptBody { kept: Arc::clone(&self.0), number, next: 0 })
     }
 
-    /// Returns the whole body for this manager's own services. After that, no other attempt is
-    /// possible. If there was no attempt before, this is the original body.
+    /// Returns the whole body for this manager's own services. After that, no further attempt to
+    /// forward the call is possible. If there was no attempt before, the result is the original
+    /// body.
     #[must_use]
     pub fn into_body(self) -> Option<Body> {
         let shared = match Arc::try_unwrap(self.0) {
@@ -168,7 +169,7 @@ pub struct ResponseRelay<T> {
 }
 
 impl<T> ResponseRelay<T> {
-    /// Creates the body from the answer of this leader.
+    /// Creates the body from the leader's answer.
     #[must_use]
     pub fn new(leader: String, incoming: Incoming, held: T) -> Self {
         Self { leader, incoming: Some(incoming), _held: held }
@@ -199,8 +200,8 @@ impl<T: Unpin> HttpBody for ResponseRelay<T> {
     }
 }
 
-/// An answer of this manager's services. It ends with an error if this manager loses leadership
-/// before the answer is complete.
+/// An answer from this manager's own services. The answer ends with an error if this manager loses
+/// leadership before the answer is complete.
 pub struct WhileLeading<F> {
     inner: Option<Body>,
     lost: Pin<Box<F>>,
@@ -226,8 +227,8 @@ impl<F: Future<Output = ()>> HttpBody for WhileLeading<F> {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let Some(inner) = self.inner.as_mut() else { return Poll::Ready(None) };
-        // Send data that is ready before the error, so that the caller still learns of a completed
-        // change.
+        // Send any available data first and the error afterwards, so that the caller still learns
+        // of a completed change.
         if let Poll::Ready(frame) = Pin::new(inner).poll_frame(cx) {
             return Poll::Ready(frame);
         }
@@ -245,7 +246,7 @@ impl<F: Future<Output = ()>> HttpBody for WhileLeading<F> {
     }
 }
 
-/// Returns trailers with the error that ended the answer.
+/// Returns trailers that contain the error that ended the answer.
 fn error_trailers(error: ForwardError) -> Frame<Bytes> {
     let mut trailers = HeaderMap::new();
     Status::from(error).add_header(&mut trailers).expect("a status is always text");

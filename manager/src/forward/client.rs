@@ -18,23 +18,24 @@ use super::error::ForwardError;
 use super::policy::LeaderTarget;
 use crate::net::{DialError, Dialer};
 
-/// Maximum number of calls on one connection. This is half of the leader's own limit, above which a
-/// call would have to wait until another call ends.
+/// Maximum number of calls on one connection. The leader's own limit is twice as high. Above the
+/// leader's limit, a call would have to wait until another call ends.
 const CALLS_MAX: usize = 512;
 /// Maximum number of connections to the leader. If all of them are full, further calls are refused.
 /// Normal use needs far fewer connections.
 const CONNECTIONS_MAX: usize = 8;
 /// Maximum number of bytes of an answer that this manager buffers if the caller does not read them.
 const CALL_WINDOW: u32 = 128 << 10;
-/// Flow control window of a connection. It covers the windows of all calls, so a caller that does
-/// not read its answer cannot block other calls.
+/// Flow control window of a connection. It is as large as the windows of all calls together, so a
+/// caller that does not read its answer cannot block other calls.
 const CONNECTION_WINDOW: u32 = 512 * CALL_WINDOW;
-/// If the leader sends nothing for this time during a call, this manager sends it a ping.
+/// If the leader sends nothing for this long during a call, this manager sends a ping to the
+/// leader.
 const PING_AFTER: Duration = Duration::from_millis(1_500);
 /// If the leader does not answer a ping within this time, the connection and its calls are lost.
 const PING_TIME_MAX: Duration = Duration::from_millis(1_500);
-/// Maximum time that running calls may continue when this manager stops. The calls on the manager's
-/// port have the same limit.
+/// Maximum time for which unfinished calls may continue when this manager stops. The calls on the
+/// manager's port have the same limit.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The connections to the current leader.
@@ -84,13 +85,13 @@ impl LeaderConnections {
         Self { dialer, tasks, stop, pool: Mutex::default(), stale: AtomicBool::new(false) }
     }
 
-    /// Opens new connections for new calls. Running calls continue on the old connections.
+    /// Makes later calls use new connections. Calls in progress continue on the old connections.
     pub fn reconnect(&self) {
         self.stale.store(true, Ordering::Relaxed);
     }
 
-    /// Returns a connection that has room for another call. If another call is already opening a
-    /// connection, waits for that attempt and shares its result, including an error.
+    /// Returns a connection that can take another call. If a different call is already opening a
+    /// connection, waits for that attempt and uses its result, even if the result is an error.
     ///
     /// # Errors
     /// If the leader cannot be reached, or if all connections are full.

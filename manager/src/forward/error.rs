@@ -10,7 +10,7 @@ use crate::caller::CallerError;
 use crate::net::DialError;
 use crate::store::ProposeError;
 
-/// The reason why a call for the leader has no answer.
+/// The reason why a call that needs the leader has failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ForwardError {
     /// There is no leader.
@@ -28,7 +28,7 @@ pub enum ForwardError {
         #[source]
         source: Arc<DialError>,
     },
-    /// The called manager does not lead, even after several attempts.
+    /// Even after several attempts, the called manager was not the leader.
     #[error(
         "find the leader of the swarm: {asked} does not lead it any more; nothing was changed; try again in a moment"
     )]
@@ -36,7 +36,7 @@ pub enum ForwardError {
         /// Hostname and address of the called manager.
         asked: String,
     },
-    /// This manager leads, but the other managers have not confirmed this.
+    /// This manager considers itself the leader, but the other managers have not confirmed this.
     #[error("confirm that this manager still leads the swarm")]
     LeadershipUnconfirmed(#[source] ProposeError),
     /// The connection to the leader was lost during a change. Only the caller knows whether the
@@ -64,18 +64,18 @@ pub enum ForwardError {
         /// The maximum number of calls.
         max: usize,
     },
-    /// Another manager forwarded the call to this manager, which does not lead. A header in the
-    /// answer informs the forwarding manager.
+    /// Another manager forwarded the call to this manager, but this manager is not the leader. A
+    /// header in the answer informs the forwarding manager.
     #[error("answer the call: this manager does not lead the swarm")]
     NotLeading {
         /// Raft id of the leader, or 0 if it is unknown.
         leader: u64,
     },
-    /// The caller, or the sender of a forwarded call, has no permission.
+    /// The original caller, or the manager that forwarded the call, has no permission.
     #[error(transparent)]
     Caller(#[from] CallerError),
-    /// A manager forwarded the call, but this version cannot read its header with the original
-    /// caller.
+    /// A manager forwarded the call, but this version of Skep cannot read the header that
+    /// identifies the original caller.
     #[error("read the caller in the request of manager {by}; check that all managers have the same version")]
     CallerHeader {
         /// The manager that forwarded the call.

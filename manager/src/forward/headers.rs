@@ -1,5 +1,5 @@
-//! The headers that managers send each other. One header names the original caller of a request.
-//! The other one says that the called manager does not lead.
+//! The headers that managers send each other. One header identifies the original caller of a
+//! request. The other header says that the called manager is not the leader.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use skep_proto::certificate::{role_of_ou, role_ou};
@@ -11,15 +11,15 @@ use crate::store::State;
 
 /// Header that contains the original caller of a forwarded request. Only managers may set it.
 pub const CALLER: HeaderName = HeaderName::from_static("skep-caller");
-/// Header of an answer from a manager that does not lead and has not executed the call. The value
-/// is the Raft id of the leader, or 0 if it is unknown.
+/// Response header that says that the manager is not the leader and has not executed the call. The
+/// value is the Raft id of the leader, or 0 if the leader is unknown.
 pub const NOT_LEADING: HeaderName = HeaderName::from_static("skep-not-leading");
 
 /// Value of the caller header for a caller without a certificate.
 const ANONYMOUS: &str = "anonymous";
 /// Value of the caller header for a caller on the local socket of the forwarding manager.
 const LOCAL: &str = "local";
-/// Prefix of the value for a node whose certificate has expired.
+/// Prefix in the caller header for a node whose certificate has expired.
 const EXPIRED: &str = "lapsed";
 /// Placeholder for a missing address.
 const NO_ADDRESS: &str = "-";
@@ -37,13 +37,13 @@ pub struct RequestOrigin {
 
 impl RequestOrigin {
     /// Returns the origin of a request, and removes the caller header. If the sender has the
-    /// certificate of a manager, the header contains the original caller. [`RequestOrigin::admit`]
-    /// checks later whether that manager is in the cluster state. For any other sender, the header
-    /// is ignored, and the sender itself is the caller.
+    /// certificate of a manager, the header identifies the original caller.
+    /// [`RequestOrigin::admit`] checks later whether that manager is in the cluster state. For any
+    /// other sender, the header is ignored, and the sender itself is the caller.
     ///
     /// # Errors
-    /// If a manager sent a header that this version cannot read. Ignoring the header would give the
-    /// call the rights of that manager.
+    /// If a manager sent a header that this version of Skep cannot read. If the header were
+    /// ignored, the call would get the rights of that manager.
     pub fn of(caller: Caller, peer: Option<PeerAddress>, headers: &mut HeaderMap) -> Result<Self, ForwardError> {
         let written = headers.remove(&CALLER);
         match (caller, written) {
@@ -85,7 +85,7 @@ impl RequestOrigin {
         HeaderValue::try_from(format!("{place} {who}")).expect("ids, roles and addresses are plain ASCII")
     }
 
-    /// Stores the caller in the extensions of the request, for the services.
+    /// Stores the caller in the extensions of the request, where the gRPC services read it.
     pub fn write_to(&self, extensions: &mut http::Extensions) {
         extensions.insert(self.caller);
         extensions.remove::<PeerAddress>();
@@ -121,8 +121,9 @@ fn parse_identity(words: &[&str]) -> Option<CertifiedNode> {
     })
 }
 
-/// Checks whether the called manager declined the call because it does not lead. If so, returns the
-/// Raft id of the leader, or 0 if the leader is unknown. Returns `None` for any other answer.
+/// Checks whether the called manager declined the call because that manager is not the leader. If
+/// so, returns the Raft id of the leader, or 0 if the leader is unknown. Returns `None` for any
+/// other answer.
 #[must_use]
 pub fn declined(headers: &HeaderMap) -> Option<u64> {
     let value = headers.get(&NOT_LEADING)?;

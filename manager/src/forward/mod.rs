@@ -4,10 +4,10 @@
 //!   the call to the leader. The component sees each call before the manager's services do, both on
 //!   the manager's port and on the daemon's socket. It reads only the path and the headers of a
 //!   call, not the messages. So no RPC needs its own code here.
-//! - **Input and output.** The component receives requests, and reads the current leader and its
-//!   address. It returns the answer of this manager's services if this manager leads, and otherwise
-//!   the answer of the leader. Headers, body and trailers are streamed in both directions. If the
-//!   caller disconnects, the call to the leader ends too.
+//! - **Input and output.** The component receives requests, and looks up the current leader and its
+//!   address. If this manager is the leader, its own services answer. Otherwise the component
+//!   returns the answer of the leader. Headers, body and trailers are streamed in both directions.
+//!   If the caller disconnects, the call to the leader ends too.
 //! - **The caller's identity** is sent to the leader in a header ([`headers`]). Each manager
 //!   removes this header from the calls that it receives. The value is trusted only if the sender
 //!   is a manager of this cluster, according to both its certificate and the cluster state. The
@@ -19,14 +19,14 @@
 //!   sent, or the called manager declined it. A read-only call ([`policy`]) may be retried until
 //!   its answer has begun. If the answer to any other call is lost, the error says that the change
 //!   may or may not have been made. Only the caller knows whether a retry is safe.
-//! - **No stale answers.** Before this manager answers a user's call, it confirms that it still
-//!   leads ([`crate::store::Store::barrier`]). So the answer contains everything that any manager
-//!   has acknowledged before. And a caller that was just demoted from manager to worker no longer
-//!   has the rights of a manager. If this manager does not lead any more, the call was not executed
-//!   and is forwarded.
-//! - **No leader.** A call waits as long as an election takes. Then it fails, and the error says
-//!   which managers are missing and what to do. A newly elected leader counts as leader only after
-//!   it has applied its first log entry.
+//! - **No stale answers.** Before this manager answers a user's call, it confirms that it is still
+//!   the leader ([`crate::store::Store::barrier`]). So the answer contains everything that any
+//!   manager has acknowledged before. Also, a caller that was just demoted from manager to worker
+//!   no longer has the rights of a manager. If this manager is no longer the leader, it forwards
+//!   the call without executing it.
+//! - **No leader.** A call waits as long as an election takes. Then the call fails, and the error
+//!   says which managers are missing and what to do. A newly elected leader counts as leader only
+//!   after it has applied its first log entry.
 //! - **Leader change.** When this manager loses leadership, its open answer streams end with an
 //!   error. The data for these streams (log lines, and the reasons why tasks wait) now goes to the
 //!   next leader.

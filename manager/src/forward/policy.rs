@@ -1,5 +1,5 @@
-//! Decides which calls only the leader can answer, and whether this manager answers such a call,
-//! forwards it or refuses it.
+//! Decides which calls need the leader. For such a call, also decides whether this manager answers,
+//! forwards or refuses it.
 
 use skep_proto::model::{NodeId, NodeRole};
 use skep_proto::pb::{authority_server, ca_server, control_server, membership_server, tunnels_server};
@@ -7,9 +7,9 @@ use skep_proto::pb::{authority_server, ca_server, control_server, membership_ser
 use crate::caller::{Caller, CallerError, CertifiedNode};
 use crate::store::State;
 
-/// Calls that every manager answers itself, although their services otherwise need the leader. A
-/// joining node may ask any manager for the root certificate, because all managers know it. A probe
-/// asks about the called manager itself.
+/// Calls that every manager answers itself, although the other calls of their gRPC services need
+/// the leader. A joining node may ask any manager for the root certificate, because all managers
+/// know this certificate. A probe asks about the called manager itself.
 const ANSWERED_BY_ALL: [(&str, &str); 2] =
     [(ca_server::SERVICE_NAME, "GetRoot"), (membership_server::SERVICE_NAME, "Probe")];
 
@@ -29,17 +29,17 @@ pub struct LeaderTarget {
 /// The decision about a call that only the leader can answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallRoute {
-    /// This manager leads and answers the call.
+    /// This manager is the leader and answers the call.
     Serve,
     /// Forward the call to the leader.
     Forward(LeaderTarget),
-    /// Refuse a forwarded call, because this manager does not lead. The value is the Raft id of the
-    /// leader.
+    /// Refuse a forwarded call, because this manager is not the leader. The value is the Raft id of
+    /// the leader.
     Decline(u64),
 }
 
-/// Returns whether only the leader can answer the call. This is true for all users' calls and for
-/// joining and leaving.
+/// Returns whether only the leader can answer the call. This is true for all calls from users, and
+/// for calls to join or leave the cluster.
 #[must_use]
 pub fn needs_leader(path: &str) -> bool {
     let (service, method) = parts(path);
@@ -61,17 +61,18 @@ pub fn is_read_only(path: &str) -> bool {
     ["Get", "List", "Watch"].iter().any(|word| method.starts_with(word)) || method.ends_with("Logs")
 }
 
-/// Returns whether a manager without a leader answers the call from its own state. Only the request
-/// for the unlock key allows such a stale read. Users need this key most when too many managers are
-/// locked to elect a leader. The key has an id, so the caller can check that it got the right key.
+/// Returns whether a manager answers the call from its own state while there is no leader. Only the
+/// request for the unlock key allows such a stale read. Users need this key most when so many
+/// managers are locked that no leader can be elected. The key has an id, so the caller can check
+/// that it got the right key.
 #[must_use]
 pub fn allows_stale_read(path: &str) -> bool {
     parts(path) == (control_server::SERVICE_NAME, "GetUnlockKey")
 }
 
-/// Returns whether this manager must confirm that it still leads before it answers the call. A read
-/// must contain all acknowledged changes. A change must be checked against the current rights of
-/// the caller.
+/// Returns whether this manager must confirm that it is still the leader before it answers the
+/// call. A read must contain all acknowledged changes. A change must be checked against the current
+/// rights of the caller.
 #[must_use]
 pub fn needs_linearizable_read(path: &str) -> bool {
     [control_server::SERVICE_NAME, tunnels_server::SERVICE_NAME].contains(&parts(path).0) || is_read_only(path)
@@ -84,13 +85,13 @@ pub fn is_small(path: &str) -> bool {
     [ca_server::SERVICE_NAME, membership_server::SERVICE_NAME].contains(&parts(path).0)
 }
 
-/// Refuses a call that this caller may never make, whatever the cluster state is. The check needs
-/// neither the leader nor the body of the request, so it is cheap. Every service still checks its
-/// callers against the state.
+/// Refuses a call if this caller may never make it, in any cluster state. The check needs neither
+/// the leader nor the body of the request, so it is cheap. Every service still checks its callers
+/// against the state.
 ///
 /// # Errors
-/// If the caller has no valid certificate and the call needs one, or if a worker makes a call for
-/// managers.
+/// If the call needs a valid certificate and the caller has none, or if a worker makes a call that
+/// only managers may make.
 pub fn check_caller(caller: Caller, path: &str) -> Result<(), CallerError> {
     let (service, method) = parts(path);
     let is_open = service == ca_server::SERVICE_NAME && ["GetRoot", "Join", "Withdraw"].contains(&method);

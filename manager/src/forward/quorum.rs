@@ -1,4 +1,4 @@
-//! Explains why no manager leads, and what the operator can do.
+//! Explains why there is no leader, and what the operator can do.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,7 +7,7 @@ use skep_proto::model::Node;
 
 use crate::store::State;
 
-/// Maximum number of managers that a text lists by name.
+/// Maximum number of managers that are listed by name in a message.
 const NAMED_MAX: usize = 5;
 
 /// The number of managers, and which of them this manager can reach.
@@ -50,10 +50,10 @@ impl QuorumStatus {
         }
     }
 
-    /// Records which managers were left behind by a root rotation: they were disconnected during
-    /// the rotation and still use the old root. Such a manager is reachable, but the certificate
-    /// check fails in both directions. `trust_mismatch` says whether this manager was left behind.
-    /// `behind` has the Raft ids of the other managers that were left behind.
+    /// Records which managers have missed a root rotation. They were disconnected during the
+    /// rotation and still use the old root certificate. Such a manager is reachable, but the
+    /// certificate check fails in both directions. `trust_mismatch` says whether this manager has
+    /// missed the rotation. `behind` has the Raft ids of the other managers that have missed it.
     #[must_use]
     pub fn trust_mismatch(self, trust_mismatch: bool, behind: &BTreeSet<u64>) -> Self {
         let (behind, silent) = self.silent.into_iter().partition::<Vec<_>, _>(|(id, _)| behind.contains(id));
@@ -85,8 +85,8 @@ fn name(node: &Node) -> String {
 }
 
 impl QuorumStatus {
-    /// Returns the text for users who ask for the status of this manager: what is missing, what
-    /// still works, and what to do.
+    /// Returns an explanation for users who ask for the status of this manager. It says what is
+    /// missing, what still works, and what to do.
     #[must_use]
     pub fn explain(&self) -> String {
         let quorum = self.quorum();
@@ -104,7 +104,7 @@ impl QuorumStatus {
         )
     }
 
-    /// Returns a text that names the missing managers and says why they are missing.
+    /// Returns a message that says which managers are missing, and why.
     fn missing(&self) -> String {
         let Self { managers, silent, behind, .. } = self;
         let silent = (!silent.is_empty() || behind.is_empty())
@@ -137,11 +137,12 @@ impl QuorumStatus {
     }
 }
 
-/// The text during an election, and shortly after the start of a manager.
+/// The message that users get during an election, and shortly after the start of a manager.
 const NOT_YET: &str =
     "this manager knows no leader at present: the managers are electing one, or this manager has not reached them yet";
 
-/// The text for a manager that was disconnected while the root certificate was replaced.
+/// The message that users get from a manager that was disconnected while the root certificate was
+/// replaced.
 pub const LEFT_BEHIND: &str = "the other managers answer but reject this manager's certificate: it was left behind when the \
                                swarm's root certificate was replaced; its tasks run on; to bring it back, leave with `skep swarm leave \
                                --force` here and join again with a new token";

@@ -1,4 +1,4 @@
-//! Answers each call with this manager's services, or forwards it to the leader.
+//! Passes each call to this manager's own services, or forwards the call to the leader.
 
 pub mod limiter;
 
@@ -42,22 +42,22 @@ const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Delay before another attempt if the leader did not answer, or if the state does not contain the
 /// leader yet.
 const RECHECK_DELAY: Duration = Duration::from_millis(100);
-/// Time that a former leader has to answer a call after another manager was elected. If the former
+/// Time that a former leader gets to answer a call after another manager was elected. If the former
 /// leader is alive, it learns of the election at the same time as this manager, and then ends its
 /// calls.
 const LATE_ANSWER_TIME_MAX: Duration = Duration::from_millis(300);
 /// Maximum number of attempts for a read-only call that loses its connection to the leader.
 const LOSSES_MAX: u32 = 3;
 
-/// The parts that this manager needs to find and reach the leader.
+/// The dependencies that this manager needs to find and reach the leader.
 #[derive(Clone, Debug)]
 pub struct ForwardContext {
     /// The store. The cluster state in it contains the managers and their addresses.
     pub store: Store,
     /// This manager's Raft id.
     pub own: u64,
-    /// Raft id of the leader, if it is known. If this manager is elected, its own id appears here
-    /// after it has applied all entries of earlier terms.
+    /// Raft id of the leader, if known. If this manager is elected, its own id appears here only
+    /// after all entries of earlier terms are applied.
     pub leader: watch::Receiver<Option<u64>>,
     /// The managers that Raft can reach.
     pub reachable: Reachability,
@@ -65,7 +65,7 @@ pub struct ForwardContext {
     pub dialer: Dialer,
 }
 
-/// Receives all calls to a manager before the manager's services do.
+/// Receives every call to a manager before the call reaches the manager's services.
 #[derive(Clone, Debug)]
 pub struct Forward<S> {
     forwarder: Arc<Forwarder>,
@@ -75,7 +75,7 @@ pub struct Forward<S> {
 #[derive(Debug)]
 struct Forwarder {
     context: ForwardContext,
-    /// Permits for small requests of nodes.
+    /// Limits how many small requests from nodes are read at the same time.
     limiter: RequestLimiter,
     connections: LeaderConnections,
     stop: CancellationToken,
@@ -186,8 +186,8 @@ impl Forwarder {
     /// leader.
     async fn collect(&self, caller: Caller, body: Body) -> Result<Body, ForwardError> {
         // The per-node limit does not apply to managers, because they forward the requests of many
-        // nodes. It does apply to a manager with an expired certificate, which sends only its own
-        // requests.
+        // nodes. But the limit applies to a manager whose certificate has expired, because such a
+        // manager sends only its own requests.
         let node = match caller {
             Caller::Node(CertifiedNode { node, role: NodeRole::Worker, .. })
             | Caller::Expired(CertifiedNode { node, .. }) => Some(node),
@@ -205,13 +205,14 @@ impl Forwarder {
         }
     }
 
-    /// Waits until the manager with this Raft id is not known as the leader any more.
+    /// Waits until the manager with this Raft id is no longer the known leader.
     async fn until_not_leading(&self, raft_id: u64) {
         let mut leader = self.context.leader.clone();
         let _ = leader.wait_for(|seen| *seen != Some(raft_id)).await;
     }
 
-    /// Waits until a manager with another Raft id leads, and then [`LATE_ANSWER_TIME_MAX`] longer.
+    /// Waits until a manager with another Raft id is the leader. Then also waits for
+    /// [`LATE_ANSWER_TIME_MAX`].
     async fn until_replaced(&self, raft_id: u64) {
         let mut leader = self.context.leader.clone();
         if leader.wait_for(|seen| seen.is_some_and(|id| id != raft_id)).await.is_err() {
@@ -261,7 +262,7 @@ impl LeaderCall<'_> {
                     }
                 },
             };
-            // Box the future, so that calls that are served locally do not pay for its size.
+            // Box this large future, so that it needs no memory for calls that are served locally.
             let error = match Box::pin(self.forward(&target)).await {
                 ForwardOutcome::Answered(response) => return Ok(response),
                 ForwardOutcome::NotRun(error) => error,
@@ -279,8 +280,8 @@ impl LeaderCall<'_> {
         }
     }
 
-    /// Confirms that this manager still leads and has all acknowledged changes. If this fails, the
-    /// call was certainly not executed.
+    /// Confirms that this manager is still the leader and has all acknowledged changes. If the
+    /// confirmation fails, the call was certainly not executed.
     async fn confirm_leadership(&self) -> Result<(), ForwardError> {
         if !needs_linearizable_read(self.head.uri.path()) {
             return Ok(());
@@ -332,14 +333,14 @@ impl LeaderCall<'_> {
         }
     }
 
-    /// Answers the call with this manager's services, even if this manager does not lead.
+    /// Passes the call to this manager's own services, even if this manager is not the leader.
     async fn serve_locally<S: RequestHandler>(self, services: S) -> Result<Response<Body>, ForwardError> {
         self.origin.admit(&self.forwarder.context.store.read())?;
         let body = self.body.into_body().ok_or_else(|| stale_leader("this manager"))?;
         Ok(serve(services, Request::from_parts(self.head, body)).await)
     }
 
-    /// Answers the call with this manager's services. The answer ends when this manager loses
+    /// Passes the call to this manager's own services. The answer ends when this manager loses
     /// leadership.
     async fn serve_while_leading<S: RequestHandler>(self, services: S) -> Result<Response<Body>, ForwardError> {
         let (own, mut leader) = (self.forwarder.context.own, self.forwarder.context.leader.clone());
@@ -378,7 +379,7 @@ impl LeaderCall<'_> {
         }
     }
 
-    /// Returns the request for the leader.
+    /// Builds the request that is sent to the leader.
     fn request(&self, body: AttemptBody) -> Request<AttemptBody> {
         let mut request = Request::new(body);
         let path = self.head.uri.path_and_query().map_or("/", |path| path.as_str());

@@ -1,22 +1,22 @@
-//! Starts and stops the loops that only the leader runs.
+//! Starts and stops the loops that run only on the leader.
 //!
 //! - **Owns** these loops: dispatcher, membership, allocator, scheduler, orchestrator, stacks,
 //!   autoscaler and the rotation of the root certificate.
 //!   Only this module and [`crate::run`] import all components.
-//! - **Input and output.** This module watches whether this manager leads. While it leads, this
-//!   module runs the loops.
-//! - **Invariants.** A loop runs only while this manager leads. All loops of one term end before
-//!   the loops of the next term start, so the loops of two terms never plan at the same time. Each
-//!   proposal names its term and is refused in any other term. A loop ends by itself if it is the
-//!   first to notice the loss of leadership. This module then stops all other loops, and restarts
-//!   them if this manager still leads.
+//! - **Input and output.** This module watches whether this manager is the leader, and runs the
+//!   loops during that time.
+//! - **Invariants.** A loop runs only while this manager is the leader. All loops of one term end
+//!   before the loops of the next term start, so the loops of two terms never plan at the same
+//!   time. Each proposal contains its term and is refused in any other term. A loop ends by itself
+//!   if it is the first to notice the loss of leadership. This module then stops all other loops,
+//!   and restarts them if this manager is still the leader.
 //! - **Leader change.** Every loop starts from the stored state, so the old leader passes nothing
-//!   on to the new one. The old leader deletes the data that only it had in memory. The agents
+//!   on to the new one. The old leader deletes the data that existed only in its memory. The agents
 //!   report this data again to the new leader.
-//! - **Order.** The dispatcher starts first, because agents already try to connect to the new
-//!   leader. The allocator and the scheduler start before the orchestrator, so that they are ready
-//!   when it creates the first tasks. All loops stop at the same time. Their order does not matter,
-//!   because no proposal can succeed after the loss of leadership.
+//! - **Order.** The dispatcher starts first, because agents are already trying to connect to the
+//!   new leader. The allocator and the scheduler start before the orchestrator, so that they are
+//!   ready when the orchestrator creates the first tasks. All loops stop at the same time. The stop
+//!   order does not matter, because no proposal can succeed after the loss of leadership.
 
 pub mod run;
 #[cfg(test)]

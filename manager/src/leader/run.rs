@@ -1,4 +1,4 @@
-//! Runs the loops of the leader while this manager leads.
+//! Runs the leader's loops while this manager is the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +20,10 @@ use crate::{allocator, api, ca, membership, orchestrator, scheduler};
 /// whether it has lost leadership.
 const RESTART_DELAY: Duration = Duration::from_millis(50);
 
-/// The leader waits at most [`END_WAITS`] times [`END_WAIT`] for its loops to end. A loop ends at
-/// its next await point, and the sessions of agents end within a second. A loop that still runs
-/// after ten seconds is stuck in a computation. The process must then exit, because nothing else
-/// can stop the loop.
+/// The leader waits for its loops to end at most this many times, each time for [`END_WAIT`]. A
+/// loop ends at its next await point, and the sessions of agents end within a second. A loop that
+/// still runs after ten seconds is stuck in a computation. The process must then exit, because
+/// nothing else can stop the loop.
 const END_WAITS: u32 = 10;
 const END_WAIT: Duration = Duration::from_secs(1);
 
@@ -32,7 +32,7 @@ const END_WAIT: Duration = Duration::from_secs(1);
 pub struct LeaderContext {
     /// The replicated state.
     pub store: Store,
-    /// The sessions of agents. They are served only while this manager leads.
+    /// Serves the sessions of agents, but only while this manager is the leader.
     pub dispatcher: Dispatcher,
     /// The Raft group of the managers.
     pub consensus: Arc<dyn Consensus>,
@@ -40,7 +40,7 @@ pub struct LeaderContext {
     pub dialer: Dialer,
 }
 
-/// Runs the loops of the leader whenever this manager leads, until `stop` is cancelled.
+/// Runs the leader's loops whenever this manager is the leader, until `stop` is cancelled.
 pub async fn lead(context: LeaderContext, mut leadership: watch::Receiver<Leadership>, stop: CancellationToken) {
     loop {
         let won = tokio::select! {
@@ -92,9 +92,9 @@ async fn join_all(loops: &mut JoinSet<()>) {
     }
 }
 
-/// Starts all loops, in the order that [`super`] explains. The store refuses their proposals after
-/// this term. So a loop that ends late cannot change the state at the same time as the loops of the
-/// next term.
+/// Starts all loops, in the order that is explained in [`super`]. After this term, the store
+/// refuses proposals from these loops. So a loop that ends late cannot change the state at the same
+/// time as the loops of the next term.
 fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken) -> JoinSet<()> {
     let store = context.store.in_term(won.term);
     let mut loops = JoinSet::new();

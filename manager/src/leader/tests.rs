@@ -1,6 +1,6 @@
-//! Interrupts every loop of the leader at every step, and checks that it still reaches its goal.
-//! [`crate::fixture::run::trial`] explains the method. The dispatcher has the same test in its own
-//! folder.
+//! Interrupts every loop of the leader at every step, and checks that the loop still reaches its
+//! goal. [`crate::fixture::run::trial`] explains the method. The dispatcher has the same test in
+//! its own folder.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -158,8 +158,8 @@ fn demoted_leader_transfers_leadership_despite_any_interruption() {
         .run(TestBed::has_handed_over);
 }
 
-/// Simulates the managers of an earlier epoch. They answer with the epoch of the request, as if
-/// they had accepted it.
+/// Simulates the managers of an earlier epoch. Their reply contains the same epoch as the request,
+/// as if they had accepted that epoch.
 struct Former(TestBed);
 
 #[async_trait]
@@ -179,7 +179,8 @@ fn leader_informs_all_former_managers_despite_any_interruption() {
             (cluster.epoch, cluster.former_managers) = (ClusterEpoch(7), vec!["a:1".to_owned(), "b:1".to_owned()]);
         });
     })
-    // A manager that does not answer is called again after one second, two, four, and so on.
+    // A manager that does not answer is called again after one second, then after two seconds, then
+    // after four, and so on.
     .within(Duration::from_secs(20))
     .run(|bed| bed.store.read().cluster().unwrap().former_managers.is_empty());
 }
@@ -188,20 +189,20 @@ fn leader_informs_all_former_managers_despite_any_interruption() {
 fn removal_of_unconnected_nodes_succeeds_despite_any_interruption() {
     Trial::new("unconnected nodes", |bed| membership::run::remove_unconnected_nodes(bed.store(), bed.stop()))
         .given(|world| world.edit_node(3, |node| node.status = NodeStatus::new(NodeState::Unknown, "", "")))
-        // A node has one hour to connect. Each new leader starts the hour again.
+        // A node has one hour to connect. Each new leader restarts this timer.
         .within(Duration::from_secs(2 * 3600))
         .run(|bed| bed.store.read().node(node_id(3)).is_none());
 }
 
-/// Returns the certificates and keys of the old and the new root. All test cases use the same ones,
-/// because their creation takes longer than a test case.
+/// Returns the certificates and keys of the old and the new root. All test cases share them,
+/// because generating them takes longer than a test case.
 fn roots() -> &'static [(String, String); 2] {
     static ROOTS: OnceLock<[(String, String); 2]> = OnceLock::new();
     ROOTS.get_or_init(|| [generate_root().unwrap(), generate_root().unwrap()])
 }
 
-/// Simulates the agents. They report that they trust the current roots, and renew their
-/// certificates when the leader requests it.
+/// Simulates the agents. They report that they trust the current root certificates, and renew their
+/// own certificates when the leader tells them to.
 fn renew(bed: &TestBed) {
     let state = bed.store.read();
     let trust = token::trust_digest(&state.cluster().unwrap().trust()).to_bytes();

@@ -1,4 +1,4 @@
-//! Connects the readers of logs with the agents that have the logs.
+//! Connects the users who read logs with the agents that store these logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,7 +42,8 @@ pub(super) struct NodeSubscription {
     pub(super) events: mpsc::Sender<LogEvent>,
 }
 
-/// An event of a subscription. The RPC that receives the lines sends it to the reader.
+/// An event of a subscription. The RPC that receives the log lines sends these events to the
+/// reader.
 #[derive(Debug)]
 pub(super) enum LogEvent {
     /// The agent has started to answer.
@@ -53,8 +54,8 @@ pub(super) enum LogEvent {
     CaughtUp,
     /// The agent cannot read some of the logs.
     Warning(String),
-    /// The agent's stream has ended. `true` means that the agent has sent everything, `false` that
-    /// the stream broke.
+    /// The agent's stream has ended. `true` means that the agent has sent everything. `false` means
+    /// that the stream broke.
     Ended(bool),
 }
 
@@ -65,14 +66,14 @@ impl LogBroker {
         Self { store, reader_permits: Arc::new(Semaphore::new(READERS_MAX)), stop, state: Arc::default() }
     }
 
-    /// Registers the channel on which this node receives subscriptions. It replaces the node's
-    /// previous channel.
+    /// Registers the channel on which this node receives subscriptions. The channel replaces the
+    /// node's previous channel.
     pub(super) fn set_listener(&self, node: NodeId, to: mpsc::Sender<Result<pb::LogSubscription, tonic::Status>>) {
         self.state.lock().listeners.insert(node, to);
     }
 
-    /// Sends a subscription to its node and stores it. Returns `false` and stores nothing if the
-    /// node is not connected, or if its queue is full.
+    /// Sends a subscription to its node and stores the subscription. Returns `false` and stores
+    /// nothing if the node is not connected, or if the node's queue is full.
     pub(super) fn subscribe(
         &self,
         id: SubscriptionId,
@@ -90,7 +91,7 @@ impl LogBroker {
         is_sent
     }
 
-    /// Returns the subscription with this id if it belongs to the node.
+    /// Looks up a subscription by id. Returns `None` if the subscription does not belong to `node`.
     pub(super) fn subscription(&self, id: SubscriptionId, node: NodeId) -> Option<NodeSubscription> {
         self.state.lock().subscriptions.get(&id).filter(|subscription| subscription.node == node).cloned()
     }

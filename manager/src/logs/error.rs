@@ -19,7 +19,7 @@ pub enum LogError {
     /// The reader has disconnected, or the subscription belongs to another node.
     #[error("accept the published lines: this node has no such subscription, or the reader has disconnected")]
     UnknownSubscription,
-    /// The node sent a line of a task that is not in the subscription.
+    /// The node sent a log line from a task that is not in the subscription.
     #[error("accept the lines of task {task}: it is not in the subscription")]
     ForeignTask {
         /// The task.

@@ -1,25 +1,25 @@
 //! Sends log lines from the agents to the users who read them.
 //!
-//! - **Owns** the subscriptions of all readers. A reader is one request of a user for logs. The
-//!   managers store no log lines: they stay on the nodes.
+//! - **Owns** the subscriptions of all readers. A reader is one request in which a user asks for
+//!   logs. The managers store no log lines. The lines stay on the nodes.
 //! - **Input and output.** A reader selects services and tasks. Each agent opens one permanent
-//!   `Listen` stream, on which it receives subscriptions. For each subscription, it opens a
-//!   `Publish` stream, on which it sends the lines. The reader gets the lines, the names of their
-//!   tasks and nodes, and warnings.
+//!   `Listen` stream to receive subscriptions. For each subscription, the agent opens a `Publish`
+//!   stream to send the lines. The reader gets the lines, the names of their tasks and nodes, and
+//!   warnings.
 //! - **Subscriptions.** A subscription asks one node for the logs of some tasks. A reader with the
 //!   option `follow` also wants all future lines. So the broker adds subscriptions when the
 //!   services of this reader get new tasks.
-//! - **Invariants.** A node can publish only lines of tasks in its subscriptions. Its certificate
-//!   proves that the lines come from this node. Every queue is bounded, and a slow reader slows
-//!   down only the agents from which it reads. If a node is down or does not answer, the reader
-//!   gets a warning and the lines of the other nodes.
+//! - **Invariants.** A node can publish lines only for the tasks in its subscriptions. The node's
+//!   certificate proves that the lines come from this node. Every queue is bounded, and a slow
+//!   reader slows down only the agents from which it reads. If a node is down or does not answer,
+//!   the reader gets a warning and the lines of the other nodes.
 //! - **Reconnects.** If the stream of a node breaks, a reader with `follow` gets the next lines as
-//!   soon as the node answers again. No line is lost or repeated, because the broker remembers for
-//!   each task the time of the last line, and how many lines had this time.
+//!   soon as the node answers again. No line is lost or repeated. For each task, the broker
+//!   remembers the timestamp of the last line, and how many lines had this timestamp.
 //! - **Order.** Agents send their lines in order of time. The reader gets the lines of all nodes
 //!   merged in the same order. A reader with `follow` gets all existing lines first, then a marker,
-//!   and then new lines. Its stream ends when the services are removed. A silent node delays the
-//!   lines of other nodes by a few seconds at most.
+//!   and then new lines. The reader's stream ends when the services are removed. A silent node
+//!   delays the lines of other nodes by a few seconds at most.
 //! - **Crash and leader change.** All readers get an error, and the users must send their requests
 //!   again.
 //! - **Why do agents not send all logs to the managers?** Most lines are never read.

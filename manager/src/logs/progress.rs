@@ -7,7 +7,7 @@ use skep_proto::pb;
 
 use crate::store::State;
 
-/// The request of one reader, and the lines that it already has.
+/// The request of one reader, and the lines that the reader has already received.
 #[derive(Clone, Debug, Default)]
 pub struct ReadProgress {
     /// The reader wants the logs of all tasks of these services.
@@ -16,7 +16,7 @@ pub struct ReadProgress {
     pub tasks: Vec<TaskId>,
     /// Options of the reader's request.
     options: pb::LogOptions,
-    /// Tasks that have or had a subscription that did not fail.
+    /// Tasks that have a subscription now, or had one that ended without a failure.
     subscribed: BTreeSet<TaskId>,
     /// Tasks whose lines cannot be read at the moment.
     missing: BTreeSet<TaskId>,
@@ -36,8 +36,9 @@ struct ReadPosition {
     at: u64,
     /// Number of lines with exactly this time that the reader got.
     lines: usize,
-    /// Number of lines with the time [`ReadPosition::at`] that must still be skipped. It is set
-    /// while the log is read again after a failure. All older lines are skipped too.
+    /// Number of lines that must still be skipped among those with the timestamp
+    /// [`ReadPosition::at`]. All older lines are skipped too. This field is set while the task's
+    /// log is read again after a failure.
     skip: Option<usize>,
 }
 
@@ -92,13 +93,15 @@ impl ReadProgress {
         self.services.iter().all(|&id| state.service(id).is_none()) && unfinished(state, self.tasks.clone()).is_empty()
     }
 
-    /// Returns whether some lines cannot be read at the moment. Their node may send them later.
+    /// Returns whether some lines cannot be read at the moment. The node that has these lines may
+    /// send them later.
     #[must_use]
     pub fn has_missing(&self) -> bool {
         !self.missing.is_empty()
     }
 
-    /// Returns subscriptions for all tasks that have none, or whose subscription has failed.
+    /// Returns a subscription for each task that has no subscription yet, or whose subscription has
+    /// failed.
     pub fn next(&mut self, state: &State) -> NextSubscriptions {
         let mut wanted: BTreeMap<(NodeId, SubscriptionKind), Vec<TaskId>> = BTreeMap::new();
         let mut down: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -151,16 +154,16 @@ impl ReadProgress {
         tasks.iter().filter_map(|task| self.positions.get(task)).map(|position| position.at).min().unwrap_or(0)
     }
 
-    /// Marks the lines of these tasks as missing after their subscription failed.
-    /// [`ReadProgress::next`] then returns a new subscription for them. Returns how many of the
-    /// tasks were not marked before.
+    /// Marks these tasks as missing after their subscription has failed. [`ReadProgress::next`]
+    /// then returns a new subscription for these tasks. Returns how many of the tasks were not
+    /// marked before.
     pub fn mark_missing(&mut self, tasks: &[TaskId]) -> usize {
         self.subscribed.retain(|task| !tasks.contains(task));
         tasks.iter().filter(|task| self.missing.insert(**task)).count()
     }
 
-    /// Removes the mark of [`ReadProgress::mark_missing`], because the node of these tasks has
-    /// started to answer. Returns how many of the tasks were marked.
+    /// Undoes [`ReadProgress::mark_missing`] for these tasks, because their node has started to
+    /// answer. Returns how many of the tasks had been marked as missing.
     pub fn mark_available(&mut self, tasks: &[TaskId]) -> usize {
         tasks.iter().filter(|task| self.missing.remove(task)).count()
     }
@@ -205,7 +208,7 @@ fn default_streams(options: pb::LogOptions) -> pb::LogOptions {
     pb::LogOptions { stdout: options.stdout || none, stderr: options.stderr || none, ..options }
 }
 
-/// Returns whether the node is up, so that it can answer a subscription.
+/// Returns whether the node is up and can answer a subscription.
 #[must_use]
 pub fn is_up(state: &State, node: NodeId) -> bool {
     state.node(node).is_some_and(|node| node.status.state != NodeState::Down)
@@ -265,7 +268,7 @@ mod tests {
     use super::*;
     use crate::fixture::{World, node_id, replicated};
 
-    /// Returns a cluster with two nodes, and a service with two running tasks.
+    /// Returns a cluster with two nodes, and a service that has two running tasks.
     fn running() -> (World, ServiceId) {
         let mut world = World::new(2);
         let service = world.create(replicated(2));

@@ -1,5 +1,5 @@
-//! Serves one reader: subscribes to the logs that it requested, merges the lines of all nodes in
-//! order of time, and ends all subscriptions.
+//! Serves one reader. Subscribes to the requested logs, merges the lines of all nodes in order of
+//! time, and finally ends all subscriptions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,24 +29,24 @@ const EVENTS_MAX: usize = 4;
 const LINES_MAX: usize = 256;
 /// Maximum size in bytes of the lines in one reply. The last line may exceed this size.
 const BYTES_MAX: usize = 256 << 10;
-/// Maximum number of replies that wait for the connection to the reader.
+/// Maximum number of replies that wait to be sent to the reader.
 const REPLIES_MAX: usize = 4;
-/// Maximum time until a node starts to answer a subscription. Then the reader gets a warning. A
-/// node that stops in the middle of its answer also delays the lines of other nodes for at most
-/// this time.
+/// If a node does not start to answer a subscription within this time, the reader gets a warning.
+/// If a node stops in the middle of its answer, the lines of other nodes are also delayed by at
+/// most this time.
 const OPEN_TIME_MAX: Duration = Duration::from_secs(5);
-/// Time between two checks whether the nodes still answer.
+/// How often to check whether the nodes still answer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sends replies to the reader.
 type ReplySender = mpsc::Sender<Result<pb::ServiceLogsReply, Status>>;
 
-/// The error that the reader has disconnected.
+/// Error: the reader has disconnected.
 struct ReaderGone;
 
 impl LogBroker {
-    /// Returns a stream with the logs. It ends when all nodes have sent all lines. With the option
-    /// `follow`, it ends when the reader disconnects or the services are removed.
+    /// Returns a stream of log lines. The stream ends when all nodes have sent all lines. With the
+    /// option `follow`, the stream ends when the reader disconnects or the services are removed.
     ///
     /// # Errors
     /// If there are too many readers.
@@ -91,12 +91,12 @@ struct Reader {
     next_events: FuturesUnordered<BoxFuture<'static, NextEvent>>,
     /// Lines that are not sent yet, because other nodes may still send older lines.
     merge: Merge<SubscriptionId, pb::LogLine>,
-    /// Whether the reader has got all lines that existed at the start. After that, the lines of one
-    /// node do not wait for the lines of other nodes.
+    /// Whether the reader has received all lines that existed at the start. After that, the lines
+    /// of one node do not wait for the lines of other nodes.
     is_live: bool,
 }
 
-/// The id of a subscription, its receiver, and its next event.
+/// The id, the receiver and the next event of a subscription.
 type NextEvent = (SubscriptionId, mpsc::Receiver<LogEvent>, Option<LogEvent>);
 
 /// A node that could not get its subscription because it was not connected to the broker.
@@ -112,8 +112,8 @@ struct OpenSubscription {
     /// Time of the last event, or time when the subscription was sent if there was no event yet.
     last_event_at: Instant,
     started: bool,
-    /// The receiver of the subscription's events. It is stored here until the lines of the last
-    /// event were sent to the reader.
+    /// The receiver of the subscription's events. The receiver is stored here until the reader has
+    /// received the lines of the last event.
     parked: Option<mpsc::Receiver<LogEvent>>,
 }
 
@@ -193,7 +193,8 @@ impl Reader {
         self.next_events.push(next.boxed());
     }
 
-    /// Makes the next check subscribe to these tasks again. The reader gets no warning yet.
+    /// Arranges for the next periodic check to subscribe to these tasks again. The reader gets no
+    /// warning yet.
     fn retry_later(&mut self, node: NodeId, tasks: &[TaskId]) {
         let new_tasks = self.progress.mark_missing(tasks);
         if new_tasks > 0 {
@@ -201,8 +202,9 @@ impl Reader {
         }
     }
 
-    /// Handles the end of an answer. With the option `follow`, the next check subscribes again to
-    /// tasks that still run, for example after a restart of their daemon.
+    /// Handles the end of a node's answer. Some tasks may still be running, for example if their
+    /// daemon has restarted. With the option `follow`, the next periodic check subscribes to these
+    /// tasks again.
     fn finish(&mut self, id: SubscriptionId) {
         self.broker.close(id);
         self.merge.close(id);
@@ -225,8 +227,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Handles one event of a subscription. After an event with lines, the next event is read only
-    /// when these lines were sent to the reader.
+    /// Handles one event of a subscription. If the event contains lines, the next event is read
+    /// only after these lines were sent to the reader.
     async fn handle_event(
         &mut self,
         id: SubscriptionId,
@@ -255,8 +257,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Sends the lines that are ready, which means that no node can still send an older line. When
-    /// all existing lines are sent, sends the marker for their end once.
+    /// Sends the lines that are ready. A line is ready if no node can still send an older line.
+    /// After the last existing line, sends a marker that says so. The marker is sent only once.
     async fn send_ready_lines(&mut self) -> Result<(), ReaderGone> {
         // Wait for nodes that are not connected yet, because they may have older lines.
         if !self.is_live && !self.absent.is_empty() {
@@ -300,8 +302,8 @@ impl Reader {
         self.send_reply(pb::ServiceLogsReply { lines, sources, ..Default::default() }).await
     }
 
-    /// Handles the start of an answer. If the reader got a warning about missing lines of this
-    /// node, it now gets a message that the node answers again.
+    /// Handles the start of a node's answer. If the reader was warned about missing lines from this
+    /// node, the reader is now told that the node answers again.
     async fn handle_start(&mut self, id: SubscriptionId) -> Result<(), ReaderGone> {
         let Some(subscription) = self.open.get_mut(&id) else { return Ok(()) };
         subscription.started = true;
@@ -314,8 +316,8 @@ impl Reader {
         self.warn(message).await
     }
 
-    /// Ends the subscriptions of nodes that do not start to answer or are down now. Subscribes
-    /// again to tasks whose lines are missing.
+    /// Ends the subscriptions of nodes that are down or have not started to answer in time.
+    /// Subscribes again to tasks whose lines are missing.
     async fn check(&mut self) -> Result<(), ReaderGone> {
         let failing: Vec<(SubscriptionId, &'static str)> = {
             let state = self.broker.store.read();
@@ -346,7 +348,7 @@ impl Reader {
     async fn abort(&mut self, id: SubscriptionId, why: &str) -> Result<(), ReaderGone> {
         self.broker.close(id);
         if self.progress.follows() {
-            // The next subscription requests again all lines that the reader did not get.
+            // All lines that the reader did not get are requested again by the next subscription.
             self.merge.discard(id);
         } else {
             self.merge.close(id);
@@ -374,8 +376,8 @@ impl Reader {
     }
 }
 
-/// Wakes the reader when its services may have new tasks. A reader of exactly one service is woken
-/// only by changes of this service. Any other reader is woken by every change.
+/// Wakes the reader when the selected services may have new tasks. If the reader selected exactly
+/// one service, only changes of this service wake the reader. Otherwise every change does.
 enum Changes {
     One(Watch),
     Any(Subscription),

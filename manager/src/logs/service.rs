@@ -1,4 +1,4 @@
-//! The RPCs for agents. With them, an agent receives subscriptions and sends log lines.
+//! The RPCs with which an agent receives subscriptions and sends log lines.
 
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
@@ -31,7 +31,7 @@ impl LogBroker {
     }
 }
 
-/// Adds the node id to each line, and rejects lines of tasks that are not in the subscription.
+/// Adds the node id to each line. Rejects a line if its task is not in the subscription.
 fn check_lines(subscription: &NodeSubscription, mut lines: Vec<pb::LogLine>) -> Result<Vec<pb::LogLine>, LogError> {
     for line in &mut lines {
         let task = TaskId::from_bytes(&line.task).map_err(|error: ParseIdError| LogError::Message(error))?;
@@ -79,7 +79,8 @@ impl log_broker_server::LogBroker for LogBroker {
     async fn listen(&self, request: Request<pb::ListenRequest>) -> Result<Response<Self::ListenStream>, Status> {
         let node = self.identify_node(&request)?;
         let (sender, receiver) = mpsc::channel(SUBSCRIPTIONS_MAX);
-        // This drops the sender of the node's previous `Listen` stream, and so ends that stream.
+        // This call drops the sender of the node's previous `Listen` stream, which closes the
+        // previous stream.
         self.set_listener(node, sender);
         let stream = ReceiverStream::new(receiver).take_until(self.stop.clone().cancelled_owned());
         Ok(Response::new(stream.boxed()))

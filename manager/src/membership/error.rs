@@ -17,7 +17,7 @@ pub enum MembershipError {
     /// The new manager does not support the feature level of the cluster.
     #[error("join as a manager")]
     Levels(#[from] IncompatibleLevels),
-    /// The request names no Raft id.
+    /// The request contains no Raft id.
     #[error("join as a manager: the request has no raft id")]
     NoRaftId,
     /// The address of the new manager does not have the form HOST:PORT.
@@ -38,7 +38,7 @@ pub enum MembershipError {
         #[source]
         source: NetError,
     },
-    /// Another machine answers at the address of the new manager.
+    /// A different machine answers at the address of the new manager.
     #[error("join as a manager: another machine answers at {address}; give the right address with --advertise-addr")]
     OtherMachine {
         /// HOST:PORT of the new manager.
@@ -49,7 +49,7 @@ pub enum MembershipError {
     NotIdentified {
         /// HOST:PORT of the new manager.
         address: String,
-        /// The reason that the machine gave.
+        /// The reason that the machine sent in its reply.
         why: String,
     },
     /// The node was demoted to a worker during the join.
@@ -69,7 +69,7 @@ pub enum MembershipError {
     /// The remaining managers would have no quorum.
     #[error("leave")]
     Quorum(#[from] QuorumLoss),
-    /// This manager does not lead.
+    /// This manager is not the leader.
     #[error("change the group of managers: this manager does not lead the swarm")]
     NotLeader,
     /// The state could not be written.

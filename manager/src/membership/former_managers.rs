@@ -1,13 +1,13 @@
-//! Decides when to call managers of earlier epochs, and what their answers mean.
+//! Decides when to call the managers of earlier epochs, and interprets their answers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_proto::model::{ClusterEpoch, Moment};
 
-/// First delay before a manager that did not answer is called again. The delay doubles up to one
-/// minute. So a machine that never returns causes only one call a minute. A machine that returns
-/// after years still learns of the new epoch within a minute.
+/// Initial delay before a manager that did not answer is called again. The delay doubles after each
+/// call, up to one minute. So a machine that never returns causes only one call a minute. A machine
+/// that returns after years still learns of the new epoch within a minute.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
@@ -15,10 +15,10 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub struct CallSchedule(BTreeMap<String, (Moment, Duration)>);
 
-/// Result of the comparison of another manager's epoch with ours.
+/// How the epoch of another manager compares with the epoch of this manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EpochRelation {
-    /// The other manager has our epoch. It needs no more calls.
+    /// The other manager has the same epoch, and need not be called again.
     Same,
     /// The other manager has a later epoch, so our epoch is outdated.
     Later(ClusterEpoch),
@@ -40,8 +40,8 @@ impl CallSchedule {
         former.iter().map(|address| self.at(address)).min()
     }
 
-    /// Schedules a retry for an address. Called if the last call got no answer from a manager of
-    /// our epoch.
+    /// Schedules a retry for an address. Use this method if the last call was not answered by a
+    /// manager of the current epoch.
     pub fn postpone(&mut self, address: &str, now: Moment) {
         let wait = self.0.get(address).map_or(RETRY_DELAY, |(_, wait)| (*wait * 2).min(RETRY_DELAY_MAX));
         self.0.insert(address.to_owned(), (now + wait, wait));

@@ -1,40 +1,41 @@
 //! Adds managers to the Raft group, removes them, and updates their addresses.
 //!
 //! - **Owns** two lists that must match. The managers in the state (`Node.manager`,
-//!   `Node.spec.role`) are the wanted list. The members of the Raft group are the actual list. The
+//!   `Node.spec.role`) are the desired list. The members of the Raft group are the actual list. The
 //!   pure function [`plan`] returns the next step that makes the Raft group match the state.
-//! - **Input and output.** The component receives Join and Leave calls of managers ([`service`]).
-//!   It reads the role that users want for a node, and the Raft group as the leader sees it. It
-//!   makes one change of the group at a time, changes node objects, and transfers leadership.
-//! - **Joining.** A new manager gets its certificate first and its vote last. After its promotion
-//!   in the state, it renews its certificate, opens its port, and asks to join with a random Raft
-//!   id. The leader first connects to the given address, so that a wrong address is detected early.
-//!   The manager then becomes a learner, and a voter when it has caught up. So the group never
-//!   waits for a member with an empty log.
-//! - **Leaving.** A manager first loses its vote and then the role in its certificate, so every
-//!   voter has the rights of a manager. If the leader itself must leave, it first transfers
-//!   leadership, and the new leader removes it.
+//! - **Input and output.** The component receives `Join` and `Leave` calls from managers
+//!   ([`service`]). It reads the desired role of each node, and the leader's view of the Raft
+//!   group. It changes the group one member at a time, changes node objects, and transfers
+//!   leadership.
+//! - **Joining.** A new manager gets its certificate first, and becomes a voter last. After the
+//!   node is promoted in the state, it renews its certificate, opens its port, and asks to join
+//!   with a random Raft id. The leader first connects to the given address, so that a wrong address
+//!   is detected early. The manager then becomes a learner. When it has caught up, it becomes a
+//!   voter. So the group never waits for a member with an empty log.
+//! - **Leaving.** A manager first stops being a voter, and only then loses the manager role in its
+//!   certificate. So every voter has the rights of a manager. If the leader itself must leave, it
+//!   first transfers leadership. The new leader then removes the old leader.
 //! - **Invariants.** No step removes a voter if the remaining voters would have no quorum. A
 //!   removed Raft id never comes back. Raft ids are random: a manager that lost its log joins with
 //!   a new id, and the old id is removed.
 //! - **Crash and leader change.** The state and the members of the Raft group are both durable. So
-//!   a new leader compares them and continues. It needs nothing from the memory of the old leader.
-//!   If a join request was committed but never answered, the new node never connects. It is removed
-//!   after an hour ([`unconnected`]).
+//!   a new leader compares them and continues, and needs nothing from the memory of the old leader.
+//!   If a join request was committed but never answered, the new node never connects. That node is
+//!   removed after an hour ([`unconnected`]).
 //! - **Why does the RPC not change the group itself?** The manager that serves the RPC can fail
 //!   before the change is complete. A loop must then complete the change anyway, so the loop makes
 //!   all changes.
 //! - **Cluster epochs.** A cluster that continues with one manager, or from a backup, starts a new
-//!   epoch ([`recovery`]). The first change of its new log names the only manager, and no other
-//!   manager votes. A former manager learns of the new epoch from the first manager or agent that
-//!   knows it. It then archives its log and joins again. But a former manager might never meet such
-//!   a node. So the state keeps the addresses of the former managers, and the leader calls each
-//!   address until that manager has joined the new epoch ([`former_managers`]). Former managers
-//!   must join even if they still have a quorum, because the operator's latest decision wins.
+//!   epoch ([`recovery`]). The first change in the new Raft log makes one manager the only voter. A
+//!   former manager learns of the new epoch from any manager or agent that knows this epoch. The
+//!   former manager then archives its log and joins again. But it might never meet such a node. So
+//!   the state keeps the addresses of the former managers, and the leader calls each address until
+//!   that manager has joined the new epoch ([`former_managers`]). Former managers must join even if
+//!   they still have a quorum, because the operator's latest decision wins.
 //! - **Removed while disconnected.** Raft does not tell a disconnected manager that it was removed
-//!   from the group. This holds even if its node was added again later. So a manager without a
-//!   leader asks other managers whether it is still a member. If its Raft id was removed, it
-//!   archives its log and joins again.
+//!   from the group. This is true even if its node was added again later. So a manager without a
+//!   leader asks other managers whether it is still a member. If its Raft id was removed, the
+//!   manager archives its log and joins again.
 //! - **Feature level.** The leader raises the feature level once every manager supports the next
 //!   one ([`feature_level`]).
 //!

@@ -5,7 +5,7 @@ use skep_proto::model::{ManagerStatus, Node, NodeId, NodeRole};
 use crate::group::{Group, MemberChange, QuorumLoss};
 use crate::store::{Change, State};
 
-/// Maximum number of log entries that a learner may lack when it becomes a voter. A busy cluster
+/// A learner becomes a voter only if it is at most this many log entries behind. A busy cluster
 /// writes this many entries during one network round trip.
 const LAG_MAX: u64 = 1_000;
 
@@ -23,16 +23,16 @@ pub enum MembershipStep {
     Write(Box<Change>),
 }
 
-/// The next step, and the reasons why other steps wait.
+/// The next step, and the reasons why other steps must wait.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MembershipPlan {
     /// The next step.
     pub step: MembershipStep,
-    /// The reasons why other steps wait. They are logged.
+    /// The reasons why other steps must wait. The caller logs these reasons.
     pub reasons: Vec<String>,
 }
 
-/// Returns the next step. The leader calls this function, and `own` is its Raft id.
+/// Returns the next step. `own` is the Raft id of the leader, which calls this function.
 #[must_use]
 pub fn plan(state: &State, group: &Group, own: u64) -> MembershipPlan {
     let mut reasons = Vec::new();
@@ -98,8 +98,9 @@ fn wait_reason(node: NodeId, loss: QuorumLoss) -> String {
     format!("manager {node} cannot leave yet: failed to {loss}")
 }
 
-/// Returns the step that removes a member of the Raft group that belongs to no node. Such a member
-/// remains if its node was removed, or if its node has joined again with another Raft id.
+/// Finds a member of the Raft group that belongs to no node, and returns the step that removes this
+/// member. Such a member remains if its node was removed, or if its node has joined again with
+/// another Raft id.
 fn remove_unknown_member(
     managers: &[&Node],
     group: &Group,

@@ -1,4 +1,5 @@
-//! Creates the changes of a node object when the node becomes a manager or stops being one.
+//! Creates the changes that update a node object when the node becomes a manager or stops being
+//! one.
 
 use std::sync::Arc;
 
@@ -9,11 +10,11 @@ use super::error::MembershipError;
 use crate::group::Group;
 use crate::store::{Change, State};
 
-/// Returns the change that records a node as a manager, or `None` if the state already contains it
-/// as a manager.
+/// Returns the change that stores a node as a manager. Returns `None` if the state already shows
+/// the node as a manager.
 ///
 /// # Errors
-/// If the spec of the node says that it must be a worker.
+/// If the spec of the node says that the node must be a worker.
 pub fn join_change(state: &State, node: NodeId, status: &ManagerStatus) -> Result<Option<Change>, MembershipError> {
     let Some(there) = state.node(node) else { return Ok(None) };
     if there.spec.role != NodeRole::Manager {
@@ -23,8 +24,8 @@ pub fn join_change(state: &State, node: NodeId, status: &ManagerStatus) -> Resul
     Ok((changed != **there).then(|| Change::PutNode(Box::new(changed))))
 }
 
-/// Returns the change that demotes a node, or `None` if its spec already says that it must be a
-/// worker.
+/// Returns the change that demotes a node. Returns `None` if the node's spec already has the worker
+/// role.
 #[must_use]
 pub fn demotion_change(state: &State, node: NodeId) -> Option<Change> {
     let there: &Arc<Node> = state.node(node)?;
@@ -34,9 +35,9 @@ pub fn demotion_change(state: &State, node: NodeId) -> Option<Change> {
 }
 
 /// Returns whether a node is still a member of the Raft group under this Raft id, as far as the
-/// leader knows. The caller must add the proof to the reply. A new manager is recorded in the state
-/// before it joins the group. So a node counts as a member if either the state or the group
-/// contains its Raft id.
+/// leader knows. The caller must add a proof (see [`crate::proof`]) to the reply. A new manager is
+/// recorded in the state before it joins the group. So a node counts as a member if either the
+/// state or the group contains its Raft id.
 #[must_use]
 pub fn raft_membership(state: &State, group: &Group, node: NodeId, raft_id: u64) -> pb::RaftMembershipReply {
     let there = state.node(node);

@@ -1,5 +1,5 @@
 //! Creates the first transaction of a new epoch. In a new epoch, the cluster continues with a
-//! single manager, from the state of this manager or from a backup.
+//! single manager. The state comes from this manager or from a backup.
 
 use skep_proto::model::{Cluster, ManagerStatus, Moment, Node, NodeId, NodeRole, NodeState, NodeStatus};
 
@@ -12,11 +12,11 @@ const FORMER_MAX: usize = 64;
 /// Status message of the nodes in a new epoch, until they connect.
 const NOT_CONNECTED: &str = "not connected since the swarm was recreated";
 
-/// Returns the first transaction of the new epoch, which makes this node the only manager. The
-/// other managers keep their node objects and their role, but lose their Raft membership. If such a
-/// manager comes back, it joins again like a manager that lost its log. An operator must demote and
-/// remove the nodes that are gone for good. Returns `None` if there is no cluster, or if the state
-/// does not contain this node.
+/// Returns the first transaction of the new epoch. The transaction makes this node the only
+/// manager. The other managers keep their node objects and their role, but lose their Raft
+/// membership. If such a manager comes back, it joins again like a manager that lost its log. An
+/// operator must demote and remove the nodes that will never come back. Returns `None` if there is
+/// no cluster, or if the state does not contain this node.
 #[must_use]
 pub fn force_new_cluster(state: &State, node: NodeId, status: &ManagerStatus, now: Moment) -> Option<Transaction> {
     let own = as_manager(state.node(node)?, status);
@@ -71,8 +71,8 @@ fn former_addresses<'a>(others: impl Iterator<Item = &'a ManagerStatus>, cluster
     all
 }
 
-/// Returns the node with the manager role, even if a user had demoted it. It must stay a manager,
-/// because there is no other one now.
+/// Gives the node the manager role, even if a user had demoted the node. The node must stay a
+/// manager, because there is no other manager now.
 fn as_manager(own: &Node, status: &ManagerStatus) -> Node {
     let mut node = own.clone();
     (node.role, node.spec.role, node.manager) = (NodeRole::Manager, NodeRole::Manager, Some(status.clone()));

@@ -23,15 +23,15 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// this manager has lost leadership.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Time between two checks for nodes that never connected. It is short compared to the time that
-/// such a node has for its first connection.
+/// How often to look for nodes that never connected. This interval is much shorter than the time
+/// that a new node gets for its first connection.
 const UNCONNECTED_CHECK_EVERY: Duration = Duration::from_secs(60);
 
-/// Changes that wake the loop. Tasks are not included, because they change often and affect no
-/// manager.
+/// The kinds of changes that wake the loop. Tasks are not included, because they change often and
+/// affect no manager.
 pub(super) const TOPICS: Topics = Topics { nodes: true, ..Topics::NONE };
 
-/// Makes the Raft group match the managers in the state after every change. Ends when `stop` is
+/// After every change, makes the Raft group match the managers in the state. Ends when `stop` is
 /// cancelled.
 pub async fn run(store: Store, consensus: Arc<dyn Consensus>, stop: CancellationToken) {
     stop.run_until_cancelled(reconcile(&store, &*consensus)).await;
@@ -75,7 +75,8 @@ async fn apply_step(store: &Store, consensus: &dyn Consensus, step: MembershipSt
         MembershipStep::TransferLeadership => {
             tracing::info!("this manager must leave, so it transfers leadership");
             consensus.transfer(None).await;
-            // A successful transfer stops this loop. Otherwise the loop tries again.
+            // If the leadership transfer succeeds, this loop is stopped. Otherwise the loop tries
+            // again.
             Err(())
         }
         MembershipStep::Write(change) => {

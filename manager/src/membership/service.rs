@@ -21,14 +21,14 @@ use crate::store::{Change, EpochClaim, ProposeError, Refusal, State, Store, Tran
 use crate::sys;
 use crate::sys::Consensus;
 
-/// Maximum time that a call waits for the loop to complete a change. There can be several elections
-/// within this time.
+/// Maximum time that a call waits for the membership loop to complete a change. This time is long
+/// enough for several elections.
 const DONE_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// Maximum number of attempts to write a node object when the write races with other writes.
 const TRIES_MAX: u32 = 8;
 
-/// Maximum time until a new manager confirms its identity at its address.
+/// Maximum time to wait for a new manager to confirm its identity at its address.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The Membership service of one manager.
@@ -51,7 +51,7 @@ impl MembershipService {
         self.consensus.group().borrow().leadership.is_leader
     }
 
-    /// Checks that the caller is a node of the cluster and that this manager leads.
+    /// Checks that the caller is a node of the cluster and that this manager is the leader.
     fn admit(&self, caller: Caller) -> Result<CertifiedNode, MembershipError> {
         let identity = caller.require_node(&self.store.read())?;
         if self.leads() { Ok(identity) } else { Err(MembershipError::NotLeader) }
@@ -87,9 +87,9 @@ impl MembershipService {
         Ok(pb::RaftJoinReply { members: managers(&self.store.read()), address })
     }
 
-    /// Checks that the new manager answers at its address before the Raft group depends on it. If
-    /// this check fails, the new manager cancels its join itself (Ca.Withdraw). If its daemon was
-    /// killed, it joins again later.
+    /// Checks that the new manager answers at its address, before the Raft group depends on this
+    /// manager. If the check fails, the new manager itself cancels the join (`Ca.Withdraw`). If its
+    /// daemon was killed, the manager joins again later.
     async fn check_address(&self, node: NodeId, raft_id: u64, address: &str) -> Result<(), MembershipError> {
         let unreachable = |source| MembershipError::Unreachable { address: address.to_owned(), source };
         let channel = self.dialer.dial(address).await.map_err(unreachable)?;
@@ -113,9 +113,9 @@ impl MembershipService {
             can_go?;
         }
         self.write(|state| Ok(demotion_change(state, node))).await?;
-        // The loop removes the vote of the leaving manager as soon as the other managers have a
-        // quorum without it. This call does not wait for that, because the other managers may be
-        // gone for good.
+        // The membership loop removes the leaving manager from the voters as soon as the other
+        // managers have a quorum without it. This call does not wait for the removal, because the
+        // other managers may never come back.
         can_go?;
         self.wait_until(|group, state| {
             let stays = state.node(node).is_some_and(|node| node.manager.is_some());
@@ -124,8 +124,8 @@ impl MembershipService {
         .await
     }
 
-    /// Writes the change that `change` returns for the current state. Tries again if another change
-    /// of the same object was written first.
+    /// Calls `change` with the current state, and writes the returned change. Tries again if
+    /// another change of the same object was written first.
     async fn write(
         &self,
         change: impl Fn(&State) -> Result<Option<Change>, MembershipError>,
@@ -216,7 +216,7 @@ impl Membership for MembershipService {
     }
 
     /// Returns the identity and the epoch of this manager. A manager that has not joined yet has no
-    /// list of nodes. So it answers every node whose certificate the cluster's root signed.
+    /// list of nodes. So it answers every node whose certificate was signed by the cluster's root.
     async fn probe(&self, request: Request<pb::RaftProbeRequest>) -> Result<Response<pb::RaftProbeReply>, Status> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
@@ -240,9 +240,10 @@ impl Membership for MembershipService {
 }
 
 impl MembershipService {
-    /// Accepts the epoch that another manager sent, and returns whether it was accepted. The epoch
-    /// must be later than ours, and the caller must prove that it has the state of that epoch. The
-    /// proof must name the caller, because nothing else vouches for the addresses in the request.
+    /// Accepts the epoch that another manager sent, and returns whether the epoch was accepted. The
+    /// epoch must be later than ours, and the caller must prove that it has the state of that
+    /// epoch. The proof must identify the caller, because there is no other reason to trust the
+    /// addresses in the request.
     fn accept_epoch(&self, caller: Caller, request: pb::RaftProbeRequest) -> bool {
         let pb::RaftProbeRequest { epoch: Some(epoch), managers, proof } = request else { return false };
         let Caller::Node(CertifiedNode { node, .. }) = caller else { return false };
@@ -253,8 +254,9 @@ impl MembershipService {
     }
 }
 
-/// Checks whether a caller may probe this manager. Nodes of the cluster may. An unknown node may
-/// too if it has proven a later epoch, because it may have joined in that epoch.
+/// Checks whether a caller may probe this manager. All nodes of the cluster are allowed. An unknown
+/// node is also allowed if it has proven a later epoch, because the node may have joined in that
+/// epoch.
 fn may_probe(caller: Caller, has_proven_epoch: bool, state: &State) -> Result<(), CallerError> {
     match caller.require_node(state) {
         Ok(_) | Err(CallerError::NoState) => Ok(()),

@@ -22,16 +22,16 @@ use crate::caller::{CertifiedNode, MANAGER_OU};
 /// continent needs a tenth of this time.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Time in milliseconds after which the kernel closes a connection if the other side does not
-/// acknowledge the sent data. Heartbeats make sure that there is always some data to acknowledge.
+/// The kernel closes a connection if the other side does not acknowledge sent data within this many
+/// milliseconds. Heartbeats make sure that there is always some data to acknowledge.
 const SILENCE_MS_MAX: u32 = 3_000;
 
-/// Time without traffic after which a ping is sent. The ping detects a manager process that hangs
+/// A ping is sent after this time without traffic. The ping detects a manager process that hangs
 /// while its kernel still acknowledges data.
 const PING_AFTER: Duration = Duration::from_secs(5);
 
-/// Connects to other managers with this node's certificate, which can be replaced. Clones are
-/// cheap.
+/// Connects to other managers, using this node's certificate. The certificate can be replaced.
+/// Clones are cheap.
 #[derive(Clone, Debug)]
 pub struct Dialer(Arc<ArcSwap<ClientConfig>>);
 

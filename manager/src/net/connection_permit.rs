@@ -13,13 +13,14 @@ use super::connection_table::ConnectionTable;
 /// Minimum time between two log lines about evicted connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The table of one kind of connections. All tasks that serve such connections share it.
+/// The table for one kind of connection. All async tasks that serve such connections share the
+/// table.
 #[derive(Debug)]
 pub struct SharedConnectionTable<O: Ord>(Arc<Mutex<TableState<O>>>);
 
 #[derive(Debug)]
 struct TableState<O: Ord> {
-    /// Name of this kind of connection, for the log.
+    /// Name of this kind of connection, for log messages.
     kind: &'static str,
     table: ConnectionTable<O, Displaced<O>>,
     /// Number of connections that were evicted since the last log line.
@@ -51,7 +52,7 @@ impl<O: Ord> Clone for SharedConnectionTable<O> {
 
 impl<O: Clone + Display + Ord> SharedConnectionTable<O> {
     /// Creates a table like [`ConnectionTable::new`]. `kind` is the name of these connections in
-    /// the log.
+    /// log messages.
     #[must_use]
     pub fn new(kind: &'static str, max: usize, max_per_owner: usize) -> Self {
         let table = ConnectionTable::new(max, max_per_owner);
@@ -85,7 +86,7 @@ impl<O: Clone + Display + Ord> TableState<O> {
 }
 
 impl<O: Clone + Ord> ConnectionPermit<O> {
-    /// Waits until this connection must end, because a newer one takes its place.
+    /// Waits until this connection must end because a newer connection has evicted it.
     pub async fn displaced(&self) {
         self.end.cancelled().await;
     }

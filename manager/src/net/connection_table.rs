@@ -3,8 +3,8 @@
 //! Connections are counted for each owner. The owner is the node in the client's certificate, or
 //! the client's address if there is no certificate. The owner with the most connections loses its
 //! oldest connection. So an attacker with many connections only evicts its own connections. After a
-//! power cut, the new connections of a node replace its dead ones. Nodes that share an address
-//! behind NAT lose no connection until the total limit is reached.
+//! power failure, the new connections of a node replace its dead connections. Nodes that share an
+//! address behind NAT lose no connection until the total limit is reached.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -87,9 +87,9 @@ impl<O: Clone + Ord, H> ConnectionTable<O, H> {
     }
 }
 
-/// Returns the address or network by which the connections of a client are counted. For IPv4 it is
-/// the client's address. For IPv6 it is the /64 network of the address, because one customer can
-/// use any address in it.
+/// Returns the address or network for which a client's connections are counted. For IPv4, this is
+/// the client's address. For IPv6, this is the /64 network of the address, because one customer can
+/// use any address in that network.
 #[must_use]
 pub fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {

@@ -7,12 +7,13 @@
 //! - **Invariants.** Every connection uses TLS 1.2 or newer. A client without a certificate is
 //!   accepted, because a new machine has no certificate yet when it joins. A client whose
 //!   certificate was signed by another root is rejected. A client with an expired certificate is
-//!   accepted as [`crate::caller::Caller::Expired`]. So a cluster that was switched off for months
+//!   accepted as [`crate::caller::Caller::Expired`]. So a cluster that was shut down for months
 //!   recovers without help. The TLS configuration can change while connections are open.
-//! - **Too many connections.** A new connection is always accepted. If there is no room, the oldest
-//!   connection of the busiest client ends. Handshakes, connections without a certificate and
-//!   connections of nodes have separate limits, so clients without a certificate cannot use up the
-//!   connections of nodes. Each kind has its own time limits. [`crate::limits`] has the numbers.
+//! - **Too many connections.** A new connection is always accepted. At the limit, the client with
+//!   the most connections loses its oldest connection. There are separate limits for handshakes,
+//!   for connections without a certificate, and for connections of nodes. So clients without a
+//!   certificate cannot use up the connections of nodes. Each kind of connection has its own time
+//!   limits. [`crate::limits`] has the numbers.
 //! - **Crash.** Connections break, and clients reconnect.
 //! - **Why not use the accept loop of the gRPC library?** Certificates must change without closing
 //!   the port, and the limits depend on the certificate.

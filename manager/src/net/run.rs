@@ -36,7 +36,7 @@ use crate::sys;
 /// Maximum number of new connections that wait in the kernel until the manager accepts them. The
 /// kernel also limits this number to `net.core.somaxconn`.
 const BACKLOG: u32 = 4_096;
-/// Time without traffic after which the server sends a ping.
+/// The server sends a ping after this time without traffic.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time limit for the answer to a ping. After this time, the connection is closed. The limit is
 /// much longer than the dispatcher's time limit for heartbeats, because it only serves to remove
@@ -165,7 +165,7 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 async fn accept(tcp: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
         match tcp.accept().await {
-            // A socket for IPv4 and IPv6 reports an IPv4 address as an IPv6 address.
+            // A socket that accepts both IPv4 and IPv6 reports an IPv4 address in IPv6 form.
             Ok((stream, from)) => return (stream, SocketAddr::new(from.ip().to_canonical(), from.port())),
             Err(error) => {
                 tracing::warn!(%error, "accept failed; trying again");
@@ -182,8 +182,8 @@ struct Incoming {
     permit: ConnectionPermit<IpAddr>,
 }
 
-/// Runs the handshakes of all clients in one task. So even a flood of handshakes gets only as much
-/// processor time as any other single task of the manager.
+/// Runs the handshakes of all clients in one async task. So even a flood of handshakes gets only as
+/// much CPU time as any other async task of the manager.
 async fn run_handshakes<S: RequestHandler>(
     mut incoming: mpsc::Receiver<Incoming>,
     context: ConnectionContext<S>,
@@ -220,8 +220,8 @@ async fn run_handshake(
     Some((tls, (from, permit)))
 }
 
-/// Serves a connection after its handshake. Releases the permit of the handshake only after it has
-/// a permit for the connection.
+/// Serves a connection after its handshake. Keeps the handshake permit until a connection permit is
+/// acquired.
 async fn serve<S: RequestHandler>(
     tls: TlsConnection,
     (from, permit): (SocketAddr, ConnectionPermit<IpAddr>),
@@ -357,7 +357,7 @@ impl Drop for ActiveCall {
     }
 }
 
-/// Returns the caller that the client's certificate identifies.
+/// Identifies the caller from the client's certificate.
 fn caller(tls: &TlsConnection) -> Caller {
     let certificate = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
     certificate.map_or(Caller::Anonymous, |der| Caller::from_certificate(der, sys::now()))

@@ -29,7 +29,7 @@ pub fn leads_to_as(ou: &'static str, chain: &str, roots: &str, now: Moment) -> b
 }
 
 /// Returns the server's configuration. Clients may connect without a certificate. If a client sends
-/// a certificate, the root must have signed it.
+/// a certificate, that certificate must be signed by the root.
 ///
 /// # Errors
 /// If the certificate, the key or the root cannot be read, or if the key does not belong to the
@@ -79,8 +79,8 @@ impl TlsSlot {
     }
 }
 
-/// Also accepts client certificates outside of their validity period. A client with such a
-/// certificate becomes a [`crate::caller::Caller::Expired`].
+/// A verifier that also accepts client certificates outside of their validity period. A client with
+/// such a certificate becomes a [`crate::caller::Caller::Expired`].
 #[derive(Debug)]
 struct ExpiredCertificateVerifier(Arc<dyn ClientCertVerifier>);
 

@@ -1,16 +1,16 @@
-//! Finds *displaced* slots: slots that would have no running task even without an update, because
-//! the nodes do not have enough room for all slots. An update does not wait for these slots.
+//! Finds *displaced* slots. Such a slot would have no running task even without an update, because
+//! the nodes do not have enough capacity for all slots. An update does not wait for these slots.
 //!
 //! A slot is displaced in three cases:
 //! - The slot never had a task on a node.
-//! - The slot's last task lost its node. If the update had already stopped that task, the new task
-//!   must also fit on the lost node. If it would not fit, the update is the cause, not the lost
-//!   node.
-//! - Another slot that was not running has taken the room of the slot's last task. So the service
-//!   has as many running tasks as before.
+//! - The node of the slot's last task was lost. If the update had already stopped that task, there
+//!   is one more condition: the new task would fit on the lost node. Otherwise the update is the
+//!   cause, not the lost node.
+//! - Another slot, which was not running, has taken the capacity that this slot's last task used.
+//!   So the service has as many running tasks as before.
 //!
-//! The rules are this strict because an update to a spec that fits on no node must not stop more
-//! running tasks than its parallelism allows.
+//! The rules are strict to protect against a new spec that fits on no node. An update to such a
+//! spec must not stop more running tasks than the update's parallelism allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +19,8 @@ use skep_proto::model::{Moment, NodeId, Slot, Task, TaskState};
 use super::room;
 use super::view::{NodeFit, PlannerView, SlotTasks};
 
-/// Returns which of the `unplaced` slots are displaced. A slot is unplaced if its newest task has
-/// found no node.
+/// Returns which of the `unplaced` slots are displaced. A slot is unplaced if the scheduler found
+/// no node for the slot's newest task.
 pub(super) fn among(view: &PlannerView<'_>, unplaced: &[&SlotTasks<'_>]) -> BTreeSet<Slot> {
     if unplaced.is_empty() {
         return BTreeSet::new();
@@ -32,8 +32,8 @@ pub(super) fn among(view: &PlannerView<'_>, unplaced: &[&SlotTasks<'_>]) -> BTre
 fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arrivals<'_>) -> bool {
     let Some(head) = tasks.head() else { return false };
     let earlier = || tasks.all.iter().rev().filter(|task| task.id != head.id && task.node.is_some());
-    // Use the last task that ran, because a newer task can lose its node before it starts. An
-    // orphaned task does not show whether it ran, so assume that it did.
+    // Use the last task that ran, because a newer task can lose its node before it starts. It is
+    // unknown whether an orphaned task ran, so assume that it did.
     let may_have_run = |task: &&&Task| task.status.running_since.is_some() || task.status.state == TaskState::Orphaned;
     let last = earlier().find(may_have_run).or(earlier().next());
     let Some(last) = last else { return head.replaces.is_none() };
@@ -41,8 +41,8 @@ fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arriva
     (lost_its_node(view, last) && is_lost()) || arrivals.has_taken_room_of(view, last)
 }
 
-/// For each node, the last slot that moved to it. A slot moves to a node if it gets a task there
-/// and its previous task was not on this node.
+/// For each node, the last slot that moved to the node. A slot moves to a node if the slot gets a
+/// task there and its previous task was on another node.
 #[derive(Debug, Default)]
 struct Arrivals<'a>(BTreeMap<NodeId, Arrival<'a>>);
 
@@ -57,8 +57,8 @@ struct Arrival<'a> {
 }
 
 impl<'a> Arrivals<'a> {
-    /// Finds out for each node which slot moved to it last. This considers all tasks of the
-    /// service, including tasks that have ended.
+    /// Finds the slot that moved last to each node. Considers all tasks of the service, including
+    /// tasks that have ended.
     fn of_service(view: &PlannerView<'a>) -> Self {
         let mut arrivals = Self::default();
         for (slot, tasks) in view.state.slots(view.service.id) {
@@ -78,13 +78,13 @@ impl<'a> Arrivals<'a> {
         arrivals
     }
 
-    /// Returns whether a slot that was not running has taken the room of this task. The room may
-    /// instead have gone to a slot whose old task the update stopped. That slot has freed its own
-    /// room, so the search continues with that room.
+    /// Returns whether the capacity that this task used was taken by a slot that was not running.
+    /// The capacity may instead have gone to a slot whose old task was stopped by the update. That
+    /// slot has freed capacity on its old node, so the search continues there.
     ///
-    /// "Later" is checked both by time and by log version. Times alone are not sufficient, because
-    /// they come from the clocks of different leaders. Versions alone are not sufficient, because a
-    /// task gets a new version with each change.
+    /// Compare both the times and the versions to decide what happened later. Times alone are not
+    /// sufficient, because they come from the clocks of different leaders. Versions alone are not
+    /// sufficient, because a task gets a new version with each change.
     fn has_taken_room_of(&self, view: &PlannerView<'_>, last: &Task) -> bool {
         let mut left = last;
         // The loop is bounded, because slots that have swapped their nodes form a cycle.
@@ -104,8 +104,8 @@ impl<'a> Arrivals<'a> {
     }
 }
 
-/// Returns whether the managers have stopped the task although it could have stayed on its node, as
-/// they do in an update.
+/// Returns whether the managers have stopped the task although it could have stayed on its node.
+/// This happens in an update.
 fn was_stopped(view: &PlannerView<'_>, task: &Task) -> bool {
     !task.desired.is_live()
         && matches!(task.status.state, TaskState::Running | TaskState::Shutdown)
@@ -113,8 +113,8 @@ fn was_stopped(view: &PlannerView<'_>, task: &Task) -> bool {
         && !lost_its_node(view, task)
 }
 
-/// Returns when the task started to run on its node. If it never ran there, returns the time when
-/// it was marked as orphaned. If it may still start, returns the current time.
+/// Returns when the task started to run on its node. If the task never ran there, returns the time
+/// when it was marked as orphaned. If the task may still start, returns the current time.
 fn arrived_at(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let status = &task.status;
     let removed = (status.state == TaskState::Orphaned).then_some(status.applied_at);
@@ -125,7 +125,7 @@ fn lost_its_node(view: &PlannerView<'_>, task: &Task) -> bool {
     view.node_fit(task) != NodeFit::Suitable || was_moved(view, task)
 }
 
-/// Returns whether the task was moved, and not stopped by an update.
+/// Returns whether the task was moved to another node, rather than stopped by an update.
 fn was_moved(view: &PlannerView<'_>, task: &Task) -> bool {
     task.status.state == TaskState::Orphaned || view.is_misplaced(task)
 }

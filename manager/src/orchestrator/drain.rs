@@ -1,17 +1,17 @@
-//! Moves tasks away from drained nodes. If possible, the replacement runs before the old task
-//! stops. The service always keeps its minimum number of running tasks.
+//! Moves tasks away from drained nodes. If possible, the replacement is already running when the
+//! old task stops. The service always keeps its minimum number of running tasks.
 //!
 //! **Start first.** The replacement is created immediately, and the old task continues until the
 //! replacement runs. In three cases, the old task stops before the replacement runs:
 //! - the replacement has found no node within [`PLACEMENT_TIME_MAX`], because every other node
 //!   lacks resources or ports;
 //! - an earlier replacement has failed;
-//! - the service has single-writer tasks, so two of them must never run at the same time in a slot.
+//! - the service has single-writer tasks, so two tasks must never run at the same time in a slot.
 //!
-//! **The minimum.** An old task may stop before its replacement runs only if the service keeps its
-//! minimum number of running tasks. Each plan counts the running tasks again, and subtracts the
-//! tasks that the plan stops. If a replacement fails while the minimum keeps the old task running,
-//! another replacement is created after the restart delay.
+//! **The minimum.** An old task may stop before its replacement runs, but only if the service keeps
+//! its minimum number of running tasks. Each plan counts the running tasks again, and subtracts the
+//! tasks that the plan stops. A replacement may fail while the old task must keep running because
+//! of this minimum. Another replacement is then created after the restart delay.
 
 use std::time::Duration;
 
@@ -22,14 +22,14 @@ use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{restart, room};
 use crate::store::Change;
 
-/// Time after which the orchestrator checks whether any node has room for a waiting task. If no
-/// node has room, the old task may stop although its replacement does not run. The scheduler places
-/// thousands of tasks a second. So a task that fits somewhere waits this long only during an
-/// election or a slow commit.
+/// When a replacement has waited this long for a node, the orchestrator checks whether it fits on
+/// any node. If not, the old task may stop although the replacement does not run. The scheduler
+/// assigns thousands of tasks a second. So a task that fits somewhere waits this long only during
+/// an election or a slow commit.
 pub const PLACEMENT_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Minimum time between a failed replacement and the next one for the same task, even if the
-/// restart delay is shorter.
+/// After a replacement has failed, the next replacement for the same task waits at least this long,
+/// even if the restart delay is shorter.
 const AGAIN_MIN: Duration = Duration::from_secs(1);
 
 /// Returns how many running tasks the plan may stop before their replacements run.
@@ -53,12 +53,12 @@ fn is_finished(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> bool {
     tasks.head().is_none() && tasks.newest().is_some_and(|last| restart::is_finished(view, last))
 }
 
-/// Returns whether a task of the slot runs and should run.
+/// Returns whether the slot has a task that is running and should keep running.
 pub(super) fn is_available(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> bool {
     tasks.wanted().any(|task| task.status.state == TaskState::Running && view.node_fit(task) != NodeFit::Lost)
 }
 
-/// Moves the newest task of the slot away from its drained node. Returns whether it added a change
+/// Moves the newest task of the slot away from its drained node. Returns whether a change was added
 /// to the plan.
 pub(super) fn relocate(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let runs = head.status.state == TaskState::Running;
@@ -80,8 +80,8 @@ pub(super) fn relocate(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Tas
     true
 }
 
-/// Creates the replacement while the old task runs. If an earlier replacement failed, creates the
-/// next one only after the restart delay.
+/// Creates the replacement while the old task is still running. If an earlier replacement has
+/// failed, the next replacement is created only after the restart delay.
 fn start_first(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let due =
         last_failed_replacement(tasks, head).map_or(Moment(0), |failed| failed.status.applied_at + retry_delay(view));
@@ -157,12 +157,13 @@ fn is_exclusive(view: &PlannerView<'_>, task: &Task) -> bool {
     view.service.is_single_writer(task) || view.service.current().task.is_single_writer()
 }
 
-/// Returns whether the task runs on a node that it must leave.
+/// Returns whether the task is running on a node that the task must leave.
 pub(super) fn runs_on_drained_node(view: &PlannerView<'_>, task: &Task) -> bool {
     task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Drained
 }
 
-/// Returns the newest replacement of the old task that has ended without being told to stop.
+/// Among the replacements of the old task, returns the newest one that ended without being told to
+/// stop.
 fn last_failed_replacement<'a>(tasks: &SlotTasks<'a>, old: &Task) -> Option<&'a Task> {
     let newer = tasks.all.iter().rev().copied().take_while(|task| task.id != old.id);
     let mut ended = newer.filter(|task| task.status.state.has_ended_by_itself());

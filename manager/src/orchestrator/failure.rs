@@ -1,10 +1,10 @@
 //! Decides what an update does when its new tasks fail.
 //!
-//! **A slot has failed** in an update if one of its new tasks did not keep running
+//! **A slot has failed** in an update if one of the slot's new tasks did not keep running
 //! ([`trial::has_failed`]), or did not start before the deadline ([`trial::is_overdue`]). A slot
-//! counts once, however often its task is restarted. The update status holds no list of these
-//! slots, because a service can have a million of them. Instead, the successor of a failed task
-//! records the update in which the slot failed ([`SlotFailures`]).
+//! counts only once, even if its task is restarted many times. The update status holds no list of
+//! these slots, because a service can have a million of them. Instead, the successor of a failed
+//! task records the update in which the slot failed ([`SlotFailures`]).
 //!
 //! **The failure action** is applied when a task fails and the share of failed slots exceeds the
 //! limit in the spec. Until then, the restart policy handles the failed tasks, and their slots do
@@ -15,9 +15,9 @@
 //!   own settings. It can pause, but it is never rolled back.
 //! - *Continue*: no number of failures stops the update.
 //!
-//! The decision is stored in its own transaction before any task is changed because of the failure,
-//! so every later leader knows the decision. An update that replaces no task, like the start of a
-//! new service, only records its first failure.
+//! The decision is stored in its own transaction, before any task is changed because of the
+//! failure. So every later leader knows the decision. If an update replaces no task, as at the
+//! start of a new service, only the first failure is recorded.
 //!
 //! [`SlotFailures`]: skep_proto::model::SlotFailures
 
@@ -29,8 +29,8 @@ use super::view::{PlannerView, SlotTasks};
 use super::{displaced, trial};
 use crate::store::Change;
 
-/// Records a failure of a new task, or applies the failure action. Returns whether it added a
-/// change. The plan must then contain nothing else.
+/// Records a failure of a new task, or applies the failure action. Returns whether a change was
+/// added to the plan. In that case, the plan must contain no other change.
 pub(super) fn react(view: &PlannerView<'_>, slots: &[SlotTasks<'_>], draft: &mut PlanDraft) -> bool {
     let status = view.service.update_status.as_ref();
     let decision = match under_way(view) {
@@ -82,13 +82,13 @@ fn judge_update(
     Some((change, failure))
 }
 
-/// Returns the word for this update in messages.
+/// Returns the word that describes this kind of update in messages.
 pub(super) fn name(status: &UpdateStatus) -> &'static str {
     if status.rollback.is_some() { "rollback" } else { "update" }
 }
 
 /// Returns the slots whose new task has missed its deadline because of the new spec. Skips
-/// displaced slots, which would have no room even without the update.
+/// displaced slots, because their tasks would fit on no node even without the update.
 fn overdue_slots<'a>(view: &PlannerView<'_>, slots: &'a [SlotTasks<'a>]) -> Vec<&'a SlotTasks<'a>> {
     let is_overdue = |tasks: &&SlotTasks<'_>| tasks.head().is_some_and(|head| trial::is_overdue(view, head));
     let mut overdue: Vec<&SlotTasks<'_>> = slots.iter().filter(is_overdue).collect();

@@ -15,10 +15,10 @@ use crate::store::Change;
 pub(super) enum Eligibility {
     /// The node must have a task.
     Eligible,
-    /// The node is paused, down or not connected yet. Its task is not changed. A task of a global
-    /// service cannot move to another node, so there is no reason to stop it.
+    /// The node is paused, down or not connected yet. The task on this node is not changed. A task
+    /// of a global service cannot move to another node, so there is no reason to stop the task.
     Unavailable,
-    /// The node is drained or does not match the constraints. It must have no task.
+    /// The node is drained or does not match the constraints. The service must have no task there.
     Ineligible,
 }
 
@@ -77,7 +77,7 @@ fn reconcile_slot<'a>(
 }
 
 /// Returns whether the slot still counts towards the update's parallelism while its node is briefly
-/// away. This holds if the slot already has its new task. The node will soon return or be marked
+/// away. This is true if the slot already has its new task. The node will soon return or be marked
 /// down. Until then, the update must not stop an additional task.
 fn keeps_its_place(view: &PlannerView<'_>, node: &Node, tasks: &SlotTasks<'_>) -> bool {
     matches!(node.status.state, NodeState::Disconnected | NodeState::Unknown)
@@ -97,8 +97,8 @@ fn stop(tasks: &SlotTasks<'_>, is_known: bool, draft: &mut PlanDraft) -> bool {
     acts
 }
 
-/// Creates a task for each eligible node without one, and returns the number of these nodes. The
-/// scheduler checks later whether each task fits on its node.
+/// Creates a task for each eligible node that has no task, and returns the number of these nodes.
+/// The scheduler checks later whether each task fits on its node.
 fn fill(
     view: &PlannerView<'_>,
     filled: &BTreeMap<NodeId, (SlotPhase, &SlotTasks<'_>)>,

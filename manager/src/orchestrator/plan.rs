@@ -1,5 +1,5 @@
-//! Plans the tasks of one service. Defines the plan and its draft, to which the other planners add
-//! changes.
+//! Plans the tasks of one service. Also defines the types for a plan and for its draft. The other
+//! planners add their changes to the draft.
 
 use std::time::Duration;
 
@@ -18,26 +18,26 @@ pub const PROPOSED_MAX: usize = 4_096;
 /// than creating a few thousand tasks.
 pub const CHANGES_MAX: usize = 8 * PROPOSED_MAX;
 
-/// Maximum number of reasons in one plan. The reasons are only logged, and nobody would read a
-/// longer list.
+/// Maximum number of explanations in one plan. They are only logged, and nobody would read a longer
+/// list.
 pub const REASONS_MAX: usize = 64;
 
 /// The changes that a service needs now, and when to plan it again.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TaskPlan {
-    /// Each transaction is applied completely or not at all. It is refused if an object that it
-    /// changes has a newer version.
+    /// Each transaction is applied completely or not at all. A transaction is refused if one of its
+    /// objects has changed in the meantime.
     pub transactions: Vec<Transaction>,
     /// When the service must be planned again even if no object changes. This is the current time
     /// if some changes did not fit into the plan.
     pub wake_at: Option<Moment>,
-    /// One sentence for each decision of the plan, for the log.
+    /// One sentence that explains each decision of the plan, for log messages.
     pub reasons: Vec<String>,
 }
 
 /// Plans which tasks of a service to create, stop and delete. The plan is empty if the service does
-/// not exist, or if it waits for other services of its stack. `led_since` is when this manager
-/// became the leader.
+/// not exist, or if the service waits for other services of its stack. `led_since` is the time when
+/// this manager became the leader.
 #[must_use]
 pub fn plan(state: &State, service: ServiceId, (now, led_since): (Moment, Moment), seed: Seed) -> TaskPlan {
     let service = state.service(service).filter(|service| !state.is_held_by_stack(service));
@@ -65,7 +65,7 @@ pub(super) struct PlanDraft {
     plan: TaskPlan,
 }
 
-/// Properties of a new task that depend on the task that it replaces.
+/// The properties that a new task derives from the task that it replaces.
 #[derive(Debug, Default)]
 pub(super) struct SuccessorOptions {
     pub(super) replaces: Option<TaskId>,
@@ -115,9 +115,9 @@ impl PlanDraft {
         changes.into_iter().any(|change| matches!(change, Change::SetUpdateStatus { .. }))
     }
 
-    /// Adds changes as one transaction. If they do not fit into this plan, they are dropped, and
-    /// the service is planned again immediately. An empty plan accepts a transaction of any size.
-    /// Otherwise a very large transaction would never be proposed.
+    /// Adds changes as one transaction. If the changes do not fit into this plan, they are dropped,
+    /// and the service is planned again immediately. An empty plan accepts a transaction of any
+    /// size. Otherwise a very large transaction would never be proposed.
     pub(super) fn add_atomic(&mut self, changes: Vec<Change>, reason: impl FnOnce() -> String) {
         if changes.is_empty() {
             return;
@@ -149,9 +149,9 @@ impl PlanDraft {
         self.plan.wake_at = Some(self.plan.wake_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Returns the change that creates a task. The task has the newest spec, unless `from` names
-    /// another version. Its first state is PENDING, so it only waits for a node: the ports of the
-    /// service are already allocated.
+    /// Returns the change that creates a task. The task has the newest spec, unless `from`
+    /// specifies another version. The task starts in the state PENDING and waits only for a node,
+    /// because the ports of the service are already allocated.
     pub(super) fn new_task(
         &mut self,
         service: &Service,
@@ -193,7 +193,7 @@ fn made_at(change: &Change) -> Option<Moment> {
 }
 
 /// Returns the change that stops a task, or `None` if the task needs no change. A task is deleted
-/// immediately if no agent knows it, or if it has ended and is marked for removal.
+/// immediately if no agent knows about it, or if it has ended and is marked for removal.
 pub(super) fn stop_task(task: &Task, desired: DesiredState) -> Option<Change> {
     let ended = desired == DesiredState::Remove && task.status.state.is_terminal();
     if ended || task.status.state < TaskState::Assigned {

@@ -1,5 +1,6 @@
-//! Plans in rounds. In each round, the planner selects services, collects their changes, and
-//! handles the results of the proposals. The loop in `run.rs` waits, reads the clock, and logs.
+//! The planner works in rounds. In each round, it selects services, collects their changes, and
+//! handles the results of the proposals. The loop in `run.rs` waits, reads the clock, and writes
+//! log messages.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::store::{Change, ChangedObjects, FULL_DISK_RETRY, Refusal, State, Tran
 /// if there is a bug.
 pub const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// The state of the orchestrator's loop. If it is lost, all services are planned again.
+/// The state of the orchestrator's loop. If this state is lost, all services are planned again.
 #[derive(Debug, Default)]
 pub struct Planner {
     queue: WorkQueue,
@@ -40,13 +41,14 @@ pub struct PlanningRound {
 pub struct PlannedService {
     /// The planned service.
     pub service: ServiceId,
-    /// One sentence for each decision, for the log.
+    /// One sentence that explains each decision, for log messages.
     pub reasons: Vec<String>,
     /// Whether the service needs no change.
     pub is_idle: bool,
 }
 
-/// Transactions that are proposed together, each with the service for which it was planned.
+/// Transactions that are proposed together. The batch also stores for which service each
+/// transaction was planned.
 #[derive(Debug, Default)]
 pub struct TransactionBatch {
     /// The transactions, in the order of their creation.
@@ -58,7 +60,7 @@ pub struct TransactionBatch {
 }
 
 impl Planner {
-    /// Adds the services that are affected by these changes to the queue.
+    /// Queues the services that are affected by these changes.
     pub fn enqueue_changes(&mut self, state: &State, touched: &ChangedObjects, now: Moment) {
         self.queue.add_changes(state, touched, now);
     }
@@ -69,7 +71,7 @@ impl Planner {
         self.queue.due(now)
     }
 
-    /// Begins a round. Plans the nodes first if a check of the nodes is due.
+    /// Begins a round. If a check of the nodes is due, this check is planned first.
     pub fn begin_round(&mut self, state: &State, now: Moment, seed: Seed) -> PlanningRound {
         self.led_since.get_or_insert(now);
         self.queue.add_due(state, now);
@@ -103,7 +105,8 @@ impl Planner {
         Some(PlannedService { service, reasons, is_idle })
     }
 
-    /// Delays the next plan of a service that needed no change and took long to plan.
+    /// Delays the next plan of a service if the last plan took long to compute and contained no
+    /// change.
     pub fn start_cooldown(&mut self, planned: &PlannedService, took: Duration, now: Moment) {
         if planned.is_idle {
             self.queue.start_cooldown(planned.service, took, now);
@@ -111,7 +114,7 @@ impl Planner {
     }
 
     /// Handles the results of a proposal. Services whose plans were refused are planned again soon.
-    /// Returns these services with the reasons.
+    /// Returns these services, and why each plan was refused.
     pub fn handle_results(
         &mut self,
         batch: &TransactionBatch,

@@ -1,5 +1,5 @@
-//! Deletes tasks that are marked for removal, and old tasks above the history limit. Marks the
-//! tasks of nodes that were down for a day as orphaned.
+//! Deletes tasks that are marked for removal, and old tasks above the history limit. If a node has
+//! been down for a day, marks its tasks as orphaned.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use crate::store::{Change, ObservedStatus, State};
 /// still repair the node on the next day.
 pub const ORPHANED_AFTER: Duration = Duration::from_secs(24 * 3600);
 
-/// Removes all tasks of a service that is being removed. The service object is deleted with its
-/// last task.
+/// Removes all tasks of a service that is being removed. The service object is deleted together
+/// with its last task.
 pub(super) fn remove_service(view: &PlannerView<'_>, draft: &mut PlanDraft) {
     for (slot, all) in view.state.slots(view.service.id) {
         if draft.changes_left() == 0 {
@@ -27,8 +27,8 @@ pub(super) fn remove_service(view: &PlannerView<'_>, draft: &mut PlanDraft) {
     }
 }
 
-/// Deletes ended tasks of a slot if they are marked for removal, or if the slot has more tasks than
-/// the history limit allows.
+/// Deletes the ended tasks of a slot if they are marked for removal, or if the slot exceeds the
+/// history limit.
 pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) {
     // Return early for most slots: they have one live task and no old ones, so there is nothing to
     // delete.
@@ -53,10 +53,10 @@ fn delete(task: &Task) -> Change {
     Change::RemoveTask { task: task.id, if_version: task.meta.version }
 }
 
-/// Returns how many of the oldest ended tasks must be deleted, so that the slot has no more tasks
-/// than the history limit allows. Live tasks count towards the limit. If the restart policy allows
-/// no new task in the slot, its last task is always kept. Without this task, the slot would look
-/// empty and get a new one.
+/// Returns how many of the oldest ended tasks must be deleted, so that the slot stays within the
+/// history limit. Live tasks count towards the limit. If the restart policy allows no new task in
+/// the slot, the slot's last task is always kept. Without this task, the slot would look empty and
+/// get a new task.
 fn surplus(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, history: usize) -> usize {
     let spec = view.state.cluster().map_or_else(ClusterSpec::default, |cluster| cluster.spec);
     let Ok(limit) = usize::try_from(spec.task_history_limit) else { return 0 };
@@ -65,8 +65,8 @@ fn surplus(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, history: usize) -> usi
     kept.saturating_sub(limit).min(history.saturating_sub(usize::from(is_finished)))
 }
 
-/// Marks the tasks of nodes that were down for too long as orphaned. The state contains the time
-/// when each node went down, so a change of the leader does not start this wait again.
+/// If a node has been down for too long, marks its tasks as orphaned. The state contains the time
+/// when each node went down, so a leader change does not restart this wait.
 #[must_use]
 pub fn plan_nodes(state: &State, now: Moment, seed: Seed) -> TaskPlan {
     let mut draft = PlanDraft::new(now, seed);
@@ -82,8 +82,8 @@ pub fn plan_nodes(state: &State, now: Moment, seed: Seed) -> TaskPlan {
 }
 
 /// Marks the tasks of the node as orphaned, except single-writer tasks. The dispatcher decides when
-/// a single-writer task on a lost node has certainly stopped, because it knows when the node was
-/// last connected.
+/// a single-writer task on a lost node has certainly stopped, because the dispatcher knows when the
+/// node was last connected.
 fn orphan(state: &State, node: &Node, now: Moment, draft: &mut PlanDraft) {
     let is_single = |task: &Task| state.service(task.service).is_some_and(|service| service.is_single_writer(task));
     let lost = state.tasks_on(node.id).filter(|task| task.holds_resources() && !is_single(task));

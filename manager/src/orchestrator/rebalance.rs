@@ -1,4 +1,5 @@
-//! Begins automatic moves, and finishes the moves that rebalance a service ([`crate::balance`]).
+//! Moves tasks to rebalance a service ([`crate::balance`]). This module begins the automatic moves,
+//! and finishes all moves.
 //!
 //! A move is optional, so it must never reduce the number of running tasks. The old task stops only
 //! after the new one has run for the monitor time. If anything goes wrong before that, the new task
@@ -14,8 +15,8 @@ use super::{room, trial};
 use crate::balance;
 use crate::store::Change;
 
-/// A move is given up if its new task does not run after this time. The time is sufficient to pull
-/// a large image.
+/// A move is cancelled if its new task is not running after this time. The time is sufficient to
+/// pull a large image.
 const START_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Begins the next moves if the service has automatic rebalancing and no other change is pending. A
@@ -27,7 +28,7 @@ pub(super) fn begin_when_due(view: &PlannerView<'_>, draft: &mut PlanDraft) {
     if draft.changes_left() < CHANGES_MAX || balance::obstacle(service).is_some() {
         return;
     }
-    // If the time of the last move is in the future, a leader with a fast clock has recorded it.
+    // The time of the last move can be in the future if a leader with a fast clock has recorded it.
     let last = service.placement_status.last_move.as_ref().map(|last| last.at);
     let due = last.map(|at| if at > view.now { view.led_since } else { at } + every);
     if let Some(due) = due.filter(|due| *due > view.now) {
@@ -46,8 +47,9 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
     let Some(new) = tasks.head().filter(|head| head.is_move) else { return false };
     let serves = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let old = tasks.wanted().filter(serves).find(|task| Some(task.id) == new.replaces);
-    // If the old task is gone, the new task becomes an ordinary replacement. But a pending task is
-    // given up instead, because it is tied to the target node of the move.
+    // If the old task is gone, the new task becomes an ordinary replacement. But if the new task is
+    // still pending, the move is cancelled instead, because this task can run only on the target
+    // node.
     if old.is_none() && new.status.state != TaskState::Pending {
         return false;
     }
@@ -69,7 +71,7 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
     true
 }
 
-/// Returns why a move must be given up, or `None` if it continues.
+/// Returns why a move must be cancelled, or `None` if the move continues.
 fn failure(view: &PlannerView<'_>, new: &Task, draft: &mut PlanDraft) -> Option<String> {
     let placement_due = view.placement_due(new).filter(|_| new.status.state == TaskState::Pending);
     let deadline = new.meta.created_at + START_TIME_MAX;

@@ -1,4 +1,4 @@
-//! Plans replicated services. Such a service has a fixed number of numbered slots.
+//! Plans replicated services. Such a service has a fixed number of slots, which are numbered.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,11 +66,11 @@ fn reconcile_if_needed(phase: SlotPhase, tasks: &SlotTasks<'_>, view: &PlannerVi
     !at_rest && slot::reconcile(view, tasks, draft)
 }
 
-/// Marks tasks as REJECTED if a change of their node's labels violates their placement constraints.
-/// The tasks are then replaced like other ended tasks, and users see the reason. Single-writer
-/// tasks are moved as in a drain instead, because a rejected task counts as ended before it has
-/// stopped. If the user changes the constraints of the service, this function does not apply: the
-/// tasks become outdated, and the update replaces them.
+/// Marks tasks as REJECTED if they violate their placement constraints after the labels of their
+/// node have changed. The tasks are then replaced like other ended tasks, and users see the reason.
+/// Single-writer tasks are instead moved as in a drain, because a rejected task counts as ended
+/// before it has stopped. This function does not apply if the user changes the constraints of the
+/// service. The tasks then become outdated, and the update replaces them.
 fn reject_misplaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
     if !view.is_constrained {
         return false;
@@ -96,9 +96,9 @@ fn verdict(view: &PlannerView<'_>, task: &Task) -> ObservedStatus {
     ObservedStatus { task: task.id, node: None, status }
 }
 
-/// Removes the slots that the service does not need any more, and returns their indexes. These are
-/// the slots that a scale-down removes, and vacant slots that will get no new task. If the vacant
-/// slots stayed, their old tasks would exist as long as the service.
+/// Removes the slots that the service no longer needs, and returns their indexes. These are the
+/// surplus slots after a scale-down, and vacant slots that will get no new task. If the vacant
+/// slots stayed, their old tasks would exist as long as the service exists.
 fn shrink(
     view: &PlannerView<'_>,
     slots: &[SlotTasks<'_>],
@@ -139,10 +139,10 @@ fn surplus_free_slots(slots: &[SlotTasks<'_>], phases: &[SlotPhase], missing: us
     surplus_free_slots
 }
 
-/// Sorts slots so that a scale-down can remove the last ones. The nodes with the most tasks of this
-/// service must lose tasks first. So the slots of each node are ranked, running slots first, and
-/// all slots are sorted by their rank. Slots without a node or with several tasks come last,
-/// because their removal has the least effect.
+/// Sorts slots so that a scale-down can remove slots from the end. The nodes with the most tasks of
+/// this service must lose tasks first. So each slot gets a rank among the slots on its node, with
+/// running slots first. Then all slots are sorted by rank. Slots without a node or with several
+/// tasks come last, because their removal has the least effect.
 fn order_by_value(slots: &[SlotTasks<'_>], mut indexes: Vec<usize>) -> Vec<usize> {
     indexes.sort_by_key(|&index| !runs(&slots[index]));
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();
@@ -169,9 +169,9 @@ fn only_node(tasks: &SlotTasks<'_>) -> Option<NodeId> {
     if wanted.next().is_some() { None } else { node }
 }
 
-/// Creates the missing tasks in the free slots with the lowest numbers, and returns how many tasks
-/// were missing. If an earlier task of a slot is still stopping, the new task starts after the
-/// earlier one has stopped.
+/// Creates the missing tasks in the lowest free slots, and returns how many tasks were missing. If
+/// an earlier task of a slot is still stopping, the new task starts after the earlier task has
+/// stopped.
 fn grow(
     view: &PlannerView<'_>,
     slots: &[SlotTasks<'_>],

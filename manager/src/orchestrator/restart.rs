@@ -1,12 +1,13 @@
 //! Decides whether a task that ended gets a successor, and when the successor may start.
 //!
 //! The times of earlier restarts are stored in the newest task of the slot ([`Task::restarts`]). So
-//! a new leader knows them, and they are not lost when old tasks are deleted.
+//! a new leader knows these times, and they are not lost when old tasks are deleted.
 //!
-//! **Back-off.** The delay doubles with each task that fails after a short run. A task that runs
-//! for [`BACKOFF_RESET_AFTER`] or ends with code 0 resets the delay, and so does a new spec. The
-//! time that the back-off adds does not count towards the restart window. Otherwise growing delays
-//! would push restarts out of the window, and the slot would never reach its restart limit.
+//! **Back-off.** The restart delay doubles each time a task fails soon after its start. The delay
+//! is reset when a task runs for [`BACKOFF_RESET_AFTER`] or ends with code 0, and when the spec
+//! changes. The extra time from the back-off does not count towards the restart window. Otherwise
+//! growing delays would push restarts out of the window, and the slot would never reach its restart
+//! limit.
 
 use skep_proto::model::rollout::BACKOFF_RESET_AFTER;
 use skep_proto::model::{Moment, RestartCondition, RestartPolicy, SlotFailures, Task, TaskState};
@@ -51,15 +52,14 @@ pub(super) fn decide(view: &PlannerView<'_>, task: &Task) -> RestartDecision {
     RestartDecision::Restart(SuccessorOptions { failures, ..successor_options(view, task, start_after, restarts) })
 }
 
-/// Returns the failures of a slot after this task has ended by itself.
+/// Returns the slot's failure counts after this task has ended by itself.
 fn failures_after(view: &PlannerView<'_>, task: &Task) -> SlotFailures {
     let earlier = carried_failures(view, task);
     let counts = task.status.state != TaskState::Complete && view.state.feature_level() >= feature::WORKLOADS;
     SlotFailures { in_a_row: if counts { earlier.in_a_row.saturating_add(1) } else { 0 }, ..earlier }
 }
 
-/// Returns the failure counts that a task passes on to its successor if the task itself did not
-/// fail.
+/// Returns the failure counts that the successor inherits if this task did not fail.
 pub(super) fn carried_failures(view: &PlannerView<'_>, task: &Task) -> SlotFailures {
     let ran = match task.status.running_since {
         Some(since) if task.status.state == TaskState::Running => view.now.since(since),
@@ -100,16 +100,16 @@ pub(super) fn is_finished(view: &PlannerView<'_>, task: &Task) -> bool {
         && denies_restart(policy, task, counted_restarts(view, policy, task).len())
 }
 
-/// Returns the recorded restarts for the replacement of a task that did not end by itself. If the
-/// replacement has another spec, it starts without recorded restarts.
+/// Returns the restart times that a replacement inherits from a task that did not end by itself. A
+/// replacement with a different spec inherits no restart times.
 pub(super) fn carried_restarts(view: &PlannerView<'_>, task: &Task) -> Vec<Moment> {
     let same = task.spec_version == view.next_version(task);
     if same { task.restarts.clone() } else { Vec::new() }
 }
 
-/// Returns whether the task ended because it had to leave its node, and not by itself. There are
-/// three cases: the node was lost, the agent stopped the task without a request of the managers, or
-/// the node no longer satisfies the constraints.
+/// Returns whether the task ended because it had to leave its node. There are three cases: the node
+/// was lost, the agent stopped the task without a request from the managers, or the node no longer
+/// satisfies the constraints.
 pub(super) fn was_moved(view: &PlannerView<'_>, task: &Task) -> bool {
     match task.status.state {
         TaskState::Orphaned | TaskState::Shutdown => true,
@@ -131,9 +131,9 @@ fn denies_restart(policy: &RestartPolicy, task: &Task, restarts: usize) -> bool 
     !wanted || policy.max_attempts.is_some_and(|max| restarts >= usize::try_from(max).unwrap_or(usize::MAX))
 }
 
-/// Returns the restarts that count for the restart limit: the restarts with the current spec
-/// version that lie in the restart window. The window ends when the task ended. That time comes
-/// from the managers' clock, because the clocks of nodes may be wrong.
+/// Returns the restarts that count towards the restart limit. A restart counts if it used the
+/// current spec version and lies in the restart window. The window closes at the time when the task
+/// ended. That time comes from the managers' clock, because the clocks of nodes may be wrong.
 fn counted_restarts(view: &PlannerView<'_>, policy: &RestartPolicy, task: &Task) -> Vec<Moment> {
     if task.spec_version != view.next_version(task) {
         return Vec::new();

@@ -1,10 +1,10 @@
-//! Finds out whether nodes have room for new tasks. Stops the old task of an update with
-//! `start-first` if the new task cannot start beside it.
+//! Checks whether new tasks fit on the nodes. In an update with `start-first`, stops the old task
+//! if the new task cannot start while the old task is running.
 //!
-//! The old task can block the new task, because it uses the port, the CPUs or the memory that the
-//! new task needs. The new task would then wait forever. So after [`PLACEMENT_TIME_MAX`], the
-//! orchestrator falls back to `stop-first` for this slot, and records the fallback in the update
-//! status. If stopping the old task would not make enough room, the old task continues to run.
+//! The old task can block the new task by using the port, the CPUs or the memory that the new task
+//! needs. The new task would then wait forever. So after [`PLACEMENT_TIME_MAX`], the orchestrator
+//! falls back to `stop-first` for this slot, and records the fallback in the update status. If
+//! stopping the old task would not free enough resources, the old task continues to run.
 
 use skep_proto::model::{DesiredState, Node, Revision, Task, TaskState, UpdateStatus};
 
@@ -13,8 +13,8 @@ use super::trial::old_beside;
 use super::view::{PlannerView, SlotTasks};
 use crate::store::{Change, State};
 
-/// Stops the old task if it is the only obstacle for the new one. Returns whether it stopped the
-/// old task.
+/// Stops the old task if nothing else prevents the new task from starting. Returns whether the old
+/// task was stopped.
 pub(super) fn make_room(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: &Task, draft: &mut PlanDraft) -> bool {
     if new.status.state != TaskState::Pending || view.is_outdated(new) || view.is_paused() {
         return false;
@@ -46,8 +46,8 @@ fn record_stopped_first(view: &PlannerView<'_>) -> Option<Change> {
     Some(Change::SetUpdateStatus { service, if_version, status: Some(status) })
 }
 
-/// Returns whether a node has room for this waiting task, or whether a stopping task of its slot
-/// will make room for it.
+/// Returns whether this waiting task fits on a node now, or will fit after a stopping task of its
+/// slot has stopped.
 pub(super) fn will_get_node(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: &Task) -> bool {
     let stops = |old: &&Task| !old.desired.is_live() && old.holds_resources();
     let makes_room =
@@ -55,7 +55,7 @@ pub(super) fn will_get_node(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: 
     tasks.all.iter().copied().filter(stops).any(makes_room) || has_room(view, new)
 }
 
-/// Returns whether any node has room for this waiting task. If so, the task only waits for the
+/// Returns whether this waiting task fits on any node. If so, the task only waits for the
 /// scheduler, because there was no leader or because a commit took long. A task of a global service
 /// can run on one node only.
 pub(super) fn has_room(view: &PlannerView<'_>, new: &Task) -> bool {
@@ -78,8 +78,8 @@ pub(super) fn fits_in_place_of(view: &PlannerView<'_>, new: &Task, old: &Task) -
     is_there && wanted.task.placement.allows(node) && fits(view, node, wanted, Some(held))
 }
 
-/// Returns whether the node has room for a task of revision `wanted`. With `held`, returns whether
-/// it would have room if one task of revision `held` stopped.
+/// Returns whether a task of revision `wanted` fits on the node. If `held` is set, assumes that one
+/// task of revision `held` has stopped on that node.
 fn fits(view: &PlannerView<'_>, node: &Node, wanted: &Revision, held: Option<&Revision>) -> bool {
     let (usage, has) = (view.state.usage(node.id), &node.description.resources);
     let (needs, gives) = (&wanted.task.reservations, held.map(|held| held.task.reservations).unwrap_or_default());

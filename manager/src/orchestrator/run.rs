@@ -1,4 +1,4 @@
-//! Runs the orchestrator's loop: it waits for changes, plans, proposes the plans, and starts again.
+//! The orchestrator's loop. It waits for changes, computes plans, proposes them, and starts again.
 #![expect(clippy::disallowed_methods, reason = "driver: measures how long planning takes")]
 
 use std::time::Instant;
@@ -43,7 +43,7 @@ async fn orchestrate(store: &Store) {
     }
 }
 
-/// Plans services that are due, until the round has enough changes, and proposes the plans.
+/// Plans the services that are due, until the round has enough changes. Then proposes the plans.
 async fn run_round(store: &Store, planner: &mut Planner, clock: &mut SteadyClock) -> Result<(), ProposeError> {
     for mut batch in plan_round(store, planner, clock) {
         let proposed = store.propose_all(std::mem::take(&mut batch.transactions)).await;

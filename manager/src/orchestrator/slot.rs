@@ -5,19 +5,19 @@
 //! - an update with `start-first`,
 //! - a move to an emptier node ([`super::rebalance`]),
 //! - a node that is drained ([`super::drain`]),
-//! - a node that went down while the task ran. If the node comes back before the replacement runs,
-//!   the slot keeps the old task.
+//! - a node that went down while the task was running. If the node comes back before the
+//!   replacement runs, the slot keeps the old task.
 //!
-//! In each case, the new task names the old one in `replaces`. When one of the two tasks runs on a
-//! suitable node, the other one is stopped. A slot has at most one task with the desired state
-//! READY. It is the task that runs next.
+//! In each case, the field `replaces` of the new task refers to the old task. When one of the two
+//! tasks runs on a suitable node, the other task is stopped. A slot has at most one task with the
+//! desired state READY. This is the task that runs next.
 //!
-//! **Single writers.** A service can require that a node stops its tasks when it loses contact to
+//! **Single writers.** A service can require that its tasks stop when their node loses contact with
 //! the managers. Such a service never has two running tasks in one slot
 //! ([`skep_proto::model::disconnect`]). A new task keeps the desired state READY until all other
 //! tasks of the slot have ended. If a node is down, the dispatcher knows when the node has
 //! certainly stopped its tasks, and then reports them as ended. The orchestrator waits for this
-//! report, however long it takes.
+//! report without a time limit.
 
 use std::time::Duration;
 
@@ -31,19 +31,20 @@ use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{drain, room, trial};
 use crate::store::Change;
 
-/// Additional waiting time after the stop grace period of an old task. If its node has still not
-/// reported that the task has stopped, the successor starts anyway. This time is long enough for a
-/// lost heartbeat, the report, the commit, and a slow exit of the last process. If the old task
-/// still runs after that, the slot has two running tasks, which is better than none.
+/// Additional waiting time after the stop grace period of an old task. After this time, the
+/// successor starts even if the node has not reported that the old task has stopped. The time is
+/// long enough for a lost heartbeat, the report, the commit, and a slow exit of the last process.
+/// If the old task still runs after that, the slot has two running tasks, which is better than
+/// none.
 pub const STOP_MARGIN: Duration = Duration::from_secs(10);
 
-/// A time that no clock reaches.
+/// A time so far in the future that it is never reached.
 const NEVER: Moment = Moment(u64::MAX);
 
 /// The state of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SlotPhase {
-    /// No task of the slot should run, and the restart policy allows a new one.
+    /// The slot has no task that should run, and the restart policy allows a new task.
     Vacant,
     /// The last task of the slot has ended, and the restart policy allows no successor.
     Finished {
@@ -52,16 +53,16 @@ pub(super) enum SlotPhase {
         /// Whether the last task failed.
         failed: bool,
     },
-    /// A task with the current spec runs.
+    /// The slot has a running task with the current spec.
     Settled {
-        /// When the managers learned that the task runs.
+        /// The time when the managers learned that the task is running.
         since: Moment,
     },
     /// A task with the current spec exists but does not run yet.
     Converging,
-    /// All tasks of the slot that should run have an old spec.
+    /// In this slot, every task that should run has an old spec.
     Outdated {
-        /// Whether one of these tasks runs.
+        /// Whether one of these tasks is running.
         running: bool,
     },
     /// A task with the current spec has ended and gets no successor. A task with an old spec still
@@ -109,8 +110,8 @@ fn phase_without_wanted(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> SlotPh
     }
 }
 
-/// Plans the next step for the slot: to create a successor, to start a prepared task, or to stop a
-/// task that is not needed. Plans only one step, because the step after it depends on the result.
+/// Plans the next step for the slot. A step creates a successor, starts a prepared task, or stops a
+/// task that is not needed. Only one step is planned, because later steps depend on the result.
 /// Returns whether the slot needs a step now.
 pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
     let Some(head) = tasks.head() else { return false };
@@ -134,9 +135,9 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
 }
 
 /// Stops all tasks of the slot except `keeper`. Older tasks stay in the history, because `keeper`
-/// has replaced them. Newer tasks are deleted: they were created when the node of `keeper` was lost
-/// or drained, and that node is suitable again. As an exception, a newer task whose spec was rolled
-/// back stays, because its logs show why it failed.
+/// has replaced them. Newer tasks are deleted. They were created when the node of `keeper` was lost
+/// or drained, and that node is suitable again. As an exception, a newer task stays if its spec was
+/// rolled back, because the task's logs show why it failed.
 fn keep_only(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, keeper: &Task, draft: &mut PlanDraft) -> bool {
     let place = tasks.all.iter().position(|task| task.id == keeper.id).unwrap_or(0);
     let has_failed = |task: &Task| task.status.state.has_ended_by_itself() && view.is_outdated(task);
@@ -151,7 +152,7 @@ fn keep_only(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, keeper: &Task, draft
 }
 
 /// Replaces a task that has ended. A task can fail during its preparation, before its start delay
-/// is over. Its successor is then created only after that delay. Otherwise successors would be
+/// is over. The successor is then created only after that delay. Otherwise successors would be
 /// prepared and fail in a tight loop.
 fn replace_when_due(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let pending = delay_end(view, head).filter(|_| head.desired == DesiredState::Ready);
@@ -192,9 +193,9 @@ fn replace_ended(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, dra
     }
 }
 
-/// Returns the slot to the spec that it had before the update. If a task with that spec still runs,
-/// only the failed task is stopped. Otherwise a new task with that spec is created. Returns `false`
-/// and does nothing if no older task ran in this slot. The restart policy then decides.
+/// Rolls the slot back to the spec that it had before the update. If a task with that spec still
+/// runs, only the failed task is stopped. Otherwise a new task with that spec is created. Returns
+/// `false` and does nothing if no older task ran in this slot. The restart policy then decides.
 fn roll_back(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let mut changes: Vec<Change> = stop_task(head, DesiredState::Shutdown).into_iter().collect();
     if trial::old_beside(view, tasks, head).is_none() {
@@ -214,10 +215,10 @@ fn roll_back(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: 
     true
 }
 
-/// Stops older tasks that are not needed any more. A task is not needed if it has ended, or if a
-/// newer task runs on a suitable node. A task on a lost or drained node is needed only if it is
-/// running. Even a running task on a drained node is not needed if another task of the slot runs on
-/// a suitable node, or if the newest task runs on a drained node too.
+/// Stops older tasks that are no longer needed. A task is not needed if it has ended, or if a newer
+/// task runs on a suitable node. A task on a lost or drained node is needed only while it is
+/// running. On a drained node, even a running task is not needed in two cases: another task of the
+/// slot runs on a suitable node, or the newest task also runs on a drained node.
 fn stop_superseded(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let runs = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let last = tasks.wanted().rfind(runs).map(|task| task.id);
@@ -238,7 +239,8 @@ fn stop_superseded(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, d
 }
 
 /// Creates a replacement on another node if the task must leave its node. The program did not fail.
-/// So this does not count as a restart, ignores the restart condition, and has no delay.
+/// So the replacement does not count as a restart, does not depend on the restart condition, and
+/// starts without a delay.
 fn relocate(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     match view.node_fit(head) {
         NodeFit::Suitable => false,
@@ -251,9 +253,9 @@ fn relocate(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &
     }
 }
 
-/// Replaces a task whose node is lost. If the task ran, it may still run, so it is kept until the
-/// replacement runs. The replacement of a single-writer task is prepared, but starts only when the
-/// managers know that the old task has stopped.
+/// Replaces a task whose node is lost. If the task was running, it may still be running, so it is
+/// kept until the replacement runs. The replacement of a single-writer task is prepared, but starts
+/// only when the managers know that the old task has stopped.
 fn replace_lost(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) {
     let restarts = restart::carried_restarts(view, head);
     let (start_after, last_created_at) = (head.start_after, tasks.last_created_at());
@@ -276,10 +278,10 @@ fn replace_lost(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draf
     });
 }
 
-/// Resolves a deadlock between two single-writer tasks of a slot. It occurs if the old task's node
-/// was lost and came back, and the spec changed in the meantime. The prepared replacement cannot
-/// start while the outdated old task runs. So the old task is stopped. If both tasks are outdated,
-/// the prepared task is deleted instead.
+/// Resolves a deadlock between two single-writer tasks of a slot. The deadlock occurs if the old
+/// task's node was lost and came back, and the spec changed in the meantime. The prepared
+/// replacement cannot start while the outdated old task runs. So the old task is stopped. If both
+/// tasks are outdated, the prepared task is deleted instead.
 fn unblock(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let is_old =
         |task: &&Task| task.id != head.id && view.is_outdated(task) && view.node_fit(task) == NodeFit::Suitable;
@@ -319,16 +321,17 @@ pub(super) fn start_prepared(
     true
 }
 
-/// Returns when a prepared task may start if the stopping tasks of the slot never report their end.
+/// Returns the time at which a prepared task may start, even if the end of the slot's stopping
+/// tasks is never reported.
 fn start_at(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task) -> Moment {
     let others = blockers(view, tasks).filter(|task| task.id != head.id);
     let stopped = others.map(|task| stop_deadline(view, task)).max();
     delay_end(view, head).max(stopped).unwrap_or(Moment(0))
 }
 
-/// Returns when the start delay of a task ends, or `None` if it is over. If the remaining delay is
-/// longer than the restart policy allows, a leader with a fast clock has set the start time. The
-/// delay then counts as over, so that the task does not wait far too long.
+/// Returns when the start delay of a task ends, or `None` if the delay is over. If the remaining
+/// delay is longer than the restart policy allows, the start time was set by a leader with a fast
+/// clock. The delay then counts as over, so that the task does not wait far too long.
 pub(super) fn delay_end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let longest = view.now + view.service.current().task.restart.delay_after(task.failures.in_a_row);
     task.start_after.filter(|due| *due > view.now && *due <= longest)
@@ -345,8 +348,9 @@ pub(super) fn blockers<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>) -> imp
     tasks.all.iter().copied().filter(blocks)
 }
 
-/// Returns when a stopping task counts as stopped if its end is not reported. For a single-writer
-/// task, this time never comes, because only a report proves that it has stopped.
+/// Returns the time at which a stopping task counts as stopped, even if its end is not reported.
+/// For a single-writer task, this time never comes, because only a report proves that such a task
+/// has stopped.
 fn stop_deadline(view: &PlannerView<'_>, task: &Task) -> Moment {
     if view.service.is_single_writer(task) {
         return NEVER;
@@ -370,7 +374,7 @@ pub(super) fn fill(view: &PlannerView<'_>, slot: Slot, tasks: Option<&SlotTasks<
     draft.new_task(view.service, slot, desired, from)
 }
 
-/// Stops and deletes all tasks of a slot. Returns whether it added a change to the plan.
+/// Stops and deletes all tasks of a slot. Returns whether a change was added to the plan.
 pub(super) fn remove_tasks(tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
     let changes: Vec<Change> = tasks.all.iter().filter_map(|task| stop_task(task, DesiredState::Remove)).collect();
     let acts = !changes.is_empty();

@@ -1,18 +1,17 @@
 //! Decides whether the tasks of the newest spec keep running.
 //!
-//! **Monitor time.** The monitor time of a task starts when a manager stores that the task runs.
-//! The user sets its length in the service. A new leader starts the monitor time of all tasks
-//! again, because a task may have ended while there was no leader. The code also calls this time
-//! the trial.
+//! **Monitor time.** The monitor time of a task starts when a manager records that the task is
+//! running. The user sets the length of this time in the service spec. A new leader restarts the
+//! monitor time of all tasks, because a task may have ended while there was no leader. In the code,
+//! this time is also called the *trial*.
 //!
 //! **A failure** is a task of the newest spec that ends within its monitor time, or that fails
-//! later and is not restarted. There are three exceptions: a task that ends with code 0 and needs
-//! no restart, a task that was moved, and a task that one node rejected while another node may
-//! accept it.
+//! later and is not restarted. There are three exceptions: the task ends with code 0 and needs no
+//! restart, the task was moved, or one node rejected the task but another node may accept it.
 //!
 //! **Deadline.** A new task also fails if it should run but does not start within the deadline of
-//! the update. Possible causes: it finds no node, its image cannot be pulled, or it never becomes
-//! healthy. Like the monitor time, the deadline starts again with a new leader.
+//! the update. This can happen if the task fits on no node, if its image cannot be pulled, or if it
+//! never becomes healthy. Like the monitor time, the deadline starts again with a new leader.
 //!
 //! [`super::failure`] decides how the update reacts.
 
@@ -27,14 +26,14 @@ use super::restart;
 use super::update::under_way;
 use super::view::{NodeFit, PlannerView, SlotTasks};
 
-/// Maximum number of nodes that may reject the task of a slot. At this limit, the task has failed.
-/// The number is above two, because an image can be missing on two nodes and exist on a third one.
+/// The task of a slot counts as failed when this many nodes have rejected it. The number is above
+/// two, because an image can be missing on two nodes and exist on a third one.
 const REFUSALS_MAX: usize = 3;
 
-/// Returns when the monitor time of a running task ends, or `None` if it is over.
+/// Returns when the monitor time of a running task ends, or `None` if the monitor time is over.
 pub(super) fn end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let since = task.status.running_since.unwrap_or(task.status.applied_at);
-    // If the start time is in the future, a leader with a fast clock has written it. The monitor
+    // If the start time is in the future, it was written by a leader with a fast clock. The monitor
     // time then starts with the term of the current leader.
     let since = if since > view.now { view.led_since } else { since.max(view.led_since) };
     let end = since + view.service.rollout().monitor;
@@ -51,13 +50,15 @@ pub(super) fn old_task_stop_time(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, 
     old_beside(view, tasks, new).filter(|old| !view.service.is_single_writer(old)).and_then(|_| end(view, new))
 }
 
-/// Returns the task with an older spec that still runs beside the new task, if there is one.
+/// Returns the task that has an older spec and is still running at the same time as the new task,
+/// if any.
 pub(super) fn old_beside<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>, new: &Task) -> Option<&'a Task> {
     let serves = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     tasks.wanted().filter(serves).find(|task| task.id != new.id && view.is_outdated(task))
 }
 
-/// Returns the failure of the slot's newest task, if it has ended and still needs a reaction.
+/// Returns the failure of the slot's newest task, if this task has ended and the update has not
+/// reacted yet.
 pub(super) fn failure_in(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> Option<TaskFailure> {
     let head = tasks.head().filter(|head| head.status.state.is_terminal())?;
     fails_the_update(view, tasks, head).then(|| failure_of(head, reason(head)))
@@ -72,8 +73,8 @@ fn failure_of(task: &Task, reason: String) -> TaskFailure {
     TaskFailure { task: task.id, slot: task.slot, node: task.node, reason }
 }
 
-/// Returns when a new task must run at the latest. Returns `None` if the task already runs, must
-/// not start yet, or cannot start because of its node.
+/// Returns the time by which a new task must be running. Returns `None` if the task is already
+/// running, must not start yet, or cannot start because of its node.
 pub(super) fn deadline(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     if task.status.state >= TaskState::Running || task.desired != DesiredState::Running || view.is_outdated(task) {
         return None;
@@ -92,13 +93,13 @@ pub(super) fn is_overdue(view: &PlannerView<'_>, task: &Task) -> bool {
     deadline(view, task).is_some_and(|deadline| deadline <= view.now)
 }
 
-/// Returns the failure of a task that has missed its deadline.
+/// Creates the failure record for a task that has missed its deadline.
 pub(super) fn missed_deadline(view: &PlannerView<'_>, task: &Task) -> TaskFailure {
     let what = if task.status.state == TaskState::Pending { "found no suitable node" } else { "did not start" };
     failure_of(task, format!("it {what} within {}", seconds(view.service.rollout().deadline)))
 }
 
-/// Returns the failure of a slot that has failed in this update.
+/// Returns the failure record for a slot that has failed in this update.
 pub(super) fn last_failure(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> Option<TaskFailure> {
     if let Some(head) = tasks.head().filter(|head| is_overdue(view, head)) {
         return Some(missed_deadline(view, head));
@@ -108,7 +109,7 @@ pub(super) fn last_failure(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> Opt
     ended.map(|task| failure_of(task, reason(task))).or_else(deleted)
 }
 
-/// Returns whether this is a task with the newest spec that has failed.
+/// Returns whether this task has the newest spec and has failed.
 pub(super) fn has_failed(view: &PlannerView<'_>, task: &Task) -> bool {
     if view.is_outdated(task) || restart::was_moved(view, task) {
         return false;
@@ -121,7 +122,7 @@ pub(super) fn has_failed(view: &PlannerView<'_>, task: &Task) -> bool {
 }
 
 /// Returns whether another node may accept the next task of the slot. A node can reject a task
-/// before it starts, for example because the image is missing there.
+/// before the task starts, for example because the image is missing there.
 fn another_node_may_accept(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task) -> bool {
     if head.status.state != TaskState::Rejected || restart::is_finished(view, head) || tasks.is_global() {
         return false;
@@ -151,8 +152,8 @@ fn seconds(span: Duration) -> String {
     format!("{}.{}s", span.as_secs(), span.subsec_millis() / 100)
 }
 
-/// Returns the last task with an older spec that ran in this slot without a failure. It still runs,
-/// or it was stopped or lost.
+/// Returns the last task in this slot that has an older spec and ran without a failure. That task
+/// is still running, or was stopped or lost.
 pub(super) fn fallback<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>) -> Option<&'a Task> {
     let served = |task: &&Task| {
         let status = &task.status;

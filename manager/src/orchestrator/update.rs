@@ -1,23 +1,24 @@
 //! Rolling updates: selects the slots that get the new spec next.
 //!
-//! The progress of an update is not stored. The tasks of each slot show it, so a new leader
-//! continues where the old one stopped.
+//! The progress of an update is not stored separately. It can be derived from the tasks of each
+//! slot, so a new leader continues where the old leader stopped.
 //!
 //! **Places.** An update has `parallelism` places, which work like the permits of a semaphore. A
-//! slot takes a place when its old task is stopped. It returns the place when its new task has run
-//! for the monitor time ([`trial`]) and the update delay is over. The update status stores how many
-//! slots were running when the update started. If fewer slots run now, each missing slot also takes
-//! a place. So if the new tasks do not run, the update stops at most `parallelism` old tasks. The
-//! exception is a slot that lost its task to a move or a lost node, not to the update. If no node
-//! has room for its new task, such a slot returns its place, and the update continues without it.
+//! slot takes a place when its old task is stopped. The slot releases the place when its new task
+//! has run for the monitor time ([`trial`]) and the update delay is over. The update status stores
+//! how many slots were running when the update started. If fewer slots are running now, each
+//! missing slot also takes a place. So if the new tasks do not run, the update stops at most
+//! `parallelism` old tasks. The exception is a slot whose task was stopped by a move or a lost
+//! node, not by the update. If the new task of such a slot fits on no node, the slot releases its
+//! place, and the update continues without the slot.
 //!
 //! **Slots without a running task** get the new spec immediately. This stops no running task, and
-//! shows early whether the new spec works. Each of these slots takes a place while its new task
-//! starts.
+//! shows early whether the new spec works. While its new task starts, each of these slots takes a
+//! place.
 //!
 //! **Failed slots** take no place if the update continues despite failures ([`failure`]). The
-//! update then completes with a failure in its status. The failure is cleared once all new tasks
-//! keep running.
+//! update then completes with a failure in its status. This failure is cleared as soon as all new
+//! tasks keep running.
 
 use skep_proto::model::{DesiredState, Moment, Task, TaskFailure, TaskState, UpdateState, UpdateStatus};
 
@@ -27,8 +28,8 @@ use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{displaced, drain, failure, room, trial};
 use crate::store::Change;
 
-/// Maximum number of running slots that one plan updates. Their changes form one transaction, which
-/// must fit into a proposal. The next plan updates more slots.
+/// Maximum number of running slots that are updated in one plan. The changes for these slots form
+/// one transaction, which must fit into a proposal. The next plan updates more slots.
 const STOPS_MAX: usize = PROPOSED_MAX / 4;
 
 /// The slots of a service, grouped for the update.
@@ -40,32 +41,33 @@ pub(super) struct Rollout<'a> {
     idle: Vec<&'a SlotTasks<'a>>,
     /// Number of all slots.
     slots: usize,
-    /// Number of slots with a running task, whatever its spec is. A slot whose task with the newest
-    /// spec has ended successfully also counts.
+    /// Number of slots that have a running task with any spec. A slot also counts if its task has
+    /// the newest spec and has ended successfully.
     running: usize,
-    /// Number of slots that have a running task but have not returned their place yet.
+    /// Number of slots that have a running task but still count towards the update's parallelism.
     taken_places: usize,
-    /// Number of slots without a running task whose new task is about to start.
+    /// Number of slots that have no running task, but a new task that is about to start.
     starting: usize,
-    /// Number of slots without a running task whose newest task has a node.
+    /// Number of slots that have no running task, but whose newest task is assigned to a node.
     placed: usize,
-    /// Slots without a running task whose newest task has found no node.
+    /// Slots that have no running task, and whose newest task was not assigned to a node.
     unplaced: Vec<&'a SlotTasks<'a>>,
-    /// Number of slots in `unplaced` that lost their running task for another reason than the
-    /// update ([`displaced`]).
+    /// Number of slots in `unplaced` that lost their running task, but not because of the update
+    /// ([`displaced`]).
     displaced: usize,
-    /// When a place may become free next.
+    /// The next time at which a slot may stop counting towards the update's parallelism.
     place_free_at: Option<Moment>,
     /// When the monitor time of the last new task ends.
     tried_until: Option<Moment>,
     /// Number of slots whose newest task does not run yet.
     open: usize,
     /// Number of slots that have failed in this update, and whose newest task has not run for the
-    /// monitor time yet. They count as running, so that they do not hold up the update.
+    /// monitor time yet. These slots count as running, so that they do not block the update.
     failed: usize,
     /// The failure of the first failed slot.
     failure: Option<TaskFailure>,
-    /// When a new task reaches its deadline next, or a failed slot may have recovered.
+    /// The next time at which a new task reaches its deadline, or at which a failed slot may have
+    /// recovered.
     recheck_at: Option<Moment>,
 }
 
@@ -93,7 +95,8 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// Adds a slot that this plan has just changed. It always takes a place.
+    /// Adds a slot that this plan has just changed. Such a slot always counts towards the update's
+    /// parallelism.
     pub(super) fn add_changing(&mut self, view: &PlannerView<'_>, tasks: &SlotTasks<'_>) {
         self.slots += 1;
         self.open += 1;
@@ -123,13 +126,13 @@ impl<'a> Rollout<'a> {
         self.placed += usize::from(tasks.head().is_some_and(Task::holds_resources));
     }
 
-    /// Adds a number of slots that have no task yet.
+    /// Adds `count` slots that have no task yet.
     pub(super) fn add_missing(&mut self, count: usize) {
         self.open += count;
     }
 
-    /// Adds a slot whose newest task does not run yet. The slot takes a place if its old task runs
-    /// beside the new one, or if its new task is about to start.
+    /// Adds a slot whose newest task is not running yet. The slot counts towards the update's
+    /// parallelism if its old task is still running, or if its new task is about to start.
     fn add_open(&mut self, view: &PlannerView<'_>, tasks: &'a SlotTasks<'a>) {
         self.open += 1;
         let head = tasks.head();
@@ -150,7 +153,7 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// Checks the slots in `unplaced`. If a node has room for the new task, the slot counts as
+    /// Checks the slots in `unplaced`. If a slot's new task fits on a node, the slot counts as
     /// starting.
     fn check_unplaced(&mut self, view: &PlannerView<'_>) {
         if self.unplaced.is_empty() {
@@ -176,8 +179,8 @@ impl<'a> Rollout<'a> {
         self.wake_by(until);
     }
 
-    /// Updates the next slots: all slots without a running task, and as many slots with a running
-    /// task as there are free places.
+    /// Updates the next slots. All slots without a running task are updated. Slots with a running
+    /// task are updated as far as the update's parallelism allows.
     pub(super) fn advance(mut self, view: &PlannerView<'_>, draft: &mut PlanDraft) {
         if draft.changes_update_status() {
             return draft.wake_at(view.now);
@@ -193,10 +196,10 @@ impl<'a> Rollout<'a> {
             }
             return;
         }
-        // This handles an update that has replaced no tasks, such as the start of a new service. A
-        // failure does not pause such an update: the failed tasks are just restarted. If an
-        // outdated task appears meanwhile because its node has returned, it is replaced only once
-        // the new tasks keep running.
+        // Handle an update that has replaced no tasks, such as the start of a new service. A
+        // failure does not pause such an update: the failed tasks are just restarted. An outdated
+        // task can appear in the meantime because its node has returned. That task is replaced only
+        // after the new tasks keep running.
         let has_failed = status.is_some_and(|status| {
             status.state == UpdateState::Updating && !status.replaces && status.failure.is_some()
         });
@@ -208,8 +211,8 @@ impl<'a> Rollout<'a> {
         let next = &self.outdated[..self.free(view).min(self.outdated.len()).min(STOPS_MAX)];
         if !next.is_empty() {
             // Write the status even if it has not changed, so that the transaction checks the
-            // service's version. The store then refuses the stops if a user has paused the update
-            // or changed the spec since this plan was made.
+            // service's version. If a user has paused the update or changed the spec in the
+            // meantime, the store then refuses to stop the tasks.
             let unchanged = || under_way(view).map(|status| set_status(view, status.clone()));
             let mut changes: Vec<Change> = opening.take().or_else(unchanged).into_iter().collect();
             changes.extend(next.iter().flat_map(|tasks| replace(view, tasks, draft)));
@@ -238,9 +241,9 @@ impl<'a> Rollout<'a> {
 
     /// Returns how many slots would have a running task now if there were no update. The result is
     /// the number at the start of the update, or the current number if that is higher. The current
-    /// number includes slots whose new task has a node but does not run yet: the update may have
-    /// stopped their old task, or they may use room that the update has freed. Displaced slots do
-    /// not count.
+    /// number includes slots whose new task has a node but is not running yet. The update may have
+    /// stopped the old tasks of these slots, or the new tasks may use capacity that the update has
+    /// freed. Displaced slots do not count.
     fn expected(&self, view: &PlannerView<'_>) -> usize {
         let ran = under_way(view).map_or(0, |status| usize::try_from(status.running).unwrap_or(usize::MAX));
         ran.max(self.running + self.placed).min(self.slots - self.displaced)
@@ -248,9 +251,9 @@ impl<'a> Rollout<'a> {
 
     /// Returns the change that records the start of the update and the number of running slots. The
     /// change is written together with the first updated slot. The recorded number grows if more
-    /// slots run now than at the start. Without this, an update could stop all tasks of a service
-    /// that was not running when the update started. The number shrinks if slots have lost their
-    /// node, because their new tasks may take the room of the next stopped task.
+    /// slots are running now than at the start. Otherwise an update could stop all tasks of a
+    /// service that was not running when the update started. The number shrinks if slots have lost
+    /// their node, because their new tasks may use the capacity that the next stopped task frees.
     fn begin(&self, view: &PlannerView<'_>) -> Option<Change> {
         let running = u32::try_from(self.expected(view)).unwrap_or(u32::MAX);
         match under_way(view) {
@@ -310,17 +313,18 @@ fn has_failed(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, phase: SlotPhase) -
     }
 }
 
-/// Returns when the update delay after the start of this task ends, or `None` if it is over. A task
-/// that is older than the update causes no delay.
+/// Returns when the update delay ends, or `None` if the delay is over. The delay begins when this
+/// task starts. A task that is older than the update causes no delay.
 fn delay_end(view: &PlannerView<'_>, task: &Task, since: Moment) -> Option<Moment> {
     let status = under_way(view)?;
     let until = since + view.service.rollout().delay;
-    // If the start time is in the future, a leader with a fast clock has written it. The delay is
-    // then ignored.
+    // If the start time is in the future, it was written by a leader with a fast clock. The delay
+    // is then ignored.
     (task.meta.created_at >= status.started_at && since <= view.now && until > view.now).then_some(until)
 }
 
-/// Returns the status of the update if it replaces tasks and is neither paused nor completed.
+/// Returns the status of the update if the update is replacing tasks and is neither paused nor
+/// completed.
 pub(super) fn under_way<'a>(view: &PlannerView<'a>) -> Option<&'a UpdateStatus> {
     view.service.update_status.as_ref().filter(|status| status.replaces && status.state == UpdateState::Updating)
 }
@@ -331,9 +335,9 @@ pub(super) fn set_status(view: &PlannerView<'_>, status: UpdateStatus) -> Change
     Change::SetUpdateStatus { service, if_version, status: Some(status) }
 }
 
-/// Returns the changes that update one slot. They stop the old tasks and create the new one, which
-/// starts when the old tasks have stopped. With `start-first`, the old task continues until the new
-/// one has run for the monitor time.
+/// Returns the changes that update one slot. The changes stop the old tasks and create a new task,
+/// which starts when the old tasks have stopped. With `start-first`, the old task continues until
+/// the new task has run for the monitor time.
 fn replace(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> Vec<Change> {
     let runs = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let stays = tasks.wanted().find(runs);
@@ -342,8 +346,8 @@ fn replace(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft)
     let waits =
         stays.is_none() && (goes.iter().any(|task| task.holds_resources()) || blockers(view, tasks).next().is_some());
     let desired = if waits { DesiredState::Ready } else { DesiredState::Running };
-    // If the slot's newest task has no node yet, it is deleted immediately. The new task then
-    // inherits its field `replaces`.
+    // If the slot's newest task has no node yet, that task is deleted immediately. The new task
+    // then inherits the field `replaces` from the deleted task.
     let before = |task: &Task| if task.status.state < TaskState::Assigned { task.replaces } else { Some(task.id) };
     let replaces = stays.or(tasks.head()).or(tasks.newest()).and_then(before);
     let mut changes: Vec<Change> =

@@ -1,5 +1,5 @@
-//! The data that the planners need about one service: the state, and values that are computed once
-//! for all tasks.
+//! The data that the planners need about one service. It consists of the state, and of values that
+//! are computed once for all tasks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,15 +18,16 @@ use crate::store::State;
 pub(super) enum NodeFit {
     /// The task may stay on its node, or it has no node yet.
     Suitable,
-    /// The task must leave its node. The node is drained, or it reports a problem and the task does
-    /// not run yet. A single-writer task must also leave a node that no longer satisfies its
-    /// constraints. (Other tasks are rejected in this case: see `replicated.rs`.)
+    /// The task must leave its node. Either the node is drained, or the node reports a problem and
+    /// the task is not running yet. A single-writer task must also leave a node that no longer
+    /// satisfies the task's constraints. (Other tasks are rejected in this case: see
+    /// `replicated.rs`.)
     Drained,
     /// The node is down or was removed. The managers do not know whether the task still runs.
     Lost,
 }
 
-/// One service, and which of its revisions are outdated.
+/// The planners' view of one service. It also knows which revisions of the service are outdated.
 #[derive(Debug)]
 pub(super) struct PlannerView<'a> {
     pub(super) state: &'a State,
@@ -37,7 +38,7 @@ pub(super) struct PlannerView<'a> {
     pub(super) led_since: Moment,
     /// Whether any revision of the service has placement constraints.
     pub(super) is_constrained: bool,
-    /// For each spec version, whether any node has room for another task. [`super::room::has_room`]
+    /// For each spec version, whether another task fits on any node. [`super::room::has_room`]
     /// searches the nodes only once for each version, because a service can have many waiting
     /// tasks.
     pub(super) rooms: RefCell<BTreeMap<u64, bool>>,
@@ -88,7 +89,8 @@ impl<'a> PlannerView<'a> {
         Self { state, service, now, led_since, is_constrained, rooms, freshness }
     }
 
-    /// Returns when a pending task has waited long enough for a node, or `None` if it already has.
+    /// Returns the time at which a pending task will have waited long enough for a node. Returns
+    /// `None` if that time has passed.
     ///
     /// A creation time far in the future was set by a leader with a fast clock. The waiting time
     /// then counts from the election of this leader, so that the old task does not block the slot
@@ -130,8 +132,8 @@ impl<'a> PlannerView<'a> {
         self.service.update_status.as_ref().is_some_and(|status| status.state == UpdateState::Paused)
     }
 
-    /// Returns the spec version for the successor of this task. This is the newest version. While
-    /// an update is paused, it is the version of this task.
+    /// Returns the spec version for the successor of this task. Normally this is the newest
+    /// version. While an update is paused, the successor gets the same version as this task.
     pub(super) fn next_version(&self, task: &Task) -> u64 {
         let stays = self.is_paused() && self.revision(task).is_some() && self.is_outdated(task);
         if stays { task.spec_version } else { self.service.spec_version }
@@ -150,7 +152,8 @@ impl<'a> PlannerView<'a> {
         self.service.revisions.get(&self.next_version(task)).unwrap_or_else(|| self.service.current())
     }
 
-    /// Returns the revision that the task runs, or `None` if the service no longer keeps it.
+    /// Returns the revision that the task uses, or `None` if the service no longer stores this
+    /// revision.
     pub(super) fn revision(&self, task: &Task) -> Option<&'a Revision> {
         self.service.revision_of(task).map(AsRef::as_ref)
     }

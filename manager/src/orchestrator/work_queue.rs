@@ -12,14 +12,14 @@ use crate::store::{ChangedObjects, State};
 /// next full scan.
 pub const FULL_SCAN_EVERY: Duration = Duration::from_secs(30);
 
-/// After a plan without changes, a service is not planned again during its cooldown. The cooldown
-/// is the planning time multiplied by this factor. So a service with a million tasks cannot keep
-/// the loop busy or block readers of the state all the time. The cooldown of a service with a
-/// thousand tasks is a few milliseconds.
+/// If a plan has no changes, the service is not planned again during a cooldown. The cooldown is
+/// the planning time multiplied by this factor. So a service with a million tasks cannot keep the
+/// loop busy, or block readers of the state all the time. For a service with a thousand tasks, the
+/// cooldown is a few milliseconds.
 pub const COOLDOWN_FACTOR: u32 = 8;
 
-/// Maximum cooldown of a service, for any number of large services. The cooldown can delay the
-/// reaction to the end of a task by this time.
+/// Maximum cooldown of a service, even if there are many large services. When a task ends, the
+/// cooldown can delay the orchestrator's reaction by this time.
 pub const COOLDOWN_MAX: Duration = Duration::from_secs(2);
 
 /// Minimum planning time that causes a cooldown. The cooldown after a shorter plan would be too
@@ -40,8 +40,8 @@ pub(super) struct WorkQueue {
 }
 
 impl WorkQueue {
-    /// Adds the services that these changes affect. A new or changed node affects all global
-    /// services, because they may need a task on this node.
+    /// Adds the services that are affected by these changes. A new or changed node affects all
+    /// global services, because they may need a task on this node.
     pub(super) fn add_changes(&mut self, state: &State, touched: &ChangedObjects, now: Moment) {
         if touched.all || touched.cluster {
             return self.add_everything(state, now);
@@ -94,20 +94,20 @@ impl WorkQueue {
         self.nodes_at.take_if(|at| *at <= now).is_some()
     }
 
-    /// Adds the service to the queue for this time or an earlier one.
+    /// Schedules the service to be planned no later than `at`.
     pub(super) fn schedule(&mut self, service: ServiceId, at: Moment) {
         let due = self.later.entry(service).or_insert(at);
         *due = at.min(*due);
     }
 
-    /// Adds a check of the nodes for this time or an earlier one.
+    /// Schedules a check of the nodes no later than `at`.
     pub(super) fn schedule_nodes(&mut self, at: Moment) {
         self.nodes_at = Some(self.nodes_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Starts the cooldown of a service if its plan took long. The cooldown begins when the
+    /// Starts the cooldown of a service if the planning took long. The cooldown begins when the
     /// cooldowns of all other services end. So a hundred large services that change at the same
-    /// time cause no more work than one.
+    /// time cause no more work than one large service.
     pub(super) fn start_cooldown(&mut self, service: ServiceId, took: Duration, now: Moment) {
         if took >= COOLDOWN_FROM {
             self.cooldowns_end = self.cooldowns_end.max(now) + took * COOLDOWN_FACTOR;

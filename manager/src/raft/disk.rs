@@ -29,7 +29,7 @@ pub enum StartMode {
     Create,
     /// The member joins an existing cluster, which will send it the state.
     Join,
-    /// The member continues with the state that the directory already contains.
+    /// The member continues with the state that is already stored in the directory.
     Resume,
 }
 
@@ -49,14 +49,14 @@ pub(super) struct RaftDir {
     path: PathBuf,
     pub(super) member: MemberIdentity,
     key_ring: Mutex<KeyRing>,
-    /// Whether this directory was opened with [`StartMode::Resume`]. It must then already contain a
-    /// state.
+    /// Whether this directory was opened with [`StartMode::Resume`]. If so, the directory must
+    /// already contain a state.
     pub(super) is_resumed: bool,
     /// Keeps the directory locked.
     _lock: DirLock,
 }
 
-/// The data keys, and the node's key that encrypts them in the key file.
+/// The data keys, and the node key that encrypts the data keys in the key file.
 #[derive(Debug)]
 struct KeyRing {
     keys: Arc<DataKeys>,
@@ -64,8 +64,8 @@ struct KeyRing {
 }
 
 impl RaftDir {
-    /// Opens or creates the directory and its data key. If there is a node key, a new data key is
-    /// encrypted with it.
+    /// Opens or creates the directory and its data key. If a node key is given, a newly created
+    /// data key is encrypted with the node key.
     pub(super) fn open(path: &Path, mode: StartMode, node_key: Option<&NodeKey>) -> Result<Self, RaftError> {
         if mode == StartMode::Resume && read_member(path)?.is_none() {
             return Err(RaftError::Empty { path: path.to_owned() });
@@ -91,10 +91,10 @@ impl RaftDir {
         Arc::clone(&self.key_ring.lock().keys)
     }
 
-    /// Encrypts the stored data key with the node's key if `sealed` is `true`, and stores it
-    /// unencrypted otherwise. Returns `true` if a new data key was created, because the old key had
-    /// been stored unencrypted. The caller must then continue the log in a new file and write a new
-    /// snapshot.
+    /// Stores the data key. If `sealed` is `true`, the data key is encrypted with the node key;
+    /// otherwise it is stored unencrypted. A key that was stored unencrypted before is replaced
+    /// when encryption is turned on, and the result is then `true`. In that case, the caller must
+    /// continue the Raft log in a new file and write a new snapshot.
     pub(super) fn set_key_sealed(&self, node_key: &NodeKey, sealed: bool) -> Result<bool, RaftError> {
         let mut key_ring = self.key_ring.lock();
         let replaced = if sealed { key::replace(&self.path, node_key)? } else { None };
@@ -115,12 +115,12 @@ impl RaftDir {
         Ok(())
     }
 
-    /// Returns the error for an undamaged file that the data keys cannot decrypt.
+    /// Returns the error for a file that is undamaged but cannot be decrypted with the data keys.
     fn wrong_key(&self) -> RaftError {
         RaftError::Key { path: self.path.join("key"), why: "it is not the one that wrote the log" }
     }
 
-    /// Returns the directory of the log files.
+    /// Returns the directory of the Raft log files.
     pub(super) fn wal(&self) -> PathBuf {
         self.path.join("wal")
     }
@@ -162,15 +162,15 @@ fn create_member(dir: &Path, mode: StartMode) -> Result<MemberIdentity, RaftErro
 pub(super) struct DirLock(File);
 
 impl Drop for DirLock {
-    /// Unlocks the file explicitly. A child process that is just starting has inherited the open
-    /// file, and would otherwise keep the lock.
+    /// Unlocks the file explicitly. A child process that is just starting may have inherited the
+    /// open file, and would otherwise keep the lock.
     fn drop(&mut self) {
         let _ = self.0.unlock();
     }
 }
 
-/// Maximum time to wait for the lock. A manager that was just stopped keeps the lock while it still
-/// sends a snapshot.
+/// Maximum time to wait for the lock. A manager that was just stopped keeps the lock while it is
+/// still sending a snapshot.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 const LOCK_RETRY: Duration = Duration::from_millis(10);
 

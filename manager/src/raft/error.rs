@@ -25,7 +25,7 @@ pub enum RaftError {
         #[source]
         source: io::Error,
     },
-    /// The data key is missing although encrypted files exist, or it is invalid.
+    /// The data key is invalid, or it is missing although encrypted files exist.
     #[error(
         "use the data key {path}: {why}; restore the file from a backup, or, if other managers run, remove this \
          manager with `skep swarm leave --force` and join again"
@@ -36,13 +36,15 @@ pub enum RaftError {
         /// The reason.
         why: &'static str,
     },
-    /// The raft directory contains no cluster state, although this manager must continue from one.
+    /// The raft directory contains no cluster state, although this manager was told to resume from
+    /// a stored state.
     #[error("open the cluster state in {path}: the directory is empty")]
     Empty {
         /// The raft directory.
         path: PathBuf,
     },
-    /// The file with this member's Raft id is damaged, or is missing although a log exists.
+    /// The file that stores this member's Raft id is damaged, or is missing although a Raft log
+    /// exists.
     #[error(
         "read this manager's Raft id from {path}: the file is missing or damaged, so nothing was changed; restore \
          the raft directory from a backup, or move it away and let the manager join the cluster again"
@@ -51,7 +53,7 @@ pub enum RaftError {
         /// The file.
         path: PathBuf,
     },
-    /// The recovered state does not contain this node, so the node cannot continue from it.
+    /// The recovered state does not contain this node, so the node cannot use this state.
     #[error(
         "continue from the state in {path}: it does not contain this node, which was removed from the swarm or \
          belongs to another one"
@@ -60,7 +62,7 @@ pub enum RaftError {
         /// The raft directory.
         path: PathBuf,
     },
-    /// A log file is damaged, and an interrupted last write is not the reason.
+    /// A log file is damaged, and the damage was not caused by an interrupted last write.
     #[error(
         "read the log: {path} is damaged at byte {offset} and acknowledged writes follow, so nothing was changed; \
          restore the directory `manager` of the data directory from a backup, or remove this manager with `skep \
@@ -93,16 +95,17 @@ pub enum RaftError {
         /// Index of the last entry before the gap.
         index: u64,
     },
-    /// While this manager wrote a snapshot, a snapshot from another manager replaced the state.
+    /// While this manager was writing a snapshot, a snapshot from another manager replaced the
+    /// state.
     #[error("write the snapshot")]
     SnapshotReplaced(#[source] crate::store::SnapshotReplaced),
     /// The thread that writes a snapshot panicked.
     #[error("write the snapshot: its thread panicked, which is a bug; see the panic message earlier in the log")]
     Panicked,
-    /// This version does not support the feature level of the cluster.
+    /// This version of Skep does not support the feature level of the cluster.
     #[error(transparent)]
     Level(UnsupportedLevel),
-    /// A newer version wrote a log entry that this version does not know.
+    /// A newer version of Skep wrote a log entry that this version does not understand.
     #[error(
         "apply log entry {index}: this skep does not know its kind of change; install the newer version that the \
          other managers run"

@@ -1,5 +1,5 @@
-//! The log in memory, from which the raft crate reads. It contains only entries that are already on
-//! disk. Some entries from before the last snapshot also stay in memory.
+//! The Raft log in memory, from which the raft crate reads. This log contains only entries that are
+//! already on disk. Some entries from before the last snapshot also stay in memory.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ const TRAILING_BYTES_MAX: u64 = 8 << 20;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Log {
     hard_state: HardState,
-    /// Members of the group after the last applied entry.
+    /// The members of the Raft group, as of the last applied entry.
     members: ConfState,
     /// Metadata of the last durable snapshot.
     snapshot: SnapshotMetadata,
@@ -37,16 +37,16 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// Creates an empty log. Its first entry will follow this snapshot. For a new cluster,
-    /// `snapshot` is the result of [`new_cluster_base`].
+    /// Creates an empty log whose first entry will follow `snapshot`. For a new cluster, `snapshot`
+    /// is the result of [`new_cluster_base`].
     pub(super) fn new(snapshot: SnapshotMetadata) -> Self {
         let hard_state = HardState { commit: snapshot.index, term: snapshot.term, ..HardState::default() };
         let (base, members) = ((snapshot.index, snapshot.term), snapshot.get_conf_state().clone());
         Self { hard_state, members, snapshot, base, ..Self::default() }
     }
 
-    /// Rebuilds the log from the records on disk. `base` is the last snapshot, which the records
-    /// follow.
+    /// Rebuilds the log from the records on disk. `base` is the last snapshot, and the records come
+    /// after it.
     ///
     /// # Errors
     /// If entries are missing. The error is the index of the last entry before the gap.
@@ -66,7 +66,7 @@ impl Log {
         &self.snapshot
     }
 
-    /// Returns the term, the vote and the commit index.
+    /// Returns the Raft hard state: the current term, this member's vote, and the commit index.
     pub(super) fn hard_state(&self) -> &HardState {
         &self.hard_state
     }
@@ -81,7 +81,8 @@ impl Log {
         self.bytes_since_snapshot
     }
 
-    /// Sets the term, the vote and the commit index. The commit index never decreases.
+    /// Sets the Raft hard state: the current term, this member's vote, and the commit index. The
+    /// commit index never decreases.
     pub(super) fn set_hard_state(&mut self, hard_state: HardState) {
         let commit = hard_state.commit.max(self.hard_state.commit);
         self.hard_state = HardState { commit, ..hard_state };
@@ -92,16 +93,17 @@ impl Log {
         self.members = members;
     }
 
-    /// Appends durable entries. Each entry replaces the stored entry with the same index and all
-    /// later ones. Returns `false` if there is a gap between the log and a new entry.
+    /// Appends durable entries. If the log already has an entry with the same index, that entry and
+    /// all later entries are replaced. Returns `false` if there is a gap between the log and a new
+    /// entry.
     #[must_use]
     pub(super) fn append(&mut self, entries: Vec<Entry>) -> bool {
         entries.into_iter().all(|entry| self.push(entry))
     }
 
-    /// Appends one entry. Ignores entries that the base snapshot contains. Also ignores entries
-    /// with a lower term than the base, because they belong to a log that a received snapshot has
-    /// replaced.
+    /// Appends one entry. Ignores entries that are already in the base snapshot. Also ignores
+    /// entries with a lower term than the base, because they belong to a log that was replaced by a
+    /// received snapshot.
     fn push(&mut self, entry: Entry) -> bool {
         if entry.index <= self.base.0 || entry.term < self.base.1 {
             return true;
@@ -131,8 +133,8 @@ impl Log {
         metadata
     }
 
-    /// Stores the metadata of a new durable snapshot. Removes from memory most of the entries that
-    /// the snapshot contains.
+    /// Stores the metadata of a new durable snapshot. Most of the entries that are in the snapshot
+    /// are removed from memory.
     pub(super) fn compact(&mut self, snapshot: SnapshotMetadata) {
         let covered = self.entries.iter().take_while(|entry| entry.index <= snapshot.index);
         self.bytes_since_snapshot -= covered.filter(|entry| entry.index > self.snapshot.index).map(size).sum::<u64>();
@@ -147,7 +149,7 @@ impl Log {
         }
     }
 
-    /// Replaces the whole log by a snapshot of another member.
+    /// Replaces the whole log with a snapshot from another member.
     pub(super) fn reset_to(&mut self, snapshot: SnapshotMetadata) {
         let HardState { term, vote, .. } = self.hard_state;
         *self = Self::new(snapshot);

@@ -3,18 +3,18 @@
 //!
 //! For each [`MachineOutput`] that [`RaftMachine::next_output`] returns, the caller must do these
 //! steps in this order:
-//! 1. Send [`MachineOutput::messages`]. They come from a leader, which need not wait for its own
-//!    disk.
+//! 1. Send [`MachineOutput::messages`]. These messages come from a leader, which need not wait for
+//!    its own disk.
 //! 2. Make [`MachineOutput::install`] and then [`MachineOutput::record`] durable. If that fails,
 //!    take the log with [`RaftMachine::into_log`] and build a new machine, as after a crash. The
 //!    old machine may know entries that the disk does not have.
-//! 3. Call [`RaftMachine::output_persisted`] and send the messages that it returns. They
-//!    acknowledge what was just saved.
+//! 3. Call [`RaftMachine::output_persisted`] and send the returned messages. These messages
+//!    acknowledge the data that was just saved.
 //! 4. Apply the committed entries, then call [`RaftMachine::mark_applied`].
 //!
-//! The raft crate chooses election timeouts at random. This module replaces them by timeouts that
-//! it draws from a seed, so that the simulator can repeat a run. Nothing else in the state machine
-//! is random.
+//! The raft crate chooses election timeouts at random. This module replaces them with timeouts that
+//! are derived from a seed, so that the simulator can repeat a run. Nothing else in the state
+//! machine is random.
 
 mod loss;
 
@@ -37,14 +37,14 @@ pub(super) struct RaftMachine {
     seed: Seed,
     /// Ticks since the start.
     ticks: u64,
-    /// Tick of the last message from each other member.
+    /// For each other member, the tick at which its last message arrived.
     last_heard: BTreeMap<u64, u64>,
     /// Value of the raft crate's election timer after the last input. If the timer is lower now,
-    /// the crate has reset it and drawn a random timeout. This module then replaces that timeout
-    /// with a seeded one.
+    /// the crate has reset the timer and chosen a random timeout. This module then replaces that
+    /// timeout with one that is derived from the seed.
     last_elapsed: usize,
-    /// Acknowledged entries that this member's disk has lost. Set until the leader has sent them
-    /// again.
+    /// Acknowledged entries that this member's disk has lost. This field stays set until the leader
+    /// has sent these entries again.
     loss: Option<LogLoss>,
     /// A newly found loss of entries that [`RaftMachine::take_loss`] has not returned yet.
     unreported_loss: Option<LogLoss>,
@@ -57,13 +57,13 @@ pub(super) struct MachineOutput {
     committed: Vec<Entry>,
     /// Messages to send immediately.
     pub(super) messages: Vec<Message>,
-    /// Snapshot of another member. It replaces the log and the state, and must be durable before
-    /// `record`.
+    /// A snapshot from another member. The snapshot replaces the log and the state, and must be
+    /// durable before `record`.
     pub(super) install: Option<SnapshotMetadata>,
     /// Record to make durable, if any.
     pub(super) record: Option<LogRecord>,
-    /// Confirmed reads: the number of the read round, and the index that must be applied before
-    /// these reads are answered.
+    /// Confirmed reads. Each pair has the number of a read round, and the log index that must be
+    /// applied before the reads of this round are answered.
     pub(super) reads: Vec<(u64, u64)>,
 }
 
@@ -127,11 +127,11 @@ impl RaftMachine {
         self.refresh_election_timeout();
     }
 
-    /// Handles a message of another member. Ignores messages that are addressed to a different
+    /// Handles a message from another member. Ignores messages that are not addressed to this
     /// member. This is safe, because Raft tolerates lost messages.
     pub(super) fn step(&mut self, message: Message) {
-        // Ignore proposals that other members forward. Only the member that received a proposal can
-        // answer the proposer, so it must propose the change itself.
+        // Ignore proposals that were forwarded by other members. Only the member that received a
+        // proposal can answer the proposer, so that member must propose the change itself.
         if message.to != self.raw.raft.id || message.get_msg_type() == MessageType::MsgPropose {
             return;
         }
@@ -159,7 +159,7 @@ impl RaftMachine {
         }
     }
 
-    /// Reports that messages do not reach a member.
+    /// Reports that a member is unreachable.
     pub(super) fn peer_unreachable(&mut self, id: u64) {
         self.raw.report_unreachable(id);
     }
@@ -170,8 +170,8 @@ impl RaftMachine {
         self.raw.report_snapshot(id, status);
     }
 
-    /// Appends an entry to the log and returns its index and term. Returns `None` if this member
-    /// does not lead or is handing over leadership.
+    /// Appends an entry to the log and returns the entry's index and term. Returns `None` if this
+    /// member is not the leader or is transferring leadership.
     pub(super) fn propose(&mut self, data: Vec<u8>) -> Option<(u64, u64)> {
         if !self.leads() {
             return None;
@@ -180,8 +180,8 @@ impl RaftMachine {
         Some((self.raw.raft.raft_log.last_index(), self.term()))
     }
 
-    /// Appends a change of the group and returns its index and term. Returns `None` if this member
-    /// does not lead, or an earlier change is not applied yet.
+    /// Appends a membership change to the log and returns the entry's index and term. Returns
+    /// `None` if this member is not the leader, or if an earlier change is not applied yet.
     pub(super) fn propose_change(&mut self, change: MemberChange) -> Option<(u64, u64)> {
         if !self.leads() || self.raw.raft.has_pending_conf() {
             return None;
@@ -204,8 +204,8 @@ impl RaftMachine {
     }
 
     /// Gives up leadership after this member was removed. A removed member can win an election
-    /// before it learns of its removal. The raft crate would keep it as leader, but refuse all
-    /// proposals.
+    /// before it learns of its removal. The raft crate would keep this member as leader, but refuse
+    /// all proposals.
     fn step_down(&mut self) {
         if let Some(to) = self.successor() {
             self.transfer(to);
@@ -213,14 +213,15 @@ impl RaftMachine {
         self.raw.raft.become_follower(self.term(), raft::INVALID_ID);
     }
 
-    /// Asks the other members whether this member still leads. Once they have confirmed it,
-    /// [`MachineOutput::reads`] contains `number`.
+    /// Asks the other members whether this member is still the leader. After they have confirmed
+    /// this, [`MachineOutput::reads`] contains `number`.
     pub(super) fn request_read(&mut self, number: u64) {
         self.raw.read_index(number.to_be_bytes().to_vec());
     }
 
-    /// Hands leadership to another member. The raft crate sends that member all missing entries and
-    /// then tells it to start an election. The crate gives up after one election timeout.
+    /// Transfers leadership to another member. The raft crate sends all missing entries to that
+    /// member, and then tells the member to start an election. The crate gives up after one
+    /// election timeout.
     pub(super) fn transfer(&mut self, to: u64) {
         self.raw.transfer_leader(to);
     }
@@ -245,8 +246,8 @@ impl RaftMachine {
         self.raw.raft.raft_log.committed
     }
 
-    /// Returns all members, ordered by id. Only the leader knows their progress and whether they
-    /// are reachable.
+    /// Returns all members, ordered by id. Only the leader knows the progress and the reachability
+    /// of the members.
     pub(super) fn members(&self) -> Vec<MemberView> {
         let raft = &self.raw.raft;
         let voters = raft.prs().conf().voters();
@@ -268,8 +269,8 @@ impl RaftMachine {
         self.last_heard.get(&id).is_some_and(|at| self.ticks - at <= bound)
     }
 
-    /// Returns the best next leader: the most up-to-date voter among the other voters that were
-    /// heard from recently.
+    /// Returns the best candidate for the next leader. Among the other voters that have answered
+    /// recently, this is the one with the most complete log.
     pub(super) fn successor(&self) -> Option<u64> {
         let members = self.members().into_iter().filter(|member| member.is_voter && member.is_reachable);
         let others = members.filter(|member| member.id != self.raw.raft.id);
@@ -303,7 +304,7 @@ impl RaftMachine {
         let install = Some(ready.snapshot().get_metadata().clone()).filter(|metadata| metadata.index != 0);
         let hard_state = ready.hs().cloned().unwrap_or_else(|| self.raw.store().hard_state().clone());
         // If only the commit index has changed, no sync is needed. The next record includes the new
-        // index, and after a crash the next leader determines it again.
+        // index. After a crash, the next leader determines the commit index again.
         let record = ready.must_sync().then_some(LogRecord { hard_state, entries });
         let confirmed = ready.take_read_states().into_iter();
         let reads = confirmed.filter_map(|read| Some((read_number(&read.request_ctx)?, read.index))).collect();

@@ -1,6 +1,6 @@
-//! This manager's own Raft member, with the proposals, reads and group changes that wait for it. It
-//! contains no I/O: disk and network are behind [`MemberIo`]. So the real thread and the simulator
-//! run the same code.
+//! This manager's own Raft member, and its pending proposals, reads and membership changes. This
+//! file contains no I/O: disk and network are accessed through [`MemberIo`]. So the real thread and
+//! the simulator run the same code.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +19,8 @@ use crate::store::{
     Change, ChangedObjects, Proposal, ProposeError, Refusal, State, Store, Transaction, TransactionResult, codec,
 };
 
-/// Maximum size of a proposal in bytes. It is enough for about 500,000 task placements. Larger
-/// changes must be split.
+/// Maximum size of a proposal in bytes. This size is enough for about 500,000 task placements.
+/// Larger changes must be split.
 const ENTRY_BYTES_MAX: usize = 32 << 20;
 
 /// Disk and network of a member.
@@ -34,7 +34,8 @@ pub(super) trait MemberIo {
     /// If it is uncertain whether the record is durable. The caller must then create a new member.
     fn save(&mut self, record: &LogRecord) -> Result<(), RaftError>;
 
-    /// Makes the snapshot that arrived with the last message durable, and returns its state.
+    /// Writes the snapshot from the last message durably to disk, and returns the state in that
+    /// snapshot.
     ///
     /// # Errors
     /// If it is uncertain whether the snapshot is durable. The caller must then create a new
@@ -42,7 +43,7 @@ pub(super) trait MemberIo {
     fn install(&mut self, metadata: &SnapshotMetadata) -> Result<State, RaftError>;
 }
 
-/// Channel for the answer to a change of the group.
+/// Channel for the reply to a membership change.
 pub(super) type ChangeReply = oneshot::Sender<Result<(), ChangeError>>;
 
 /// This manager's Raft member.
@@ -54,15 +55,15 @@ pub(super) struct LocalMember {
     batch: EntryBatch,
     pending: PendingEntries,
     reads: PendingReads,
-    /// Index and term of the group change in progress, and the channel for its answer.
+    /// Index and term of the membership change in progress, and the channel for the reply.
     pending_change: Option<(u64, u64, ChangeReply)>,
     /// Index and term of the last applied entry.
     applied: (u64, u64),
-    /// Objects that the current entries have changed. After all these entries were applied, the
-    /// watchers of the objects are notified once.
+    /// Objects that were changed by the entries that are being applied. After the last of these
+    /// entries, the watchers of the objects are notified once.
     changed_objects: ChangedObjects,
-    /// Index of a committed entry that this version cannot read, and the reason. The caller logs
-    /// it.
+    /// Index of a committed entry that this version of Skep cannot read, and the error text. The
+    /// caller logs both.
     unreadable: Option<(u64, String)>,
 }
 
@@ -101,7 +102,8 @@ impl LocalMember {
         self.applied
     }
 
-    /// Returns the durable log for a new member, and answers all waiting requests with this error.
+    /// Fails all waiting requests with `error`, and returns the durable log, with which the caller
+    /// can create a new member.
     pub(super) fn into_log(mut self, error: &ProposeError) -> Log {
         self.store.set_sole_manager(false);
         self.fail_waiting(error);
@@ -109,10 +111,11 @@ impl LocalMember {
     }
 
     /// Accepts a proposal and returns its size in bytes. A proposal without transactions is a read.
-    /// A read is answered once the state contains all writes that were acknowledged before it.
+    /// A read is answered when the state contains all writes that were acknowledged before the read
+    /// arrived.
     pub(super) fn propose(&mut self, proposal: Proposal) -> usize {
-        // A proposal of an earlier term comes from a background loop that has not noticed the
-        // change of leader yet.
+        // If a proposal has an earlier term, it comes from a background loop that has not noticed
+        // the leader change yet.
         if !self.machine.leads() || proposal.term.is_some_and(|term| term != self.machine.term()) {
             answer(proposal.reply, Err(ProposeError::NotLeader));
             return 0;
@@ -142,9 +145,9 @@ impl LocalMember {
         changes.filter_map(|change| change.missing_level(level)).max().map(|needed| Refusal::Level { needed, level })
     }
 
-    /// Registers a read. If the read must wait for unfinished writes, it is answered together with
-    /// the last entry that this leader has proposed. It need not wait for entries of earlier
-    /// leaders, because a new leader has already applied them.
+    /// Registers a read. If the read must wait for unfinished writes, the read is answered together
+    /// with the last entry that this leader has proposed. The read need not wait for entries of
+    /// earlier leaders, because a new leader has already applied them.
     fn read(&mut self, Proposal { awaits_writes, reply, .. }: Proposal) {
         if awaits_writes {
             self.append_batch();
@@ -184,7 +187,8 @@ impl LocalMember {
     /// # Errors
     /// - If a record or a snapshot could not be made durable. The caller must then create a new
     ///   member.
-    /// - If this version is too old for an entry or a snapshot. The member must then stop for good.
+    /// - If this version of Skep is too old for an entry or a snapshot. The member must then stop
+    ///   permanently.
     pub(super) fn drive(&mut self, io: &mut impl MemberIo) -> Result<(), RaftError> {
         let mut has_campaigned = false;
         self.append_batch();
@@ -204,8 +208,8 @@ impl LocalMember {
     }
 
     /// Starts an election if this member is the only member of its group. Such a member gets no
-    /// ticks, so no timer would start the election later. The caller checks this after it has
-    /// applied entries, because they may have removed the last other member.
+    /// ticks, so no timer would start the election later. The caller calls this method after
+    /// applying entries, because an entry may have removed the last other member.
     fn campaign_if_alone(&mut self) -> bool {
         self.machine.is_alone() && !self.machine.leads() && self.machine.campaign().is_ok()
     }
@@ -234,8 +238,9 @@ impl LocalMember {
         Ok(())
     }
 
-    /// Asks the other members to confirm that this member still leads, so that it can answer the
-    /// waiting reads. A leader can do this only after it has applied an entry of its own term.
+    /// Asks the other members to confirm that this member is still the leader, so that the waiting
+    /// reads can be answered. A leader can do this only after it has applied an entry of its own
+    /// term.
     fn confirm_reads(&mut self) {
         if self.leadership().is_leader
             && let Some(round) = self.reads.start_round()
@@ -256,8 +261,8 @@ impl LocalMember {
     }
 
     /// Applies an entry that contains transactions. Every manager skips an entry that cannot be
-    /// decoded. If the entry contains a kind of change that only a newer version knows, returns an
-    /// error and applies nothing.
+    /// decoded. If the entry contains a kind of change that only a newer version of Skep knows,
+    /// this method returns an error and applies nothing.
     fn apply_data(&mut self, entry: &Entry) -> Result<Vec<TransactionResult>, RaftError> {
         let decoded = if entry.data.is_empty() { Ok(Vec::new()) } else { codec::decode(&entry.data) };
         let transactions = decoded.unwrap_or_else(|error| {
@@ -276,7 +281,7 @@ impl LocalMember {
         Ok(outcomes)
     }
 
-    /// Checks that this version knows all changes of an entry. If the entry sets the
+    /// Checks that this version of Skep knows all changes in an entry. If the entry sets the
     /// cluster's feature level, also checks that this version supports the new level.
     fn check_is_known(&self, index: u64, transactions: &[Result<Transaction, Refusal>]) -> Result<(), RaftError> {
         if transactions.iter().any(|transaction| matches!(transaction, Err(Refusal::UnknownKind))) {
@@ -315,13 +320,13 @@ impl LocalMember {
         }
     }
 
-    /// Returns the index of an entry that this version could not read, and the reason.
+    /// Returns the index of an entry that this version of Skep could not read, and the error text.
     pub(super) fn take_unreadable(&mut self) -> Option<(u64, String)> {
         self.unreadable.take()
     }
 
     /// Returns the current leadership. If this member was elected, it counts as leader only after
-    /// it has applied an entry of its own term. It has then also applied all earlier entries.
+    /// it has applied an entry of its own term. By then, all earlier entries are applied too.
     pub(super) fn leadership(&self) -> Leadership {
         let term = self.machine.term();
         let is_leader = self.machine.leads() && self.applied.1 == term;
@@ -335,7 +340,7 @@ impl LocalMember {
     }
 }
 
-/// Answers the caller of a group change, if it still waits.
+/// Sends the result of a membership change to the caller, if the caller is still waiting.
 fn reply_to(reply: ChangeReply, result: Result<(), ChangeError>) {
     let _ = reply.send(result);
 }

@@ -1,5 +1,5 @@
-//! Raft: the managers agree on a log of changes, and each of them stores it on its own disk. This
-//! is the only module that uses the raft crate.
+//! Raft: the managers agree on a log of changes, and each manager stores this log on its own disk.
+//! This is the only module that uses the raft crate.
 //!
 //! # What it owns
 //! - The raft directory. It contains `member` (the Raft id of this member), `key` (the data key,
@@ -11,12 +11,12 @@
 //! Proposals come from the store's queue. Proposals that wait at the same time share one log entry
 //! and one disk sync. Each proposer gets its own answer after the entry was applied.
 //!
-//! A proposal without changes is a read. The leader answers it after the other members have
-//! confirmed that it still leads. Before the answer, it also applies all writes that were
-//! acknowledged before the read.
+//! A proposal without changes is a read. The leader first gets a confirmation from the other
+//! members that it is still the leader. Then it applies all writes that were acknowledged before
+//! the read, and answers the read.
 //!
-//! A proposal can contain the term in which it was computed. The leader refuses it in any other
-//! term. So a former leader's background loops cannot change the state.
+//! A proposal can contain the term in which it was computed. In any other term, the leader refuses
+//! the proposal. So a former leader's background loops cannot change the state.
 //!
 //! [`Raft::leadership`] reports the current leader. It reports this member as the leader only after
 //! the member has applied all entries of earlier terms.
@@ -34,32 +34,33 @@
 //! - Every write is synced to disk before it is acknowledged. One sync makes exactly one record
 //!   durable (`record.rs`). So a damaged record at the end of the log was never acknowledged, and
 //!   the manager drops it when it starts.
-//! - If a valid record or another file follows a damaged record, the damaged record was
+//! - If a damaged record is followed by a valid record or by another file, the damaged record was
 //!   acknowledged. The manager then refuses to start and does not change the files.
 //! - No two records are encrypted with the same key and nonce, because nothing is appended to an
 //!   existing file after a restart or a failed write (`seal.rs`). The header of a new file contains
 //!   the ordinal of its first record. Records in older files with this or a later ordinal are
 //!   ignored.
-//! - If a data key was stored unencrypted, a new key replaces it when autolock is switched on
+//! - If a data key was stored unencrypted, it is replaced by a new key when autolock is enabled
 //!   (`disk/key.rs`). The log then continues in a new file. The old key is kept until a snapshot
-//!   has replaced the last file that needs it.
+//!   has replaced the last file that needs the old key.
 //! - A log file is deleted only if a durable snapshot contains all its entries, and a newer file
-//!   contains the term and the vote.
+//!   contains this member's Raft term and vote.
 //!
 //! # Failed writes
 //! After a failed write or sync, the content of the log file is unknown, so nothing is appended to
-//! this file again. The manager becomes read-only: it refuses all changes and reports the reason.
-//! It discards the state machine and keeps only the data that is safely on disk, as after a crash.
-//! Then it tries to create a new log file, with increasing delays between the attempts.
+//! this file again. The manager becomes read-only: it refuses all changes and reports why. The
+//! manager discards the state machine and keeps only the data that is safely on disk, as after a
+//! crash. Then the manager tries to create a new log file, with increasing delays between the
+//! attempts.
 //!
 //! # Crash and change of leader
 //! - A starting manager reads the newest snapshot and the log entries after it. The commit index is
-//!   not synced to disk if nothing else has changed. Losing it in a crash is harmless, because the
-//!   first entry of the next leader commits all earlier entries. An elected manager reports itself
-//!   as leader only after it has applied that first entry.
-//! - If a leader loses leadership, callers with unanswered proposals get an error. It says that
-//!   their changes may or may not have been made.
-//! - A leader that stops, or whose disk has become slow, hands leadership to the most up-to-date
+//!   not synced to disk if nothing else has changed. Losing the commit index in a crash is
+//!   harmless, because the first entry of the next leader commits all earlier entries. An elected
+//!   manager reports itself as leader only after it has applied that first entry.
+//! - If a leader loses leadership, callers with unanswered proposals get an error. The error says
+//!   that their changes may or may not have been made.
+//! - If a leader stops, or its disk has become slow, it transfers leadership to the most up-to-date
 //!   member.
 //! - If a follower's connection to the leader breaks, the follower treats the leader as failed. So
 //!   the next election starts earlier.
@@ -75,14 +76,16 @@
 //! necessary because only the snapshot lists the cluster's first manager as a member.
 //!
 //! # New epoch
-//! If the other managers are lost for good, one manager can continue alone ([`RecoveredState`]). It
-//! creates a new directory from its snapshot and its whole log. This directory replaces the old one
-//! in one step. The new group has one voter with a new Raft id, so it ignores messages of the old
-//! group. Its indexes and terms are higher than all earlier ones.
+//! If the other managers are permanently lost, one manager can continue alone ([`RecoveredState`]).
+//! This manager creates a new directory from its snapshot and its whole log. The new directory
+//! replaces the old one in one step. The new group has one voter with a new Raft id, so messages
+//! from the old group are ignored. The indexes and terms of the new group are higher than all
+//! earlier ones.
 //!
 //! The state of the new group contains a later epoch. When a manager of the old group connects to
-//! the new group, it learns of this epoch, and its Raft member stops permanently (`retire` in
-//! `run/driver.rs`). The same happens to a manager that was removed while it was offline.
+//! the new group, that manager learns of this epoch, and its Raft member stops permanently
+//! (`retire` in `run/driver.rs`). The same happens to a manager that was removed while it was
+//! offline.
 //!
 //! # Alternatives that were rejected
 //! - *An embedded database* writes 2 to 50 times as many bytes as a log file, and Raft only needs

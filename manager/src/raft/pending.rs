@@ -1,8 +1,8 @@
 //! Proposals and reads that wait for an answer.
 //!
 //! Proposals that wait at the same time share one log entry ([`EntryBatch`]). So all of them
-//! together need only one write to disk and one lock of the state. The data of the entry is the
-//! encoded proposals, one after the other. Each proposer gets the results of its own transactions.
+//! together need only one write to disk and one lock of the state. The entry contains the encoded
+//! proposals, one after the other. Each proposer gets the results of its own transactions.
 //!
 //! A read waits until the state contains all writes that were acknowledged before the read
 //! ([`PendingReads`]).
@@ -17,7 +17,7 @@ use crate::store::{Proposal, ProposeError, Refusal, TransactionResult, codec};
 /// An entry of this size fits into one message to a follower, and contains a few thousand changes.
 const ENTRY_BYTES: usize = 256 << 10;
 
-/// The next log entry, which still collects proposals.
+/// The next log entry. Proposals can still be added to it.
 #[derive(Debug, Default)]
 pub(super) struct EntryBatch {
     data: Vec<u8>,
@@ -30,8 +30,8 @@ impl EntryBatch {
         self.waiting.is_empty()
     }
 
-    /// Adds a proposal and returns its size in bytes. If the proposal is larger than `max`, does
-    /// not add it, and returns the proposal and its size as the error.
+    /// Adds a proposal and returns its size in bytes. A proposal that is larger than `max` is not
+    /// added. The error then contains the proposal and its size.
     pub(super) fn add(&mut self, proposal: Proposal, max: usize) -> Result<usize, (Proposal, usize)> {
         let before = self.data.len();
         codec::append_encoded(&mut self.data, &proposal.transactions);
@@ -44,7 +44,7 @@ impl EntryBatch {
         Ok(bytes)
     }
 
-    /// Returns whether the batch is full. It must then be appended to the log before another
+    /// Returns whether the batch is full. A full batch must be appended to the log before another
     /// proposal is added.
     pub(super) fn is_full(&self) -> bool {
         self.data.len() >= ENTRY_BYTES
@@ -93,9 +93,9 @@ impl PendingEntries {
         self.entries.back_mut().map(|entry| &mut entry.waiting)
     }
 
-    /// Returns the proposers of a committed entry, or an empty list if this member did not propose
-    /// it. Another leader may have replaced some entries that this member proposed. The proposers
-    /// of these entries get the error `NotLeader`.
+    /// Returns the proposers of a committed entry. The list is empty if this member did not propose
+    /// the entry. Another leader may have replaced some entries that this member proposed. The
+    /// proposers of these entries get the error `NotLeader`.
     pub(super) fn take(&mut self, index: u64, term: u64) -> Vec<WaitingProposer> {
         while let Some(first) = self.entries.pop_front() {
             if (first.index, first.term) == (index, term) {
@@ -110,7 +110,7 @@ impl PendingEntries {
         Vec::new()
     }
 
-    /// Answers all proposers with this error.
+    /// Sends `error` to all proposers.
     pub(super) fn fail(&mut self, error: &ProposeError) {
         self.entries.drain(..).for_each(|entry| fail(entry.waiting, error));
     }
@@ -126,27 +126,27 @@ pub(super) fn answer_each(waiting: Vec<WaitingProposer>, outcomes: Vec<Transacti
     }
 }
 
-/// Answers all these proposers with this error.
+/// Sends `error` to all these proposers.
 pub(super) fn fail(waiting: Vec<WaitingProposer>, error: &ProposeError) {
     waiting.into_iter().for_each(|waiting| answer(waiting.reply, Err(error.clone())));
 }
 
-/// Answers one proposer, if it still waits.
+/// Answers one proposer, if the proposer is still waiting.
 pub(super) fn answer(reply: Reply, result: Result<Vec<TransactionResult>, ProposeError>) {
     drop(reply.send(result));
 }
 
-/// Reads that wait for an answer, grouped by their progress. Reads are confirmed in rounds: in each
-/// round, the other members confirm that this member still leads. Reads that arrive during a round
-/// are confirmed together in the next round.
+/// Read requests that wait for an answer, grouped by their progress. Reads are confirmed in rounds.
+/// In each round, the other members confirm that this member is still the leader. Reads that arrive
+/// during a round are confirmed together in the next round.
 #[derive(Debug, Default)]
 pub(super) struct PendingReads {
-    /// New reads, for which no round was started yet.
+    /// New read requests, for which no round was started yet.
     new: Vec<Reply>,
-    /// Reads whose round is not confirmed yet, by the number of the round.
+    /// Read requests whose round is not confirmed yet. The key is the number of the round.
     unconfirmed: BTreeMap<u64, Vec<Reply>>,
-    /// Reads whose round is confirmed, with the index that must be applied before they are
-    /// answered.
+    /// Read requests whose round is confirmed. Each group has the log index that must be applied
+    /// before these requests are answered.
     confirmed: Vec<(u64, Vec<Reply>)>,
     rounds: u64,
 }
@@ -157,8 +157,8 @@ impl PendingReads {
         self.new.push(reply);
     }
 
-    /// Starts a round for all new reads and returns its number. Returns `None` if there are no new
-    /// reads.
+    /// Starts a round for all new reads and returns the number of the round. Returns `None` if
+    /// there are no new reads.
     pub(super) fn start_round(&mut self) -> Option<u64> {
         if self.new.is_empty() {
             return None;
@@ -185,7 +185,7 @@ impl PendingReads {
         ready.into_iter().flat_map(|(_, replies)| replies).for_each(|reply| answer(reply, Ok(Vec::new())));
     }
 
-    /// Answers all reads with this error.
+    /// Fails all waiting reads with `error`.
     pub(super) fn fail(&mut self, error: &ProposeError) {
         let all = std::mem::take(self);
         let rest = all.unconfirmed.into_values().chain(all.confirmed.into_iter().map(|(_, replies)| replies)).flatten();

@@ -1,8 +1,8 @@
-//! A record of the log: its content, and its format in a file.
+//! The content and the file format of a record in the Raft log.
 //!
 //! In a file, a record consists of a header, the encrypted body, and zeros up to the next multiple
-//! of eight bytes. One sync makes exactly one record durable, no matter how many proposals it
-//! contains. So a starting manager can distinguish an interrupted write from real damage:
+//! of eight bytes. One sync makes exactly one record durable, even if the record contains many
+//! proposals. So a starting manager can distinguish an interrupted write from real damage:
 //! - If a valid record follows a damaged one, the damaged record was acknowledged. The damage is
 //!   real.
 //! - If the damaged record is the last one, a crash interrupted its write. The record was never
@@ -19,8 +19,8 @@ use raft::eraftpb::{Entry, HardState};
 /// Content of one record: the entries and the hard state that became durable together.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct LogRecord {
-    /// Term, vote and commit index. Every record contains them, so they are not lost when older
-    /// files are deleted.
+    /// The current term, this member's vote, and the commit index. Every record contains these
+    /// values, so they are not lost when older files are deleted.
     pub(super) hard_state: HardState,
     /// New entries. If an earlier record has an entry with the same index, that entry and all
     /// entries after it are replaced.
@@ -64,7 +64,7 @@ fn read<M: Message>(bytes: &mut &[u8]) -> Option<M> {
 }
 
 /// Size of a record's header in bytes. The header contains the length and the checksum of the body,
-/// the ordinal, the checksum of these fields, and four zeros.
+/// the record's ordinal, a checksum of these fields, and four zeros.
 pub(super) const HEADER_LEN: usize = 24;
 
 /// The offset of every record in a file is a multiple of this number.
@@ -105,7 +105,7 @@ impl RecordHeader {
     }
 }
 
-/// Returns the bytes of a record with this ordinal and body.
+/// Encodes a record that has this ordinal and this body.
 pub(super) fn frame(ordinal: u64, body: &[u8]) -> Vec<u8> {
     let mut record = Vec::with_capacity(framed_len(body.len()));
     record.extend([0; HEADER_LEN]);
@@ -129,18 +129,17 @@ pub(super) fn finish(ordinal: u64, record: &mut Vec<u8>) {
     record.resize(len, 0);
 }
 
-/// Returns the size of a record with a body of this length.
+/// Returns the size of a record whose body has this length.
 pub(super) fn framed_len(body: usize) -> usize {
     (HEADER_LEN + body).next_multiple_of(ALIGN)
 }
 
-/// Returns the length of the body and the ordinal from a header, or `None` if the header is
-/// invalid.
+/// Reads the body length and the ordinal from a header. Returns `None` if the header is invalid.
 pub(super) fn read_len_and_ordinal(header: &[u8]) -> Option<(usize, u64)> {
     RecordHeader::read(header).map(|header| (header.len, header.ordinal))
 }
 
-/// Reads the record with this ordinal at an offset.
+/// Reads the record at an offset. The record must have the given ordinal.
 pub(super) fn read_at(bytes: &[u8], offset: usize, ordinal: u64) -> RecordLookup {
     match valid_record_at(bytes, offset) {
         Some((header, body)) if header.ordinal == ordinal => {

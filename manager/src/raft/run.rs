@@ -33,16 +33,16 @@ use driver::{DriverChannels, RaftDriver};
 /// other members are not read, so the senders wait.
 const COMMANDS_MAX: usize = 1024;
 
-/// Maximum time that a resigning leader waits for a new leader, in election timeouts. This is
-/// enough, because the next leader usually has nearly all entries already.
+/// Maximum time that a resigning leader waits for a new leader, as a multiple of the election
+/// timeout. This is enough, because the next leader usually has nearly all entries already.
 const RESIGN_ELECTIONS: u32 = 2;
 
-/// Location of the raft directory, and the node's key that encrypts the data key in it.
+/// Location of the raft directory, and the node key that encrypts the directory's data key.
 #[derive(Clone, Debug)]
 pub struct RaftHome {
     /// The raft directory.
     pub dir: PathBuf,
-    /// The node's key if autolock is on, or `None` if it is off.
+    /// The node key if autolock is on, or `None` if autolock is off.
     pub node_key: Option<NodeKey>,
 }
 
@@ -59,7 +59,7 @@ pub struct RaftOptions {
     /// Interval between a leader's heartbeats. It is a tenth of the election timeout, so that nine
     /// lost heartbeats cause no election.
     pub heartbeat: Duration,
-    /// Time without a message from a leader after which a follower starts an election.
+    /// A follower starts an election after this time without a message from a leader.
     pub election: Duration,
 }
 
@@ -92,7 +92,7 @@ pub struct RaftStatus {
     pub log_bytes: u64,
     /// Current heartbeat interval and election timeout.
     pub options: RaftOptions,
-    /// The reason why this member cannot write, or `None` if it can.
+    /// The reason why this member cannot write, or `None` if it can write.
     pub read_only: Option<String>,
 }
 
@@ -122,7 +122,7 @@ pub(super) struct ReceivedSnapshot {
     pub(super) message: Message,
     /// Path of the file.
     pub(super) path: PathBuf,
-    /// State that the snapshot contains.
+    /// The cluster state from the snapshot.
     pub(super) state: Box<State>,
     /// Size of the file.
     pub(super) bytes: u64,
@@ -147,12 +147,13 @@ pub(super) enum RaftCommand {
     SnapshotReceived(Box<ReceivedSnapshot>),
     /// The snapshot thread has finished or failed.
     SnapshotWritten(Result<WrittenSnapshot, RaftError>),
-    /// Changes the group.
+    /// Changes the membership of the Raft group.
     ChangeGroup(MemberChange, ChangeReply),
-    /// Encrypts the data key with this node key if the flag is `true`, or stores it unencrypted if
-    /// it is `false`.
+    /// If the flag is `true`, encrypts the data key with this node key. Otherwise stores the data
+    /// key unencrypted.
     SetKeySealed(NodeKey, bool, oneshot::Sender<Result<(), RaftError>>),
-    /// Hands leadership to the member with this Raft id. `None` means the most up-to-date member.
+    /// Transfers leadership to the member with this Raft id. `None` means the most up-to-date
+    /// member.
     Transfer(Option<u64>),
     /// Makes the thread panic.
     #[cfg(test)]
@@ -173,8 +174,9 @@ impl Raft {
     /// enough for a cluster with one manager. The caller must be inside a tokio runtime.
     ///
     /// # Errors
-    /// If the directory is in use, damaged, or empty although it must contain a state, or if this
-    /// version is too old for the state. After an error, the state on disk is unchanged.
+    /// If the directory is in use or damaged, if it is empty although it must contain a state, or
+    /// if this version of Skep is too old for the state. After an error, the state on disk is
+    /// unchanged.
     pub fn start(
         home: impl Into<RaftHome>,
         mode: StartMode,
@@ -240,8 +242,9 @@ impl Raft {
         self.status.borrow().options
     }
 
-    /// Hands leadership to the most up-to-date other member, and waits for a limited time until
-    /// that member leads. Does nothing if this member does not lead or is the only one.
+    /// Transfers leadership to the most up-to-date other member, and waits for a limited time until
+    /// that member is the leader. Does nothing if this member is not the leader or is the only
+    /// member.
     pub async fn resign(&self) {
         let mut leadership = self.leadership.clone();
         if !leadership.borrow().is_leader || self.handle.group.borrow().members.len() < 2 {
@@ -265,9 +268,8 @@ impl Raft {
 }
 
 impl RaftHandle {
-    /// Encrypts the data key with the node's key if `sealed` is `true`, or stores it unencrypted if
-    /// it is `false`. If the key was stored unencrypted before, a new data key replaces it for all
-    /// new files.
+    /// If `sealed` is `true`, encrypts the data key with the node key. Otherwise stores the data
+    /// key unencrypted. When encryption is turned on, all new files get a new data key.
     ///
     /// # Errors
     /// If a file operation fails.

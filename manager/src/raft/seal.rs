@@ -14,7 +14,7 @@ pub(super) const KEY_LEN: usize = 32;
 /// Number of bytes by which the encryption makes a record longer.
 pub(super) const TAG_LEN: usize = 16;
 
-/// The manager's data key. The keys of all files are derived from it.
+/// The manager's data key, from which the keys of all files are derived.
 pub(super) struct DataKey(Prk);
 
 /// The data keys of a directory, the newest first. New files use the first key. Older files may
@@ -44,7 +44,7 @@ impl DataKey {
         Self(Salt::new(HKDF_SHA256, b"skep raft data key").extract(bytes))
     }
 
-    /// Returns the key of the file with this salt.
+    /// Derives the key for the file that has this salt.
     pub(super) fn file_key(&self, salt: &[u8; KEY_LEN]) -> FileKey {
         let info = [salt.as_slice()];
         let okm = self.0.expand(&info, &AES_256_GCM).expect("HKDF can derive one key");
@@ -60,12 +60,12 @@ impl DataKeys {
         (!keys.is_empty() && rest.is_empty()).then(|| Self(keys.iter().map(DataKey::new).collect()))
     }
 
-    /// Returns the key of a new file with this salt.
+    /// Derives the key for a new file that has this salt.
     pub(super) fn file_key(&self, salt: &[u8; KEY_LEN]) -> FileKey {
         self.0[0].file_key(salt)
     }
 
-    /// Returns all possible keys of a file with this salt, the most likely first.
+    /// Derives all possible keys for the file that has this salt. The most likely key comes first.
     pub(super) fn candidates(&self, salt: &[u8; KEY_LEN]) -> Vec<FileKey> {
         self.0.iter().map(|key| key.file_key(salt)).collect()
     }

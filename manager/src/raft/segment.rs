@@ -1,4 +1,5 @@
-//! Format of a log file: its name, its header, and the rules by which its valid records are found.
+//! The format of a Raft log file: the file name, the header, and the rules for finding the valid
+//! records.
 
 use std::ops::Range;
 
@@ -16,8 +17,8 @@ const MAGIC: &[u8; 8] = b"skepwal1";
 pub(super) struct SegmentHeader {
     /// Sequence number of the file. Each new file gets the next number.
     pub(super) sequence: u64,
-    /// Ordinal of the first record in this file. Records with this or a later ordinal in older
-    /// files were never acknowledged.
+    /// Ordinal of the first record in this file. If an older file has records with this or a later
+    /// ordinal, those records were never acknowledged.
     pub(super) first: u64,
     /// Salt from which the file's key is derived.
     pub(super) salt: [u8; KEY_LEN],
@@ -46,8 +47,8 @@ impl SegmentHeader {
     }
 }
 
-/// Returns the name of the log file with this sequence number. Sorted names are also in the order
-/// of their numbers.
+/// Returns the file name for a log file's sequence number. Sorting the names also sorts the
+/// numbers.
 pub(super) fn name(sequence: u64) -> String {
     format!("{sequence:020}.wal")
 }
@@ -66,7 +67,8 @@ pub(super) struct Scan {
     pub(super) end: usize,
 }
 
-/// Damage in a log file that an interrupted last write cannot explain, with its offset in the file.
+/// Damage in a log file that was not caused by an interrupted last write. Contains the offset of
+/// the damage.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct SegmentDamage {
     pub(super) offset: usize,
@@ -90,8 +92,8 @@ pub(super) fn scan(bytes: &[u8], header: &SegmentHeader, limit: Option<u64>) -> 
     if is_complete { Ok(scan) } else { Err(SegmentDamage { offset: scan.end }) }
 }
 
-/// Returns whether the last log file can be ignored, although its header is invalid. It can be
-/// ignored if it contains no records, because then a crash interrupted its creation.
+/// Returns whether the last log file can be ignored although its header is invalid. This is true if
+/// the file contains no records, because a crash then interrupted the creation of the file.
 pub(super) fn is_unused(bytes: &[u8]) -> bool {
     bytes.get(HEADER_LEN..).is_none_or(|rest| rest.iter().all(|&byte| byte == 0))
 }

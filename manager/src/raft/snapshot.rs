@@ -1,8 +1,9 @@
-//! Format of a snapshot file, and the decision when a new snapshot is due.
+//! Defines the format of a snapshot file, and decides when a new snapshot is due.
 //!
 //! A snapshot file consists of a header and encrypted frames: the metadata, the chunks of the
 //! state, and an end frame. A file without the end frame is incomplete. Skep itself leaves no such
-//! file. But if a person copies a snapshot file and the copy is interrupted, it has no end frame.
+//! file. But if a person copies a snapshot file and the copy is interrupted, the copy has no end
+//! frame.
 
 use prost::Message as _;
 use protobuf::Message as _;
@@ -18,20 +19,20 @@ pub(super) const HEADER_LEN: usize = 64;
 
 const MAGIC: &[u8; 8] = b"skepsnp1";
 
-/// Number of entries after which a snapshot is due, provided that the log is at least as large as
-/// the last snapshot. A starting manager needs a few hundred milliseconds to read this number of
-/// small entries.
+/// A snapshot is due after this many entries, if the log is at least as large as the last snapshot.
+/// A starting manager needs a few hundred milliseconds to read this many small entries.
 const SMALL_LOG_ENTRIES: u64 = 10_000;
 
-/// Number of entries after which a snapshot is due even if the log is much smaller than the state.
+/// A snapshot is due after this many entries, even if the log is much smaller than the state.
 const LOG_ENTRIES_MAX: u64 = 100_000;
 
-/// Log size in bytes after which a snapshot is due, unless the last snapshot is larger than the
-/// log. The limit exists because the log is kept in memory, and a starting manager reads all of it.
+/// A snapshot is due when the log has this many bytes, unless the last snapshot is larger than the
+/// log. The limit exists because the log is kept in memory, and a starting manager reads the whole
+/// log.
 const LOG_BYTES_MAX: u64 = 64 << 20;
 
-/// Number of log files after which a snapshot is due. The manager creates a new file each time it
-/// starts.
+/// A snapshot is due when there are this many log files. The manager creates a new file each time
+/// it starts.
 const LOG_FILES_MAX: usize = 64;
 
 /// Header of a snapshot file.
@@ -46,7 +47,7 @@ pub(super) struct SnapshotHeader {
 /// Content of one frame.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Frame {
-    /// Index, term and members of the group. This is the first frame.
+    /// The first frame. It contains the index, the term, and the members of the Raft group.
     Metadata(SnapshotMetadata),
     /// Part of the state.
     Chunk(SnapshotChunk),
@@ -66,7 +67,8 @@ pub(super) struct LogSinceSnapshot {
 
 impl LogSinceSnapshot {
     /// Returns whether a new snapshot is due. The larger the state, the larger the log must be
-    /// before the next snapshot. So snapshots write at most a few times as many bytes as the log.
+    /// before the next snapshot. So the bytes written for snapshots are at most a few times the
+    /// bytes written for the log.
     pub(super) fn is_due(&self) -> bool {
         let is_log_larger = self.bytes >= self.snapshot_bytes;
         self.entries > 0
@@ -126,8 +128,7 @@ impl Frame {
     }
 }
 
-/// Returns the name of the snapshot file with this index. Sorted names are also in the order of
-/// their indexes.
+/// Returns the file name for a snapshot's index. Sorting the names also sorts the indexes.
 pub(super) fn name(index: u64) -> String {
     format!("{index:020}.snap")
 }

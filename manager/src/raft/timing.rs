@@ -1,24 +1,24 @@
-//! Timing of a member: heartbeats, election timeouts, and when a leader with a slow disk hands over
-//! leadership.
+//! The timing of a member: heartbeats, election timeouts, and the leadership transfer when the
+//! leader's disk is slow.
 //!
 //! An election fails if the other voters have heard from the leader recently, or if two candidates
-//! split the votes. Each failure costs another election timeout. So the timeouts are staggered:
-//! every voter waits slightly longer than the election timeout, plus an offset that grows with the
-//! number of voters with a lower id. The first candidate usually wins before the next voter times
-//! out. Two voters can still get the same offset if their member lists differ, so a small random
-//! jitter is added too.
+//! split the votes. Each failure costs another election timeout. So each voter has a different
+//! timeout: a little more than the election timeout, plus an offset. The voter with the lowest id
+//! has the smallest offset. The first candidate usually wins before the next voter times out. Two
+//! voters can still get the same offset if their member lists differ, so a small random jitter is
+//! added too.
 //!
 //! A slow disk delays all changes and also the leader's heartbeats. So a leader with a slow disk
-//! hands leadership to another member.
+//! transfers leadership to another member.
 
 use std::time::Duration;
 
 use raft::Config;
 
-/// The election timeouts of the voters are staggered. The step between two voters is the election
-/// timeout divided by this number. With an election timeout of one second, the step is 80 ms, which
-/// is enough for a usual disk to store a vote. The last of seven voters starts its election after
-/// 1.5 seconds.
+/// Each voter has a different election timeout. The difference between one voter and the next is
+/// the base timeout divided by this number. With a base timeout of one second, the difference is 80
+/// ms, which is enough for a typical disk to store a vote. The last of seven voters starts its
+/// election after 1.5 seconds.
 const VOTER_OFFSETS: usize = 12;
 
 /// Returns the configuration of the raft crate. There are `heartbeat_tick` ticks between two
@@ -30,18 +30,18 @@ pub(super) fn config(raft_id: u64, heartbeat_tick: usize, heartbeats: usize) -> 
         election_tick: heartbeats * heartbeat_tick,
         check_quorum: true,
         pre_vote: true,
-        // Maximum size of a message to a follower. It is enough for a few thousand task placements.
-        // Larger messages would delay the next ones.
+        // Maximum size of a message to a follower. This size is enough for a few thousand task
+        // placements. A larger message would delay the following messages.
         max_size_per_msg: 256 << 10,
         max_inflight_msgs: 256,
-        // Maximum size of the committed entries that are applied together. While they are applied,
-        // they are in memory twice.
+        // Maximum size of the committed entries that are applied together. While these entries are
+        // being applied, there are two copies of them in memory.
         max_committed_size_per_ready: 16 << 20,
         ..Config::default()
     }
 }
 
-/// Returns the number of ticks without a leader after which a member starts an election. `election`
+/// Returns how many ticks a member waits without a leader before it starts an election. `election`
 /// is the election timeout in ticks. `voters_before` is the number of voters with a lower id.
 /// `random` can be any number.
 pub(super) fn election_timeout(election: usize, voters_before: usize, random: u128) -> usize {
@@ -53,16 +53,16 @@ pub(super) fn election_timeout(election: usize, voters_before: usize, random: u1
 /// A write is slow if it takes longer than the election timeout divided by this number.
 const SLOW_WRITE_SHARE: u32 = 4;
 
-/// Number of slow writes in a row before the leader hands over leadership. A single slow write is
-/// normal on a busy machine. The next leader may use the same machine or disk, so a change of
-/// leader after each slow write would cost more than it gains.
+/// The leader transfers leadership after this many slow writes in a row. A single slow write is
+/// normal on a busy machine. The next leader may use the same machine or disk, so a leader change
+/// after each slow write would do more harm than good.
 const SLOW_WRITES_MAX: u32 = 3;
 
-/// Minimum time between two handovers because of a slow disk. If this member is elected again
-/// within this time, it stays leader, because a slow leader is better than none.
+/// Minimum time between two leadership transfers that are caused by a slow disk. If this member is
+/// elected again within this time, it stays leader, because a slow leader is better than none.
 const HAND_OVER_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Counts slow writes, and stores when the leader may hand over leadership again. All times come
+/// Counts slow writes, and stores when the leader may transfer leadership again. All times come
 /// from a monotonic clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SlowWriteCounter {
@@ -71,8 +71,8 @@ pub(super) struct SlowWriteCounter {
 }
 
 impl SlowWriteCounter {
-    /// Returns whether the leader should hand over leadership after a write that took `took`.
-    /// `took` is zero if nothing was written.
+    /// Returns whether the leader should transfer leadership after a write. `took` is the duration
+    /// of the write, or zero if nothing was written.
     pub(super) fn must_hand_over(&mut self, took: Duration, election: Duration, now: Duration) -> bool {
         if took.is_zero() {
             return false;

@@ -43,7 +43,7 @@ pub struct ManagerConfig {
     /// Address on which the manager listens.
     pub listen: SocketAddr,
     /// HOST:PORT at which other managers reach this machine. If the host is empty, the other
-    /// managers use the address that they see.
+    /// managers use the source address of this machine's connections.
     pub advertise: String,
     /// HOST:PORT of other known managers.
     pub managers: Vec<String>,

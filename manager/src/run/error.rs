@@ -1,4 +1,4 @@
-//! Errors of starting a manager.
+//! Errors that can occur when a manager starts.
 
 use std::time::Duration;
 
@@ -29,19 +29,20 @@ pub enum ManagerError {
     /// The first transaction failed.
     #[error("write the new cluster")]
     Write(#[source] ProposeError),
-    /// This version does not support the feature level of the existing managers.
+    /// This version of Skep does not support the feature level of the existing managers.
     #[error("join as a manager")]
     Levels(#[source] IncompatibleLevels),
-    /// This version does not support the feature level of the backup.
+    /// This version of Skep does not support the feature level of the backup.
     #[error("use the backup")]
     Level(#[source] UnsupportedLevel),
     /// The backup does not contain the state of a cluster.
     #[error("use the backup: it contains no cluster")]
     NoCluster,
-    /// The node leaves the swarm, so the join was cancelled.
+    /// The join was cancelled because the node is leaving the swarm.
     #[error("become a manager: the node is leaving the swarm")]
     Cancelled,
-    /// The other managers rejected the join or leave request, or none could be reached.
+    /// The other managers rejected the request to join or leave, or no other manager could be
+    /// reached.
     #[error("{}", message(.0))]
     Membership(tonic::Status),
 }
@@ -55,7 +56,8 @@ impl ManagerError {
     }
 }
 
-/// Returns the other manager's message without "failed to", because the caller adds these words.
+/// Removes the words "failed to" from the other manager's error message, because the caller adds
+/// these words again.
 fn message(status: &tonic::Status) -> &str {
     status.message().strip_prefix("failed to ").unwrap_or(status.message())
 }

@@ -1,4 +1,5 @@
-//! Tells the other parts of the manager which Raft member leads and which members are reachable.
+//! Tells the other parts of the manager which Raft member is the leader and which members are
+//! reachable.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -72,8 +73,8 @@ mod tests {
         Leadership { leader, is_leader: leader == Some(1), ..Leadership::default() }
     }
 
-    /// Returns the members that member 1 reports as reachable after it lost its leader. Before
-    /// that, it had heard from member 2.
+    /// Member 1 hears from member 2, and then loses its leader. Returns the members that member 1
+    /// then reports as reachable.
     async fn reachable_after(leader: u64, election_time: Duration) -> BTreeSet<u64> {
         let (lead_in, leadership) = watch::channel(led_by(Some(leader)));
         let (group_in, groups) = watch::channel(group(&[1, 2]));
@@ -84,8 +85,8 @@ mod tests {
             led.wait_for(|led| *led == Some(leader)).await.unwrap();
             group_in.send_replace(group(&[1]));
             lead_in.send_replace(led_by(None));
-            // Both changes are sent before `watch_leader` runs again, so it sees them at the same
-            // time.
+            // Both changes are sent before `watch_leader` runs again, so `watch_leader` sees both
+            // at the same time.
             drop((lead_in, group_in));
         };
         tokio::join!(watching, losing);

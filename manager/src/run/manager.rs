@@ -43,14 +43,14 @@ pub struct Manager {
     pub(super) config: ManagerConfig,
     /// Publishes the leader and the reachable members.
     leader_watch: JoinHandle<()>,
-    /// Tasks that report this manager's address, check whether this manager was removed, and check
-    /// whether there is a later cluster epoch.
+    /// Async tasks that report this manager's address, check whether this manager was removed, and
+    /// check whether there is a later cluster epoch.
     background_tasks: Vec<AbortOnDropHandle<()>>,
 }
 
 impl Manager {
-    /// Creates a cluster with this machine as its only node. Also returns the identity of the node,
-    /// which the caller must save.
+    /// Creates a cluster in which this machine is the only node. Also returns the identity of the
+    /// node. The caller must save this identity.
     ///
     /// # Errors
     /// If a state already exists, or the port, the disk or the keys cannot be used. The caller must
@@ -97,14 +97,14 @@ impl Manager {
     /// true, there is no state, and [`Manager::join`] can make this machine a manager again.
     pub async fn open(config: ManagerConfig) -> Result<Self, ManagerError> {
         let mut manager = Self::start(StartMode::Resume, &config, RaftOptions::default()).await?;
-        // If this is the only manager, wait until it leads. Before that, it has no state, and its
-        // first calls would fail. In a larger group, calls wait for a leader anyway.
+        // If this is the only manager, wait until it is the leader. Before that, the manager has no
+        // state, and its first calls would fail. In a larger group, calls wait for a leader anyway.
         if manager.is_alone() {
             drop(manager.wait_to_lead().await);
         }
         let client = manager.client();
-        // If this manager must first find the other managers, or wait for a leader, it reports its
-        // address in the background.
+        // Report the address in the background if this manager must first find the other managers
+        // or wait for a leader.
         if !manager.leads() || !client.report_address().await {
             manager.background_tasks.push(AbortOnDropHandle::new(spawn(client.announce_address())));
         }
@@ -130,10 +130,10 @@ impl Manager {
         Self::join_until_cancelled(config, &CancellationToken::new()).await
     }
 
-    /// Like [`Manager::join`], but stops when the token is cancelled.
+    /// Like [`Manager::join`], but stops when the cancellation token is cancelled.
     ///
     /// # Errors
-    /// Like [`Manager::join`], and also if the token was cancelled.
+    /// In the same cases as [`Manager::join`], and also if the join was cancelled.
     pub async fn join_until_cancelled(
         config: ManagerConfig,
         cancelled: &CancellationToken,
@@ -241,7 +241,7 @@ impl Manager {
         self.server.address()
     }
 
-    /// Returns whether this manager leads.
+    /// Returns whether this manager is the leader.
     #[must_use]
     pub fn leads(&self) -> bool {
         self.raft.leadership().borrow().is_leader
@@ -253,7 +253,7 @@ impl Manager {
         self.raft.handle().group().borrow().clone()
     }
 
-    /// Returns the reason why there is no leader, or `None` if there is one.
+    /// Returns the reason why there is no leader, or `None` if there is a leader.
     #[must_use]
     pub fn quorum_status(&self) -> Option<QuorumStatus> {
         let is_led = self.group().leadership.leader.is_some();
@@ -306,8 +306,8 @@ impl Manager {
         renew_own_certificate(&self.store.read(), identity)
     }
 
-    /// Stores the data key of the log. If `sealed` is true, the data key is encrypted with
-    /// `node_key`. If it was stored unencrypted before, a new data key replaces it.
+    /// Stores the data key of the Raft log. If `sealed` is true, the data key is encrypted with
+    /// `node_key`. When encryption is turned on, a new data key replaces the unencrypted key.
     ///
     /// # Errors
     /// If the disk cannot be written. The caller should try again.
@@ -328,8 +328,8 @@ impl Manager {
         self.server.use_identity(identity)
     }
 
-    /// Stops the manager and waits until all of its tasks have ended. A leader first transfers
-    /// leadership, so that the other managers need not wait for an election timeout.
+    /// Stops the manager and waits until all of its async tasks have ended. A leader first
+    /// transfers leadership, so that the other managers need not wait for an election timeout.
     pub async fn shutdown(self) {
         self.raft.resign().await;
         self.end().await;
@@ -338,13 +338,13 @@ impl Manager {
     async fn end(self) {
         for task in self.background_tasks {
             task.abort();
-            // Wait until the task has ended, because it uses the state directory that the next
-            // start needs.
+            // Wait until the async task has ended, because this task uses the state directory, and
+            // the next start needs that directory.
             drop(task.await);
         }
         self.server.close().await;
         self.raft.shutdown().await;
-        // This task ends when Raft has stopped.
+        // This async task ends when Raft has stopped.
         drop(self.leader_watch.await);
     }
 }

@@ -1,5 +1,5 @@
-//! Calls of this manager to the other managers: it joins and leaves the Raft group, and reports its
-//! address.
+//! The calls that this manager makes to other managers, to join or leave the Raft group and to
+//! report its address.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -31,8 +31,8 @@ use crate::sys::Consensus as _;
 /// Time limit for a join or leave request. Several elections fit into this time.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// Time limit for a new member to become a voter. The state of a large cluster takes a while to
-/// arrive. If the limit is exceeded, the manager starts as a learner and becomes a voter later.
+/// Time limit for a new member to become a voter. Receiving the state of a large cluster takes a
+/// while. If the limit is exceeded, the manager starts as a learner and becomes a voter later.
 const VOTE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Time limit for asking one manager for the Raft options.
@@ -41,7 +41,7 @@ const OPTIONS_TIME_MAX: Duration = Duration::from_secs(5);
 /// Delay between two rounds of requests to all known managers.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Delay before a failed report of the address is repeated.
+/// If this manager fails to report its address, it tries again after this delay.
 const ANNOUNCE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Time limit for a manager to answer a probe.
@@ -78,8 +78,8 @@ impl Manager {
         }
     }
 
-    /// Returns whether this manager was left behind: the other managers use a newer root
-    /// certificate.
+    /// Returns whether this manager has missed a root rotation, so that the other managers use a
+    /// newer root certificate.
     pub async fn has_trust_mismatch(&self) -> bool {
         // Usually the Raft streams have already detected the mismatch. If not, ask the other
         // managers, because a stream may have ended before the reason for the refusal arrived.
@@ -107,16 +107,17 @@ impl Manager {
     pub async fn leave(&self, force: bool) -> Result<(), ManagerError> {
         let client = self.client();
         match client.request(&MembershipRequest::Leave(pb::RaftLeaveRequest { force })).await {
-            // If this manager leads, it transfers leadership before it leaves. The new leader may
-            // then answer the call. It rejects the call, because this node is no longer a manager.
+            // If this manager is the leader, it transfers leadership before it leaves. The new
+            // leader may then receive the call, and rejects it because this node is no longer a
+            // manager.
             Err(ManagerError::Membership(status)) if status.code() == Code::PermissionDenied => Ok(()),
             left => left.map(drop),
         }
     }
 }
 
-/// Asks the known managers for the Raft options of the cluster, and returns the first answer. If
-/// none answers, returns the defaults. The join request then fails with a better message.
+/// Asks the known managers for the Raft options of the cluster, and returns the first answer. If no
+/// manager answers, returns the defaults. The join request then fails with a better message.
 ///
 /// # Errors
 /// If this node's identity cannot be used, or if the feature levels of this manager and of the
@@ -192,7 +193,7 @@ impl ManagerClient {
         addresses
     }
 
-    /// Sends the request to one manager after the other, until one gives a final answer.
+    /// Sends the request to one manager after the other, until a manager gives a final answer.
     async fn request(&self, request: &MembershipRequest) -> Result<pb::RaftJoinReply, ManagerError> {
         let deadline = Instant::now() + REQUEST_TIME_MAX;
         loop {
@@ -220,9 +221,9 @@ impl ManagerClient {
         }
     }
 
-    /// Reports this manager's address, which may have changed, until the cluster state contains it.
-    /// The address is also sent on the Raft streams, in case the other managers cannot reach this
-    /// manager at its stored address.
+    /// Reports this manager's address, which may have changed. Repeats the report until the cluster
+    /// state contains the address. The address is also sent on the Raft streams, in case the other
+    /// managers cannot reach this manager at its stored address.
     pub(super) async fn announce_address(self) {
         loop {
             if self.raft.group().borrow().leadership.leader.is_none() {
@@ -235,9 +236,9 @@ impl ManagerClient {
         }
     }
 
-    /// Asks at each known address which manager uses it now. This is necessary if all managers have
-    /// new addresses, because the addresses in the cluster state are then wrong. A manager that
-    /// answers also learns this manager's address.
+    /// Calls each known address to find out which manager uses this address now. This is necessary
+    /// if all managers have new addresses, because the addresses in the cluster state are then
+    /// wrong. A manager that answers also learns this manager's address.
     async fn probe_addresses(&self) {
         for address in self.addresses() {
             match tokio::time::timeout(PROBE_TIME_MAX, self.probe(&address)).await {
@@ -286,8 +287,8 @@ impl ManagerClient {
         channel.map_err(|error| Status::unavailable(format!("failed to {}", skep_proto::chain::chain(&error))))
     }
 
-    /// Reports this manager's address if the cluster state contains another one. Returns false if
-    /// the report must be repeated.
+    /// Reports this manager's address if the cluster state contains a different address. Returns
+    /// false if the report must be repeated.
     pub(super) async fn report_address(&self) -> bool {
         let Some(node) = self.node_with_new_address() else { return self.store.read().nodes().next().is_some() };
         let reported = if self.raft.group().borrow().leadership.is_leader {

@@ -1,7 +1,7 @@
 //! Finds out whether this manager was removed from the Raft group. Raft does not report a removal,
-//! because the remaining members no longer send messages to a removed member. So a manager without
-//! a leader, or without a vote, asks the other managers. In the meantime, its node may even have
-//! joined the group again with another Raft id.
+//! because the remaining members no longer send messages to a removed member. So a manager asks the
+//! other managers if it has no leader or is not a voter. In the meantime, this manager's node may
+//! even have joined the group again with another Raft id.
 
 use std::time::Duration;
 
@@ -19,18 +19,18 @@ use crate::group::Group;
 use crate::store::EpochClaim;
 use crate::sys::Consensus as _;
 
-/// How long this manager waits without a leader or a vote before it asks the other managers. The
-/// time covers several elections. It doubles after each round of requests, because the other
-/// managers may have no leader either.
+/// This manager asks the other managers after it has had no leader, or has not been a voter, for
+/// this long. The time covers several elections. It doubles after each round of requests, because
+/// the other managers may have no leader either.
 const LEADERLESS_TIME: Duration = Duration::from_secs(2);
 const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(24);
 
 /// Time limit for one manager to answer. That manager may first have to wait for a leader.
 const ASK_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Limits on the work that a node can cause by claiming that the cluster has a later epoch. This
-/// manager checks each claim by asking other managers. The first limit is the number of managers
-/// that are asked about one claim. The second is the pause before the next claim is checked.
+/// Maximum number of managers that are asked to check one claim that the cluster has a later epoch.
+/// There is also a pause before the next claim is checked. Both limit the work that a node can
+/// cause with such claims.
 const CLAIM_MANAGERS_MAX: usize = 16;
 const CLAIM_PAUSE: Duration = Duration::from_secs(1);
 
@@ -57,7 +57,8 @@ impl ManagerClient {
         false
     }
 
-    /// Checks the Raft membership of this manager until it was removed, or until Raft stops.
+    /// Checks the Raft membership of this manager repeatedly, until the manager was removed or Raft
+    /// stops.
     pub(super) async fn check_membership(self) {
         let (mut group, own) = (self.raft().group(), self.raft().own_id());
         let mut wait = LEADERLESS_TIME;
@@ -72,7 +73,7 @@ impl ManagerClient {
         }
     }
 
-    /// Checks claims of nodes that the cluster has a later epoch. A claim is accepted only if a
+    /// Handles nodes that claim that the cluster has a later epoch. A claim is accepted only if a
     /// manager of that epoch confirms it, because the node itself may be malicious.
     pub(super) async fn check_epoch_claims(self) {
         let mut claims = self.store().watch_unproven_epoch();
@@ -129,8 +130,8 @@ impl ManagerClient {
         false
     }
 
-    /// Retires this manager if the answer proves that it was removed or belongs to an earlier
-    /// epoch. Returns whether it was retired.
+    /// Retires this manager if the answer proves that this manager was removed or belongs to an
+    /// earlier epoch. Returns whether the manager was retired.
     fn must_retire(&self, reply: &pb::RaftMembershipReply, address: &str) -> bool {
         let (store, proof) = (self.store(), reply.proof.clone());
         let is_proven = match interpret(store.epoch(), reply) {
@@ -153,9 +154,9 @@ impl ManagerClient {
     }
 }
 
-/// Returns whether this member would notice its removal. A voter with a leader would notice it,
-/// because it would lose its leader. A learner would not, because it never starts an election and
-/// so never forgets its last leader.
+/// Returns whether this member would notice if it were removed. A voter that has a leader would
+/// notice, because the voter would lose its leader. A learner would not notice, because a learner
+/// never starts an election and so never forgets its last leader.
 fn notices_removal(group: &Group, own: u64) -> bool {
     group.leadership.leader.is_some() && group.member(own).is_some_and(|member| member.is_voter)
 }

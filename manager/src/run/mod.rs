@@ -1,16 +1,16 @@
 //! Starts, runs and stops a manager.
 //!
-//! - **Owns** the parts that the other components share: the store, Raft, the port, the services on
-//!   it and the leader's loops. Only this component and [`crate::leader`] use all other components
-//!   directly.
+//! - **Owns** the parts that the other components share: the store, Raft, the TCP port with its
+//!   gRPC services, and the leader's loops. Only this component and [`crate::leader`] use all other
+//!   components directly.
 //! - **Input and output.** The component gets the state directory, the listen address and the
 //!   identity of the node. It returns a [`Manager`], which the daemon keeps and closes.
-//! - **Order.** Raft starts first, because the services need a state. The port is opened next, so
-//!   that a port conflict is found before the cluster is created. The first transaction of a new
+//! - **Order.** Raft starts first, because the gRPC services need a state. The port is opened next,
+//!   so that a port conflict is found before the cluster is created. The first transaction of a new
 //!   cluster comes last. The shutdown uses the reverse order. So the last proposals of services and
-//!   loops still reach the log.
-//! - **Crash.** After a crash, a new cluster is either completely in the log or not at all. If its
-//!   creation was interrupted, the next attempt removes the incomplete files.
+//!   loops still reach the Raft log.
+//! - **Crash.** After a crash, the Raft log contains either the whole new cluster or nothing. If
+//!   the creation of the cluster was interrupted, the next attempt removes the incomplete files.
 //!
 //! Files: `manager` (the manager itself), `config` (its settings), `server` (the port and the
 //! leader's loops), `services` (which gRPC service a call is for), `manager_client` (calls to other

@@ -1,5 +1,5 @@
-//! Creates a cluster with a single manager, either from the state of a manager that has lost the
-//! other managers, or from a backup.
+//! Creates a cluster that has a single manager. The state comes either from a manager that has lost
+//! the other managers, or from a backup.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -22,8 +22,8 @@ use crate::raft::{self, RaftError, RaftHome, RecoveredState};
 use crate::store::State;
 use crate::sys;
 
-/// Time limit for the lock on the state directory. A manager that was just stopped may still use
-/// the directory, for example to send a snapshot.
+/// Maximum time to wait for the lock on the state directory. A manager that was just stopped may
+/// still use the directory, for example to send a snapshot.
 const LOCK_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Delay before the next attempt to lock the directory.
@@ -49,9 +49,9 @@ pub struct RestoreConfig {
 }
 
 impl Manager {
-    /// Restores a cluster from a backup, with this machine as its only manager. This machine must
-    /// not be a node of the cluster yet. Also returns the new identity of the node, which the
-    /// caller must save. After an error, the caller must remove the state directory before the next
+    /// Restores a cluster from a backup. This machine becomes the only manager, and must not be a
+    /// node of the cluster yet. Also returns the new identity of the node. The caller must save
+    /// this identity. After an error, the caller must remove the state directory before the next
     /// attempt.
     ///
     /// # Errors
@@ -84,8 +84,9 @@ impl Manager {
         Ok((Self::open(config).await?, identity))
     }
 
-    /// Returns the hostname and address of each manager in `state` that answers now. A manager
-    /// counts as answering even if its root certificate was replaced after `state` was saved.
+    /// Calls each manager that is listed in `state`, and returns the hostnames and addresses of the
+    /// managers that answer. A manager counts as answering even if its root certificate was
+    /// replaced after `state` was saved.
     ///
     /// # Errors
     /// If the state belongs to no cluster, or its keys are invalid.
@@ -103,9 +104,9 @@ impl Manager {
         Ok(join_all(probes).await.into_iter().flatten().collect())
     }
 
-    /// Makes this machine the only manager of its cluster, based on its own state directory.
-    /// Objects, tokens and keys stay unchanged. No manager may use the directory at the same time.
-    /// Call [`Manager::open`] afterwards.
+    /// Makes this machine the only manager of its cluster, using the state in the machine's own
+    /// state directory. Objects, tokens and keys stay unchanged. No manager may use the directory
+    /// at the same time. Call [`Manager::open`] afterwards.
     ///
     /// # Errors
     /// If the state cannot be read or written, or does not contain this node. The state is then
@@ -130,9 +131,9 @@ impl Manager {
         }
     }
 
-    /// Moves the state of an earlier epoch to an archive directory. The cluster no longer needs it,
-    /// but an administrator may want to look for lost data. No manager may use the directory at the
-    /// same time.
+    /// Moves the state of an earlier epoch to an archive directory. The cluster no longer needs
+    /// this state, but an administrator may want to search it for lost data. No manager may use the
+    /// directory at the same time.
     ///
     /// # Errors
     /// If a file operation fails.
@@ -158,7 +159,8 @@ impl Manager {
     }
 }
 
-/// Runs file operations on a separate thread, because a large state takes seconds to read or write.
+/// Runs file operations on a separate thread, because reading or writing a large state takes
+/// seconds.
 async fn run_blocking(work: impl FnOnce() -> Result<(), RaftError> + Send + 'static) -> Result<(), ManagerError> {
     let done = tokio::task::spawn_blocking(work).await;
     done.expect("it returns its errors").map_err(ManagerError::Raft)

@@ -1,4 +1,5 @@
-//! The network side of a manager: its port, the services on it, and the loops of the leader.
+//! The network side of a manager: the TCP port, the gRPC services on this port, and the leader's
+//! loops.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,26 +33,26 @@ use crate::raft::RaftService;
 use crate::store::Store;
 use crate::sys::Consensus;
 
-/// The parts that the services of a manager need.
+/// The dependencies of a manager's gRPC services.
 #[derive(Debug)]
 pub struct ServerContext {
     /// The store.
     pub store: Store,
     /// The Raft group of managers.
     pub consensus: Arc<dyn Consensus>,
-    /// The gRPC service that other Raft members call.
+    /// The gRPC service that receives calls from other Raft members.
     pub raft: Option<RaftService>,
-    /// Whether this manager leads.
+    /// Whether this manager is the leader.
     pub leadership: watch::Receiver<Leadership>,
     /// Raft id of the leader, while one is known.
     pub leader: watch::Receiver<Option<u64>>,
-    /// The managers that this manager's Raft can reach.
+    /// The managers that this manager can reach through Raft.
     pub reachable: Reachability,
     /// Connects to other managers.
     pub dialer: Dialer,
 }
 
-/// The running services and loops of a manager.
+/// The gRPC services and the loops of a running manager.
 #[derive(Debug)]
 pub struct ManagerServer {
     calls: Forward<Services>,

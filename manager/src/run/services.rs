@@ -1,7 +1,7 @@
-//! Sends each call to the gRPC service that is named at the start of its path.
+//! Routes each call to a gRPC service. The call's path begins with the name of that service.
 //!
-//! A general HTTP router would need more time for each call than the service itself. Here, all
-//! paths have the same form, and there are only a few services.
+//! A general HTTP router would take longer for each call than the service itself. Such a router is
+//! not needed, because all paths have the same form and there are only a few services.
 
 use std::convert::Infallible;
 use std::pin::Pin;

@@ -1,5 +1,5 @@
-//! Limits the placements of a pass to the free addresses of the overlay networks. `apply` chooses
-//! the addresses themselves.
+//! Makes sure that a scheduling pass places no more tasks than the overlay networks have free
+//! addresses. The addresses themselves are chosen later by `apply`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,8 @@ pub(super) struct AddressBudget {
 }
 
 impl AddressBudget {
-    /// Truncates `tasks` so that every network of the revision has enough free addresses for them.
+    /// Truncates `tasks`, so that every network of the revision has enough free addresses for the
+    /// remaining tasks.
     pub(super) fn limit<'a>(
         &self,
         state: &State,

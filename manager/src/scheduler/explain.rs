@@ -1,17 +1,17 @@
-//! Explains why tasks have no node: how many nodes each filter has removed, which nodes these are,
-//! and what would help.
+//! Explains why tasks have no node. The explanation says how many nodes each filter has rejected,
+//! which nodes these are, and what would help.
 
 use skep_proto::model::{Availability, Node, NodeState};
 
 use super::filter::{Rejection, TaskRequirements};
 use super::node_set::{NodeSet, Resource};
 
-/// Maximum number of nodes that an explanation names for each filter. Further nodes are only
-/// counted.
+/// Maximum number of nodes that are listed by name for each filter in an explanation. Further nodes
+/// are only counted.
 const NAMED_MAX: usize = 3;
 
-/// For each filter: the text before the number of nodes, the text after that number, and the
-/// remedy.
+/// Three message parts for each filter: the words before the number of nodes, the words after that
+/// number, and what the user can do.
 const FILTERS: [(&str, &str, &str); 7] = [
     ("", " not available for new tasks", "make a node available"),
     ("scheduling constraints not satisfied on ", "", "change the constraints or the labels of a node"),
@@ -34,7 +34,7 @@ fn filter_of(rejection: Rejection<'_>) -> usize {
     }
 }
 
-/// Explains why none of these nodes can run another task of the group. The filter that has removed
+/// Explains why none of these nodes can run another task of the group. The filter that has rejected
 /// the most nodes comes first.
 pub(super) fn explain(need: &TaskRequirements<'_>, nodes: &NodeSet<'_>, of: impl Iterator<Item = usize>) -> String {
     let mut found: Vec<(usize, usize, Vec<String>)> =
@@ -62,7 +62,7 @@ pub(super) fn explain(need: &TaskRequirements<'_>, nodes: &NodeSet<'_>, of: impl
     format!("no suitable node ({}): {}; {}", counted.join("; "), details.join("; "), remedies.join(", or "))
 }
 
-/// Returns the words that follow the name of a node.
+/// Returns the details that follow the name of a node in an explanation.
 fn detail(need: &TaskRequirements<'_>, nodes: &NodeSet<'_>, index: usize, rejection: Rejection<'_>) -> String {
     let candidate = nodes.get(index);
     match rejection {

@@ -11,11 +11,11 @@ use super::node_set::NodeSet;
 use crate::store::State;
 
 /// Time after which the weight of a failure is halved. One minute is longer than most restart
-/// delays, so the replacement of a failed task goes to another node. It is also short enough that a
-/// repaired node soon gets tasks again.
+/// delays, so the replacement of a failed task goes to another node. One minute is also short
+/// enough that a repaired node soon gets tasks again.
 const HALF_LIFE: Duration = Duration::from_secs(60);
 
-/// Weight of a new failure. It decreases to zero within four minutes.
+/// Weight of a new failure. The weight decreases to zero within four minutes.
 const WEIGHT: u32 = 8;
 
 /// Adds a penalty for each node on which an earlier task of the same slot has failed. The scheduler
@@ -43,7 +43,7 @@ fn is_failure_of(task: &Task, service: ServiceId, spec_version: u64) -> bool {
     task.service == service && task.spec_version == spec_version && task.status.state.is_failure()
 }
 
-/// Returns the weight of a failure of this age.
+/// Returns the weight of a failure that happened `age` ago.
 fn weight(age: Duration) -> u32 {
     let halvings = u32::try_from(age.as_secs() / HALF_LIFE.as_secs()).unwrap_or(u32::MAX);
     WEIGHT.checked_shr(halvings).unwrap_or(0)

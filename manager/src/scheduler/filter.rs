@@ -7,31 +7,32 @@ use skep_proto::model::{Constraint, GenericResource, Placement, Revision, Servic
 use super::node_set::{NodeSet, Resource, demand};
 use crate::store::{Neighbor, State};
 
-/// The requirements that each task of a group has for its node.
+/// The requirements that a node must meet to run a task of a group.
 #[derive(Debug)]
 pub(super) struct TaskRequirements<'a> {
     pub(super) nano_cpus: u64,
     pub(super) memory_bytes: u64,
-    /// The host ports and the generic resources of one task, with their amounts.
+    /// The host ports and the generic resources that one task needs, and the amount of each.
     pub(super) others: Vec<(Resource, u64)>,
-    /// The current priority of the service. It also applies to the tasks of older revisions.
+    /// The current priority of the service. This priority also applies to the tasks of older
+    /// revisions.
     pub(super) priority: u32,
     pub(super) revision: &'a Revision,
     pub(super) placement: &'a Placement,
-    /// The affinities. Each affinity comes with the nodes on which this pass has placed tasks of
-    /// the service that it names.
+    /// The affinities. Each affinity refers to a service, and is stored with the nodes on which
+    /// this pass has placed tasks of that service.
     pub(super) neighbors: Vec<(Neighbor<'a>, BTreeSet<usize>)>,
 }
 
 /// The first reason why a node cannot run a task. The variants are in the order of the checks.
-/// Lasting reasons come before reasons that go away when other tasks end.
+/// Permanent reasons come before reasons that go away when other tasks end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rejection<'a> {
     /// The node does not accept tasks.
     Unavailable,
     /// The node does not satisfy this constraint.
     Constraint(&'a Constraint),
-    /// The node has another platform.
+    /// The node has a different platform than the task needs.
     Platform,
     /// The node does not satisfy this affinity.
     Neighbor(Neighbor<'a>),
@@ -39,7 +40,7 @@ pub(super) enum Rejection<'a> {
     Cpus,
     /// The node has too little free memory.
     Memory,
-    /// The node has too few free units for this reservation.
+    /// The node has too few free units of this generic resource.
     Units(&'a GenericResource),
     /// A published port is already used on the node.
     Port,
@@ -63,7 +64,7 @@ impl<'a> TaskRequirements<'a> {
     }
 
     /// Returns how many more tasks of the group fit on the node. The result is never zero: if no
-    /// task fits, the function returns the reason as an error.
+    /// task fits, the error says why.
     pub(super) fn room(&self, nodes: &NodeSet<'_>, index: usize) -> Result<u32, Rejection<'a>> {
         self.check_rules(nodes, index)?;
         let candidate = nodes.get(index);
@@ -108,7 +109,7 @@ impl<'a> TaskRequirements<'a> {
         !self.placement.preferred.is_empty() || self.neighbors.iter().any(|(rule, _)| rule.is_soft)
     }
 
-    /// Returns how many soft constraints and soft affinities the node violates.
+    /// Returns how many soft constraints and soft affinities are violated on the node.
     pub(super) fn misses(&self, nodes: &NodeSet<'_>, index: usize) -> usize {
         let constraints = self.placement.preferred.iter().filter(|rule| !rule.holds(nodes.get(index).node));
         constraints.count() + self.broken_affinities(nodes, index).filter(|rule| rule.is_soft).count()
@@ -130,7 +131,7 @@ impl<'a> TaskRequirements<'a> {
     }
 }
 
-/// Returns how often `need` fits into `free`, or `None` if `free` is smaller than `need`.
+/// Returns how many times `need` fits into `free`, or `None` if `free` is smaller than `need`.
 fn fitting(free: u64, need: u64) -> Option<u32> {
     match free.checked_div(need) {
         None => Some(u32::MAX),

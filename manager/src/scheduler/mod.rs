@@ -1,16 +1,18 @@
-//! Chooses a node for each task that has none.
+//! Chooses a node for each task that has no node yet.
 //!
 //! **Owns** the step of each task from PENDING to ASSIGNED, and the explanations why tasks wait.
-//! The scheduler reads tasks, nodes, and the store's counts of the used resources of each node.
-//! Each pass proposes one change with all placements. The explanations stay in the leader's memory.
+//! The scheduler reads tasks, nodes, and the resource usage that the store tracks for each node.
+//! Each pass proposes one change that contains all placements. The explanations stay in the
+//! leader's memory.
 //!
 //! **Algorithm.** All tasks of one service and spec version have the same requirements, so they are
 //! placed as a group. [`filter`] checks once how many tasks of the group fit on each node.
 //! [`spread`] sorts these nodes. Placing one task then takes logarithmic time in the number of
 //! nodes. [`node_set`] records the resources that the pass has already used, so that two groups do
-//! not use the same resources. Some tasks can run on one node only: tasks of global services,
-//! moves, and tasks whose slot has volumes. The scheduler only checks whether they fit. If a task
-//! has no node, [`preempt`] may make room for it, and [`explain`] says why it waits.
+//! not use the same resources. Some tasks can run on one node only: tasks of global services, tasks
+//! that move to a chosen node, and tasks whose slot has volumes. The scheduler only checks whether
+//! these tasks fit. If a task has no node, [`preempt`] may stop other tasks to free resources, and
+//! [`explain`] says why the task waits.
 //!
 //! **Invariants.**
 //! - No resource is reserved twice. A pass records the resources that it uses. `apply` refuses a
@@ -19,9 +21,9 @@
 //! - Every task that stays without a node has an explanation.
 //! - The same state, time and seed give the same plan.
 //!
-//! **Crash and leader change.** The scheduler has no stored data of its own. A new leader plans
-//! again the placements that were not committed, and creates new explanations. It finds earlier
-//! failures in the old tasks of each slot.
+//! **Crash and leader change.** The scheduler has no stored data of its own. If placements were not
+//! committed, a new leader plans them again. The new leader also creates new explanations, and
+//! finds earlier failures in the old tasks of each slot.
 //!
 //! **Why does the scheduler prefer nodes with few tasks, and not nodes with much free memory and
 //! CPU?** The failure of one node then affects as few tasks of a service as possible. Reservations

@@ -1,6 +1,6 @@
 //! The nodes during one scheduling pass, with their free resources.
 //!
-//! Each pass rebuilds the set from the state. This takes about a microsecond for six nodes, which
+//! Each pass rebuilds the set from the state. This takes about one microsecond per six nodes, which
 //! is much less than a commit takes. So the scheduler needs no cache between two passes, and
 //! nothing can become stale.
 
@@ -16,9 +16,9 @@ use crate::store::{NodeUsage, State};
 pub(super) enum Resource {
     Cpus,
     Memory,
-    /// A generic resource, by its kind in lower case.
+    /// A generic resource. The value is its kind, in lower case.
     Units(String),
-    /// A host port. A node has each port once.
+    /// A host port. Only one task on a node can use each port.
     Port(Protocol, u16),
 }
 
@@ -28,7 +28,7 @@ impl Resource {
     }
 }
 
-/// Returns the resources that each task of a revision reserves, with their amounts.
+/// Returns the resources that each task of a revision reserves, and the amount of each resource.
 pub(super) fn demand(revision: &Revision) -> impl Iterator<Item = (Resource, u64)> {
     let reserved = revision.task.reservations;
     let usual = [(Resource::Cpus, reserved.nano_cpus), (Resource::Memory, reserved.memory_bytes)];
@@ -38,7 +38,7 @@ pub(super) fn demand(revision: &Revision) -> impl Iterator<Item = (Resource, u64
     usual.into_iter().filter(|(_, amount)| *amount > 0).chain(units).chain(ports)
 }
 
-/// A node, and the resources that are still free on it in this pass.
+/// A node, and the resources that are still free on this node in the current pass.
 #[derive(Debug)]
 pub(super) struct Candidate<'a> {
     pub(super) node: &'a Node,
@@ -57,7 +57,7 @@ pub(super) struct Candidate<'a> {
 pub(super) struct NodeSet<'a> {
     state: &'a State,
     candidates: Vec<Candidate<'a>>,
-    /// The selected service. `service_tasks` has the number of its tasks that should run on each
+    /// The selected service. `service_tasks` says how many tasks of this service should run on each
     /// node.
     service: Option<ServiceId>,
     service_tasks: Vec<u32>,
@@ -75,9 +75,9 @@ impl<'a> NodeSet<'a> {
         Self { state, candidates, service: None, service_tasks, taken: BTreeMap::new(), placed: Vec::new() }
     }
 
-    /// Selects the service of the next group, and finds out how many of its tasks should run on
-    /// each node. If the service has at most as many tasks as there are nodes, this function counts
-    /// the tasks. Otherwise it reads the counts that the store keeps for each node. All groups of a
+    /// Selects the service of the next group, and finds out how many of the service's tasks should
+    /// run on each node. If the service has no more tasks than there are nodes, this function
+    /// counts the tasks. Otherwise it reads the per-node counts from the store. All groups of a
     /// service follow one another, so one selected service at a time is sufficient.
     pub(super) fn select_service(&mut self, service: ServiceId) {
         if self.service.replace(service) == Some(service) {
@@ -156,7 +156,8 @@ impl<'a> NodeSet<'a> {
         self.service_tasks[index] += 1;
     }
 
-    /// Places a task on the node, and subtracts its resources from the free ones.
+    /// Places a task on the node, and subtracts the task's reservations from the node's free
+    /// resources.
     pub(super) fn place(&mut self, index: usize, need: &TaskRequirements<'_>) {
         self.take(index, &Resource::Cpus, need.nano_cpus);
         self.take(index, &Resource::Memory, need.memory_bytes);
@@ -185,12 +186,13 @@ impl<'a> Candidate<'a> {
         self.usage.by_service.contains_key(&service)
     }
 
-    /// Returns whether a task on the node will soon give up its resources.
+    /// Returns whether a task on the node will soon release its resources.
     pub(super) fn has_stopping_tasks(&self) -> bool {
         self.usage.holding > self.usage.active
     }
 
-    /// Returns the name for messages: the hostname, or the id if the hostname is unknown.
+    /// Returns the node's name for use in messages: the hostname, or the id if the hostname is
+    /// unknown.
     pub(super) fn name(&self) -> String {
         let hostname = &self.node.description.hostname;
         if hostname.is_empty() { self.node.id.to_string() } else { hostname.clone() }

@@ -15,12 +15,12 @@ use super::preempt::Preemption;
 use super::spread::Spread;
 use crate::store::{Change, ChangedObjects, State, TaskPlacement, Transaction};
 
-/// Maximum number of tasks that one pass places. They are in one proposal, and readers of the state
-/// wait for a few milliseconds while it is applied. The next pass follows immediately and places
-/// the other tasks.
+/// Maximum number of tasks that are placed in one pass. All placements of a pass are in one
+/// proposal, and readers of the state wait for a few milliseconds while this proposal is applied.
+/// The next pass follows immediately and places the other tasks.
 pub const PLACED_MAX: usize = 4_096;
 
-/// A group of tasks with the same service and the same spec version. So they have the same
+/// A group of tasks that have the same service and the same spec version, and therefore the same
 /// requirements.
 pub type TaskGroup = (ServiceId, u64);
 
@@ -29,13 +29,14 @@ pub type TaskGroup = (ServiceId, u64);
 pub struct SchedulePlan {
     /// The new placements.
     pub placed: Vec<TaskPlacement>,
-    /// For each group with tasks that found no node: the reason why they wait.
+    /// The groups in which some tasks got no node, and for each group the reason why these tasks
+    /// wait.
     pub waiting: Vec<(TaskGroup, String)>,
     /// Whether the pass has checked every task. Otherwise another pass must follow.
     pub complete: bool,
-    /// The changes that stop tasks with a low priority.
+    /// The changes that stop low-priority tasks.
     pub preempted: Vec<Change>,
-    /// When another pass may place more tasks, even if nothing changes.
+    /// The time at which another pass may be able to place more tasks, even if nothing changes.
     pub wake_at: Option<Moment>,
 }
 
@@ -47,9 +48,9 @@ impl SchedulePlan {
     }
 }
 
-/// Chooses nodes for the waiting tasks. Services with a higher priority come first. Within one
-/// priority, global services come first, because each of their tasks can run on one particular node
-/// only.
+/// Chooses nodes for the waiting tasks. Services with a higher priority come first. Among services
+/// with the same priority, global services come first, because each of their tasks can run on one
+/// particular node only.
 #[must_use]
 pub fn plan(state: &State, now: Moment, seed: Seed) -> SchedulePlan {
     let (nodes, addresses, preemption) = (NodeSet::new(state), AddressBudget::default(), Preemption::new(state));
@@ -80,7 +81,7 @@ struct Unplaced {
 }
 
 impl<'a> PassBuilder<'a> {
-    /// Places the waiting tasks of all services. Returns whether it has checked all of them.
+    /// Places the waiting tasks of all services. Returns whether all waiting tasks were checked.
     fn run(&mut self) -> bool {
         let state = self.state;
         let with_service = |(group, tasks): (TaskGroup, _)| Some((state.service(group.0)?, group, tasks));
@@ -107,8 +108,8 @@ impl<'a> PassBuilder<'a> {
                 return false;
             }
         }
-        // An earlier group waits because of an affinity. This pass may have placed the service that
-        // the affinity names, so run another pass immediately.
+        // An earlier group waits because it has an affinity to another service. This pass may have
+        // placed tasks of that service, so run another pass immediately.
         if waits_for_neighbor && !self.plan.placed.is_empty() {
             self.wake_at(self.now);
         }
@@ -132,7 +133,8 @@ impl<'a> PassBuilder<'a> {
             match task.node.or(binding.map(|binding| binding.node)).map(|node| self.nodes.find(node)) {
                 None => free.push(task),
                 Some(Some(index)) if need.room(&self.nodes, index).is_ok() => self.place(need, task, index),
-                // A move is optional, so it must not stop other tasks.
+                // A task that only moves for rebalancing is optional, so it must not cause other
+                // tasks to stop.
                 Some(Some(_)) if task.is_move => {}
                 Some(Some(index)) => left.bound.push(index),
                 Some(None) => left.has_removed_node = true,
@@ -143,7 +145,7 @@ impl<'a> PassBuilder<'a> {
         left
     }
 
-    /// Places tasks on the best suitable nodes. Returns how many of them have found no node.
+    /// Places tasks on the best suitable nodes. Returns how many tasks got no node.
     fn place_anywhere(&mut self, need: &TaskRequirements<'_>, tasks: &[&Task]) -> usize {
         if tasks.is_empty() {
             return 0;
@@ -161,14 +163,15 @@ impl<'a> PassBuilder<'a> {
         0
     }
 
-    /// Makes room for the tasks without a node if their priority allows it. Returns why they wait,
-    /// or `None` if there are none.
+    /// Handles the tasks that got no node. If their priority allows it, stops other tasks to free
+    /// resources. Returns why the tasks wait, or `None` if all tasks got a node.
     fn handle_unplaced(&mut self, need: &TaskRequirements<'_>, mut left: Unplaced) -> Option<String> {
         if left.free == 0 && left.bound.is_empty() {
             return left.has_removed_node.then(|| "no suitable node (the only possible node was removed)".to_owned());
         }
         let all = self.nodes.len();
-        // Create the explanation first, because it must not count the room that is reserved below.
+        // Create the explanation first, because it must not count the resources that are reserved
+        // below.
         let reason = match left.free {
             0 => explain(need, &self.nodes, left.bound.iter().copied().collect::<BTreeSet<_>>().into_iter()),
             _ => explain(need, &self.nodes, 0..all),

@@ -1,15 +1,15 @@
-//! Stops tasks with a lower priority, so that a task that fits on no node gets room.
+//! Stops tasks that have a lower priority, to free resources for a task that fits on no node.
 //!
 //! A task releases its resources only when it has ended. So the waiting task is placed by a later
 //! pass. Until then, each pass counts the resources of stopping tasks as free and reserves them for
-//! the waiting task. So no further task is stopped, and tasks with a lower priority cannot take the
-//! room. The scheduler stores nothing about a preemption, and a new leader continues in the same
-//! way.
+//! the waiting task. So no further task is stopped, and tasks with a lower priority cannot take
+//! these resources. The scheduler stores nothing about a preemption, and a new leader continues in
+//! the same way.
 //!
 //! The stopped tasks are called victims. The scheduler prefers the node whose victims have the
-//! lowest priority, and then the node with the fewest victims. It stops only as many tasks as
-//! necessary. It never stops a task of a global service, or a task that its service needs for its
-//! minimum number of running tasks.
+//! lowest priority, and then the node with the fewest victims. The scheduler stops only as many
+//! tasks as necessary. It never stops a task of a global service, and never takes a service below
+//! its minimum number of running tasks.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -20,8 +20,8 @@ use super::filter::TaskRequirements;
 use super::node_set::{NodeSet, Resource, demand};
 use crate::store::{Change, State};
 
-/// Maximum number of tasks that one pass stops. Stopping them triggers the next pass, which
-/// continues the work.
+/// Maximum number of tasks that are stopped in one pass. Stopping these tasks triggers the next
+/// pass, which continues the work.
 const VICTIMS_MAX: usize = 1_024;
 
 /// Maximum number of tasks that are examined when searching for victims for one group. The search
@@ -30,20 +30,21 @@ const SEARCHED_TASKS_MAX: u32 = 20_000;
 
 type Amounts = BTreeMap<Resource, u64>;
 
-/// The rank of a node for a preemption. The smallest value is the best. The fields are the highest
-/// priority among the victims, the number of victims, the node's number of tasks of the waiting
-/// service, and the index of the node.
+/// The rank of a node for a preemption. The smallest value is the best. The fields are: the highest
+/// priority among the victims, the number of victims, the number of tasks that the waiting service
+/// has on the node, and the index of the node.
 type Offer = Reverse<(Option<u32>, usize, u32, usize)>;
 
 /// The preemptions of one pass.
 #[derive(Debug)]
 pub(super) struct Preemption<'a> {
     state: &'a State,
-    /// For each node that was read: the resources of stopping tasks that no waiting task has
-    /// reserved yet.
+    /// For each node that was examined: the resources that stopping tasks will release and that are
+    /// not yet reserved for a waiting task.
     released: BTreeMap<usize, Amounts>,
     victims: BTreeSet<TaskId>,
-    /// For services with a minimum: how many more running tasks may stop.
+    /// For each service that has a minimum number of running tasks: how many more of its tasks may
+    /// stop.
     spare: BTreeMap<ServiceId, u32>,
 }
 
@@ -58,8 +59,8 @@ impl<'a> Preemption<'a> {
         victims.map(|task| Change::PreemptTask { task: task.id, if_version: task.meta.version }).collect()
     }
 
-    /// Reserves room for `count` tasks on the nodes with these indexes. Returns for how many tasks
-    /// it has found room.
+    /// Reserves resources for `count` tasks on the nodes with these indexes. Returns the number of
+    /// tasks for which resources were found.
     pub(super) fn make_room(
         &mut self,
         nodes: &mut NodeSet<'_>,
@@ -67,8 +68,8 @@ impl<'a> Preemption<'a> {
         count: usize,
         among: impl Iterator<Item = usize>,
     ) -> usize {
-        // Nodes with stopping tasks are always read. Otherwise, a pass could stop more tasks
-        // although an earlier pass has already made room.
+        // Always examine the nodes that have stopping tasks. Otherwise, a pass could stop more
+        // tasks although an earlier pass has already freed enough resources.
         let (freeing, others): (Vec<usize>, Vec<usize>) =
             among.partition(|index| nodes.get(*index).has_stopping_tasks());
         let mut searched = 0;
@@ -98,7 +99,8 @@ impl<'a> Preemption<'a> {
         Some(Reverse((highest, victims.len(), nodes.service_tasks(index), index)))
     }
 
-    /// Returns the tasks that must stop on a node, or `None` if the task cannot get room there.
+    /// Returns the tasks that must stop on a node so that the waiting task fits. Returns `None` if
+    /// stopping tasks cannot free enough resources there.
     fn victims_on(&mut self, nodes: &NodeSet<'_>, need: &TaskRequirements<'_>, index: usize) -> Option<Vec<&'a Task>> {
         if !need.lacks_only_resources(nodes, index) {
             return None;
@@ -125,8 +127,8 @@ impl<'a> Preemption<'a> {
         if !covers(&freed) {
             return None;
         }
-        // A large victim can make earlier victims unnecessary. Remove those from the list, highest
-        // priority first.
+        // A large victim can make earlier victims unnecessary. Remove the unnecessary victims from
+        // the list, highest priority first.
         for place in (0..victims.len()).rev() {
             let task = victims.remove(place);
             if !covers(&total(state, victims.iter().copied())) {
@@ -148,7 +150,7 @@ impl<'a> Preemption<'a> {
         self.state.service(task.service).map_or(0, |service| service.spec.task.placement.priority)
     }
 
-    /// Returns how many more tasks of a service may stop, or `None` if it has no minimum.
+    /// Returns how many more tasks of a service may stop, or `None` if the service has no minimum.
     fn spare(&mut self, id: ServiceId) -> Option<usize> {
         let state = self.state;
         let least = state.service(id).map(|service| minimum(service)).filter(|least| *least > 0)?;
@@ -162,7 +164,8 @@ impl<'a> Preemption<'a> {
         usize::try_from(*spare).ok()
     }
 
-    /// Stops the victims, and reserves the room for one task. It uses released resources first.
+    /// Stops the victims, and reserves resources for one task. Resources that stopping tasks will
+    /// release are used first.
     fn reserve(&mut self, nodes: &mut NodeSet<'_>, need: &TaskRequirements<'_>, index: usize, victims: &[&Task]) {
         let released = self.released.entry(index).or_default();
         for task in victims {

@@ -1,6 +1,6 @@
-//! The scheduler's loop. It waits for a change, plans placements, and proposes them. It does not
-//! wait for more tasks before a pass: new tasks arrive while the last proposal is being written to
-//! disk, and the next pass places all of them.
+//! The scheduler's loop. It waits for a change, plans placements, and proposes them. The loop does
+//! not wait for more tasks before a pass. New tasks arrive while the last proposal is being written
+//! to disk, and the next pass places all of them.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Chooses a node for each task of a group. Each task goes to the node that is the best one at this
-//! moment, so the tasks are distributed evenly.
+//! Chooses a node for each task of a group. Each task goes to the node that is currently the best,
+//! so the tasks are distributed evenly.
 //!
 //! The scheduler compares these properties of the nodes, and the first difference decides:
 //! 1. the lowest penalty for recent failures of this spec version,
@@ -11,10 +11,10 @@
 //! Between equal nodes, the choice is random. The strategy `binpack` skips rule 3 and reverses
 //! rules 4 and 5.
 //!
-//! The spread preferences of the user are more important than these rules. They divide the nodes
-//! into a tree by the values of their labels. At each level of the tree, the next task goes to the
-//! branch with the fewest tasks of the service. Each choice takes logarithmic time in the number of
-//! nodes.
+//! The user's spread preferences are more important than these rules. The preferences divide the
+//! nodes into a tree, by the values of the nodes' labels. At each level of the tree, the next task
+//! goes to the branch with the fewest tasks of the service. Each choice takes logarithmic time in
+//! the number of nodes.
 
 use std::cmp::Reverse;
 use std::collections::binary_heap::PeekMut;
@@ -25,7 +25,7 @@ use skep_proto::model::{Seed, Strategy, label_of};
 use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
 
-/// A node that may have room for a task. The order of the fields is the order of the comparison.
+/// A node on which a task may fit. Nodes are compared field by field, in the order of the fields.
 /// The smallest value is the best node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct RankedNode {
@@ -34,24 +34,25 @@ struct RankedNode {
     fill: Fill,
     tie: u32,
     node: u32,
-    /// Number of tasks that still fit on the node. It is computed lazily when the node first
+    /// Number of tasks that still fit on the node. This number is computed only when the node first
     /// becomes the best node, and is zero before that. Most nodes never become the best node, so
-    /// their constraints need no check.
+    /// their constraints need not be checked.
     room: u32,
 }
 
-/// How full a node is, in one number that is quick to compare. From the highest bits to the lowest,
-/// it has the service's tasks (24 bits), the reserved share (16 bits), and all tasks (24 bits).
+/// How full a node is, as one number that is quick to compare. From the highest bits to the lowest,
+/// it contains the task count of the service (24 bits), the reserved share of resources (16 bits),
+/// and the total task count (24 bits).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Fill(u64);
 
 impl Fill {
-    /// Returns how full the node is after it has got `more` tasks of the group.
+    /// Returns how full the node would be with `more` additional tasks of the group.
     fn of(nodes: &NodeSet<'_>, need: &TaskRequirements<'_>, index: usize, more: u32) -> Self {
         let (node, is_binpack) = (nodes.get(index), need.placement.strategy == Strategy::Binpack);
         let count = |tasks: u32| u64::from(tasks + more).min((1 << 24) - 1);
-        // Tasks without reservations ignore the reserved share. They do not change that share, so
-        // all of them would otherwise go to the node with the fewest reservations.
+        // Ignore the reserved share for tasks without reservations. Such tasks do not change that
+        // share, so all of them would otherwise go to the node with the fewest reservations.
         let share = if is_binpack || need.nano_cpus > 0 || need.memory_bytes > 0 {
             let has = &node.node.description.resources;
             let left = |free: u64, each: u64| free.saturating_sub(each.saturating_mul(u64::from(more) + 1));
@@ -73,13 +74,13 @@ pub(super) struct Spread {
     root: Branch,
 }
 
-/// A part of the tree into which the spread preferences divide the nodes. All nodes of a branch
-/// have the same label values for the preferences of the higher levels.
+/// A branch of the node tree. The spread preferences divide the nodes into this tree. All nodes of
+/// a branch have the same label values for the preferences of the higher levels.
 #[derive(Debug)]
 enum Branch {
     Leaf(BinaryHeap<Reverse<RankedNode>>),
-    /// The heap contains the number of the service's tasks in each branch, with the index of the
-    /// branch. The list contains the branches.
+    /// An inner branch. The list contains the sub-branches. For each sub-branch, the heap contains
+    /// the number of the service's tasks and the index in the list.
     Fork(BinaryHeap<Reverse<(u64, usize)>>, Vec<Branch>),
 }
 
@@ -105,7 +106,7 @@ impl Spread {
         Self { root: build_tree(nodes, &need.placement.spread, (0..nodes.len()).map(ranked_node).collect()) }
     }
 
-    /// Returns the node for the next task. `None` if no node has room.
+    /// Returns the node for the next task, or `None` if the task fits on no node.
     pub(super) fn take(&mut self, nodes: &NodeSet<'_>, need: &TaskRequirements<'_>) -> Option<usize> {
         self.root.take(nodes, need)
     }
@@ -154,7 +155,8 @@ impl Branch {
     }
 }
 
-/// Returns the best node for one task. Removes nodes without room for another task from the heap.
+/// Returns the best node for one task. Nodes that cannot take another task are removed from the
+/// heap.
 fn take_best_node(
     ranked_nodes: &mut BinaryHeap<Reverse<RankedNode>>,
     nodes: &NodeSet<'_>,
@@ -175,8 +177,8 @@ fn take_best_node(
     }
 }
 
-/// Returns the best node of the branch with the fewest tasks. If no node of this branch has room,
-/// removes the branch and tries the next one.
+/// Finds the branch with the fewest tasks, and returns its best node. If the task fits on no node
+/// of this branch, removes the branch and tries the next one.
 fn take_branch(
     order: &mut BinaryHeap<Reverse<(u64, usize)>>,
     branches: &mut [Branch],

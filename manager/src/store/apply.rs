@@ -1,10 +1,9 @@
 //! Applies one log entry to the state. Each transaction is applied completely or not at all.
 //!
 //! Each change first checks its conditions and then writes, so a refused change has written
-//! nothing. The writes of earlier changes in the same transaction are undone from copies of the old
-//! objects. The last change of a transaction needs no copies, because no later change can be
-//! refused. Nearly all transactions have only one change, so a batch of 100,000 placements copies
-//! nothing.
+//! nothing. Earlier changes in the same transaction are undone, using copies of the old objects.
+//! The last change of a transaction needs no copies, because no later change can be refused. Nearly
+//! all transactions have only one change, so a batch of 100,000 placements copies nothing.
 
 use std::sync::Arc;
 
@@ -18,7 +17,7 @@ use super::error::Refusal;
 use super::state::State;
 use super::task_table::Handle;
 
-/// An object as it was before a write, or `None` if it did not exist.
+/// An object as it was before a write, or `None` if the object did not exist.
 #[derive(Debug)]
 enum UndoEntry {
     Cluster(Option<Arc<Cluster>>),
@@ -44,10 +43,10 @@ pub(super) struct ApplyContext<'a> {
     pub(super) state: &'a mut State,
     pub(super) at: Moment,
     pub(super) effects: Effects,
-    /// Whether resources of a node became free. This matters only if a task still waits for the
-    /// scheduler after the transaction.
+    /// Whether resources of a node became free. This matters only if a task is still waiting for
+    /// the scheduler after the transaction.
     pub(super) freed: bool,
-    /// The service that was marked as changed last. A batch often has many tasks of one service in
+    /// The last service that was marked as changed. A batch often has many tasks of one service in
     /// a row. This field avoids marking that service again for each task.
     last_service: Option<ServiceId>,
     undo_log: Vec<UndoEntry>,
@@ -57,8 +56,8 @@ pub(super) struct ApplyContext<'a> {
 }
 
 impl State {
-    /// Applies the transactions of one entry. Returns one result for each transaction: the index of
-    /// the entry, or the reason why the transaction was refused.
+    /// Applies the transactions of one log entry. Returns one result for each transaction: the
+    /// index of the entry, or the reason why the transaction was refused.
     pub fn apply(
         &mut self,
         index: u64,
@@ -166,8 +165,8 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    /// Restores the old objects in reverse order. So the service and the revision of a task always
-    /// exist while the task exists.
+    /// Restores the old objects in reverse order. So while a task exists, its service and its
+    /// revision always exist too.
     fn undo(&mut self) {
         while let Some(before) = self.undo_log.pop() {
             match before {
@@ -234,8 +233,8 @@ impl<'a> ApplyContext<'a> {
         handle
     }
 
-    /// Changes a task, sets its version to the index of this entry, and marks its service as
-    /// changed.
+    /// Changes a task, sets the task's version to the index of this log entry, and marks the task's
+    /// service as changed.
     pub(super) fn edit_task(&mut self, handle: Handle, edit: impl FnOnce(&mut Task)) {
         let (index, at) = (self.state.index, self.at);
         if self.needs_undo {

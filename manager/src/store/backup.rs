@@ -62,7 +62,8 @@ impl BackupReader {
         Ok(())
     }
 
-    /// Returns the state in the backup, with the Raft index of the backup.
+    /// Returns the state from the backup. The state has the Raft index at which the backup was
+    /// made.
     ///
     /// # Errors
     /// If the end of the backup is missing.

@@ -12,21 +12,21 @@ use skep_proto::model::{
 use super::State;
 use crate::feature;
 
-/// Changes that are applied together or not at all. Bulk changes are an exception: if one of their
-/// items is outdated, this item is skipped and everything else is applied.
+/// Changes that are applied together or not at all. Bulk changes are an exception: an outdated item
+/// of a bulk change is skipped, and everything else is applied.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Transaction {
     /// The changes in order. Each change sees the effects of the earlier ones.
     pub changes: Vec<Change>,
-    /// Time of the proposal, by the proposer's clock. It becomes `created_at`, `updated_at` and
-    /// `applied_at` of the written objects.
+    /// Time of the proposal, by the proposer's clock. This time is stored as `created_at`,
+    /// `updated_at` and `applied_at` in the written objects.
     pub at: Moment,
 }
 
 impl Transaction {
     /// Returns whether a manager with a full disk may still accept the transaction. The transaction
-    /// then uses the reserved disk space of the log. This is allowed for changes that free
-    /// resources, stop or move tasks, or report a state.
+    /// then uses the disk space that is reserved for the Raft log. This is allowed for changes that
+    /// free resources, stop or move tasks, or report a state.
     #[must_use]
     pub fn may_use_reserve(&self, state: &State) -> bool {
         self.changes.iter().all(|change| change.may_use_reserve(state))
@@ -87,20 +87,21 @@ fn is_scaled_down(before: &ServiceSpec, after: &ServiceSpec) -> bool {
     replicas < had && *after == ServiceSpec { mode: after.mode, ..before.clone() }
 }
 
-/// Returns whether the new spec only reduces the duties of the node: it removes the manager role or
-/// allows fewer tasks.
+/// Returns whether the new spec only reduces the duties of the node, by removing the manager role
+/// or by allowing fewer tasks.
 fn is_given_up(before: &NodeSpec, after: &NodeSpec) -> bool {
     after.labels == before.labels && after.role <= before.role && after.availability >= before.availability
 }
 
-/// One change. `if_version` is the version of the object from which the change was computed. The
-/// change is refused if the object has another version by then.
+/// One change. `if_version` is the version that the object had when the change was computed. The
+/// change is refused if the object's version has changed since then.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
     /// Creates the cluster if `meta.version` is 0. Replaces it otherwise.
     PutCluster(Box<Cluster>),
-    /// Uses a join token. Refused if the token is not valid. Counts the use if the number of uses
-    /// is limited. Another change in the same transaction creates the new node.
+    /// Uses a join token. Refused if the token is not valid. If the token may be used only a
+    /// limited number of times, this use is counted. Another change in the same transaction creates
+    /// the new node.
     UseToken(TokenText),
     /// Creates a node if `meta.version` is 0. Replaces it otherwise.
     PutNode(Box<Node>),
@@ -113,7 +114,8 @@ pub enum Change {
         /// The new spec.
         spec: NodeSpec,
     },
-    /// Sets the status of a node. Only the dispatcher writes it, so there is no version check.
+    /// Sets the status of a node. Only the dispatcher writes this status, so there is no version
+    /// check.
     SetNodeStatus {
         /// The node.
         node: NodeId,
@@ -129,7 +131,8 @@ pub enum Change {
         /// Version of the node from which the change was computed.
         if_version: u64,
     },
-    /// Creates a service. Refused if another service has its name or one of its published ports.
+    /// Creates a service. Refused if another service already uses the same name or one of the same
+    /// published ports.
     CreateService {
         /// The new service.
         service: ServiceId,
@@ -147,8 +150,8 @@ pub enum Change {
         /// The new spec.
         spec: Box<ServiceSpec>,
     },
-    /// Starts a rollback: sets an earlier spec as a new version, like [`Change::UpdateService`].
-    /// If the spec cannot be used any more, a rollback with a `cause` pauses the update instead.
+    /// Starts a rollback. An earlier spec becomes a new version, as with [`Change::UpdateService`].
+    /// If that spec cannot be used any more and `cause` is set, the update is paused instead.
     RollbackService {
         /// The service.
         service: ServiceId,
@@ -156,11 +159,11 @@ pub enum Change {
         if_version: u64,
         /// The spec version to copy.
         to: u64,
-        /// The failure that caused the rollback. `None` if a user asked for it.
+        /// The failure that caused the rollback. `None` if a user requested the rollback.
         cause: Option<skep_proto::model::TaskFailure>,
     },
-    /// Sets the number of replicas for the autoscaler. The spec version stays the same, so the
-    /// history, the restart counters and a paused update are not affected.
+    /// Sets the number of replicas that the autoscaler has chosen. The spec version stays the same,
+    /// so the history, the restart counters and a paused update are not affected.
     ScaleService {
         /// The service.
         service: ServiceId,
@@ -197,13 +200,13 @@ pub enum Change {
         /// The progress, or `None` if there is no update.
         status: Option<UpdateStatus>,
     },
-    /// Sets the runs of a job.
+    /// Sets the status of a job, which lists the job's runs.
     SetJobStatus {
         /// The service.
         service: ServiceId,
         /// Version of the service from which the change was computed.
         if_version: u64,
-        /// The runs.
+        /// The new status, with the job's runs.
         status: Box<JobStatus>,
     },
     /// Records that a move of a task has begun or failed.
@@ -212,10 +215,11 @@ pub enum Change {
         service: ServiceId,
         /// Version of the service from which the change was computed. 0: any version.
         if_version: u64,
-        /// The move.
+        /// The new status of the move.
         status: MoveStatus,
     },
-    /// Stops a task to make room for one with a higher priority. Skipped if the task has changed.
+    /// Stops a task to free resources for a task that has a higher priority. Skipped if the task to
+    /// stop has changed.
     PreemptTask {
         /// The task.
         task: TaskId,
@@ -250,15 +254,15 @@ pub enum Change {
     /// manager that does not support the new level stops before it applies the change.
     RaiseFeatureLevel(FeatureLevel),
     /// Creates a config, a secret or another named object. Refused if an object of the same kind
-    /// has the same name.
+    /// already has this name.
     CreateObject {
         /// The new object.
         id: ObjectId,
         /// The spec. All other fields of the new object are derived from it.
         spec: Box<ObjectSpec>,
     },
-    /// Connects a container of a node to a network. If the attachment has no DNS names, disconnects
-    /// the container instead.
+    /// Connects a container on a node to a network. If the attachment has no DNS names, the
+    /// container is disconnected instead.
     SetAttachment(NodeId, Box<skep_proto::model::AttachedContainer>),
     /// Stores the login of a service for one registry.
     SetRegistryLogin {
@@ -285,7 +289,7 @@ pub enum Change {
         /// The new labels. They replace all old ones.
         labels: BTreeMap<String, String>,
     },
-    /// Changes the object of a stack. Creates it if `if_version` is 0.
+    /// Changes the object of a stack. Creates the object if `if_version` is 0.
     ChangeStack {
         /// The object.
         id: ObjectId,

@@ -1,25 +1,25 @@
-//! The set of objects that changed. It does not say how they changed: a subscriber reads the new
-//! state.
+//! The set of objects that have changed. The set does not say how they changed, so a subscriber
+//! must read the new state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::{NodeId, ObjectId, ObjectKind, ServiceId, TaskId};
 
-/// Objects that changed since a subscriber last asked for changes. Several sets can be merged into
-/// one without loss, so a slow subscriber needs no queue.
+/// The objects that have changed since a subscriber last asked. Several such sets can be merged
+/// into one without loss, so a slow subscriber needs no queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChangedObjects {
     /// Services whose spec or tasks changed, or whose tasks run on a changed node.
     pub services: BTreeSet<ServiceId>,
     /// Nodes whose agent must get a message, because the assignments or the role of the node
-    /// changed. An agent's own report does not add its node, because the agent already knows the
-    /// reported state.
+    /// changed. A report from an agent does not add the agent's node, because the agent already
+    /// knows the reported state.
     pub assignments: BTreeSet<NodeId>,
-    /// The tasks with changed assignments, by node. Only a `Watch` of one node gets this list;
-    /// subscriptions do not.
+    /// For each node, the tasks whose assignments have changed. Only a `Watch` of one node gets
+    /// this list; subscriptions do not.
     pub tasks: BTreeMap<NodeId, Vec<TaskId>>,
-    /// Nodes whose agent must be told about a change in its networks or in the ingress ports. Only
-    /// a `Watch` of one node is woken for this.
+    /// Nodes whose agent must be told about a change in the node's networks or in the ingress
+    /// ports. Such a change wakes only a `Watch` of one node.
     pub traffic: BTreeSet<NodeId>,
     /// Nodes that were added, changed or removed.
     pub nodes: BTreeSet<NodeId>,
@@ -35,7 +35,7 @@ pub struct ChangedObjects {
 }
 
 /// The kinds of changes that a subscriber wants. If a snapshot replaces the state, all subscribers
-/// are woken, whatever their topics are.
+/// are woken, regardless of their topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Topics {
     /// Whether the subscriber wants [`ChangedObjects::services`].

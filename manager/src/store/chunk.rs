@@ -1,5 +1,5 @@
-//! Converts the whole state into chunks, which are messages of limited size, and chunks back into a
-//! state.
+//! Splits the whole state into chunks, and rebuilds a state from chunks. A chunk is a message of
+//! limited size.
 
 use std::sync::Arc;
 use std::vec::IntoIter;
@@ -17,8 +17,8 @@ use super::state::State;
 /// can exceed the limit.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Number of positions of the task table in one chunk. A task takes about 200 bytes, so a chunk has
-/// about 100 kB, and the read lock is held only for a short time.
+/// Number of task table positions that one chunk covers. A task takes about 200 bytes, so a chunk
+/// has about 100 kB, and the read lock is held only for a short time.
 pub(super) const CHUNK_POSITIONS: usize = 512;
 
 /// The reason why chunks cannot be converted to a state.
@@ -52,7 +52,8 @@ pub(super) struct HeadChunks {
 }
 
 impl HeadChunks {
-    /// Takes the objects of a frozen state. The iterator converts them later, one chunk at a time.
+    /// Takes the objects of a frozen state. The iterator converts these objects later, one chunk at
+    /// a time.
     pub(super) fn new(frozen: FrozenState) -> Self {
         let FrozenState { cluster, nodes, services, objects, .. } = frozen;
         Self { cluster, nodes: nodes.into_iter(), services: services.into_iter(), objects: objects.into_iter() }
@@ -122,7 +123,8 @@ impl StateBuilder {
         for node in chunk.nodes {
             self.node(node.try_into()?)?;
         }
-        // The logins and the versions are in the order of their services and objects.
+        // The logins are in the same order as their services, and the versions are in the same
+        // order as their objects.
         let (mut logins, mut versions) = (chunk.logins.into_iter().peekable(), chunk.versions.into_iter().peekable());
         for service in chunk.services {
             let mut service = Service::try_from(service)?;
@@ -142,7 +144,7 @@ impl StateBuilder {
     }
 
     /// Returns the complete state. `index` is the Raft index of the last entry that was applied to
-    /// it.
+    /// this state.
     #[must_use]
     pub fn finish(mut self, index: u64) -> State {
         self.state.index = index;

@@ -1,11 +1,11 @@
-//! Encodes transactions for the log and decodes them.
+//! Encodes and decodes the transactions in the Raft log.
 //!
-//! All managers apply the decoded transactions, including the leader that encoded them. So all
-//! managers get the same state, even if a value changes when it is encoded and decoded.
+//! All managers apply the decoded transactions. Even the leader that encoded them decodes them
+//! again. So all managers get the same state, even if encoding and decoding changes a value.
 //!
-//! If a manager does not know the kind of a change, a newer version of Skep wrote the change. The
-//! manager must not skip it, because its state would then differ from the state of the other
-//! managers. So it stops before it applies such an entry.
+//! If a manager does not know the kind of a change, the change was written by a newer version of
+//! Skep. The manager must not skip the change, because its state would then differ from the state
+//! of the other managers. So the manager stops before it applies such an entry.
 
 use prost::Message;
 
@@ -32,8 +32,8 @@ pub fn append_encoded(bytes: &mut Vec<u8>, transactions: &[Transaction]) {
     entry.encode_raw(bytes);
 }
 
-/// Decodes the transactions of a log entry. For a transaction that cannot be read, the list
-/// contains a [`Refusal`]. All managers of one feature level refuse the same transactions.
+/// Decodes the transactions of a log entry. If a transaction cannot be read, the list contains a
+/// [`Refusal`] in its place. All managers at the same feature level refuse the same transactions.
 ///
 /// # Errors
 /// If the bytes are not a log entry.

@@ -1,8 +1,8 @@
-//! The functions that write objects into the state. No other code does this. Each function writes
-//! one object and updates all indexes.
+//! The functions that write objects into the state. No other code writes objects. Each function
+//! writes one object and updates all indexes.
 //!
 //! The functions in this file do not check whether a change is allowed. To undo a change,
-//! `apply.rs` calls them with the old objects.
+//! `apply.rs` calls these functions with the old objects.
 
 use std::sync::Arc;
 
@@ -83,8 +83,8 @@ impl State {
         }
     }
 
-    /// Replaces a service whose tasks get other resources or ports. First subtracts the old values
-    /// from the usage of the nodes, and then adds the new ones.
+    /// Replaces a service when the resources or ports of its tasks change. First subtracts the old
+    /// values from the usage of the nodes, and then adds the new values.
     fn replace_and_recount(&mut self, service: &Arc<Service>) {
         let handles: Vec<Handle> = self.tasks_of(service.id).filter_map(|task| self.tasks.find(task.id)).collect();
         let nothing = |at: Footprint| Footprint { holds: false, active: false, ..at };
@@ -98,7 +98,7 @@ impl State {
         }
     }
 
-    /// Adds a new task. Its service must exist.
+    /// Adds a new task. The task's service must exist.
     pub(super) fn insert_task(&mut self, task: Task) -> Handle {
         self.preserve(self.tasks.next_handle());
         let handle = self.tasks.insert(task);
@@ -126,7 +126,7 @@ impl State {
         self.tasks.remove(handle)
     }
 
-    /// Changes a task and returns its old and new footprint. `edit` must not change the id,
+    /// Changes a task and returns its old and new `Footprint`. `edit` must not change the id,
     /// service, slot, spec version or creation time of the task, because the indexes of these
     /// fields are not updated.
     pub(super) fn edit_task(&mut self, handle: Handle, edit: impl FnOnce(&mut Task)) -> (Footprint, Footprint) {
@@ -205,8 +205,8 @@ impl State {
     }
 }
 
-/// Returns whether an existing revision of the service gets other resources or ports. This happens
-/// only when the allocator chooses the ports of this revision.
+/// Returns whether the resources or ports of an existing revision change. This happens only when
+/// the allocator chooses the ports of this revision.
 fn changes_usage(before: &Service, after: &Service) -> bool {
     let differs = |(version, old): (&u64, &Arc<skep_proto::model::Revision>)| {
         after.revisions.get(version).is_some_and(|new| !Arc::ptr_eq(old, new) && old != new)

@@ -32,7 +32,7 @@ pub enum Refusal {
     /// The service does not exist.
     #[error("find service {0}")]
     NoService(ServiceId),
-    /// The service does not keep this version of its spec.
+    /// This spec version is not in the history of the service.
     #[error(
         "roll back service {name} to version {version}: it has no such earlier version; see `skep service history {name}`"
     )]
@@ -45,8 +45,8 @@ pub enum Refusal {
     /// The task does not exist.
     #[error("find task {0}")]
     NoTask(TaskId),
-    /// The change does not fit the cluster object: the cluster does not exist yet, it would be
-    /// created twice, or its feature level would not rise.
+    /// The change is not possible for the cluster object. Either the cluster does not exist yet, or
+    /// it would be created twice, or its feature level would not rise.
     #[error("write the cluster: {0}")]
     Cluster(&'static str),
     /// The join token has expired, was used up or was replaced.
@@ -87,7 +87,7 @@ pub enum Refusal {
     /// A secret or config cannot be used, changed or removed.
     #[error(transparent)]
     File(#[from] super::files::FileError),
-    /// The service uses an option that the cluster denies.
+    /// The service uses an option that is forbidden in this cluster.
     #[error(
         "accept service {name}: this swarm denies the options of the group {option}; remove them, or allow them with \
          `skep swarm update --allow-option {option}`"
@@ -95,7 +95,7 @@ pub enum Refusal {
     Denied {
         /// Name of the service.
         name: String,
-        /// The group of options.
+        /// The forbidden group of options.
         option: skep_proto::model::danger::DangerousOption,
     },
     /// After the change, the cluster would have no manager.
@@ -107,7 +107,7 @@ pub enum Refusal {
     /// There is no config, secret or other named object with this id.
     #[error("find object {0}")]
     NoObject(ObjectId),
-    /// Another config or secret already has the name of the new one.
+    /// Another config or secret already has the name of the new object.
     #[error("create {kind} {name}: it already exists; use another name, or remove it first")]
     ObjectExists {
         /// The kind of object.
@@ -146,8 +146,8 @@ pub enum Refusal {
     /// The log entry contains a value that is not valid.
     #[error("read the change: {0}")]
     Unknown(String),
-    /// A newer version of Skep wrote the log entry, and this version does not know its kind of
-    /// change.
+    /// A newer version of Skep wrote the log entry, and this version does not know the kind of
+    /// change in the entry.
     #[error("apply the change: this version of skep does not know it")]
     UnknownKind,
 }
@@ -158,15 +158,16 @@ pub enum ProposeError {
     /// The change was refused.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// This manager does not lead (any more). The change may or may not have been applied.
+    /// This manager is not the leader, or has lost leadership. The change may or may not have been
+    /// applied.
     #[error(
         "write the change: this manager does not lead the swarm (any more), so the change may or may not have been \
          made; check this before you try again"
     )]
     NotLeader,
-    /// The log cannot be written, so the change was not applied. There is one exception. The failed
-    /// write may have reached the disk. If this manager is killed before it can write again, it may
-    /// then find the change after its restart.
+    /// The Raft log cannot be written, so the change was not applied. There is one exception: the
+    /// failed write may have reached the disk. If this manager is then killed before it can write
+    /// again, it may find the change after its restart.
     #[error("write the change: this manager is read-only: {0}; free space on its disk, and it accepts changes again")]
     ReadOnly(String),
     /// The change is larger than a log entry can be. Nothing was changed.
@@ -182,7 +183,7 @@ pub enum ProposeError {
     Busy,
 }
 
-/// The reason why a change was refused that concerns a network, or a service or container on it.
+/// The reason why a change to a network, or to a service or container on a network, was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkRefusal {
     /// The network does not exist.
@@ -193,12 +194,12 @@ pub enum NetworkRefusal {
     Overlap {
         /// Name of the new network.
         name: String,
-        /// Its subnet.
+        /// The subnet of the new network.
         subnet: IpNet,
         /// The addresses that are in use, and their owner.
         other: String,
     },
-    /// The pools have no free subnet.
+    /// The address pools have no free subnet.
     #[error("create network {name}: the address pools have no free subnet; remove a network, or give a --subnet")]
     NoSubnet {
         /// Name of the new network.
@@ -230,7 +231,7 @@ pub enum NetworkRefusal {
     InUse {
         /// Name of the network.
         name: String,
-        /// The services.
+        /// The services that use the network.
         users: String,
     },
     /// A container cannot be connected to the network.
@@ -248,7 +249,7 @@ pub enum NetworkRefusal {
         name: String,
         /// Name of the container.
         container: String,
-        /// Hostname of its node.
+        /// Hostname of the container's node.
         node: String,
     },
     /// The ingress network cannot be removed.

@@ -1,4 +1,5 @@
-//! Finds the secrets and configs that a service refers to, and the services that use an object.
+//! Finds the secrets and configs that a service refers to. Also finds the services that use a given
+//! secret or config.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use super::{Refusal, State};
 /// The reason why a secret or config cannot be used, changed or removed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FileError {
-    /// No object has the name or the id.
+    /// No object has the requested name or id.
     #[error("find {kind} {name}: it does not exist (any more); create it with `skep {kind} create`")]
     Missing {
         /// The kind of object.
@@ -23,7 +24,8 @@ pub enum FileError {
         /// The name in the reference.
         name: String,
     },
-    /// The object with the id has another name.
+    /// The reference contains an id and a name, but the object that has this id has a different
+    /// name.
     #[error("use {kind} {name}: the given id belongs to {kind} {other}; give only the name")]
     OtherName {
         /// The kind of object.
@@ -33,7 +35,7 @@ pub enum FileError {
         /// The name of the object.
         other: String,
     },
-    /// The object does not have the version.
+    /// The requested version of the object does not exist.
     #[error("find version {version} of {kind} {name}: it does not exist (any more); the newest one is {newest}")]
     NoVersion {
         /// The kind of object.
@@ -56,7 +58,7 @@ pub enum FileError {
         #[source]
         source: FileTemplateError,
     },
-    /// Services use the object.
+    /// The object is still used by services.
     #[error("remove {kind} {name}: these services use it: {users}; update or remove them first")]
     InUse {
         /// The kind of object.
@@ -66,7 +68,8 @@ pub enum FileError {
         /// Names of some of the services.
         users: String,
     },
-    /// There is no room for another version, because services still use the existing versions.
+    /// The object has the maximum number of versions, and none can be dropped because services
+    /// still use them.
     #[error("update {kind} {name}: services use too many of its older versions; move them to a newer one first")]
     VersionsFull {
         /// The kind of object.
@@ -76,8 +79,8 @@ pub enum FileError {
     },
 }
 
-/// The secrets and configs of one container, in the order of [`ContainerSpec::files`]. The value
-/// shares the objects with the state, so it needs no lock.
+/// The secrets and configs of one container, in the order of [`ContainerSpec::files`]. This value
+/// shares the objects with the state, and can be used without a lock.
 #[derive(Debug)]
 pub struct ContainerFiles {
     files: Vec<(FileReference, Arc<Object>)>,
@@ -90,7 +93,7 @@ impl ContainerFiles {
         self.files.iter().map(|(reference, _)| reference)
     }
 
-    /// Returns the content of the file at this position for one task.
+    /// Returns the content that one task gets for the file at this position.
     ///
     /// # Errors
     /// If the file is a template that cannot be expanded.
@@ -133,9 +136,9 @@ fn is_template(object: &Object) -> bool {
 }
 
 impl State {
-    /// Completes the references of a spec to secrets and configs, as `apply` does. Each reference
-    /// gets the id of its object. A reference with `OnChange::Roll` and without a version gets the
-    /// newest version.
+    /// Completes a spec's references to secrets and configs, in the same way as `apply`. Each
+    /// reference gets the id of its object. A reference that has `OnChange::Roll` but no version
+    /// gets the newest version.
     ///
     /// # Errors
     /// If an object or a version does not exist, or if a template cannot be expanded.
@@ -162,7 +165,7 @@ impl State {
         Ok(ContainerFiles { files, env: if has_template { container.env.clone() } else { Vec::new() } })
     }
 
-    /// Checks that the templates of a service would still work if an object had another content.
+    /// Checks that the templates of a service would still work if an object had different content.
     pub(super) fn check_templates_with(&self, spec: &ServiceSpec, changed: &Arc<Object>) -> Result<(), FileError> {
         let mut files = self.files_of(&spec.task.container)?;
         files
@@ -191,9 +194,9 @@ impl State {
         }
     }
 
-    /// Returns the references to an object that must stay valid, each with its service. A reference
-    /// must stay valid if it is in the current spec, in an older spec whose tasks should still run,
-    /// or in the spec to which an unfinished update may roll back.
+    /// Returns the references to an object that must stay valid, and the service of each reference.
+    /// A reference must stay valid if it is in the current spec, in an older spec whose tasks
+    /// should still run, or in the spec to which an unfinished update may roll back.
     pub fn file_users(&self, id: ObjectId) -> Vec<(&Arc<Service>, &FileReference)> {
         let is_wanted = |(_, file): &(ObjectKind, &FileReference)| file.id == Some(id);
         let mut users = Vec::new();

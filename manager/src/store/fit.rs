@@ -1,5 +1,6 @@
-//! Answers whether a task fits on a node, for the rules that depend on other tasks. The scheduler,
-//! the orchestrator and the API must give the same answers, so they share these functions.
+//! Checks whether a task fits on a node. This file covers the rules that depend on other tasks. The
+//! scheduler, the orchestrator and the API must get the same results, so they share these
+//! functions.
 
 use skep_proto::model::{
     Availability, Moment, Node, NodeId, NodeState, Placement, Revision, Service, ServiceId, Slot, Task, TaskState,
@@ -7,7 +8,7 @@ use skep_proto::model::{
 
 use super::state::State;
 
-/// An affinity whose service name was looked up.
+/// An affinity, together with the id of the service that the affinity refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Neighbor<'a> {
     /// Name of the other service.
@@ -20,12 +21,12 @@ pub struct Neighbor<'a> {
     pub is_soft: bool,
 }
 
-/// The node on which a task must run, because it has the volumes of the task's slot.
+/// The node on which a task must run, because this node has the volumes of the task's slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VolumeBinding {
     /// The node.
     pub node: NodeId,
-    /// Time from which the task may start with empty volumes on another node.
+    /// After this time, the task may start on another node, with empty volumes.
     pub ends_at: Option<Moment>,
 }
 
@@ -39,7 +40,7 @@ impl VolumeBinding {
 
 impl State {
     /// Returns the affinities of a service. An anti-affinity applies in both directions, so the
-    /// result includes the services that avoid this one.
+    /// result also includes the services that avoid this service.
     #[must_use]
     pub fn neighbors<'a>(&'a self, service: &Service, placement: &'a Placement) -> Vec<Neighbor<'a>> {
         let own = placement.affinities.iter().map(|rule| Neighbor {
@@ -68,7 +69,7 @@ impl State {
         neighbor.service.is_some_and(|other| self.usage(node).by_service.contains_key(&other)) != neighbor.is_anti
     }
 
-    /// Returns whether the node satisfies all affinities of a revision that are not soft.
+    /// Returns whether the node satisfies all required (not soft) affinities of a revision.
     #[must_use]
     pub fn has_right_neighbors(&self, node: NodeId, service: &Service, revision: &Revision) -> bool {
         let neighbors = self.neighbors(service, &revision.task.placement);
@@ -113,7 +114,8 @@ impl State {
         Some(VolumeBinding { node: id, ends_at })
     }
 
-    /// Returns the only node on which a waiting task may run, or `None` if it is not bound.
+    /// Returns the only node on which a waiting task may run, or `None` if the task is not bound to
+    /// a node.
     #[must_use]
     pub fn only_node(&self, service: &Service, task: &Task, now: Moment) -> Option<NodeId> {
         let bound = || self.volume_binding(service, task).filter(|binding| binding.holds(now));

@@ -1,5 +1,5 @@
-//! Functions that create small objects for tests. All fields that a test does not set have default
-//! values.
+//! Functions that create small objects for tests. A field has its default value unless a test sets
+//! it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,9 +1,9 @@
-//! Keeps the state of one moment readable while a snapshot is written. Meanwhile the store
-//! continues to change. The state is not copied as a whole.
+//! Freezes the state, so that a snapshot can read the state of one moment while the store continues
+//! to change. The state is not copied as a whole.
 //!
-//! Nodes and services are reference-counted, so it is cheap to keep old ones. The tasks are in one
-//! table, which the snapshot reads in sections. Before a task changes, its old record is preserved.
-//! So each task that changes during the snapshot is copied once.
+//! Nodes and services are reference-counted, so it is cheap to keep their old versions. The tasks
+//! are in one table, and the snapshot reads this table in sections. Before a task changes, its old
+//! record is preserved. So each task that changes during the snapshot is copied once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,16 +76,17 @@ impl State {
     }
 
     /// Releases a frozen state and returns its data. Release the lock before you drop the returned
-    /// data, because this can take a while.
+    /// data, because dropping can take a while.
     #[must_use]
     pub(super) fn thaw(&mut self, id: &FrozenId) -> Option<FrozenState> {
         let position = self.frozen.iter().position(|frozen| frozen.id == *id)?;
         Some(self.frozen.remove(position))
     }
 
-    /// Reads `count` positions of a frozen state, starting at `from`. Returns their tasks and the
-    /// next position. The next position is `None` at the end. The whole result is `None` if an
-    /// installed snapshot has replaced the state, because the frozen state is then lost.
+    /// Reads `count` positions of a frozen task table, starting at `from`. Returns the tasks at
+    /// these positions, and the next position. The next position is `None` at the end. The whole
+    /// result is `None` if an installed snapshot has replaced the state, because the frozen state
+    /// is then lost.
     pub(super) fn frozen_tasks(&self, id: &FrozenId, from: usize, count: usize) -> Option<(Vec<&Task>, Option<usize>)> {
         let frozen = self.frozen.iter().find(|frozen| frozen.id == *id)?;
         let end = from.saturating_add(count).min(frozen.positions);

@@ -1,4 +1,4 @@
-//! Indexes for each node and each service. With them, a scheduling decision does not have to count
+//! Indexes for each node and each service. With these indexes, the scheduler does not have to count
 //! or search tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,15 +8,16 @@ use skep_proto::model::{Node, NodeId, PortConfig, Protocol, PublishMode, Revisio
 
 use super::task_table::{Handle, TaskTable};
 
-/// Resources of a node that its tasks use. Each change of a task updates these numbers, so the
-/// scheduler does not have to add them up.
+/// The resources that tasks use on one node. These numbers are updated whenever a task changes, so
+/// the scheduler does not have to add them up.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeUsage {
     /// CPU reserved by assigned tasks that have not ended.
     pub nano_cpus: u64,
     /// Memory reserved by assigned tasks that have not ended.
     pub memory_bytes: u64,
-    /// Generic resources reserved by assigned tasks that have not ended, by kind in lower case.
+    /// Generic resources reserved by assigned tasks that have not ended. The key is the kind of
+    /// resource, in lower case.
     pub units: BTreeMap<String, u64>,
     /// Number of assigned tasks that have not ended.
     pub holding: u32,
@@ -65,8 +66,8 @@ pub(super) struct ServiceEntry {
     pub(super) tasks_by_version: BTreeMap<u64, u32>,
 }
 
-/// The properties of a task that the node indexes and the list of waiting tasks depend on. When a
-/// task changes, the indexes replace its old footprint by the new one.
+/// The properties of a task that affect the node indexes and the list of waiting tasks. When a task
+/// changes, the indexes replace the task's old footprint with the new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Footprint {
     pub(super) node: Option<NodeId>,
@@ -90,13 +91,13 @@ impl Footprint {
 }
 
 /// Returns whether the task waits for the scheduler. This includes tasks that are bound to one node
-/// and wait for room there.
+/// and wait for free resources there.
 pub(super) fn waits(task: &Task) -> bool {
     task.status.state == skep_proto::model::TaskState::Pending && task.desired.is_live()
 }
 
-/// Returns the host-mode ports with a fixed number. Two tasks with the same host-mode port cannot
-/// run on the same node.
+/// Returns the host-mode ports that have a fixed number. Two tasks with the same host-mode port
+/// cannot run on the same node.
 pub(super) fn host_ports(ports: &[PortConfig]) -> impl Iterator<Item = (Protocol, u16)> {
     let fixed = ports.iter().filter(|port| port.mode == PublishMode::Host && port.published != 0);
     fixed.map(|port| (port.protocol, port.published))
@@ -146,7 +147,7 @@ impl NodeUsage {
     }
 }
 
-/// Decreases a count by one. Removes its entry if the count is then zero.
+/// Decreases a counter by one. Removes the counter if it reaches zero.
 pub(super) fn count_down<K: Ord + Copy>(counts: &mut BTreeMap<K, u32>, key: K) {
     if let Some(count) = counts.get_mut(&key) {
         *count -= 1;
@@ -157,12 +158,12 @@ pub(super) fn count_down<K: Ord + Copy>(counts: &mut BTreeMap<K, u32>, key: K) {
 }
 
 impl ServiceEntry {
-    /// Returns the entry of a service without tasks.
+    /// Creates the entry for a service that has no tasks.
     pub(super) fn new(service: Arc<Service>) -> Self {
         Self { service, replicas: BTreeMap::new(), on_nodes: BTreeMap::new(), tasks_by_version: BTreeMap::new() }
     }
 
-    /// Returns the revision with this spec version.
+    /// Returns the revision that belongs to this spec version.
     pub(super) fn revision(&self, version: u64) -> &Arc<Revision> {
         self.service.revisions.get(&version).expect("a revision exists while a task uses it")
     }

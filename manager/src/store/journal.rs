@@ -1,4 +1,5 @@
-//! A bounded list of the latest changes. Many readers can follow it, each at its own position.
+//! A bounded list of the latest changes. Many readers can follow this list, and each reader has its
+//! own position.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -6,7 +7,7 @@ use std::collections::{BTreeSet, VecDeque};
 /// everything again.
 const JOURNAL_MIN: usize = 1_024;
 
-/// The keys that changed lately, each with its position among all changes.
+/// The keys that have changed recently. Each key is stored with the position of its change.
 #[derive(Clone, Debug)]
 pub(super) struct Journal<K> {
     entries: VecDeque<(u64, K)>,
@@ -21,13 +22,14 @@ impl<K> Default for Journal<K> {
 }
 
 impl<K: Copy + Ord> Journal<K> {
-    /// Creates a journal that knows no change up to `position`.
+    /// Creates a journal that has no information about the changes up to `position`.
     pub(super) fn begin(position: u64) -> Self {
         Self { entries: VecDeque::new(), complete_after: position }
     }
 
-    /// Adds a change. `keys` is the number of existing keys. It limits the length of the journal,
-    /// because sending everything is cheaper than replaying more changes than there are keys.
+    /// Adds a change. `keys` is the number of existing keys. This number limits the length of the
+    /// journal, because sending everything is cheaper than replaying more changes than there are
+    /// keys.
     pub(super) fn add(&mut self, position: u64, key: K, keys: usize) {
         self.entries.push_back((position, key));
         while self.entries.len() > JOURNAL_MIN.max(keys) {
@@ -35,7 +37,8 @@ impl<K: Copy + Ord> Journal<K> {
         }
     }
 
-    /// Returns the keys that changed after `position`, or `None` if some of them were dropped.
+    /// Returns the keys that changed after `position`, or `None` if the journal has already dropped
+    /// some of these changes.
     pub(super) fn since(&self, position: u64) -> Option<BTreeSet<K>> {
         let newer = self.entries.iter().rev().take_while(|(at, _)| *at > position);
         (position >= self.complete_after).then(|| newer.map(|(_, key)| *key).collect())

@@ -10,8 +10,8 @@ use skep_proto::model::{NodeId, ServiceId, Task, TaskId, TaskStatus};
 
 use super::state::State;
 
-/// State of the leader that is not in the Raft log. It has at most one status for each task that is
-/// not yet RUNNING.
+/// The leader's state that is not in the Raft log. This state has at most one status for each task
+/// that is not yet RUNNING.
 #[derive(Debug, Default)]
 pub struct LeaderState {
     statuses: BTreeMap<TaskId, TaskStatus>,
@@ -24,8 +24,8 @@ pub struct LeaderState {
 }
 
 impl LeaderState {
-    /// Returns the more advanced status of a task: either its status in this leader state or its
-    /// status in the Raft state.
+    /// Returns the status of a task. The status comes from this leader state or from the Raft
+    /// state, whichever is more advanced.
     #[must_use]
     pub fn status<'a>(&'a self, task: &'a Task) -> &'a TaskStatus {
         self.statuses.get(&task.id).filter(|status| status.state > task.status.state).unwrap_or(&task.status)
@@ -37,7 +37,7 @@ impl LeaderState {
         self.waiting.get(&(service, spec_version)).map(AsRef::as_ref)
     }
 
-    /// Returns how far the node's clock is ahead of this manager's clock in milliseconds. A
+    /// Returns by how many milliseconds the node's clock is ahead of this manager's clock. A
     /// negative value means that the node's clock is behind.
     #[must_use]
     pub fn clock_ahead_ms(&self, node: NodeId) -> Option<i64> {
@@ -75,7 +75,7 @@ impl LeaderState {
     }
 
     /// Stores how far the clock of a node is ahead of the leader's clock. Entries of removed nodes
-    /// are deleted when there are more entries than a cluster can have nodes.
+    /// are deleted when the number of entries exceeds the maximum number of nodes in a cluster.
     pub(super) fn set_clock_ahead(&mut self, state: &State, node: NodeId, ahead_ms: i64) {
         self.clocks.insert(node, ahead_ms);
         if self.clocks.len() > state.nodes_max() {
@@ -99,8 +99,8 @@ impl LeaderState {
         Some(task.service)
     }
 
-    /// Removes the in-memory status of each task in `advanced`, unless it is more advanced than the
-    /// status in the Raft state.
+    /// Removes the in-memory status of each task in `advanced`, unless this status is more advanced
+    /// than the status in the Raft state.
     pub(super) fn drop_outdated(&mut self, state: &State, advanced: &[TaskId]) {
         let is_outdated =
             |id: &TaskId, status: &TaskStatus| state.task(*id).is_none_or(|t| t.status.state >= status.state);
@@ -121,7 +121,7 @@ impl LeaderState {
     }
 }
 
-/// The certificates and keys of a node, as the node reported them.
+/// The certificates and keys that a node uses, according to the node's own report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeCredentials {
     /// Digest of the root certificate that signed the node's certificate.
@@ -136,13 +136,13 @@ pub struct NodeCredentials {
 /// Progress of the replacement of the root certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RotationProgress {
-    /// Number of nodes that need a certificate of the new root.
+    /// Number of nodes that need a certificate signed by the new root.
     pub nodes: usize,
     /// Number of these nodes that trust both the old and the new root.
     pub trusting: usize,
-    /// Number of these nodes that have a certificate of the new root.
+    /// Number of these nodes that have a certificate signed by the new root.
     pub certified: usize,
-    /// Nodes that do not have a certificate of the new root yet. `true` means that the node is
-    /// down.
+    /// Nodes that do not have a certificate signed by the new root yet. `true` means that the node
+    /// is down.
     pub waiting: Vec<(NodeId, bool)>,
 }

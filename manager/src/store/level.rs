@@ -2,7 +2,7 @@
 //!
 //! An older manager skips the fields that it does not know, so its state would differ from the
 //! state of the newer managers. These functions are an allowlist of the fields that existed before
-//! [`feature::WORKLOADS`]. So any other field automatically needs that level.
+//! the feature level [`feature::WORKLOADS`]. So any other field automatically needs that level.
 
 use skep_proto::model::{FeatureLevel, ObjectKind};
 use skep_proto::pb;
@@ -11,8 +11,8 @@ use super::Change;
 use crate::feature;
 
 impl Change {
-    /// Returns the feature level that this change needs, if `level` is too low for its kind or for
-    /// one of its fields.
+    /// Checks whether `level` is too low for this kind of change or for one of its fields. If so,
+    /// returns the feature level that the change needs.
     #[must_use]
     pub fn missing_level(&self, level: FeatureLevel) -> Option<FeatureLevel> {
         if level < feature::WORKLOADS && self.has_workload_fields() {

@@ -3,10 +3,10 @@
 //!
 //! # What it owns
 //! [`State`] contains the cluster, nodes, services, tasks and named objects (secrets, configs,
-//! networks and stacks), with every index that a decision needs.
-//! [`LeaderState`] contains the data that exists only on the leader. The store also owns the
-//! queue of [`Proposal`]s for the log, and it wakes the loops that wait for changes. It does not
-//! depend on Raft: the `raft` component reads the queue and calls [`Store::apply`].
+//! networks and stacks), and all indexes that are needed for decisions. [`LeaderState`] contains
+//! the data that exists only on the leader. The store also owns the queue of [`Proposal`]s for the
+//! Raft log, and wakes the loops that wait for changes. The store does not depend on Raft: the
+//! `raft` component reads the queue and calls [`Store::apply`].
 //!
 //! # Input and output
 //! The input is transactions of [`Change`]s. The result of each transaction is a Raft index or a
@@ -17,42 +17,42 @@
 //! queue. A [`Watch`] reports changes of one service or one node.
 //!
 //! # Invariants
-//! - `apply` is deterministic: all managers get the same state from the same log. A transaction
-//!   contains the time and all ids, so `apply` reads no clock and draws no random numbers. It
-//!   chooses subnets, addresses and the numbers of nodes from the state alone.
-//! - A transaction is applied completely or changes nothing. A change names the version of the
-//!   object from which it was computed. So a transaction cannot change one object twice: the first
-//!   change gives the object a new version, which the second change cannot know.
+//! - `apply` is deterministic: all managers get the same state from the same Raft log. A
+//!   transaction contains the time and all ids, so `apply` needs no clock and no random numbers.
+//!   When `apply` chooses subnets, addresses and node numbers, it uses only the state.
+//! - A transaction is applied completely or changes nothing. A change contains the version that the
+//!   object had when the change was computed. So a transaction cannot change one object twice: the
+//!   first change gives the object a new version, which the second change cannot know.
 //! - Observed and desired states of tasks never go back. The service and the revision of a task
-//!   exist as long as the task. A removed service is deleted together with its last task.
-//! - Every index is equal to a new index that is built from all objects. Tests check this with
-//!   random changes. `apply` never visits all tasks.
+//!   exist as long as the task exists. A removed service is deleted together with its last task.
+//! - Rebuilding an index from all objects always gives the same index. Tests check this with random
+//!   changes. `apply` never visits all tasks.
 //!
 //! # Cost
-//! A task is a record of about 300 bytes in one dense table, and the indexes refer to it by a
+//! A task is a record of about 300 bytes in one dense table. The indexes refer to a task by a
 //! handle of four bytes (`task_table.rs`). A placement takes about a microsecond. So the largest
-//! plan, 100,000 placements, holds the write lock for a tenth of a second. Most changes by a user
-//! hold it for microseconds. Removing a named object, or adding a version to it, visits all
-//! services (`files.rs`).
+//! plan, with 100,000 placements, holds the write lock for a tenth of a second. Most changes by a
+//! user hold the lock for microseconds. All services are visited when a named object is removed or
+//! gets a new version (`files.rs`).
 //!
 //! # Crash and leader change
-//! After a restart, the state is rebuilt from the last snapshot ([`StateBuilder`]) and the log. The
-//! leader state is lost when the leader changes, and the agents report their part of it again.
+//! After a restart, the state is rebuilt from the last snapshot ([`StateBuilder`]) and the Raft
+//! log. The leader state is lost when the leader changes, and the agents send their reports again.
 //!
 //! # Rejected alternatives
 //! - *A copy-on-write snapshot for every plan*: a million tasks cannot be copied for each plan, and
-//!   a persistent tree makes every lookup slower. Readers hold a short read guard instead, and
-//!   never across an await. If an object changes between the plan and `apply`, its version shows
-//!   this. Only snapshots and backups need an unchanged state for seconds; `freeze.rs` preserves
-//!   the old records for them.
+//!   a persistent tree makes every lookup slower. Instead, readers hold a read guard for a short
+//!   time, and never across an await. If an object changes between the plan and `apply`, its
+//!   version shows this. Only snapshots and backups need an unchanged state for seconds;
+//!   `freeze.rs` preserves the old records for them.
 //! - *Events that say what happened*: if an event were lost, the loop would never react to it.
 //!   [`ChangedObjects`] only says which objects to read.
 //! - *A lock that is held during a proposal*: a slow disk would then block all readers.
 //!
 //! # Where to read next
-//! `change.rs` defines the changes, `apply.rs` and `rule/` the rules, and `edit.rs` updates the
-//! indexes. All other components use the store through [`Store`] in `run.rs`. `testing` has a store
-//! without Raft.
+//! `change.rs` defines the changes, `apply.rs` and `rule/` contain the rules, and `edit.rs` updates
+//! the indexes. All other components use the store through [`Store`] in `run.rs`. `testing` has a
+//! store without Raft.
 
 mod apply;
 pub mod backup;

@@ -1,11 +1,12 @@
-//! Indexes of the overlay networks and ingress ports: which addresses are taken, which nodes take
-//! part in a network, and what has changed lately.
+//! Indexes of the overlay networks and ingress ports. They show which addresses are taken, which
+//! nodes take part in a network, and what has changed recently.
 //!
 //! An address is taken exactly as long as a live task, a service or an attached container has it.
 //! So no address can leak, and there is no separate step that releases addresses.
 //!
-//! All sessions of the dispatcher read the same journals. A session only remembers its position,
-//! and needs no copy of what it has sent. The journals are not part of the replicated state.
+//! All sessions of the dispatcher read the same journals. A session remembers only its position in
+//! the journals, and needs no copy of the data that it has sent. The journals are not part of the
+//! replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,29 +19,30 @@ use skep_proto::model::{
 use super::index::count_down;
 use super::journal::Journal;
 
-/// A user of an overlay network.
+/// A service, task or container that uses an overlay network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NetworkMember {
-    /// A service whose spec names the network.
+    /// A service whose spec refers to the network.
     Service(ServiceId),
     /// A live task with an address on the network.
     Task(TaskId),
-    /// A container of a user, with its node and its key.
+    /// A container that a user has started. The values are the container's node and the container's
+    /// key.
     Container(NodeId, u128),
 }
 
 /// A piece of network configuration that all nodes need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SharedFact {
-    /// The address and the state of the node with this number.
+    /// The address and the state of a node. The value is the node's number.
     Peer(u16),
     /// The ingress ports of a service.
     Ports(ServiceId),
-    /// The number of a service's ready tasks on the node with this number.
+    /// How many ready tasks a service has on a node. The second value is the node's number.
     Target(ServiceId, u16),
 }
 
-/// The users of one overlay network.
+/// The services, tasks and containers that use one overlay network.
 #[derive(Clone, Debug, Default)]
 struct NetworkEntry {
     /// The taken IPv4 addresses, and the taken IPv6 addresses.
@@ -51,7 +53,7 @@ struct NetworkEntry {
     journal: Journal<NetworkMember>,
 }
 
-/// The properties of a live task on which the indexes depend.
+/// The properties of a live task that affect the network indexes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct TaskTraffic {
     task: TaskId,
@@ -74,7 +76,8 @@ impl TaskTraffic {
     }
 }
 
-/// Returns whether a task may get new connections, provided that its node is not down.
+/// Returns whether a task may get new connections. The caller must also check that the task's node
+/// is not down.
 #[must_use]
 pub fn is_ready(task: &Task) -> bool {
     task.status.state == TaskState::Running && task.desired == DesiredState::Running
@@ -88,7 +91,8 @@ pub struct NetworkIndex {
     on_nodes: BTreeSet<(NodeId, ObjectId)>,
     peers: BTreeMap<u16, NodeId>,
     numbers: BTreeMap<NodeId, u16>,
-    /// The services with ingress ports, each with the number of its ready tasks on each node.
+    /// The services that have ingress ports. For each service, the map has the number of ready
+    /// tasks on each node.
     ingress: BTreeMap<ServiceId, BTreeMap<NodeId, u32>>,
     shared: Journal<SharedFact>,
     /// Number of all changes so far.
@@ -111,7 +115,8 @@ impl NetworkIndex {
         self.position
     }
 
-    /// Returns the taken addresses of a network that have the same IP version as `like`.
+    /// Returns the taken addresses of a network. Only addresses with the same IP version as `like`
+    /// are included.
     #[must_use]
     pub fn taken(&self, network: ObjectId, like: IpAddr) -> &BTreeSet<IpAddr> {
         static NONE: BTreeSet<IpAddr> = BTreeSet::new();
@@ -130,7 +135,7 @@ impl NetworkIndex {
     }
 
     /// Returns the members of a network that joined, changed or left after `position`. Returns
-    /// `None` if the journal no longer reaches back to `position`.
+    /// `None` if the journal has already dropped some of these changes.
     #[must_use]
     pub fn members_since(&self, network: ObjectId, position: u64) -> Option<BTreeSet<NetworkMember>> {
         self.networks.get(&network)?.journal.since(position)
@@ -157,33 +162,34 @@ impl NetworkIndex {
         self.peers.keys().copied().map(SharedFact::Peer).chain(services)
     }
 
-    /// Returns the facts that changed after `position`, or `None` if the journal no longer reaches
-    /// back to `position`.
+    /// Returns the [`SharedFact`]s that changed after `position`, or `None` if the journal has
+    /// already dropped some of these changes.
     #[must_use]
     pub fn facts_since(&self, position: u64) -> Option<BTreeSet<SharedFact>> {
         self.shared.since(position)
     }
 
-    /// Returns the node with this number.
+    /// Looks up a node by its node number.
     #[must_use]
     pub fn peer(&self, number: u16) -> Option<NodeId> {
         self.peers.get(&number).copied()
     }
 
-    /// Returns the number of a node.
+    /// Returns the node number that is assigned to a node.
     #[must_use]
     pub fn number(&self, node: NodeId) -> Option<u16> {
         self.numbers.get(&node).copied()
     }
 
-    /// Returns how many ready tasks a service with ingress ports has on the node with this number.
+    /// Returns how many ready tasks a service has on a node. The service must have ingress ports.
+    /// `number` is the node's number.
     #[must_use]
     pub fn ready_tasks(&self, service: ServiceId, number: u16) -> u32 {
         let count = || self.ingress.get(&service)?.get(&self.peer(number)?).copied();
         count().unwrap_or(0)
     }
 
-    /// Returns a number for a new node, or 0 if all are taken.
+    /// Returns an unused node number for a new node, or 0 if all numbers are taken.
     pub(super) fn free_number(&self) -> u16 {
         let next = self.peers.last_key_value().map_or(Some(1), |(last, _)| last.checked_add(1));
         next.or_else(|| (1..u16::MAX).find(|number| !self.peers.contains_key(number))).unwrap_or(0)
@@ -228,8 +234,9 @@ impl NetworkIndex {
         self.audience.networks.extend(self.networks.keys());
     }
 
-    /// Updates the indexes after a service was added, changed or removed. `tasks` returns the tasks
-    /// of the service. It is called only if the service gets its first ingress port.
+    /// Updates the indexes after a service was added, changed or removed. The function `tasks`
+    /// returns the tasks of the service, and is called only if the service gets its first ingress
+    /// port.
     pub(super) fn update_service(
         &mut self,
         id: ServiceId,
@@ -341,7 +348,7 @@ impl NetworkIndex {
         self.shared.add(self.position, fact, self.peers.len() + self.ingress.len());
     }
 
-    /// Removes the entry of a network without members.
+    /// Removes the entry of a network if the network has no members.
     fn tidy(&mut self, network: ObjectId) {
         if self.networks.get(&network).is_some_and(|entry| entry.members.is_empty()) {
             self.networks.remove(&network);
@@ -349,7 +356,7 @@ impl NetworkIndex {
     }
 }
 
-/// Returns the parts of a service that the nodes on its networks must know.
+/// Returns the parts of a service that must be sent to the nodes on the service's networks.
 fn connections(service: &Service) -> impl PartialEq + '_ {
     (&service.spec.task.networks, &service.virtual_addresses)
 }

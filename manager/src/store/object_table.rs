@@ -22,7 +22,7 @@ impl ObjectTable {
         self.objects.get(&(kind, id))
     }
 
-    /// Returns the object of this kind with this name. Names are case-insensitive.
+    /// Looks up an object by kind and name. Names are case-insensitive.
     pub(super) fn by_name(&self, kind: ObjectKind, name: &str) -> Option<&Arc<Object>> {
         self.get(kind, *self.names.get(&(kind, name.to_ascii_lowercase()))?)
     }

@@ -4,9 +4,9 @@ use skep_proto::model::{PortConfig, Protocol, PublishMode, Service};
 
 use super::index::host_ports;
 
-/// Returns the ingress ports of a service that already have a number, which the user or the
-/// allocator has chosen. Two services cannot have the same ingress port. Returns no ports if the
-/// service is being removed.
+/// Returns the service's ingress ports that already have a number. The number was chosen by the
+/// user or by the allocator. Two services cannot have the same ingress port. Returns no ports if
+/// the service is being removed.
 pub(super) fn ingress_ports(service: &Service) -> Vec<(Protocol, u16)> {
     if service.removing {
         return Vec::new();
@@ -21,7 +21,7 @@ pub(super) fn ingress_ports(service: &Service) -> Vec<(Protocol, u16)> {
     numbers
 }
 
-/// Returns the host-mode ports of a service that have a fixed number. Several services may use the
+/// Returns the service's host-mode ports that have a fixed number. Several services may use the
 /// same host-mode port. But no other service may use that number as an ingress port, because the
 /// port would then lead to the tasks of both services.
 pub(super) fn fixed_host_ports(service: &Service) -> Vec<(Protocol, u16)> {

@@ -1,9 +1,9 @@
 //! A read guard that detects when one thread locks the same lock twice.
 //!
-//! A second read lock in the same thread deadlocks if another thread has started to wait for the
-//! write lock in between. All other readers then block too. This race is rare, so tests would
-//! seldom find it. For this reason, debug builds always panic if a thread takes the same read lock
-//! twice.
+//! A second read lock in the same thread causes a deadlock if another thread has started to wait
+//! for the write lock in between. All other readers then block too. This race is rare, so tests
+//! would seldom find it. For this reason, debug builds always panic if a thread takes the same read
+//! lock twice.
 
 use std::ops::Deref;
 

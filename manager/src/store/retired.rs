@@ -2,7 +2,7 @@
 
 use skep_proto::model::ClusterEpoch;
 
-/// The reason why a manager is retired.
+/// The reason why a manager has permanently stopped acting as a manager (has retired).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RetiredReason {
     /// The cluster was recovered without this manager and is now in a later epoch.
@@ -21,8 +21,8 @@ impl RetiredReason {
     /// Returns `new` if it must replace the known reason `before`. Returns `None` otherwise.
     ///
     /// `NewerEpoch` replaces `Removed`, because an operator may then want to inspect the data of
-    /// the old cluster. `NewerEpoch` with manager addresses replaces `NewerEpoch` without them,
-    /// because this node needs an address to join the cluster.
+    /// the old cluster. A `NewerEpoch` that has manager addresses replaces a `NewerEpoch` that has
+    /// none, because this node needs an address to join the cluster.
     #[must_use]
     pub fn merge(before: Option<&Self>, new: Self) -> Option<Self> {
         let is_better = match (before, &new) {

@@ -1,4 +1,5 @@
-//! [`Store`], with which all other components read the state, propose changes and watch objects.
+//! Defines [`Store`]. All other components use it to read the state, propose changes and watch
+//! objects.
 
 mod epochs;
 mod publish;
@@ -34,35 +35,36 @@ pub use recent_changes::ChangedTasks;
 pub use snapshot::{SnapshotReader, SnapshotReplaced};
 pub use trust_mismatch::OutdatedRoot;
 
-/// Maximum number of proposals that wait for the log. Raft takes thousands of proposals in one
-/// batch, so the queue fills up only if the disk does not respond. Further proposals are then
-/// refused as busy, and the callers try again. Without a limit, the queue could use up the memory.
+/// Maximum number of proposals that wait to be written to the Raft log. Raft takes thousands of
+/// proposals in one batch, so the queue fills up only if the disk does not respond. Further
+/// proposals are then refused as busy, and the callers try again. Without a limit, the queue could
+/// use up the memory.
 const PROPOSALS_MAX: usize = 8192;
 
 /// The result of one transaction: the new version of the objects that it wrote, or the reason why
 /// it was refused.
 pub type TransactionResult = Result<u64, Refusal>;
 
-/// Transactions that wait for the log. `raft` takes them from the receiver that [`Store::new`]
-/// returns.
+/// Transactions that wait to be written to the Raft log. `raft` takes each proposal from the
+/// receiver that is returned by [`Store::new`].
 #[derive(Debug)]
 pub struct Proposal {
     /// The transactions. They are applied in order, and if one is refused, the others are still
-    /// applied. An empty list is a read: it waits until the state contains all changes that were
-    /// acknowledged before.
+    /// applied. An empty list means a read request, which waits until the state contains all
+    /// previously acknowledged changes.
     pub transactions: Vec<Transaction>,
     /// Whether a read also waits for all earlier transactions that have no result yet.
     pub awaits_writes: bool,
-    /// The Raft term in which the transactions were computed. They are refused in any other term.
-    /// `None`: they are valid in every term.
+    /// The Raft term in which the transactions were computed. The transactions are refused in any
+    /// other term. `None` means that they are valid in every term.
     pub term: Option<u64>,
     /// Receives the results after the transactions were applied, or an error if there are no
     /// results.
     pub reply: oneshot::Sender<Result<Vec<TransactionResult>, ProposeError>>,
 }
 
-/// The store, as all other components use it. All clones refer to the same data, and a clone is
-/// cheap.
+/// The handle through which all other components use the store. All clones refer to the same data,
+/// and a clone is cheap.
 #[derive(Clone, Debug)]
 pub struct Store {
     inner: Arc<Inner>,
@@ -78,7 +80,7 @@ struct Inner {
     state: RwLock<State>,
     leader_state: RwLock<LeaderState>,
     proposals: mpsc::Sender<Proposal>,
-    /// Whether this manager leads and is the only manager. In this case, no other manager can
+    /// Whether this manager is the leader and the only manager. In this case, no other manager can
     /// acknowledge a write.
     is_sole: AtomicBool,
     /// Managers that are reachable, but with which the certificate check fails in either direction.
@@ -127,8 +129,8 @@ impl Store {
     }
 
     /// Returns a handle whose proposals are valid only in this term. The loops of a leader use such
-    /// a handle. So a loop from an earlier term cannot change anything, even if this manager leads
-    /// again.
+    /// a handle. So a loop from an earlier term cannot change anything, even if this manager
+    /// becomes the leader again.
     #[must_use]
     pub fn in_term(&self, term: u64) -> Self {
         Self { inner: Arc::clone(&self.inner), term: Some(term) }
@@ -179,7 +181,7 @@ impl Store {
     }
 
     /// Proposes one transaction and waits until it is applied. Returns the new version of the
-    /// objects that it wrote.
+    /// written objects.
     ///
     /// # Errors
     /// If the transaction was refused, or if there is no result.
@@ -198,7 +200,7 @@ impl Store {
     /// needed.
     ///
     /// # Errors
-    /// If this manager does not lead, or cannot confirm that it leads.
+    /// If this manager is not the leader, or cannot confirm that it is.
     pub async fn barrier(&self) -> Result<(), ProposeError> {
         if self.term.is_none() && self.inner.is_sole.load(Ordering::Acquire) {
             return Ok(());
@@ -206,19 +208,19 @@ impl Store {
         self.propose_all(Vec::new()).await.map(drop)
     }
 
-    /// Waits until every earlier transaction was applied or has finally failed. Writes nothing to
-    /// the log.
+    /// Waits until every earlier transaction was applied or has definitely failed. Writes nothing
+    /// to the Raft log.
     ///
     /// # Errors
-    /// If this manager does not lead, or cannot confirm that it leads.
+    /// If this manager is not the leader, or cannot confirm that it is.
     pub async fn wait_for_writes(&self) -> Result<(), ProposeError> {
         self.submit(Vec::new(), true).await.map(drop)
     }
 
-    /// Sets whether this manager is the only one, leads, and has applied all earlier entries. If
-    /// so, [`Store::barrier`] needs no round trip. Called by `raft`, which must set `false` before
-    /// another manager can be elected. Otherwise a barrier could miss writes that the new leader
-    /// has acknowledged.
+    /// Sets whether this manager is the only manager, is the leader, and has applied all earlier
+    /// entries. If so, [`Store::barrier`] needs no round trip. Called by `raft`, which must set
+    /// `false` before another manager can be elected. Otherwise a barrier could miss writes that
+    /// the new leader has acknowledged.
     pub fn set_sole_manager(&self, is_sole: bool) {
         self.inner.is_sole.store(is_sole, Ordering::Release);
     }
@@ -302,14 +304,14 @@ impl Store {
         });
     }
 
-    /// Returns a receiver of the progress while the root certificate is replaced. The progress is
-    /// `None` if there is no replacement or this manager does not lead.
+    /// Returns a receiver that shows the progress of the root certificate's replacement. The
+    /// progress is `None` if no replacement is running, or if this manager is not the leader.
     #[must_use]
     pub fn watch_rotation_progress(&self) -> watch::Receiver<Option<RotationProgress>> {
         self.inner.rotation.subscribe()
     }
 
-    /// Clears the leader state. Called when this manager no longer leads.
+    /// Clears the leader state. Called when this manager is no longer the leader.
     pub fn clear_leader_state(&self) {
         let old = std::mem::take(&mut *self.inner.leader_state.write());
         drop(old);
@@ -345,7 +347,7 @@ impl Store {
         results
     }
 
-    /// Replaces the whole state by the state of a snapshot. Called by `raft`.
+    /// Replaces the whole state with the state from a snapshot. Called by `raft`.
     pub fn install(&self, state: State) {
         let before = std::mem::replace(&mut *self.inner.state.write(), state);
         drop(before);

@@ -16,13 +16,13 @@ use super::object_table::ObjectTable;
 use super::task_table::{Handle, TaskTable};
 
 /// Maps the lower-case names of services to their ids. No code iterates over this map, so its order
-/// cannot influence a decision. A tree would be slower: if 100,000 names share a prefix, it
+/// cannot influence a decision. A tree would be slower: if 100,000 names share a prefix, a tree
 /// compares dozens of characters at each step.
 #[expect(clippy::disallowed_types, reason = "no code iterates over it")]
 pub(super) type Names = std::collections::HashMap<String, ServiceId>;
 
-/// The replicated state of the cluster, with the indexes that decisions need. Only [`State::apply`]
-/// changes it.
+/// The replicated state of the cluster, and the indexes that are needed for decisions. Only
+/// [`State::apply`] changes the state.
 #[derive(Clone, Debug, Default)]
 pub struct State {
     pub(super) index: u64,
@@ -36,12 +36,12 @@ pub struct State {
     pub(super) names: Names,
     /// Ingress ports of services that are not being removed.
     pub(super) ports: BTreeMap<(Protocol, u16), ServiceId>,
-    /// Host-mode ports with a fixed number, of services that are not being removed.
+    /// Host-mode ports that have a fixed number. Services that are being removed are not included.
     pub(super) host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
     /// Global services. They are marked as changed whenever a node is added or changes.
     pub(super) globals: BTreeSet<ServiceId>,
-    /// Hard anti-affinities, as pairs of the avoided service's lower-case name and the service that
-    /// has the rule.
+    /// Hard anti-affinities. Each pair has the lower-case name of the avoided service, and the id
+    /// of the service that has the rule.
     pub(super) avoided: BTreeSet<(String, ServiceId)>,
     /// Tasks that wait for the scheduler, by service and spec version.
     pub(super) waiting: BTreeMap<(ServiceId, u64), BTreeSet<TaskId>>,
@@ -74,7 +74,7 @@ impl State {
         self.objects.get(kind, id)
     }
 
-    /// Returns the object of this kind with this name. Names are case-insensitive.
+    /// Looks up an object by kind and name. Names are case-insensitive.
     #[must_use]
     pub fn object_by_name(&self, kind: ObjectKind, name: &str) -> Option<&Arc<Object>> {
         self.objects.by_name(kind, name)
@@ -114,7 +114,7 @@ impl State {
         self.nodes().filter(|node| node.manager.is_some())
     }
 
-    /// Returns the manager with this Raft id.
+    /// Looks up a manager by its Raft id.
     #[must_use]
     pub fn manager(&self, raft_id: u64) -> Option<&Arc<Node>> {
         self.managers().find(|node| node.manager.as_ref().is_some_and(|manager| manager.raft_id == raft_id))
@@ -137,7 +137,8 @@ impl State {
         self.services.values().map(|entry| &entry.service)
     }
 
-    /// Returns the service with this name, unless it is being removed. Names are case-insensitive.
+    /// Looks up a service by name. Ignores services that are being removed. Names are
+    /// case-insensitive.
     #[must_use]
     pub fn service_by_name(&self, name: &str) -> Option<&Arc<Service>> {
         self.service(*self.names.get(&name.to_ascii_lowercase())?)
@@ -177,9 +178,9 @@ impl State {
         slots.flat_map(|(_, oldest)| self.linked_tasks(oldest))
     }
 
-    /// Returns the tasks of a node in no particular order, or no tasks if the node was removed.
-    /// This includes tasks that have ended, and tasks that were created for this node but still
-    /// wait for room there.
+    /// Returns the tasks of a node in no particular order. The result is empty if the node was
+    /// removed. The result includes tasks that have ended, and tasks that were created for this
+    /// node but still wait for free resources there.
     pub fn tasks_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
         let entry = self.nodes.get(&node).filter(|entry| entry.node.is_some());
         entry.into_iter().flat_map(|entry| &entry.tasks).map(|&handle| self.tasks.get(handle))
@@ -187,18 +188,18 @@ impl State {
 
     /// Returns the tasks that wait for the scheduler (PENDING, desired <= RUNNING), grouped by
     /// service and spec version. This includes tasks that were created for one node and wait for
-    /// room there.
+    /// free resources there.
     pub fn unassigned(&self) -> impl Iterator<Item = ((ServiceId, u64), &BTreeSet<TaskId>)> {
         self.waiting.iter().map(|(&group, tasks)| (group, tasks))
     }
 
-    /// Returns the resources of a node that its tasks use.
+    /// Returns the resources that are used by the tasks on a node.
     #[must_use]
     pub fn usage(&self, node: NodeId) -> &NodeUsage {
         self.nodes.get(&node).map_or(&IDLE, |entry| &entry.usage)
     }
 
-    /// Returns the service that has this ingress port, unless it is being removed.
+    /// Returns the service that has this ingress port. Ignores services that are being removed.
     #[must_use]
     pub fn published_by(&self, protocol: Protocol, port: u16) -> Option<ServiceId> {
         self.ports.get(&(protocol, port)).copied()

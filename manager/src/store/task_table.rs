@@ -2,10 +2,10 @@
 //! lookup takes one step.
 //!
 //! Tasks take most of a manager's memory, because there can be a million of them. Each task is
-//! stored once, in a record of a vector. An ordered map finds the record of a task id, and every
-//! other index contains a [`Handle`] of the record. The records of one slot form a linked list, the
-//! oldest first. A slot has only a few tasks, so a separate vector for each slot would need more
-//! memory than its contents.
+//! stored once, as a record in a vector. An ordered map leads from a task id to the record, and
+//! every other index contains a [`Handle`] of the record. The records of one slot form a linked
+//! list, the oldest first. A slot has only a few tasks, so a separate vector for each slot would
+//! need more memory than its contents.
 
 use std::collections::BTreeMap;
 
@@ -98,7 +98,7 @@ impl TaskTable {
         self.free.last().copied().unwrap_or_else(|| Handle::new(self.records.len()))
     }
 
-    /// Adds a task. The table must not contain its id yet.
+    /// Adds a task. The task's id must not be in the table yet.
     pub(super) fn insert(&mut self, task: Task) -> Handle {
         let handle = self.next_handle();
         self.ids.insert(task.id, handle);

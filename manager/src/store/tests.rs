@@ -1,4 +1,4 @@
-//! Tests the rules of `apply`.
+//! Tests of the rules of `apply`.
 
 mod files;
 mod networks;

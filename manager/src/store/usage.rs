@@ -1,5 +1,5 @@
-//! The autoscaler's measurement requests to the agents, and their answers. Both are part of the
-//! leader state.
+//! The autoscaler's measurement requests, and the agents' answers. Both are part of the leader
+//! state.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ impl UsageRound {
         self.requests.get(&node).map(|request| (self.number, request))
     }
 
-    /// Returns the last measurement of an autoscaled service in a few words.
+    /// Returns a short description of the last measurement of an autoscaled service.
     #[must_use]
     pub fn load(&self, service: ServiceId) -> Option<&str> {
         self.loads.get(&service).map(String::as_str)
@@ -38,7 +38,8 @@ impl UsageRound {
         (self.number, self.requests, self.loads) = (self.number + 1, requests, loads);
     }
 
-    /// Stores the answer of a node. Ignores tasks of other nodes, and nodes that were not asked.
+    /// Stores the answer of a node. Ignores measurements of tasks that belong to other nodes, and
+    /// answers from nodes that were not asked.
     pub(super) fn record(&mut self, state: &State, node: NodeId, report: pb::UsageReport) {
         if !self.requests.contains_key(&node) {
             return;

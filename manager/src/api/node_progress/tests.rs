@@ -11,8 +11,8 @@ fn reasons(progress: &pb::NodeProgress) -> Vec<(String, u32, &str)> {
     progress.moves.iter().map(|at| (at.service_name.clone(), at.slot, at.reason.as_str())).collect()
 }
 
-/// Returns a cluster with two nodes and a service. Its only task runs on the first node, which is
-/// being drained.
+/// Returns a cluster with two nodes and a service. The service has one task, which runs on the
+/// first node. That node is being drained.
 fn drained() -> (World, ServiceId, Vec<skep_proto::model::TaskId>) {
     let mut world = World::new(1);
     let service = world.create(replicated(1));

@@ -1,5 +1,5 @@
-//! Sends a backup. It contains the whole state as of one log index, although the store continues to
-//! change while the parts are sent.
+//! Sends a backup in parts. The backup contains the whole state at one index of the Raft log,
+//! although the store continues to change while the parts are sent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,9 +24,9 @@ pub(super) const BACKUPS_MAX: usize = 2;
 /// kilobytes.
 const PARTS_MAX: usize = 4;
 
-/// Time after which an unfinished backup is cancelled. A manager sends a million tasks (110 to 200
-/// MB) in a few seconds, and a client needs only a third of a megabyte per second to finish in
-/// time.
+/// Time after which an unfinished backup is cancelled. A manager can send a million tasks (110 to
+/// 200 MB) in a few seconds. To finish in time, a client must read only a third of a megabyte per
+/// second.
 ///
 /// A running backup keeps a copy of each object that changes. In the worst case, these copies need
 /// as much memory as the state itself. So a client that has stopped reading must not keep a backup
@@ -50,8 +50,8 @@ impl ControlService {
     }
 }
 
-/// Sends all parts of the backup. Returns `None` if it could not send all of them. The client then
-/// gets no end part.
+/// Sends all parts of the backup. Returns `None` if a part could not be sent. The client then does
+/// not get the part that marks the end.
 fn write(store: &Store, out: &Out, deadline: Instant) -> Option<()> {
     let send = |part| {
         let sending = out.send(Ok(pb::BackupPart { part: Some(part) }));
@@ -62,8 +62,8 @@ fn write(store: &Store, out: &Out, deadline: Instant) -> Option<()> {
     send(Part::Header(pb::BackupHeader { cluster_id, index: snapshot.index() }))?;
     let mut end = pb::BackupEnd::default();
     for chunk in snapshot {
-        // If a chunk fails, the end part is not sent. So the client knows that the backup is
-        // incomplete.
+        // If a chunk fails, the part that marks the end is not sent. So the client knows that the
+        // backup is incomplete.
         let chunk = chunk.ok()?;
         end.nodes += chunk.nodes.len() as u64;
         end.services += chunk.services.len() as u64;

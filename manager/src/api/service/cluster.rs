@@ -17,8 +17,8 @@ impl ControlService {
         let cluster = state.cluster().ok_or(ApiError::NoCluster)?;
         let addresses = state.nodes().filter_map(|node| node.manager.as_ref()).map(|manager| manager.address.clone());
         let manager_addresses: Vec<String> = addresses.collect();
-        // Never send the private key of the root. Send the unlock key only in the reply to
-        // `get_unlock_key`.
+        // Never send the private key of the root certificate. Send the unlock key only in the reply
+        // to `get_unlock_key`.
         let mut cluster = pb::Cluster { root_key: String::new(), lock: None, ..cluster.as_ref().into() };
         if let Some(rotation) = &mut cluster.rotation {
             rotation.key.clear();
@@ -55,7 +55,7 @@ impl ControlService {
         self.write_tokens(request, TokenOptions::rotate).await
     }
 
-    /// Creates an additional join token with limits.
+    /// Creates an additional join token that has limits.
     pub(super) async fn create_token(&self, request: &pb::TokenRequest) -> Result<pb::TokenReply, ApiError> {
         self.write_tokens(request, TokenOptions::create).await
     }

@@ -26,12 +26,12 @@ pub(super) const TRIES_MAX: u32 = 8;
 /// fraction of a millisecond.
 pub(super) const PAGE_MAX: usize = 256;
 
-/// The tasks whose logs a user wants to read, and the options of the request.
+/// Selects the tasks whose logs a user wants to read. Also holds the options of the request.
 #[derive(Clone, Debug)]
 pub struct LogSelection {
     /// Services whose tasks are included.
     pub services: Vec<ServiceId>,
-    /// Additional tasks that the user named individually.
+    /// Additional tasks that the user selected individually.
     pub tasks: Vec<TaskId>,
     /// The options of the request.
     pub options: pb::LogOptions,
@@ -83,9 +83,9 @@ impl ControlService {
         Self { store, logs, own, peers, backups: Arc::new(Semaphore::new(BACKUPS_MAX)) }
     }
 
-    /// Returns the content of the request if the caller may manage the cluster. At this point,
-    /// `forward` has already sent the call to the leader and made sure that the leader's state is
-    /// up to date.
+    /// Returns the content of the request if the caller may manage the cluster. `forward` has
+    /// already sent the call to the leader, and has made sure that the leader's state is up to
+    /// date.
     fn authorize<T>(&self, request: Request<T>) -> Result<T, ApiError> {
         Caller::of(request.extensions()).require_manager(&self.store.read())?;
         Ok(request.into_inner())
@@ -103,8 +103,8 @@ impl ControlService {
 
 impl ControlService {
     /// Computes a change from the newest state and proposes it. Repeats both steps if another
-    /// client changed the object in the meantime. This is for requests that contain no version of
-    /// the object.
+    /// client changed the object in the meantime. Use this function if the request does not contain
+    /// the version of the object.
     pub(super) async fn propose_newest(
         &self,
         change: impl Fn(&State) -> Result<Change, ApiError>,

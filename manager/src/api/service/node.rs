@@ -16,7 +16,7 @@ use crate::api::single_writer::check_removal;
 use crate::api::{ApiError, lookup, validate};
 use crate::store::{Change, LeaderState, State, Store};
 
-/// Maximum time between two checks of a node whose progress a client watches.
+/// Maximum time between two checks of a node while a client is watching the node's progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 impl ControlService {
@@ -66,8 +66,8 @@ impl ControlService {
         self.node(&node.to_string(), connected)
     }
 
-    /// Checks that the remaining managers keep a majority if this node is demoted. The node loses
-    /// its vote only later, and the majority is then checked again.
+    /// Checks that the remaining managers keep a majority if this node is demoted. The node stops
+    /// being a voter only later, and the majority is then checked again.
     fn check_demotion(&self, node: NodeId) -> Result<(), ApiError> {
         let state = self.store.read();
         let Some(manager) = state.node(node).and_then(|node| node.manager.as_ref()) else { return Ok(()) };
@@ -85,8 +85,8 @@ impl ControlService {
         self.propose_newest(change).await.map(|_| ())
     }
 
-    /// Checks that the remaining managers keep a majority without this node. Removing the node of a
-    /// manager also removes its vote.
+    /// Checks that the remaining managers keep a majority without this node. When a manager's node
+    /// is removed, the manager also stops being a voter.
     ///
     /// # Errors
     /// If this node still answers the other managers, or if the remaining managers would have no
@@ -113,7 +113,7 @@ impl ControlService {
     }
 }
 
-/// Sends the progress of a node whenever it changes, until the node has converged.
+/// Sends the progress of a node whenever the progress changes, until the node has converged.
 async fn watch(store: Store, id: NodeId, out: mpsc::Sender<Result<pb::NodeProgress, Status>>) {
     let mut subscription = store.subscribe();
     let mut sent = None;

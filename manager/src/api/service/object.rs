@@ -17,8 +17,8 @@ use crate::api::{ApiError, lookup};
 use crate::store::{Change, ProposeError, Refusal, State, Store, Topics, Transaction};
 use crate::sys;
 
-/// Maximum number of objects that are converted under one read lock of the state. A config can have
-/// a megabyte.
+/// Maximum number of objects that are converted under one read lock of the state. A config can be
+/// one megabyte in size.
 const PAGE_MAX: usize = 16;
 
 /// Maximum number of changes that are queued for a slow client. While the queue is full, further
@@ -115,8 +115,8 @@ impl ControlService {
     }
 }
 
-/// Returns the ids of the objects that the user named, or of all objects of this kind if the user
-/// named none.
+/// Returns the ids of the objects that the request refers to. If it refers to no object, returns
+/// the ids of all objects of this kind.
 fn selected(state: &State, kind: ObjectKind, refs: &[String]) -> Result<Vec<ObjectId>, ApiError> {
     if refs.is_empty() {
         return Ok(state.objects(kind).map(|object| object.id).collect());

@@ -38,7 +38,7 @@ impl ControlService {
     }
 }
 
-/// Returns the reply, and the transaction that begins the first moves.
+/// Plans a rebalance. Returns the reply, and the transaction that starts to move the first tasks.
 fn plan_rebalance(
     state: &State,
     request: &pb::RebalanceRequest,

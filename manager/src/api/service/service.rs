@@ -20,10 +20,10 @@ use crate::sys;
 /// have 100,000 tasks.
 const SERVICES_PAGE_MAX: usize = 1;
 /// Maximum number of progress messages that are queued for a slow client. Progress is computed only
-/// when the queue has room, so a slow client gets fewer messages instead of stale ones.
+/// when the queue is not full, so a slow client gets fewer messages instead of stale messages.
 pub(super) const PROGRESS_MAX: usize = 1;
-/// The pause after each progress report is this factor times the time that was needed to compute
-/// the report. The pause limits the load that clients cause when they watch very large services.
+/// After each progress report, the pause is this many times longer than the computation of the
+/// report. The pause limits the load that clients cause when they watch very large services.
 const PAUSE_FACTOR: u32 = 10;
 
 impl ControlService {
@@ -150,14 +150,14 @@ fn entry(state: &State, leader_state: &LeaderState, id: ServiceId) -> Option<pb:
     })
 }
 
-/// Returns the service without the older revisions that its old tasks still use. With these
-/// revisions, the reply could exceed the client's message size limit.
+/// Converts the service for a reply, and omits the older revisions that old tasks still use. With
+/// these revisions, the reply could exceed the client's message size limit.
 fn without_old_revisions(service: &Service) -> pb::Service {
     pb::Service { revisions: Vec::new(), history: None, ..service.into() }
 }
 
 /// Returns a stream with the items of `receiver`. The stream also runs `producer`, the future that
-/// sends these items. Both end when the client disconnects.
+/// sends these items. The stream and the producer end when the client disconnects.
 pub(super) fn with_producer<T: Send + 'static>(
     receiver: mpsc::Receiver<Result<T, Status>>,
     producer: impl Future<Output = ()> + Send + 'static,
@@ -167,8 +167,8 @@ pub(super) fn with_producer<T: Send + 'static>(
     stream::select(ReceiverStream::new(receiver), nothing)
 }
 
-/// Sends the progress of a service whenever it changes, until the service has converged or was
-/// removed.
+/// Sends the progress of a service whenever the progress changes, until the service has converged
+/// or was removed.
 async fn watch(
     store: Store,
     id: ServiceId,
@@ -179,8 +179,8 @@ async fn watch(
     let mut sent = None;
     loop {
         watch.changed().await;
-        // Reserve room in the channel before computing the progress, so that a slow client does not
-        // get stale progress.
+        // Reserve space in the channel before computing the progress, so that a slow client does
+        // not get stale progress.
         let Ok(place) = out.reserve().await else { return };
         let begun = tokio::time::Instant::now();
         let now = {
@@ -199,8 +199,8 @@ async fn watch(
     }
 }
 
-/// Pauses after a progress report, in proportion to the time that was needed to compute it. Reports
-/// that took less than a millisecond cause no pause.
+/// Pauses after a progress report. The longer the computation of the report took, the longer the
+/// pause is. There is no pause if the computation took less than a millisecond.
 pub(super) async fn pause_after(cost: Duration) {
     if cost >= Duration::from_millis(1) {
         tokio::time::sleep(cost * PAUSE_FACTOR).await;

@@ -19,8 +19,9 @@ use crate::sys;
 /// fails.
 const TRIES_MAX: u32 = 16;
 
-/// Maximum time between two progress reports. A timer is needed because the reasons why tasks wait
-/// are not in the replicated state. A change of these reasons wakes no subscriber.
+/// Maximum time between two progress reports. A report explains why tasks wait. These explanations
+/// are not in the replicated state, so no subscriber wakes up when they change. Therefore a timer
+/// is needed.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
 impl ControlService {

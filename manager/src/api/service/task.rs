@@ -51,7 +51,7 @@ impl ControlService {
     }
 }
 
-/// Returns the tasks of the requested services and nodes. If the request names both services and
+/// Returns the tasks of the requested services and nodes. If the request contains both services and
 /// nodes, a task must match both filters.
 fn requested_tasks(state: &State, request: &pb::ListTasksRequest) -> Result<Vec<TaskId>, ApiError> {
     let services: Result<BTreeSet<ServiceId>, _> =
@@ -115,7 +115,7 @@ fn entry(state: &State, leader_state: &LeaderState, id: TaskId) -> Option<pb::Ta
     })
 }
 
-/// Returns the task with its newest status. If the task waits, the status contains the reason.
+/// Returns the task with its newest status. If the task is waiting, the status explains why.
 fn with_newest_status(state: &State, task: &Task, leader_state: &LeaderState) -> pb::Task {
     let node = task.node.and_then(|node| state.node(node));
     let mut status = pb::TaskStatus::from(leader_state.status(task));

@@ -6,12 +6,13 @@ use skep_proto::pb;
 use super::{SLOTS_SHOWN_MAX, ServiceProgressBuilder, has_contact, to_u32};
 use crate::store::{LeaderState, State};
 
-/// The runs of a job. The counts are computed from the tasks, not read from the stored status.
+/// Task counts for the runs of a job. They are computed from the tasks, not read from the stored
+/// status.
 #[derive(Debug)]
 pub struct JobCount {
-    /// The runs. `completed` and `total` are also set for runs that have not ended.
+    /// The status of each run. `completed` and `total` are also set for runs that have not ended.
     pub status: JobStatus,
-    /// Number of running tasks of the runs that have not ended.
+    /// Number of running tasks in all unfinished runs.
     pub running: u32,
     /// Number of tasks that should run now.
     pub desired: u32,
@@ -61,9 +62,9 @@ fn concurrent_tasks(mode: Mode, run: &JobRun) -> u32 {
     if let Mode::ReplicatedJob { max_concurrent: max @ 1.., .. } = mode { left.min(max) } else { left }
 }
 
-/// Returns the progress of the newest run, or `None` if the service is not a job or is being
-/// removed. A job with a schedule always counts as converged, because the schedule starts its runs,
-/// not a change of the spec.
+/// Returns the progress of the job's newest run. Returns `None` if the service is not a job or is
+/// being removed. A job with a schedule always counts as converged, because a change of its spec
+/// does not start a run.
 pub(super) fn progress(state: &State, leader_state: &LeaderState, service: &Service) -> Option<pb::ServiceProgress> {
     let count = JobCount::of(state, service).filter(|_| !service.removing)?;
     let newest = count.status.runs.last();
@@ -88,8 +89,8 @@ pub(super) fn progress(state: &State, leader_state: &LeaderState, service: &Serv
     })
 }
 
-/// Returns the newest task of each slot of a run. For a large run, it omits the slots that have
-/// succeeded.
+/// Returns the newest task of each slot in one run of a job. If the run is large, the slots that
+/// have succeeded are omitted.
 fn slots(state: &State, leader_state: &LeaderState, service: &Service, run: &JobRun) -> Vec<pb::SlotProgress> {
     let builder = ServiceProgressBuilder::new(state, leader_state, service);
     let is_large = run.total > to_u32(SLOTS_SHOWN_MAX);

@@ -4,7 +4,7 @@ use super::*;
 use crate::fixture::{World, node_id, replicated, spec};
 use crate::store::{Change, ObservedStatus};
 
-/// Returns the progress of a service whose newest tasks have passed the monitor time.
+/// Returns the progress of a service after its newest tasks have run for the monitor time.
 fn progress_of(world: &World, service: ServiceId) -> pb::ServiceProgress {
     let mut world = world.clone();
     if world.state.service(service).is_some_and(|service| !service.removing) {
@@ -13,7 +13,7 @@ fn progress_of(world: &World, service: ServiceId) -> pb::ServiceProgress {
     service_progress(&world.state, &LeaderState::default(), service)
 }
 
-/// Creates a service whose replicas all run.
+/// Creates a service and starts all its replicas.
 fn running(world: &mut World, replicas: u32) -> (ServiceId, Vec<TaskId>) {
     let service = world.create(replicated(replicas));
     let tasks: Vec<TaskId> = (1..=replicas).map(|slot| world.task(service, Slot::Replica(slot))).collect();

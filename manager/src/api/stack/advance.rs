@@ -15,12 +15,12 @@ use crate::store::{Change, State};
 /// The next step of a stack.
 #[derive(Debug, Default)]
 pub struct StackAdvance {
-    /// Removals of objects, each in its own transaction. If another service still uses an object,
-    /// the store refuses the removal and the object stays.
+    /// Changes that remove objects. Each change has its own transaction. If another service still
+    /// uses an object, the store refuses the removal and the object stays.
     pub cleanup: Vec<Change>,
     /// The changes that are proposed as one transaction after the cleanup.
     pub changes: Vec<Change>,
-    /// If the changes are a rollback: the failure that has caused it.
+    /// The failure that caused the rollback, if `changes` is a rollback.
     pub failure: Option<String>,
 }
 
@@ -30,7 +30,7 @@ impl StackAdvance {
     }
 }
 
-/// Returns the next step of a stack. It is empty if nothing must be done now.
+/// Returns the next step of a stack. The step is empty if nothing must be done now.
 #[must_use]
 pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvance {
     let Some((object, stack)) = state.stack(name) else { return StackAdvance::default() };
@@ -95,8 +95,8 @@ fn handle_failure(
     }
 }
 
-/// Returns the change that records a failed deploy after the store has refused its rollback. `was`
-/// is the version of the stack from which the rollback was planned.
+/// Returns the change that marks a deploy as failed, after the store has refused to roll the deploy
+/// back. `was` is the version that the stack had when the rollback was planned.
 #[must_use]
 pub fn give_up(state: &State, (name, was): (&str, u64), failure: &str, refusal: &str) -> Option<Change> {
     let (object, stack) = state.stack(name).filter(|(object, _)| object.meta.version == was)?;
@@ -130,8 +130,8 @@ fn finish_removal(state: &State, object: &Object) -> StackAdvance {
     StackAdvance { cleanup: removals(state, name, |_| true), ..StackAdvance::of(object_removal(object)) }
 }
 
-/// Returns the changes that remove the object of each stack without services. `docker stack rm`
-/// does not know these objects and leaves them behind.
+/// Finds the stacks that have no services, and returns the changes that remove their stack objects.
+/// `docker stack rm` does not know about stack objects, so it does not remove them.
 #[must_use]
 pub fn abandoned(state: &State) -> Vec<Change> {
     let used: BTreeSet<String> =

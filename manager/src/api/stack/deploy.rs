@@ -1,4 +1,4 @@
-//! Plans a deploy and the removal of a stack.
+//! Plans the changes that deploy or remove a stack.
 
 use std::collections::BTreeSet;
 
@@ -13,11 +13,11 @@ use crate::api::login::login_change;
 use crate::api::{ApiError, validate};
 use crate::store::{Change, State};
 
-/// Maximum number of services, and of other objects, in one deploy. A deploy is planned under one
-/// lock of the state. A larger stack is refused.
+/// Maximum number of services in one deploy, and also the maximum number of other objects. A larger
+/// stack is refused, because a deploy is planned under one lock of the state.
 const PARTS_MAX: usize = 1_024;
 
-/// Plans the changes that give a stack the content of the request.
+/// Plans the changes that make a stack match the request.
 ///
 /// # Errors
 /// If the request as a whole is invalid. The problems of individual services and objects are
@@ -99,8 +99,8 @@ impl StackDraft<'_> {
     }
 }
 
-/// Copies values from the current spec that a Compose file does not contain. Otherwise, each deploy
-/// would reset these values.
+/// Copies some values from the current spec to the new spec. A Compose file does not contain these
+/// values, so each deploy would otherwise reset them.
 fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
     spec.task.force_update = live.task.force_update;
     let (before, container) = (&live.task.container, &mut spec.task.container);
@@ -114,8 +114,8 @@ fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
     }
 }
 
-/// Returns the changes that begin to remove a stack, or `None` if nothing belongs to it. The loop
-/// removes the networks, secrets and configs when the tasks have stopped.
+/// Returns the changes that begin to remove a stack, or `None` if the stack is empty. After the
+/// tasks have stopped, the stack loop removes the networks, secrets and configs.
 #[must_use]
 pub fn remove(state: &State, name: &str, seed: Seed) -> Option<Vec<Change>> {
     let mut draft = StackDraft::new(state, name, seed);

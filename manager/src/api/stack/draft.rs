@@ -1,4 +1,4 @@
-//! Collects the changes that give the services of a stack their wanted specs.
+//! Collects the changes that apply the requested specs to the services of a stack.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -18,9 +18,9 @@ const SUMMARY_STEPS_MAX: usize = 8;
 /// The changes of a stack, and their description.
 #[derive(Debug)]
 pub struct StackTransaction {
-    /// The changes. They must not be proposed if the plan has problems.
+    /// The changes to propose. They must not be proposed if `plan` contains problems.
     pub changes: Vec<Change>,
-    /// The description.
+    /// A description of the changes for the user.
     pub plan: pb::StackPlan,
 }
 
@@ -28,8 +28,8 @@ pub struct StackTransaction {
 /// stages need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
-    /// Networks whose subnets the user has chosen. They come first, so that the store does not give
-    /// these subnets to other networks.
+    /// Networks whose subnets the user has chosen. These networks come first, so that the store
+    /// does not give their subnets to other networks.
     FixedSubnets,
     Objects,
     Removals,
@@ -40,14 +40,14 @@ pub(super) enum Stage {
     Logins,
 }
 
-/// A change of a stack that is being planned.
+/// An unfinished plan to change a stack.
 pub(super) struct StackDraft<'a> {
     pub(super) state: &'a State,
     pub(super) name: &'a str,
     pub(super) seed: Seed,
-    /// The services that the stack has now, by their lower-case names.
+    /// The current services of the stack. The key is the name in lower case.
     pub(super) live: BTreeMap<String, &'a Service>,
-    /// The services that the stack has after the change, by their lower-case names.
+    /// The services that the stack has after the change. The key is the name in lower case.
     pub(super) wanted: BTreeMap<String, (ServiceId, ServiceSpec)>,
     pub(super) rollout: pb::StackRollout,
     changes: Vec<(Stage, Change)>,
@@ -63,7 +63,8 @@ pub(super) fn belongs_to(labels: &BTreeMap<String, String>, name: &str) -> bool 
     stack_of(labels).is_some_and(|stack| stack.eq_ignore_ascii_case(name))
 }
 
-/// Returns a change of a stack's object. It is refused if the object has changed in the meantime.
+/// Returns a change of a stack's object. The store refuses this change if the object was modified
+/// in the meantime.
 pub(super) fn change_of(object: &Object, change: pb::StackChange) -> Change {
     let change = Box::new(pb::StackChange { name: object.spec.name.clone(), ..change });
     Change::ChangeStack { id: object.id, if_version: object.meta.version, change }
@@ -81,8 +82,8 @@ impl<'a> StackDraft<'a> {
         Self { state, name, seed, live, wanted, rollout, changes, plan }
     }
 
-    /// Returns the stack's history. The history of a stack without services is ignored, because it
-    /// is a leftover of `docker stack rm`.
+    /// Returns the stack's history. If the stack has no services, the history is ignored, because
+    /// it only remains from an earlier `docker stack rm`.
     pub(super) fn history(&self) -> Option<&'a StackContent> {
         self.state.stack(self.name).map(|(_, stack)| stack).filter(|_| !self.live.is_empty())
     }
@@ -96,7 +97,7 @@ impl<'a> StackDraft<'a> {
         self.plan.steps.push(pb::StackStep { kind, name, action: action.into(), before: None, after: None });
     }
 
-    /// Records a problem. The message completes "failed to".
+    /// Records a problem. `message` must fit after the words "failed to".
     pub(super) fn problem(&mut self, subject: &str, message: String, missing: bool) {
         self.plan.problems.push(pb::StackProblem { subject: subject.to_owned(), message, missing });
     }
@@ -153,7 +154,7 @@ impl<'a> StackDraft<'a> {
         service
     }
 
-    /// Removes or keeps the existing services that are not in the wanted stack.
+    /// Removes or keeps the existing services that are not part of the requested stack.
     pub(super) fn handle_other_services(&mut self, removes: bool) {
         for (key, service) in self.live.clone() {
             let name = service.spec.name.as_str();
@@ -169,7 +170,8 @@ impl<'a> StackDraft<'a> {
         }
     }
 
-    /// Reports the ports that the store would refuse, so that a plan shows them too.
+    /// Reports the ports that the store would refuse, so that the user already sees these problems
+    /// in the plan.
     fn check_ports(&mut self) {
         let (mut refusals, mut published) = (Vec::<(String, Refusal)>::new(), BTreeMap::new());
         for (id, spec) in self.wanted.values() {
@@ -186,8 +188,8 @@ impl<'a> StackDraft<'a> {
         refusals.iter().for_each(|(name, refusal)| self.refuse(name, refusal));
     }
 
-    /// Returns the transaction. It records `revision` as the newest revision of the stack. `ended`
-    /// is the outcome of the current revision, if the caller knows one.
+    /// Returns the transaction, which stores `revision` as the newest revision of the stack.
+    /// `ended` is the outcome of the current revision, if the caller knows the outcome.
     pub(super) fn finish(mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> StackTransaction {
         self.check_ports();
         let history = self.history();
@@ -230,7 +232,7 @@ impl<'a> StackDraft<'a> {
         self.object_change(change)
     }
 
-    /// Returns a change of the stack's object, which creates the object if necessary.
+    /// Returns a change of the stack's object. The change creates the object if necessary.
     pub(super) fn object_change(&mut self, change: pb::StackChange) -> Change {
         match self.state.stack(self.name) {
             Some((object, _)) => change_of(object, change),
@@ -240,8 +242,9 @@ impl<'a> StackDraft<'a> {
         }
     }
 
-    /// Returns the current services as a revision, if the history does not contain them. This lets
-    /// a rollback restore the services that really ran before the deploy.
+    /// Returns a revision that describes the current services, unless the history already has such
+    /// a revision. With this revision, a rollback can restore the services that really ran before
+    /// the deploy.
     pub(super) fn found(&self, now: Moment) -> Option<pb::StackRevision> {
         let newest = self.history().and_then(|stack| stack.revisions.last());
         let found = self.live_revision(now);
@@ -288,7 +291,7 @@ pub(super) fn removal(service: &Service) -> Change {
     Change::RemoveService { service: service.id, if_version: service.meta.version }
 }
 
-/// Returns the revision with these specs, and with the ids of the objects that they use.
+/// Adds these specs to the revision, together with the ids of the objects that the specs use.
 fn with_specs<'s>(revision: pb::StackRevision, specs: impl Iterator<Item = &'s ServiceSpec>) -> pb::StackRevision {
     let (mut services, mut objects) = (Vec::new(), BTreeSet::new());
     for spec in specs {
@@ -304,7 +307,7 @@ fn with_specs<'s>(revision: pb::StackRevision, specs: impl Iterator<Item = &'s S
     pb::StackRevision { snapshot, objects: objects.into_iter().collect(), ..revision }
 }
 
-/// Returns the published ports of a spec that other services currently use.
+/// Returns the ports that the spec publishes and that other services currently use.
 fn port_owners<'s>(
     state: &'s State,
     spec: &'s ServiceSpec,

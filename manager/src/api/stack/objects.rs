@@ -11,14 +11,15 @@ use super::draft::{StackDraft, Stage, belongs_to};
 use crate::api::{ApiError, network};
 use crate::store::Change;
 
-/// The label that holds the name of an object in the Compose file. A secret with new content gets a
-/// new real name, but keeps this label.
+/// The label that holds the name that an object has in the Compose file. When the content of a
+/// secret changes, the secret gets a new name in the cluster, but keeps this label.
 pub(super) const NAME_LABEL: &str = "skep.stack.name";
 
 /// The kinds of objects that a stack can have.
 pub(super) const KINDS: [ObjectKind; 3] = [ObjectKind::Network, ObjectKind::Secret, ObjectKind::Config];
 
-/// The id and the real name of each object of a stack, by its kind and its name in the request.
+/// Maps the kind of a stack's object and its name in the request to its id and its name in the
+/// cluster.
 pub(super) type ObjectNames = BTreeMap<(ObjectKind, String), (ObjectId, String)>;
 
 /// Returns the objects that a stored spec refers to.
@@ -69,7 +70,8 @@ impl StackDraft<'_> {
         self.keep(existing, spec.labels)
     }
 
-    /// Finds an object of the stack with this content, or creates one with a free name.
+    /// Finds an object of the stack that has the same content as `spec`. If there is none, creates
+    /// an object with an unused name.
     fn put_file(&mut self, mut spec: ObjectSpec) -> (ObjectId, String) {
         let (state, stack, kind, wanted) = (self.state, self.name, spec.content.kind(), spec.name.clone());
         let is_own = |object: &Object| belongs_to(&object.spec.labels, stack);
@@ -127,7 +129,7 @@ impl StackDraft<'_> {
         (existing.id, existing.spec.name.clone())
     }
 
-    /// Replaces the names of objects in a spec by their ids, and checks the networks and ports.
+    /// Replaces the object names in a spec with object ids. Also checks the networks and ports.
     pub(super) fn resolve_objects(&mut self, spec: &mut ServiceSpec, names: &ObjectNames) -> Result<(), ApiError> {
         let service = spec.name.to_string();
         for (kind, file) in spec.task.container.files_mut() {
@@ -150,8 +152,8 @@ impl StackDraft<'_> {
     }
 }
 
-/// Compares two networks. Ignores the values that the managers have chosen: the VNI, and subnets
-/// that the user did not request.
+/// Compares two networks. Ignores the values that the managers have chosen: the VXLAN id (VNI), and
+/// subnets that the user did not request.
 fn is_same_network(existing: &ObjectSpec, wanted: &ObjectSpec) -> bool {
     let [existing, wanted] = [existing, wanted].map(|spec| pb::ObjectSpec::from(spec).content);
     let (Some(Content::Network(existing)), Some(Content::Network(wanted))) = (existing, wanted) else { return false };

@@ -29,7 +29,7 @@ pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> 
     pb::StackProgress { stack: stack.map(|stack| stack.without_snapshots()), services }
 }
 
-/// Returns the progress of a service from the replicated state only.
+/// Computes the progress of a service. Uses only the replicated state.
 pub(super) fn stored_progress(state: &State, service: &Service) -> pb::ServiceProgress {
     service_progress(state, &LeaderState::default(), service.id)
 }
@@ -47,7 +47,7 @@ pub(super) fn failure(progress: &pb::ServiceProgress, expects_rollback: bool) ->
         UpdateState::RollbackStarted | UpdateState::RollbackCompleted => {
             reason.or_else(|| Some("it was rolled back".to_owned()))
         }
-        // A pause without a failure is a decision of a user, who can resume the update.
+        // If the update is paused without a failure, a user has paused it and can resume it.
         UpdateState::Paused | UpdateState::RollbackPaused => reason.filter(|_| progress.failure.is_some()),
         UpdateState::Updating => reason,
         UpdateState::Unspecified | UpdateState::Completed => {
@@ -56,8 +56,8 @@ pub(super) fn failure(progress: &pb::ServiceProgress, expects_rollback: bool) ->
     }
 }
 
-/// Returns a reason if a task has failed after its monitor time and is not restarted. The service
-/// will then never converge, although its status shows no failure.
+/// Returns a failure message if a task has failed after its monitor time and is not restarted. The
+/// service will then never converge, although the service's status shows no failure.
 fn late_failure(progress: &pb::ServiceProgress) -> Option<String> {
     let error = progress.slots.iter().map(|slot| slot.error.as_str()).find(|error| !error.is_empty());
     let reason = || format!("a task has ended and is not restarted: {}", error.unwrap_or("no reason is known"));

@@ -25,7 +25,7 @@ pub fn rollback(
         draft.history().ok_or_else(|| refuse("it has no history; only `skep stack deploy` records one".to_owned()))?;
     let target = match request.revision {
         // If other commands have changed the services since the last deploy, roll back to that
-        // deploy, which is the newest revision.
+        // deploy. It is the newest revision.
         0 if draft.found(now).is_some() => stack.revisions.last(),
         0 => stack.rollback_target(),
         number => stack.revisions.iter().find(|revision| revision.number == number),

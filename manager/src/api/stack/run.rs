@@ -19,8 +19,8 @@ const CHECK_PERIOD: Duration = Duration::from_secs(30);
 /// Delay after a proposal that has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// After a round, the loop pauses for the planning time multiplied by this factor. A plan reads all
-/// tasks of the changing services, so the pause limits the load during a very large deploy.
+/// After each round, the pause is this many times longer than the planning took. The planning reads
+/// all tasks of the services that change, so the pause limits the load during a very large deploy.
 const PAUSE_FACTOR: u32 = 10;
 
 /// Runs the loop until this manager loses leadership or `stop` is cancelled.
@@ -52,8 +52,8 @@ async fn advance_stacks(store: &Store) {
     }
 }
 
-/// Advances the stacks that a change affects. A failure in one stack does not stop the other
-/// stacks.
+/// Takes the next step for each stack that is affected by `changed`. A failure in one stack does
+/// not stop the other stacks.
 async fn run_round(store: &Store, changed: &ChangedObjects) -> Result<(), ProposeError> {
     let (mut result, mut cost) = (Ok(()), Duration::ZERO);
     let names = concerned(&store.read(), changed);

@@ -43,7 +43,8 @@ fn request(services: Vec<pb::StackService>) -> pb::DeployStackRequest {
     pb::DeployStackRequest { spec, prune: true, ..Default::default() }
 }
 
-/// Returns a request in which the service `web` uses a network and a secret with this data.
+/// Returns a request in which the service `web` uses a network and a secret. The secret contains
+/// `data`.
 fn with_secret(data: &str, image: &str) -> pb::DeployStackRequest {
     let mut request = request(vec![edited(service("web", image), |spec| {
         let task = spec.task.as_mut().unwrap();
@@ -84,7 +85,7 @@ impl World {
         self.run_stack(40);
     }
 
-    /// Runs all loops and agents for some rounds of one second.
+    /// Runs all loops and agents for the given number of rounds. Each round lasts one second.
     fn run_stack(&mut self, rounds: usize) {
         for _ in 0..rounds {
             for id in self.state.services().map(|service| service.id).collect::<Vec<_>>() {
@@ -311,8 +312,9 @@ fn stack_is_deleted_after_docker_removes_its_services() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
-    /// Deploys interrupt each other at any step. In the end, the stack must match exactly one
-    /// Compose file whose services all work. It must never be a mixture of two files.
+    /// One deploy can interrupt another at any step. In the end, the stack must match exactly one
+    /// Compose file, and all services of that file must work. The stack must never be a mixture of
+    /// two files.
     #[test]
     fn any_sequence_of_deploys_ends_with_one_working_version(
         deploys in prop::collection::vec((1..4_usize, any::<bool>(), 0..20_usize), 1..5),

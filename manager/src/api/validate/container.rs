@@ -82,7 +82,7 @@ fn hostname(text: &str) -> Result<(), Invalid> {
     if fine { Ok(()) } else { refuse("the hostname", text, "use only letters, digits, '-', '.' and '_'") }
 }
 
-/// Checks the user and group of the program. A number must be in the valid range. A name is not
+/// Checks the user and group of the program. A numeric id must be in the valid range. A name is not
 /// checked, because only the image defines which names exist.
 pub(super) fn user(text: &str) -> Result<(), Invalid> {
     let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
@@ -109,8 +109,8 @@ pub(super) fn is_signal(text: &str) -> bool {
     }
     let upper = text.to_ascii_uppercase();
     let bare = upper.strip_prefix("SIG").unwrap_or(&upper);
-    // There are 31 real-time signals. A user can write them with an offset, as in RTMIN+3, and the
-    // node converts this to a number.
+    // There are 31 real-time signals. A user can write such a signal with an offset, as in RTMIN+3.
+    // The node converts this name to a number.
     let offset = |rest: &str, sign| rest.is_empty() || rest.strip_prefix(sign).is_some_and(is_real_time_offset);
     SIGNALS.contains(&bare)
         || bare.strip_prefix("RTMIN").is_some_and(|rest| offset(rest, '+'))

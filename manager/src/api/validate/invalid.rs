@@ -2,7 +2,7 @@
 
 use skep_proto::model::template::TemplateError;
 
-/// Maximum number of characters that an error message quotes from a text of the user.
+/// Maximum number of characters of user input that are shown in an error message.
 const TEXT_SHOWN: usize = 80;
 
 /// The reason why a spec was refused.
@@ -48,7 +48,7 @@ pub enum Invalid {
         /// The reason why it is invalid.
         rule: &'static str,
     },
-    /// A text has the wrong format.
+    /// A string in the spec has the wrong format.
     #[error("use {text:?} as {field}: {rule}")]
     Text {
         /// Description of the field for the user.
@@ -61,7 +61,7 @@ pub enum Invalid {
     /// A placeholder is unknown or malformed.
     #[error(transparent)]
     Template(#[from] TemplateError),
-    /// A text is longer than Linux accepts.
+    /// A string in the spec is longer than Linux accepts.
     #[error(
         "use {} as {field}: it has up to {length} bytes, and Linux allows {max} at most; use a shorter one",
         shown(text)
@@ -76,7 +76,8 @@ pub enum Invalid {
         /// Maximum length in bytes.
         max: usize,
     },
-    /// The hostname contains the name of the node, and is too long on one of the nodes.
+    /// The container's hostname includes the node's hostname, and becomes too long on one of the
+    /// nodes.
     #[error(
         "use {text:?} as the hostname: on node {node} it has up to {length} bytes, and Linux allows {max} at most; \
          use a shorter one, or keep the service off this node with a constraint"
@@ -91,7 +92,7 @@ pub enum Invalid {
         /// Maximum length in bytes.
         max: usize,
     },
-    /// A text contains a zero byte.
+    /// A string in the spec contains a zero byte.
     #[error("use {text:?} in {field}: it contains a zero byte, which no program can receive")]
     ZeroByte {
         /// Description of the field for the user.
@@ -107,7 +108,7 @@ pub enum Invalid {
         /// The reason why it is invalid.
         rule: &'static str,
     },
-    /// A setting does not fit the rest of the spec.
+    /// A setting conflicts with the rest of the spec.
     #[error("use {setting}: {rule}")]
     Setting {
         /// Description of the setting for the user.
@@ -158,8 +159,8 @@ pub enum Invalid {
         /// Sum of the delays of all restarts up to the limit.
         least_ms: u64,
     },
-    /// Single-writer tasks cannot be updated with start-first, because two of them would run at the
-    /// same time.
+    /// Single-writer tasks cannot be updated in the order `start-first`, because two tasks would
+    /// run at the same time.
     #[error(
         "start the new task first in an update: with --on-disconnect stop-after no two tasks of the service may run \
          at the same time; use --update-order stop-first"
@@ -181,7 +182,7 @@ pub enum Invalid {
         /// Maximum number of items.
         max: usize,
     },
-    /// A key is empty.
+    /// The key of a key-value pair is empty.
     #[error("use an empty {what}")]
     Empty {
         /// Description of the key for the user.
@@ -189,7 +190,7 @@ pub enum Invalid {
     },
 }
 
-/// Quotes the beginning of a text that can be very long.
+/// Puts a string in quotation marks for an error message. A long string is shortened.
 fn shown(text: &str) -> String {
     match text.char_indices().nth(TEXT_SHOWN) {
         Some((end, _)) => format!("{:?}...", &text[..end]),

@@ -1,6 +1,6 @@
-//! Checks texts against the length limits of Linux. For each placeholder in a text, the longest
-//! possible value counts. Otherwise a task could run on one node and fail on another one with a
-//! longer value.
+//! Checks the strings in a spec against the length limits of Linux. The check assumes the longest
+//! possible value for each placeholder. Otherwise a task could run on one node, but fail on another
+//! node where the value is longer.
 
 use skep_proto::model::template::{Piece, Placeholder, pieces};
 use skep_proto::model::{Mode, Node, ServiceSpec};
@@ -20,8 +20,8 @@ const NAME_MAX: usize = 255;
 /// Length of an id in characters.
 const ID_LEN: usize = 25;
 
-/// Checks the lengths of all texts of a service. The node's hostname counts as empty here, because
-/// it differs between nodes. [`hostnames`] checks it for each node.
+/// Checks the lengths of all strings in a service spec. This check assumes that the node's hostname
+/// is empty, because it differs between nodes. [`hostnames`] does the check for each node.
 pub(super) fn lengths(spec: &ServiceSpec) -> Result<(), Invalid> {
     let container = &spec.task.container;
     let mut words = container.command.iter().chain(&container.args);
@@ -40,11 +40,11 @@ pub(super) fn lengths(spec: &ServiceSpec) -> Result<(), Invalid> {
     within("the hostname", &container.hostname, longest(&container.hostname, spec, 0)?, HOSTNAME_MAX)
 }
 
-/// Checks a container hostname that contains the hostname of the node. It must not be too long on
-/// any node that satisfies the constraints of the service.
+/// Checks a container hostname that includes the hostname of the node. The container hostname must
+/// not be too long on any node that satisfies the constraints of the service.
 ///
 /// # Errors
-/// If the container hostname is too long on a node. The error names this node.
+/// If the container hostname is too long on a node. The error says which node.
 pub fn hostnames<'a>(spec: &ServiceSpec, nodes: impl Iterator<Item = &'a Node>) -> Result<(), Invalid> {
     let text = &spec.task.container.hostname;
     if !text.contains(".Node.Hostname") {
@@ -72,8 +72,8 @@ fn within(field: &'static str, text: &str, length: usize, max: usize) -> Result<
     Err(Invalid::TooLong { field, text: text.to_owned(), length, max })
 }
 
-/// Returns the maximum length in bytes of a text for any task of the service, on a node whose
-/// hostname has `hostname_len` bytes.
+/// Returns the maximum length in bytes that `text` can have after its placeholders are expanded.
+/// `hostname_len` is the length of the node's hostname.
 fn longest(text: &str, spec: &ServiceSpec, hostname_len: usize) -> Result<usize, Invalid> {
     let slot = match spec.mode {
         Mode::Replicated { replicas } | Mode::ReplicatedJob { total_completions: replicas, .. } => {

@@ -11,11 +11,12 @@ use super::container::{is_signal, no_zero, refuse};
 use super::invalid::Invalid;
 use super::{at_most, labels};
 
-/// Maximum number of mounts, secrets and configs of one container. Each of them is a mount in the
-/// kernel, which slows down the start.
+/// Maximum number of mounts, secrets and configs of one container. Each of them needs a mount in
+/// the kernel, and each mount slows down the start of the container.
 const MOUNTS_MAX: usize = 512;
 
-/// Options of a tmpfs that have no value, and options that need one. *Source:* tmpfs(5), Docker.
+/// The tmpfs options that have no value. The next list has the options that need a value. *Source:*
+/// tmpfs(5), Docker.
 const TMPFS_FLAGS: &str = "defaults private rprivate ro rw exec noexec suid nosuid dev nodev sync async dirsync atime \
     noatime diratime nodiratime relatime norelatime strictatime nostrictatime";
 const TMPFS_VALUES: [&str; 7] = ["size", "mode", "uid", "gid", "nr_inodes", "nr_blocks", "mpol"];
@@ -81,7 +82,7 @@ fn mount(mount: &Mount) -> Result<(), Invalid> {
     }
 }
 
-/// Returns the text with a digit in place of each placeholder.
+/// Replaces each placeholder in `text` with a digit.
 fn sample(text: &str) -> Result<String, Invalid> {
     let text_of = |piece| if let Piece::Text(text) = piece { text } else { "1".to_owned() };
     Ok(pieces(text)?.into_iter().map(text_of).collect())

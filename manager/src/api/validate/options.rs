@@ -1,5 +1,5 @@
-//! Checks a container's options for the kernel, the log and the hooks. The node checks the options
-//! again with its local knowledge, such as which devices exist.
+//! Checks the kernel options, logging options and hooks of a container. The node checks them again,
+//! because only the node knows some facts, such as which devices exist.
 
 use skep_proto::model::container::{CgroupSettings, Device, Hook, LogDriver, Privileges, UNCONFINED, Ulimit};
 use skep_proto::model::{ContainerSpec, HealthTest, TaskSpec};

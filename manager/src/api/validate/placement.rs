@@ -8,12 +8,12 @@ use skep_proto::model::{
 use super::{Invalid, at_most};
 use crate::limits::{NAME_BYTES_MAX, PLACEMENT_MAX};
 
-/// Maximum number of values in the list of one constraint. The scheduler compares each of them for
-/// each node.
+/// Maximum number of values in the list of one constraint. The scheduler checks every value for
+/// every node.
 const LIST_MAX: usize = 1_000;
 
-/// Maximum number of slots with their own volumes. The service object lists their nodes, and it
-/// must fit into one message.
+/// Maximum number of slots that have their own volumes. The service object stores the node of each
+/// such slot, and must fit into one message.
 const VOLUME_SLOTS_MAX: u32 = 10_000;
 
 /// Checks all settings that decide where and when the tasks of a service run.
@@ -71,7 +71,7 @@ fn generic_reservations(all: &[GenericResource]) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Returns a setting that does not fit the rest of the spec, with the reason.
+/// Returns a setting that conflicts with the rest of the spec, and an explanation.
 fn contradiction(spec: &ServiceSpec) -> Option<(&'static str, &'static str)> {
     let (placement, job, mode) = (&spec.task.placement, &spec.job, spec.mode);
     let rules = &placement.affinities;

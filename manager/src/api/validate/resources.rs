@@ -63,7 +63,7 @@ fn cpus(nanos: u64) -> String {
     format!("{} CPUs", text.trim_end_matches('0').trim_end_matches('.'))
 }
 
-/// Formats an amount of memory in the largest unit without a fraction.
+/// Formats an amount of memory. Uses the largest unit that gives a whole number.
 fn bytes(amount: u64) -> String {
     let units = [(50, "PiB"), (40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
     let whole = units.into_iter().find(|(power, _)| amount != 0 && amount.is_multiple_of(1 << power));

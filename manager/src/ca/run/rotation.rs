@@ -1,5 +1,5 @@
-//! The leader's loop that replaces the root certificate. It uses only the state and the credentials
-//! that agents report, so a new leader can continue the rotation.
+//! The leader's loop that replaces the root certificate. The loop uses only the cluster state and
+//! the agents' reports about their certificates. So a new leader can continue the rotation.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +15,8 @@ use crate::sys;
 /// Status message of a node that the rotation has abandoned.
 const LEFT_BEHIND: &str = "left behind when the swarm's root certificate was replaced; it must leave and join again";
 
-/// Changes that wake the loop: changes of nodes, and of the cluster object, which contains the
-/// roots.
+/// The loop wakes up when a node or the cluster object changes. The cluster object contains the
+/// root certificates.
 const TOPICS: Topics = Topics { nodes: true, cluster: true, ..Topics::NONE };
 
 /// Continues the rotation after each relevant change. Ends when `stop` is cancelled.

@@ -1,5 +1,5 @@
 //! Lets a machine join the cluster. If a machine repeats its join request, it gets the same node
-//! again. If it cancels the join, its node is removed.
+//! again. If the machine cancels the join, the node is removed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ impl CaService {
                     return Ok(reply);
                 }
                 // Try again. An earlier request of the same join attempt may have created the node
-                // in the meantime, perhaps with the last use of the token.
+                // in the meantime. That request may also have used up the token.
                 Err(error) if tries < TRIES && self.is_retryable(&error, attempt) => {}
                 Err(error) => return Err(error),
             }
@@ -60,7 +60,7 @@ impl CaService {
     ///
     /// A request without a token comes from a machine that lost its token in a power failure. Such
     /// a request never creates a node. It only asks whether an earlier request of the same join
-    /// attempt has created one.
+    /// attempt has created a node.
     async fn new_node(
         &self,
         cluster: &Cluster,
@@ -77,9 +77,9 @@ impl CaService {
         Ok((joining_node(cluster, request, id, role)?, vec![Change::UseToken(token)]))
     }
 
-    /// Removes the node that this join attempt created, unless its machine has already connected.
-    /// Returns whether a node was removed. First waits until all in-flight changes are applied,
-    /// because one of them may create the node.
+    /// Waits until all pending changes are applied, because one of them may create the node of this
+    /// join attempt. Then removes that node, unless its machine has already connected. Returns
+    /// whether a node was removed.
     pub(super) async fn withdraw_join(&self, request: &pb::WithdrawRequest) -> Result<bool, CaError> {
         let attempt = attempt_of(&request.attempt)?.ok_or(CaError::Attempt)?;
         self.store.wait_for_writes().await.map_err(CaError::Write)?;
@@ -111,8 +111,8 @@ fn attempt_of(bytes: &[u8]) -> Result<Option<JoinAttempt>, CaError> {
     }
 }
 
-/// Returns the node that an earlier request created, updated with the description and the key from
-/// this request.
+/// Returns the node that an earlier request created. The description and the key of the node are
+/// taken from the current request.
 fn existing_node(
     cluster: &Cluster,
     request: &pb::JoinRequest,
@@ -127,7 +127,7 @@ fn existing_node(
 }
 
 fn joining_node(cluster: &Cluster, request: &pb::JoinRequest, id: NodeId, role: NodeRole) -> Result<Node, CaError> {
-    // If the request names no availability, the node accepts tasks.
+    // If the request specifies no availability, the node accepts tasks.
     let availability = match request.availability() {
         pb::Availability::Unspecified => Availability::Active,
         given => given.try_into()?,

@@ -1,5 +1,5 @@
-//! The RPCs that replace the root certificate: start the rotation, watch its progress, and abandon
-//! nodes.
+//! RPCs for the rotation of the root certificate. They start the rotation, watch its progress, and
+//! abandon nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::net::{leads_to, leads_to_as};
 use crate::store::{Change, RotationProgress, State};
 use crate::sys;
 
-/// Maximum number of unfinished nodes that a progress message lists. Further nodes are only
+/// Maximum number of unfinished nodes that are listed in a progress message. Further nodes are only
 /// counted.
 const WAITING_MAX: usize = 64;
 
@@ -41,8 +41,8 @@ enum WatchPhase {
 }
 
 impl CaService {
-    /// Starts a root rotation, and cancels an earlier rotation that is still running. A node with a
-    /// certificate from the cancelled rotation keeps that certificate until it gets a new one.
+    /// Starts a root rotation, and cancels an earlier rotation that is still running. If a node has
+    /// a certificate from the cancelled rotation, the node keeps it until the next renewal.
     pub(super) async fn begin_rotation(&self, request: pb::RotateRootRequest) -> Result<pb::RotationProgress, CaError> {
         let cluster = self.cluster()?;
         let (certificate, key) = match (request.certificate.is_empty(), request.key.is_empty()) {
@@ -187,8 +187,8 @@ fn new_rotation(cluster: &Cluster, certificate: String, key: String) -> Result<R
     Ok(Rotation { certificate, key, cross_signed, started_at: now, abandoned: BTreeSet::new() })
 }
 
-/// Signs a test certificate with the new root. Checks that nodes accept the certificate whether
-/// they trust only the old root or only the new root.
+/// Signs a test certificate with the new root. Checks that the certificate is accepted both by
+/// nodes that trust only the old root, and by nodes that trust only the new root.
 fn check_chain(cluster: &Cluster) -> Result<(), CaError> {
     let (next, now) = (Root::of(cluster), sys::now());
     let subject = Subject { node: NodeId::new(0), role: NodeRole::Manager, cluster: cluster.id };
@@ -208,8 +208,8 @@ fn is_signed_by(node: &Node, root: &str) -> bool {
     ous.any(|ou| leads_to_as(ou, &node.certificate, root, then))
 }
 
-/// Checks that a node may be abandoned. A node that is connected gets its certificate soon, so the
-/// rotation must wait for it.
+/// Checks that a node may be abandoned. A connected node gets its new certificate soon, so the
+/// rotation must wait for such a node.
 fn check_abandon(state: &State, node: NodeId) -> Result<(), CaError> {
     let votes = state.node(node).is_some_and(|node| node.manager.is_some());
     let why = match state.node(node).map(|node| node.status.state) {

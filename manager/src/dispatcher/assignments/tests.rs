@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::fixture::{World, node_id, replicated};
 
-/// The assignments that an agent knows from the messages that it received.
+/// A fake agent that keeps the assignments from the messages that it has received.
 #[derive(Debug, Default)]
 struct Agent {
     tasks: BTreeMap<Vec<u8>, pb::DesiredState>,
@@ -42,7 +42,7 @@ fn refresh(sent: &mut SentAssignments, agent: &mut Agent, world: &World) -> usiz
     pages.len()
 }
 
-/// Creates a world with one node that has this many tasks of one service.
+/// Creates a world with one node and one service. The node has the given number of tasks.
 fn world(tasks: u32) -> (World, Vec<TaskId>) {
     let mut world = World::new(1);
     let service = world.create(replicated(tasks));

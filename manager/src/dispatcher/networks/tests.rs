@@ -1,11 +1,11 @@
-//! Tests which network updates nodes receive.
+//! Tests of the network updates that are sent to nodes.
 
 use skep_proto::model::{DesiredState, PublishMode, TaskState};
 
 use super::*;
 use crate::fixture::{World, node_id, port};
 
-/// Returns a short text for each change of the node's next update.
+/// Returns a short description of each change in the node's next update.
 fn news(sent: &mut SentNetworks, node: u32, world: &World) -> Vec<String> {
     let changes = sent.update(node_id(node), &world.state).into_iter().flat_map(|page| page.changes);
     let text = |change| match change {

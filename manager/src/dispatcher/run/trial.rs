@@ -10,8 +10,8 @@ use crate::fixture::run::trial::Trial;
 use crate::fixture::{node_id, replicated};
 use crate::store::ObservedStatus;
 
-/// The agent of node 1, which runs one task. It reports this task in every session until it gets an
-/// acknowledgement.
+/// The agent of node 1, which runs one task. The agent reports this task in every session until the
+/// report is acknowledged.
 struct Agent {
     dispatcher: Dispatcher,
     /// The open session, and the token that is cancelled at the end of the term.

@@ -1,5 +1,5 @@
-//! Runs an open session. It handles one event at a time, from the node, the stream or the leader's
-//! loops.
+//! Runs an open session. The session handles one event at a time. Events come from the node, the
+//! stream or the leader's loops.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use crate::sys::{self, Clock};
 /// Time limit for sending the last message.
 const END_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Adds messages about everything that changed for the node.
+/// Queues messages about everything that has changed for the node.
 fn refresh(queue: &mut SessionQueue, dispatcher: &Dispatcher, node: NodeId, news: &ChangedTasks) {
     let state = dispatcher.store.read();
     queue.set_renewal(dispatcher.store.leader_state().must_renew(node));
@@ -45,10 +45,10 @@ async fn wait_until(clock: &Clock, until: Option<Moment>) {
 /// An open session and its stream.
 pub(super) struct OpenSession {
     queue: SessionQueue,
-    /// Time at which the stream was opened, by this machine's clock. It also counts as the arrival
-    /// time of the hello.
+    /// Time on this machine's clock when the stream was opened. This also counts as the arrival
+    /// time of the `Hello` message.
     opened_at: Moment,
-    /// Time on the agent's clock when it sent the hello.
+    /// Time on the agent's clock when the agent sent the `Hello` message.
     clock_ms: u64,
     /// The latest cluster epoch that the agent knows.
     epoch: ClusterEpoch,

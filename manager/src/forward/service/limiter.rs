@@ -1,8 +1,8 @@
-//! Limits how many small requests of nodes are read at the same time.
+//! Limits how many small requests from nodes are read at the same time.
 //!
-//! A request holds one permit of its node and one shared permit until it has arrived completely.
-//! Each node has only a few permits. So a node with unfinished requests delays only its own further
-//! requests.
+//! Until a request has arrived completely, it holds two permits: one from its node's semaphore and
+//! one from a shared semaphore. Each node has only a few permits. So if a node does not finish its
+//! requests, only that node's further requests are delayed.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

@@ -5,7 +5,8 @@ use crate::group::MemberView;
 use crate::store::ChangedObjects;
 use crate::store::fixture::{node, transaction};
 
-/// Creates a node with this number and wanted role. If it has a Raft id, it is already a manager.
+/// Creates a node with the given number and desired role. If a Raft id is given, the node is
+/// already a manager.
 fn manager(number: u128, wanted: NodeRole, raft_id: Option<u64>) -> Node {
     let role = if raft_id.is_some() { NodeRole::Manager } else { NodeRole::Worker };
     let node = node(number);

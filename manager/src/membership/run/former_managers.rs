@@ -1,5 +1,5 @@
-//! The leader's loop that sends the current epoch to managers of earlier epochs. Without it, a
-//! former manager that meets no other node would continue with its old state.
+//! The leader's loop that sends the current epoch to managers of earlier epochs. Without this loop,
+//! a former manager that meets no other node would continue with its old state.
 
 use std::time::Duration;
 
@@ -16,18 +16,18 @@ use crate::proof::{Claim, proof};
 use crate::store::{Change, EpochClaim, State, Store, Topics, Transaction};
 use crate::sys;
 
-/// Maximum time until a former manager answers a call.
+/// Maximum time to wait for the answer of a former manager.
 const CALL_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Time between two checks of the state while it lists no former managers. If the notification
-/// about a former manager is lost, the first call is late by at most this time.
+/// Time between two checks of the state while the list of former managers is empty. If the
+/// notification about a former manager is lost, the first call is late by at most this time.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
 
 /// Asks a manager of an earlier epoch for its epoch. The request also tells that manager the
 /// current epoch.
 #[async_trait]
 pub trait Probe: Send + Sync {
-    /// Returns the answer of the manager at HOST:PORT, which contains its epoch.
+    /// Calls the manager at HOST:PORT. Returns the answer, which contains that manager's epoch.
     ///
     /// # Errors
     /// If no manager answers there. The error text contains the reason.
@@ -103,8 +103,8 @@ impl EpochNotice {
         Self { node, proof: String::new(), epoch, managers, former }
     }
 
-    /// Sends the current epoch to the manager at this address. Returns its answer and the proof of
-    /// its epoch, or `None` if no manager answers.
+    /// Sends the current epoch to the manager at this address. Returns that manager's answer and
+    /// its epoch proof, or `None` if no manager answers.
     async fn send(&self, dialer: &impl Probe, address: &str) -> Option<(EpochRelation, String)> {
         let (epoch, managers, proof) = (Some(self.epoch.0), self.managers.clone(), self.proof.clone());
         let request = pb::RaftProbeRequest { epoch, managers, proof };
@@ -122,8 +122,8 @@ impl EpochNotice {
     }
 }
 
-/// Removes addresses from the list of former managers in the state, because the managers there have
-/// joined the current epoch.
+/// Removes addresses from the list of former managers in the state. The managers at these addresses
+/// have joined the current epoch.
 async fn remove_former_managers(store: &Store, done: &[String]) {
     if done.is_empty() {
         return;

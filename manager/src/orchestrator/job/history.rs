@@ -1,4 +1,5 @@
-//! Stops the tasks of ended runs, deletes old tasks, and removes a job that is no longer needed.
+//! Cleans up after a job. Stops the tasks of finished job runs, deletes old tasks, and removes a
+//! job that is no longer needed.
 
 use skep_proto::model::{ClusterSpec, DesiredState, JobRun, JobStatus, Slot, Task, TaskState};
 
@@ -6,18 +7,20 @@ use super::super::plan::{PlanDraft, stop_task};
 use super::super::view::{PlannerView, SlotTasks};
 use crate::store::Change;
 
-/// Stops and deletes the tasks that no run needs.
+/// Stops and deletes the tasks that are not needed by any run of the job.
 pub(super) fn clean_up(view: &PlannerView<'_>, status: &JobStatus, slots: &[SlotTasks<'_>], draft: &mut PlanDraft) {
     let changes = slots.iter().flat_map(|tasks| {
         let goal = move |(index, task)| stop_task(task, desired_end(view, status, tasks, index)?);
         tasks.all.iter().copied().enumerate().filter_map(goal)
     });
-    // Take one change more than fits. The overflow makes the draft schedule another plan.
+    // Take one more change than the plan can hold. The draft then notices the overflow and
+    // schedules another plan.
     let changes = changes.take(draft.changes_left() + 1).collect();
     draft.add_independent(changes, || "the job no longer needs some tasks".to_owned());
 }
 
-/// Returns whether the task with this index must stop or be deleted. Returns `None` if neither.
+/// Decides whether the task at this index must stop or be deleted. Returns `None` if the task needs
+/// no change.
 fn desired_end(
     view: &PlannerView<'_>,
     status: &JobStatus,
@@ -33,8 +36,9 @@ fn desired_end(
     (has_lost_slot || is_surplus(view, task, &tasks.all[index + 1..])).then_some(DesiredState::Remove)
 }
 
-/// Returns whether an ended task exceeds the task history limit. A run always keeps the newest task
-/// and the successful task of each slot, because they show whether the slot needs another task.
+/// Returns whether an ended task exceeds the task history limit. The newest task and the successful
+/// task of each slot in a run are always kept, because they show whether the slot needs another
+/// task.
 fn is_surplus(view: &PlannerView<'_>, task: &Task, newer: &[&Task]) -> bool {
     if newer.is_empty() || !task.status.state.is_terminal() || task.status.state == TaskState::Complete {
         return false;
@@ -44,7 +48,7 @@ fn is_surplus(view: &PlannerView<'_>, task: &Task, newer: &[&Task]) -> bool {
     newer.iter().filter(|other| other.job_iteration == task.job_iteration).nth(limit.saturating_sub(1)).is_some()
 }
 
-/// Removes the service if all its runs have ended long enough ago.
+/// Removes the service if enough time has passed since the job's last run ended.
 pub(super) fn remove_when_due(view: &PlannerView<'_>, status: &JobStatus, draft: &mut PlanDraft) {
     let ended_at = status.runs.iter().filter_map(|run| run.ended_at).max();
     let Some((ended_at, after)) = ended_at.zip(view.service.spec.job.remove_after) else { return };

@@ -1,16 +1,16 @@
 //! Plans jobs: services whose tasks run until they succeed.
 //!
 //! **Runs.** Each execution of a job is a run. A run has a number, which is stored in each of its
-//! tasks. The service stores its newest runs. A run is started by a change of the spec, by the
-//! schedule ([`schedule`]), or by a user. [`runs`] creates the tasks of a run and decides when it
-//! ends. Several runs use the same slots, and [`run_slot`] reconciles the tasks of one run in one
-//! slot.
+//! tasks. The service object stores the newest runs. A run is started by a change of the spec, by
+//! the schedule ([`schedule`]), or by a user. [`runs`] creates the tasks of a run and decides when
+//! the run ends. Several runs use the same slots, and [`run_slot`] reconciles the tasks of one run
+//! in one slot.
 //!
 //! **Invariants.**
 //! - A slot that has succeeded in a run gets no further task in this run. The successful task is
-//!   the only record of the success. So it is kept as long as the run, regardless of the task
-//!   history limit.
-//! - A run has at most `max_concurrent` slots with a task that should run.
+//!   the only record of the success. So this task is kept as long as the run is stored, regardless
+//!   of the task history limit.
+//! - In each run, at most `max_concurrent` slots have a task that should be running.
 //! - Each failure is counted once: one transaction increases the counter of the run and marks the
 //!   failed task as stopped. A task that had to leave its node is not a failure.
 //! - A scheduled time starts at most one run: one change adds the run and stores the next time.
@@ -18,8 +18,8 @@
 //! **Lost nodes.** The managers cannot know whether a task on a lost node has finished its work. So
 //! the slot gets another task, and its program can run twice.
 //!
-//! **Crash and leader change.** The runs and the tasks are the whole state. The counters and times
-//! are stored, so a new leader continues with the same limits.
+//! **Crash and leader change.** The state of a job consists only of its runs and its tasks. The
+//! counters and times are stored, so a new leader continues with the same limits.
 //!
 //! **Why do jobs not use the slot rules of other services?** Those rules keep a slot available, so
 //! they start a replacement while the old task still runs. A job must avoid doing the same work

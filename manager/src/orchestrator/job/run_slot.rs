@@ -1,4 +1,4 @@
-//! Reconciles the tasks that one run of a job has in one slot.
+//! Reconciles the tasks in one slot that belong to one run of a job.
 
 use skep_proto::model::{DesiredState, Slot, Task, TaskState};
 
@@ -8,10 +8,11 @@ use super::super::view::{NodeFit, PlannerView, SlotTasks};
 use super::super::{drain, slot};
 use crate::store::Change;
 
-/// One slot in one run.
+/// One slot in one run of a job.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RunSlot<'a> {
-    /// The tasks of all runs in this slot. A new task waits for the stopping tasks of earlier runs.
+    /// The tasks in this slot, from all runs of the job. A new task waits until the tasks of
+    /// earlier runs have stopped.
     pub(super) tasks: &'a SlotTasks<'a>,
     pub(super) state: RunSlotState<'a>,
     iteration: u64,
@@ -24,7 +25,7 @@ pub(super) enum RunSlotState<'a> {
     Vacant,
     /// This task should run, although it may already have ended without success.
     Active(&'a Task),
-    /// The slot needs another task when its last one has stopped.
+    /// The slot needs another task after its last task has stopped.
     Stopping,
     /// A task has succeeded.
     Done,
@@ -54,9 +55,9 @@ impl<'a> RunSlot<'a> {
         matches!(self.state, RunSlotState::Active(_)) || self.own().any(|task| may_run(view, task))
     }
 
-    /// Returns the task that has failed and is not counted yet. If a task was rejected before its
-    /// start time, its failure counts only from that start time. Otherwise, its successors would be
-    /// created without any delay.
+    /// Returns a failed task whose failure was not counted yet. If a task was rejected before its
+    /// start time, the failure is counted only when that time has come. Otherwise, successors would
+    /// be created without any delay.
     pub(super) fn new_failure(&self, view: &PlannerView<'_>) -> Option<&'a Task> {
         let RunSlotState::Active(head) = self.state else { return None };
         let is_early = head.desired == DesiredState::Ready && slot::delay_end(view, head).is_some();
@@ -74,7 +75,7 @@ impl<'a> RunSlot<'a> {
         in_run(draft.new_task(view.service, self.tasks.slot, DesiredState::Ready, from), self.iteration)
     }
 
-    /// Returns the changes that stop all tasks of the run in this slot.
+    /// Returns the changes that stop all tasks that this job run has in this slot.
     pub(super) fn stop_all(&self) -> impl Iterator<Item = Change> {
         self.own().filter_map(|task| stop_task(task, DesiredState::Shutdown))
     }
@@ -96,12 +97,12 @@ impl<'a> RunSlot<'a> {
     }
 }
 
-/// Returns whether the task has not ended and its node can still report its end.
+/// Returns whether the task has not ended, and its node is still able to report when the task ends.
 fn may_run(view: &PlannerView<'_>, task: &Task) -> bool {
     task.holds_resources() && view.node_fit(task) != NodeFit::Lost
 }
 
-/// Assigns the task that `change` creates to this run.
+/// Sets the run number of the task that `change` creates.
 pub(super) fn in_run(mut change: Change, iteration: u64) -> Change {
     if let Change::CreateTask(task) = &mut change {
         task.job_iteration = iteration;

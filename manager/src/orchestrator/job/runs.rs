@@ -1,4 +1,4 @@
-//! Creates the tasks of each run of a job, counts its failures, and decides when it ends.
+//! Plans each run of a job: creates the tasks, counts the failures, and decides when the run ends.
 
 use skep_proto::model::{JobRun, JobStatus, Mode, NodeState, RunState, Slot, Task};
 
@@ -10,8 +10,8 @@ use super::run_slot::{RunSlot, RunSlotState, in_run};
 use super::{history, schedule};
 use crate::store::Change;
 
-/// Maximum number of failures that one plan counts. They are written in one transaction, which must
-/// fit into a proposal. The next plan counts the remaining failures.
+/// Maximum number of failures that are counted in one plan. These failures are written in one
+/// transaction, which must fit into a proposal. The next plan counts the remaining failures.
 const FAILURES_MAX: usize = 128;
 
 /// Plans a job.
@@ -25,8 +25,8 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
     let slots: Vec<SlotTasks<'_>> =
         view.state.slots(view.service.id).map(|(slot, all)| SlotTasks { slot, all }).collect();
     history::clean_up(view, stored, &slots, draft);
-    // Stop the tasks of ended runs first, because a new task waits only for tasks that are already
-    // stopping.
+    // First stop the tasks of job runs that have ended, because a new task waits only for tasks
+    // that are already stopping.
     let must_stop = |task: &&Task| task.is_live() && !stored.run(task.job_iteration).is_some_and(JobRun::is_active);
     if slots.iter().any(|tasks| tasks.all.iter().any(must_stop)) {
         return;
@@ -64,11 +64,11 @@ fn set_status(view: &PlannerView<'_>, status: JobStatus) -> Change {
     Change::SetJobStatus { service, if_version, status: Box::new(status) }
 }
 
-/// Plans one run.
+/// Plans one run of a job.
 struct RunPlanner<'a> {
     view: &'a PlannerView<'a>,
     run: &'a JobRun,
-    /// The slots that have tasks of any run, in order.
+    /// The slots that have tasks from any run of the job, in order.
     slots: Vec<RunSlot<'a>>,
 }
 
@@ -77,8 +77,8 @@ impl<'a> RunPlanner<'a> {
         Self { view, run, slots: slots.iter().map(|tasks| RunSlot::new(view, tasks, run.iteration)).collect() }
     }
 
-    /// Returns the changed run, with the changes that belong into the same transaction. If the run
-    /// does not change, adds the steps of its slots to the draft and returns `None`.
+    /// Returns the updated job run, and the changes that must be in the same transaction. If the
+    /// run does not change, adds the next step for each slot to the draft and returns `None`.
     fn plan(&self, draft: &mut PlanDraft) -> Option<(JobRun, Vec<Change>)> {
         if !self.run.is_active() {
             return self.reopened().map(|run| (run, Vec::new()));
@@ -94,7 +94,8 @@ impl<'a> RunPlanner<'a> {
         changed
     }
 
-    /// Returns the reopened run if a node needs a task, or if a node has reported a late success.
+    /// Reopens the job run if a node needs a task, or if a node has reported a late success.
+    /// Returns the reopened run.
     fn reopened(&self) -> Option<JobRun> {
         if self.vacant().next().is_none() && self.completed() <= self.run.completed {
             return None;
@@ -103,8 +104,8 @@ impl<'a> RunPlanner<'a> {
         Some(JobRun { state: RunState::Running, deadline, ended_at: None, message: String::new(), ..self.run.clone() })
     }
 
-    /// Counts the tasks that have failed, and replaces them. Ends the run instead if it has
-    /// exceeded its back-off limit.
+    /// Counts the tasks that have failed, and replaces them. If the job run has exceeded its
+    /// back-off limit, ends the run instead.
     fn count_failures(&self, draft: &mut PlanDraft) -> Option<(JobRun, Vec<Change>)> {
         let failed = self.slots.iter().filter_map(|slot| Some((slot, slot.new_failure(self.view)?)));
         let failed: Vec<(&RunSlot<'_>, &Task)> = failed.take(FAILURES_MAX).collect();
@@ -124,7 +125,8 @@ impl<'a> RunPlanner<'a> {
         Some((JobRun { failures, ..run }, changes))
     }
 
-    /// Returns the ended run if no slot has work left, or if the time limit is over.
+    /// Ends the job run if no slot has work left, or if the time limit is over. Returns the ended
+    /// run.
     fn ended(&self) -> Option<JobRun> {
         if self.vacant().next().is_none() && !self.slots.iter().any(|slot| self.is_open(slot)) {
             let given_up =
@@ -135,7 +137,8 @@ impl<'a> RunPlanner<'a> {
                     self.end(RunState::Failed, format!("{what}; the restart policy allows no further attempt")),
                 );
             }
-            // A global job that has run nowhere has not done its work. It waits for a node.
+            // A global job that has not run on any node has not done its work. The job waits for a
+            // node.
             if self.completed() > 0 || !self.view.service.spec.mode.is_global() {
                 return Some(self.end(RunState::Complete, self.unfinished_nodes()));
             }
@@ -161,7 +164,8 @@ impl<'a> RunPlanner<'a> {
         to_u32(self.slots.iter().filter(|slot| matches!(slot.state, RunSlotState::Done)).count())
     }
 
-    /// Returns a message if a global job ends without some nodes that satisfy its constraints.
+    /// Returns a message if a global job ends although it has not finished on some nodes that
+    /// satisfy its constraints.
     fn unfinished_nodes(&self) -> String {
         let view = self.view;
         let is_done = |node| self.find(Slot::Node(node)).is_some_and(|slot| matches!(slot.state, RunSlotState::Done));
@@ -192,9 +196,9 @@ impl<'a> RunPlanner<'a> {
         self.view.state.node(node).map_or(Eligibility::Ineligible, |node| eligibility(self.view, node))
     }
 
-    /// Returns whether the run must wait for a task of this slot. The run waits if the node's
-    /// daemon is restarting, or if the task has started on a node that is now paused. It does not
-    /// wait for a node that is down.
+    /// Returns whether the job run must wait for a task of this slot. The run waits if the node's
+    /// daemon is restarting, or if the task has started on a node that is now paused. The run does
+    /// not wait for a node that is down.
     fn is_open(&self, slot: &RunSlot<'_>) -> bool {
         match (slot.state, self.eligibility(slot.tasks.slot)) {
             (RunSlotState::Active(_) | RunSlotState::Stopping, Eligibility::Eligible) => true,
@@ -247,7 +251,8 @@ impl<'a> RunPlanner<'a> {
             }
             _ => usize::MAX,
         };
-        // Take one change more than fits. The overflow makes the draft schedule another plan.
+        // Take one more change than the plan can hold. The draft then notices the overflow and
+        // schedules another plan.
         let count = free.min(draft.changes_left() + 1);
         let new = |vacant| slot::fill(self.view, vacant, self.find(vacant).map(|known| known.tasks), draft);
         let changes = self.vacant().take(count).map(new).map(|change| in_run(change, self.run.iteration)).collect();

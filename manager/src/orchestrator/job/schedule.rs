@@ -1,4 +1,4 @@
-//! Starts the runs of a job at the times of its schedule.
+//! Starts a job at the times that its schedule specifies.
 
 use std::time::Duration;
 
@@ -6,13 +6,14 @@ use skep_proto::model::{JobStatus, MissedRuns, Moment, RunCause, Schedule};
 
 use super::super::view::PlannerView;
 
-/// A scheduled time counts as missed if no leader has handled it within this time. An election
-/// takes much less.
+/// A scheduled start counts as missed if no leader has handled it within this time. An election
+/// takes much less time.
 const MISSED_AFTER: Duration = Duration::from_secs(60);
 
-/// Largest expected clock skew between two leaders. If the stored time of the next run is later
-/// than expected by less than this, the leader keeps it. Otherwise a leader with a slow clock would
-/// repeat a run. A larger difference comes from a wrong clock, and the time is computed again.
+/// Largest expected clock skew between two leaders. The stored time of the next run may be later
+/// than this leader expects. If the difference is smaller than this value, the leader keeps the
+/// stored time. Otherwise a leader with a slow clock would repeat a run. A larger difference comes
+/// from a wrong clock, so the time is computed again.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3600);
 
 /// Starts or skips the run that is due, and sets the time of the next run.

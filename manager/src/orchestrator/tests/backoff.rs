@@ -7,8 +7,8 @@ use skep_proto::model::{NodeState, ServiceId, TaskState};
 use crate::api::rollout::next_step;
 use crate::fixture::{World, replicated};
 
-/// Ends the task of slot 1 after it has run for some seconds, and waits until its successor runs.
-/// Returns the delay in seconds, or `None` if there is no successor.
+/// Lets the task of slot 1 run for some seconds, ends it, and waits until its successor runs.
+/// Returns the restart delay in seconds, or `None` if there is no successor.
 fn delay_after(world: &mut World, service: ServiceId, seconds: u64, end: TaskState) -> Option<u64> {
     world.wait(Duration::from_secs(seconds));
     let task = world.head(service, 1).id;

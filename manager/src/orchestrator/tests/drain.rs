@@ -1,4 +1,5 @@
-//! Tests of drained nodes: their tasks move, and the service keeps its minimum of running tasks.
+//! Tests of drained nodes. The tasks on such a node move away, and the service keeps its minimum
+//! number of running tasks.
 
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ fn with_minimum(replicas: u32, min_available: MinAvailable) -> ServiceSpec {
     ServiceSpec { min_available, ..replicated(replicas) }
 }
 
-/// Creates a service on one node, adds a paused node, and drains the first one. So the tasks of the
-/// service find no other node.
+/// Creates a service on one node, adds a paused node, and drains the first node. So no other node
+/// can take the tasks of the service.
 fn drained_without_other_node(spec: ServiceSpec) -> (World, ServiceId) {
     let (mut world, service) = World::up(1, spec);
     world.apply(vec![crate::fixture::nodes(2).remove(1)]);
@@ -28,7 +29,7 @@ fn drained_without_other_node(spec: ServiceSpec) -> (World, ServiceId) {
     (world, service)
 }
 
-/// Counts the slots with a task that runs and should run.
+/// Counts the slots that have a task that is running and should keep running.
 fn available(world: &World, service: ServiceId) -> usize {
     let runs = |task: &&skep_proto::model::Task| {
         let lost = task.node.and_then(|node| world.state.node(node)).is_none_or(|n| n.status.state == NodeState::Down);
@@ -243,7 +244,7 @@ fn replacement_is_kept_if_both_nodes_are_drained() {
     assert_eq!((on_node(&world, 1), on_node(&world, 2), available(&world, service)), (0, 1, 1));
 }
 
-/// A random event while nodes are drained. No event makes a node go down.
+/// A random event that happens while nodes are being drained. No event makes a node go down.
 #[derive(Clone, Debug)]
 enum Event {
     Plan,
@@ -251,7 +252,7 @@ enum Event {
     Agents,
     Wait(u64),
     Availability(u32, Availability),
-    /// A task that does not run yet fails.
+    /// A task fails before it is running.
     Fail,
 }
 
@@ -340,7 +341,7 @@ fn unstarted_tasks_are_moved_away_from_a_faulty_node() {
     assert_eq!(world.slot_states(service, slot), [(Shutdown, TaskState::Assigned), (Ready, TaskState::Assigned)]);
     assert_eq!(world.head(service, slot).node, Some(node_id(2)));
     // Node 1 never reports that it has stopped the assigned task. So the successor starts after the
-    // grace period and the margin.
+    // stop grace period plus `STOP_MARGIN`.
     world.wait(Duration::from_secs(60) + crate::orchestrator::STOP_MARGIN);
     world.plan_all(service);
     assert_eq!(world.head(service, slot).desired, Running);

@@ -1,4 +1,4 @@
-//! Tests of the failure actions of an update, and of the deadline of its tasks.
+//! Tests of an update's failure actions, and of the deadline for new tasks.
 
 use std::time::Duration;
 
@@ -35,14 +35,14 @@ impl World {
         &self.service(task.service).revisions[&task.spec_version].task.container.image
     }
 
-    /// Counts the tasks with this image that run and should run.
+    /// Counts the tasks that have this image, are running, and should keep running.
     pub(super) fn serving_image(&self, service: ServiceId, image: &str) -> usize {
         let serves = |task: &&Task| task.desired == DesiredState::Running && self.image_of(task) == image;
         self.running(service).into_iter().filter(serves).count()
     }
 
-    /// Runs the cluster for some seconds. A task fails after one second if `fails` selects it by
-    /// its image and slot.
+    /// Runs the cluster for some seconds. `fails` gets the image and the slot of each task. If
+    /// `fails` returns `true`, the task fails after one second.
     pub(super) fn run_for(&mut self, service: ServiceId, seconds: u32, fails: impl Fn(&str, Slot) -> bool) {
         for _ in 0..seconds {
             self.settle(service);
@@ -92,7 +92,7 @@ fn failure_action_starts_when_too_many_slots_fail() {
         world.update(service, image("bad"));
         for _ in 0..4 {
             world.run_for(service, 7, |image, slot| image == "bad" && slot <= Slot::Replica(last_failing));
-            // Each slot counts once, also for a new leader.
+            // Each slot counts only once, even after a leader change.
             world.led_since = world.now;
         }
         assert_eq!(world.update_status(service).state, expected);

@@ -47,7 +47,7 @@ impl World {
         self.job(service).runs.iter().map(|run| (run.iteration, run.state)).collect()
     }
 
-    /// Ends all running tasks of the service that should run.
+    /// Ends all tasks of the service that are running and should keep running.
     fn end_running(&mut self, service: ServiceId, state: TaskState) {
         let running = self.running(service).into_iter().filter(|task| task.is_live());
         let tasks: Vec<TaskId> = running.map(|task| task.id).collect();
@@ -60,7 +60,7 @@ impl World {
         self.settle(service);
     }
 
-    /// Lets the time pass until the next scheduled run.
+    /// Advances the clock to the next scheduled run of the job.
     fn reach_next_run(&mut self, service: ServiceId) {
         self.now = self.job(service).next_run_at.unwrap();
         self.settle(service);
@@ -287,7 +287,8 @@ fn scheduled_job_has_a_limited_history_and_is_not_started_by_updates() {
     assert_eq!(world.state.tasks().map(|task| task.job_iteration).collect::<BTreeSet<_>>(), [3, 4].into());
 }
 
-/// Applies one random event. Returns whether the event failed a task that should run.
+/// Applies one random event. Returns whether the event caused the failure of a task that should be
+/// running.
 fn apply_event(world: &mut World, service: ServiceId, (kind, which): (u8, usize)) -> bool {
     let node = u32::try_from(which % 3 + 1).unwrap();
     let running: Vec<&Task> = world.running(service).into_iter().filter(|task| task.is_live()).collect();

@@ -71,7 +71,8 @@ impl World {
         (world, service)
     }
 
-    /// Creates a cluster at the newest feature level with a service whose update is completed.
+    /// Creates a cluster at the newest feature level. The cluster has one service, whose update is
+    /// completed.
     fn up_at_newest_level(nodes: u32, spec: ServiceSpec) -> (Self, ServiceId) {
         let mut world = Self::new(nodes);
         world.create_cluster(5);

@@ -1,5 +1,5 @@
-//! Tests how many tasks an update stops at once if new tasks find no node or start late. A *place*
-//! is one unit of the update's parallelism.
+//! Tests of the number of tasks that an update stops at once, when new tasks find no node or start
+//! late. A *place* is one unit of the update's parallelism.
 
 use std::time::Duration;
 
@@ -14,13 +14,13 @@ use crate::store::{Change, TaskPlacement};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Returns the spec of a service with four tasks. Each node has room for one of them.
+/// Returns the spec of a service with four tasks. Only one of these tasks fits on each node.
 fn one_on_each_node(parallelism: u32) -> ServiceSpec {
     let update = UpdateConfig { parallelism, ..update_without_monitoring() };
     ServiceSpec { update, ports: vec![port(80, 443, PublishMode::Host)], ..replicated(4) }
 }
 
-/// Counts the tasks that run and should run.
+/// Counts the tasks that are running and should keep running.
 fn serving(world: &World, service: ServiceId) -> usize {
     world.running(service).iter().filter(|task| task.desired == DesiredState::Running).count()
 }
@@ -39,8 +39,8 @@ fn run_without_scheduler(world: &mut World, service: ServiceId) {
     }
 }
 
-/// Starts an update that stops two of four tasks. One of the new tasks gets the node of the other
-/// stopped task. Returns the node that is now free.
+/// Starts an update that stops two of four tasks. One new task is assigned to the node where the
+/// stopped task of the other slot ran. Returns the node that is now free.
 fn update_with_exchanged_nodes() -> (World, ServiceId, NodeId) {
     let (mut world, service) = World::up(4, one_on_each_node(2));
     world.update(service, |spec| spec.task.force_update += 1);
@@ -106,8 +106,8 @@ fn update_parallelism_includes_slots_that_are_starting() {
     assert_eq!(serving(&world, service), 1);
 }
 
-/// Applies a stale plan, which was made before the last changes. The store refuses some of its
-/// parts.
+/// Applies a stale plan, which was made before the last changes. The store refuses some parts of
+/// the plan.
 fn apply_late(world: &mut World, late: TaskPlan) {
     let index = world.state.index() + 1;
     let outcomes = world.state.apply(index, late.transactions, &mut world.changed);
@@ -169,7 +169,8 @@ fn update_respects_its_parallelism_despite_a_slow_leader_clock() {
     });
     world.plan_all(service);
     world.run_agents();
-    // The new slot takes the only room on the node, so the update continues without slot 1.
+    // The task of the new slot uses all free capacity of the node, so the update continues without
+    // slot 1.
     let new = world.head(service, 4).id;
     assign(&mut world, new, node_id(1));
     world.run_agents();

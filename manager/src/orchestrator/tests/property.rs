@@ -106,9 +106,9 @@ fn wanted(world: &World, service: ServiceId) -> Vec<(Slot, Vec<&Task>)> {
     slots.into_iter().map(|slot| (slot, tasks(slot))).collect()
 }
 
-/// Checks that a slot has at most one task that does not run yet. If the slot has several tasks,
-/// each newer one must replace an older one. This happens in an update with `start-first`, or if a
-/// node is lost or drained.
+/// Checks that a slot has at most one task that is not running yet. If the slot has several tasks,
+/// each newer task must replace an older task. This happens in an update with `start-first`, or if
+/// a node is lost or drained.
 fn invariant_one_task_a_slot(world: &World, service: ServiceId) {
     for (slot, tasks) in wanted(world, service) {
         let on_the_way = tasks.iter().filter(|task| task.status.state < TaskState::Running).count();
@@ -223,8 +223,8 @@ proptest! {
         world.update(service, |spec| {
             spec.task.restart.condition = RestartCondition::Any;
             spec.task.restart.max_attempts = None;
-            // A rollback may have lowered `force_update`, so adding one might repeat an earlier
-            // value.
+            // A rollback may have lowered `force_update`, so incrementing it might repeat an
+            // earlier value.
             spec.task.force_update = u64::MAX;
         });
         recover(&mut world, service);

@@ -10,7 +10,7 @@ use crate::fixture::{World, node_id, replicated};
 
 const EVERY: Duration = Duration::from_secs(60);
 
-/// Starts a service whose tasks all run on the first node, with automatic moves.
+/// Starts a service that has automatic rebalancing. All its tasks run on the first node.
 fn uneven(nodes: u32, mut spec: ServiceSpec) -> (World, ServiceId) {
     let mut world = World::new(nodes);
     world.create_cluster(5);

@@ -14,7 +14,8 @@ fn restarting(condition: RestartCondition, max_attempts: Option<u32>, window: Op
     spec
 }
 
-/// Ends the task of the slot and waits for the restart delay. Returns whether a new task runs.
+/// Ends the task of the slot and waits for the restart delay. Returns whether a new task is running
+/// afterwards.
 fn runs_again(world: &mut World, service: skep_proto::model::ServiceId, state: TaskState) -> bool {
     let task = world.head(service, 1).id;
     world.report(task, state);

@@ -225,8 +225,8 @@ fn apply_event(world: &mut World, service: ServiceId, event: &Event) {
 }
 
 proptest! {
-    /// The test assumes the worst case: a task that was allowed to start runs until its end is
-    /// reported, even on a disconnected node.
+    /// The test assumes the worst case. Once a task is allowed to start, it keeps running until its
+    /// end is reported, even on a disconnected node.
     #[test]
     fn single_writer_slot_never_has_two_running_tasks(events in prop::collection::vec(event(), 1..120)) {
         let mut spec = single_writer(2);

@@ -17,8 +17,8 @@ fn watched(replicas: u32, start_first: bool) -> ServiceSpec {
     ServiceSpec { update: UpdateConfig { start_first, ..UpdateConfig::default() }, ..replicated(replicas) }
 }
 
-/// Returns the spec of a service that publishes a port on its nodes. So each node has room for one
-/// of its tasks.
+/// Returns the spec of a service that publishes a port in host mode. So only one task of the
+/// service fits on each node.
 fn one_on_each(replicas: u32) -> ServiceSpec {
     ServiceSpec { ports: vec![port(80, 443, PublishMode::Host)], ..watched(replicas, false) }
 }
@@ -40,13 +40,13 @@ fn force(spec: &mut ServiceSpec) {
     spec.task.force_update += 1;
 }
 
-/// Counts the tasks of a spec version that run and should run.
+/// Counts the tasks that have this spec version, are running, and should keep running.
 fn serving(world: &World, service: ServiceId, version: u64) -> usize {
     let wanted = |task: &&&skep_proto::model::Task| task.desired == DesiredState::Running;
     world.running(service).iter().filter(wanted).filter(|task| task.spec_version == version).count()
 }
 
-/// Returns a running task with the newest spec.
+/// Returns a running task that has the newest spec.
 fn newest(world: &World, service: ServiceId) -> TaskId {
     let current = world.service(service).spec_version;
     world.running(service).iter().find(|task| task.spec_version == current).unwrap().id
@@ -248,8 +248,8 @@ fn rejection_is_not_a_failure_while_another_node_is_available() {
     assert!(refuse(&mut world, 2), "no node accepts the task");
 }
 
-/// Places waiting tasks on nodes without tasks, and only one on each node. Returns whether it
-/// placed any task.
+/// Assigns waiting tasks to empty nodes, at most one task to each node. Returns whether any task
+/// was assigned.
 fn place_one_on_each(world: &mut World, oldest_first: bool) -> bool {
     let nodes: Vec<_> = world.state.nodes().filter(|node| node.accepts_tasks()).map(|node| node.id).collect();
     let before = world.state.index();
@@ -267,7 +267,7 @@ fn place_one_on_each(world: &mut World, oldest_first: bool) -> bool {
     before != world.state.index()
 }
 
-/// Runs the cluster until nothing changes any more. Each node has room for one task.
+/// Runs the cluster until nothing changes any more. Only one task fits on each node.
 fn settle_one_on_each(world: &mut World, service: ServiceId, oldest_first: bool) {
     for _ in 0..20 {
         world.plan_all(service);
@@ -319,7 +319,7 @@ fn update_of_a_never_converged_service_stops_at_most_one_task() {
     assert_eq!((serving(&world, service, 2), status(&world, service).running), (2, 0));
     world.update(service, force);
     for _ in 0..3 {
-        // No node has room for the new task.
+        // The new task fits on no node.
         world.plan_all(service);
         world.wait(5 * SECOND);
         assert_eq!(serving(&world, service, 2), 1);
@@ -336,14 +336,15 @@ const LOSSES: [fn(&mut World, u32); 3] = [
     },
 ];
 
-/// Counts the tasks of a spec version that run and should run. Tasks on the lost node do not count.
+/// Counts the tasks that have this spec version, are running, and should keep running. Tasks on the
+/// lost node do not count.
 fn serving_without(world: &World, service: ServiceId, lost: u32, version: u64) -> usize {
     let running = world.running(service).into_iter().filter(|task| task.desired == DesiredState::Running);
     running.filter(|task| task.node != Some(node_id(lost)) && task.spec_version == version).count()
 }
 
-/// Creates four nodes with room for one task each, and a service with four tasks. Waits until the
-/// tasks have run for a minute.
+/// Creates four nodes and a service with four tasks. Only one task fits on each node. Waits until
+/// the tasks have run for a minute.
 fn one_on_each_of_four() -> (World, ServiceId) {
     let mut world = World::new(4);
     let service = world.create(one_on_each(4));
@@ -354,10 +355,10 @@ fn one_on_each_of_four() -> (World, ServiceId) {
     (world, service)
 }
 
-/// Loses the node `lost` during an update, and lets the update continue. Returns how many tasks
-/// with the newest spec then run on the other nodes. Before the update, the service gets `more`
-/// additional replicas, for which no node has room. The node is lost after `turns` rounds of the
-/// update. If `again` is true, another update follows.
+/// Tests the loss of a node during an update. First adds `more` replicas, which fit on no node.
+/// Then starts the update. The node `lost` is lost after `turns` rounds, and the update continues.
+/// If `again` is true, another update follows. Returns how many tasks with the newest spec are then
+/// running on the other nodes.
 fn lose_in_an_update(
     lose: fn(&mut World, u32),
     (lost, more, turns): (u32, u32, u32),

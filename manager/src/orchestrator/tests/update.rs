@@ -12,7 +12,7 @@ fn rolling(replicas: u32, update: UpdateConfig) -> ServiceSpec {
     ServiceSpec { update, ..replicated(replicas) }
 }
 
-/// A change of the spec by a user.
+/// A change that a user makes to the spec.
 type Edit = Box<dyn FnOnce(&mut ServiceSpec)>;
 
 fn force(spec: &mut ServiceSpec) {

@@ -1,4 +1,4 @@
-//! Tests of slots with their own volumes, with the real scheduler.
+//! Tests of slots that have their own volumes. These tests use the real scheduler.
 
 use std::time::Duration;
 

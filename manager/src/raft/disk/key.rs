@@ -1,9 +1,10 @@
-//! The file with the data keys. Each key has 32 bytes. If autolock is on, the file is sealed, which
-//! means that it is encrypted with the node's key. Otherwise it is not encrypted.
+//! The file that stores the data keys. Each key has 32 bytes. If autolock is on, the file is
+//! *sealed*: it is encrypted with the node key. Otherwise the file is not encrypted.
 //!
-//! An attacker may have copied a key while it was stored unencrypted. So when the file is sealed, a
-//! new data key is added, and all new log files and snapshots use it. The old keys stay in the key
-//! file until no log file or snapshot uses them any more. The newest key comes first.
+//! An attacker may have copied a key while the key was stored unencrypted. So when the file is
+//! sealed, a new data key is added, and all new log files and snapshots use the new key. The old
+//! keys stay in the key file until no log file or snapshot uses them any more. The newest key comes
+//! first.
 
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Read, Write};
@@ -38,8 +39,8 @@ enum StoredKeys {
     Sealed(Vec<u8>),
 }
 
-/// Reads the data keys. Creates a new key if there are no encrypted files yet, and seals it if
-/// there is a node key.
+/// Reads the data keys. If there are no encrypted files yet, creates a new data key. The new key is
+/// sealed if a node key is given.
 pub(super) fn open(dir: &Path, node_key: Option<&NodeKey>) -> Result<DataKeys, RaftError> {
     match read(dir)? {
         Some(stored) => keys(dir, &unseal(dir, stored, node_key)?),
@@ -75,8 +76,8 @@ fn keys(dir: &Path, bytes: &[u8]) -> Result<DataKeys, RaftError> {
     DataKeys::new(bytes).ok_or(RaftError::Key { path: path(dir), why: "its length is not a multiple of 32 bytes" })
 }
 
-/// Returns whether the data key is sealed, which means that it is encrypted with the node's key.
-/// Returns `false` if there is no key file.
+/// Returns whether the data key is sealed, that is, encrypted with the node key. Returns `false` if
+/// there is no key file.
 ///
 /// # Errors
 /// If the file cannot be read or is invalid.
@@ -84,10 +85,9 @@ pub fn is_sealed(dir: &Path) -> Result<bool, RaftError> {
     Ok(matches!(read(dir)?, Some(StoredKeys::Sealed(_))))
 }
 
-/// Encrypts the data keys in a raft directory with the node's key if `sealed` is `true`, or
-/// decrypts them if it is `false`. When this function encrypts the keys, it also overwrites the old
-/// file with zeros. While a manager uses the directory, call
-/// [`crate::raft::RaftHandle::set_key_sealed`] instead.
+/// If `sealed` is `true`, encrypts the data keys in a raft directory with the node key, and
+/// overwrites the old key file with zeros. If `sealed` is `false`, decrypts the data keys. While a
+/// manager is using the directory, call [`crate::raft::RaftHandle::set_key_sealed`] instead.
 ///
 /// # Errors
 /// If a file operation fails, or the keys were sealed with the key of another node.

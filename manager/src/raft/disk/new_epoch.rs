@@ -2,9 +2,9 @@
 //! backup. The new directory contains the whole state and one voter with a new Raft id. The index
 //! and the term of the new epoch are higher than all earlier ones.
 //!
-//! The new directory is created beside the old one and then replaces it in one step. So after a
-//! crash, either the old or the new directory is complete. The old one is kept as `NAME.before`
-//! until the next replacement, or until the node leaves the cluster.
+//! The new directory is created beside the old directory, and then replaces it in one step. So
+//! after a crash, either the old or the new directory is complete. The old directory is kept as
+//! `NAME.before` until the next replacement, or until the node leaves the cluster.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the raft directory")]
 
 use std::fs;
@@ -22,10 +22,10 @@ use super::{RaftDir, StartMode, read_member, snapshot, sync_dir, wal};
 use crate::feature::check_level;
 use crate::store::{State, Store, Transaction, codec};
 
-/// Gap between the last known index and the first index of the new epoch. The lost managers may
+/// Gap between the last known log index and the first index of the new epoch. The lost managers may
 /// have made more changes after the last known index. Agents compare indexes to find the newer
-/// version of an object, so the new epoch must not reuse those indexes. The gap is enough for 1,000
-/// changes per second for 50 days.
+/// version of an object, so the new epoch must not reuse the indexes of those changes. The gap is
+/// enough for 1,000 changes per second for 50 days.
 const INDEX_GAP: u64 = 1 << 32;
 
 /// The state from which a new epoch starts.
@@ -38,12 +38,13 @@ pub struct RecoveredState {
 }
 
 impl RecoveredState {
-    /// Reads the whole state of a member: the snapshot and all later entries. Entries that are not
-    /// known to be committed are included, because the lost managers may have acknowledged them.
-    /// Does not change the state on disk.
+    /// Reads the whole state of a member: the snapshot and all later entries. This includes entries
+    /// that may be uncommitted, because the lost managers may have acknowledged them. Does not
+    /// change the state on disk.
     ///
     /// # Errors
-    /// If the directory is in use, empty or damaged, or if a newer version wrote it.
+    /// If the directory is in use, empty or damaged, or if it was written by a newer version of
+    /// Skep.
     ///
     /// # Panics
     /// Never: a recovered log has every entry after its snapshot.
@@ -126,7 +127,7 @@ impl RecoveredState {
     }
 }
 
-/// Applies an entry as a running member does. Ignores transactions that cannot be read.
+/// Applies an entry in the same way as a running member. Ignores transactions that cannot be read.
 fn replay(store: &Store, entry: &Entry) {
     let holds_changes = entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty();
     let transactions = if holds_changes { codec::decode(&entry.data).unwrap_or_default() } else { Vec::new() };
@@ -146,8 +147,8 @@ fn replace_dir(new_dir: &Path, path: &Path) -> Result<(), RaftError> {
     match renameat_with(CWD, new_dir, CWD, path, RenameFlags::EXCHANGE) {
         // The new directory is in place. If this rename fails, the old one remains as `NAME.new`.
         Ok(()) => drop(fs::rename(new_dir, &before)),
-        // Some file systems cannot exchange two names. A crash between these two steps leaves both
-        // directories, but none at `path`.
+        // Some file systems cannot exchange two names atomically. If a crash happens between the
+        // next two steps, both directories still exist, but neither is at `path`.
         Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
             fs::rename(path, &before).map_err(RaftError::file("rename", path))?;
             fs::rename(new_dir, path).map_err(RaftError::file("rename", new_dir))?;
@@ -175,8 +176,8 @@ pub fn has_archive(path: &Path) -> bool {
     read_member(&sibling(path, "before")).is_ok_and(|member| member.is_some())
 }
 
-/// Moves the archived directory back to `path`. Deletes the current directory at `path`, because it
-/// belongs to an unfinished join.
+/// Deletes the current directory at `path`, which belongs to an unfinished join. Then moves the
+/// archived directory back to `path`.
 ///
 /// # Errors
 /// If a file operation fails.
@@ -187,7 +188,8 @@ pub fn restore_archive(path: &Path) -> Result<(), RaftError> {
     sync_dir(path.parent().unwrap_or(Path::new(".")))
 }
 
-/// Returns the paths beside a raft directory where a new or an archived directory may exist.
+/// Returns the two paths next to a raft directory that are used for a new and for an archived
+/// directory.
 #[must_use]
 pub fn sibling_dirs(path: &Path) -> [PathBuf; 2] {
     [sibling(path, "new"), sibling(path, "before")]

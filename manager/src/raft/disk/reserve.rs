@@ -1,10 +1,10 @@
-//! Reserves disk blocks, so that the log can still grow when the disk is full.
+//! Reserves disk blocks, so that the Raft log can still grow when the disk is full.
 //!
 //! Even the removal of a service adds an entry to the log. Without a reserve, a manager with a full
 //! disk could not accept the removals that would release disk space. The reserve is a file of zeros
-//! beside the log files. When there is no room for a new log file, the reserve file is renamed and
-//! becomes the new log file. While the log has a reserve, it accepts every change. Once the reserve
-//! is used, the log accepts only changes that release disk space.
+//! beside the log files. When there is no space for a new log file, the reserve file is renamed and
+//! becomes the new log file. While the reserve exists, the log accepts every change. After the
+//! reserve was used, the log accepts only changes that release disk space.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the log's files")]
 
 use std::fs::{self, File, OpenOptions};
@@ -30,8 +30,8 @@ pub(super) struct Reserve {
 }
 
 impl Reserve {
-    /// Opens the reserve in the directory of the log files, or creates it. If the disk has no room
-    /// for it, the log has no reserve.
+    /// Opens or creates the reserve in the directory of the log files. If the disk is too full, the
+    /// log has no reserve.
     pub(super) fn open(dir: &Path) -> Self {
         let mut reserve = Self { path: dir.join(NAME), is_kept: false };
         reserve.is_kept = fs::metadata(&reserve.path).is_ok_and(|file| file.len() == RESERVE_BYTES);
@@ -44,7 +44,7 @@ impl Reserve {
         self.is_kept
     }
 
-    /// Creates the reserve again if it was used. Returns whether there is a reserve now.
+    /// If the reserve was used, creates it again. Returns whether there is a reserve now.
     pub(super) fn refill(&mut self) -> bool {
         if !self.is_kept {
             self.is_kept = self.make().is_ok();
@@ -62,8 +62,8 @@ impl Reserve {
         file.sync_all()
     }
 
-    /// Renames the reserve file to `path` and opens it. Its disk blocks stay allocated and contain
-    /// zeros.
+    /// Renames the reserve file to `path` and opens the file. Its disk blocks stay allocated and
+    /// contain zeros.
     pub(super) fn use_as(&mut self, path: &Path) -> io::Result<File> {
         fs::rename(&self.path, path)?;
         self.is_kept = false;

@@ -1,6 +1,6 @@
-//! Snapshot files. A snapshot is written while the log continues, and gets its final name once it
-//! is durable. When a manager starts, it reads the newest snapshot. Other members that need a
-//! snapshot receive a copy of the file.
+//! Snapshot files. The Raft log continues to grow while a snapshot is written. The snapshot file
+//! gets its final name when it is durable. When a manager starts, it reads the newest snapshot.
+//! Other members that need a snapshot receive a copy of the file.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the snapshot files")]
 
 use std::fs::{self, File, OpenOptions};
@@ -91,7 +91,7 @@ pub(in super::super) fn delete_older(dir: &RaftDir, index: u64) -> Result<(), Ra
     delete(&dir.snap(), |name| index_of(name).is_some_and(|there| there < index))
 }
 
-/// Deletes files that a crash left unfinished.
+/// Deletes the unfinished files that remain after a crash.
 pub(super) fn delete_unfinished(snap: &Path) -> Result<(), RaftError> {
     delete(snap, |name| index_of(name).is_none())
 }
@@ -104,7 +104,7 @@ fn delete(snap: &Path, is_deleted: impl Fn(&str) -> bool) -> Result<(), RaftErro
     sync_dir(snap)
 }
 
-/// Gives the file of a completely received snapshot its final name.
+/// Renames a completely received snapshot file to its final name.
 pub(in super::super) fn adopt(dir: &RaftDir, received: &Path, index: u64) -> Result<(), RaftError> {
     let path = dir.snap().join(name(index));
     fs::rename(received, &path).map_err(RaftError::file("rename", received))?;
@@ -117,8 +117,8 @@ pub(in super::super) fn discard(received: &Path) {
     drop(fs::remove_file(received));
 }
 
-/// Returns the decrypted frames of a snapshot, to be sent to another member. That member encrypts
-/// them with its own data key.
+/// Returns the decrypted frames of a snapshot, which the caller sends to another member. That
+/// member encrypts the frames with its own data key.
 pub(in super::super) fn frames(
     dir: &RaftDir,
     index: u64,
@@ -223,7 +223,7 @@ impl Drop for SnapshotReceiver {
 struct SnapshotFileReader {
     path: PathBuf,
     file: BufReader<File>,
-    /// File keys derived from all data keys. The first frame shows which file key is the right one.
+    /// One file key for each data key. The first frame shows which file key is correct.
     keys: Vec<FileKey>,
     index: u64,
     offset: u64,

@@ -1,5 +1,5 @@
-//! Files of the write-ahead log. The manager reads them when it starts. Then it appends records,
-//! each with one sync.
+//! Files of the write-ahead log. The manager reads these files when it starts. Then it appends
+//! records, and syncs after each record.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the log's files")]
 
 use std::fs::{self, File, OpenOptions};
@@ -20,9 +20,9 @@ use super::{RaftDir, list, random, sync_dir};
 const SEGMENT_BYTES: u64 = 16 << 20;
 
 /// Number of zero bytes that are written ahead of the records (preallocation). A record then
-/// overwrites allocated blocks. So its sync need not update the file size in the file system's
-/// journal, which halves the written bytes. About one record in a thousand takes a millisecond
-/// longer, because the next zeros are written with it.
+/// overwrites blocks that are already allocated. So the sync of a record need not update the file
+/// size in the file system's journal, and only half as many bytes are written. About one record in
+/// a thousand takes a millisecond longer, because more zeros are written together with that record.
 const ZEROED_AHEAD_BYTES: u64 = 1 << 20;
 
 /// Maximum size in bytes of a record buffer that is kept for the next record. Larger records are
@@ -62,8 +62,8 @@ pub(in super::super) struct Wal {
     active: ActiveSegment,
     /// Ordinal of the next record.
     next_ordinal: u64,
-    /// Buffer for encoding records. The allocation of a new buffer for each record would take
-    /// longer than the encryption of the record.
+    /// Reusable buffer in which records are encoded. Allocating a new buffer for each record would
+    /// take longer than encrypting the record.
     buffer: Vec<u8>,
     reserve: Reserve,
 }
@@ -169,7 +169,7 @@ impl Wal {
     }
 
     /// Continues the log in a new file. The header of the new file contains the ordinal of the next
-    /// record. So the remains of a failed write in the old file are ignored.
+    /// record. So any data from a failed write in the old file is ignored.
     pub(in super::super) fn start_new_file(&mut self, dir: &RaftDir) -> Result<(), RaftError> {
         let active = ActiveSegment::create(dir, self.active.sequence + 1, self.next_ordinal, &mut self.reserve)?;
         let before = std::mem::replace(&mut self.active, active);
@@ -198,9 +198,10 @@ impl Wal {
         self.closed.len() + 1
     }
 
-    /// Deletes the oldest log files, if a durable snapshot contains all their entries. The caller
-    /// must have appended a record since that snapshot, so that a remaining file contains the term
-    /// and the vote. The oldest file is deleted first, so a crash leaves no gap in the log.
+    /// Deletes the oldest log files if a durable snapshot contains all their entries. The caller
+    /// must have appended a record since that snapshot, so that a remaining file contains this
+    /// member's Raft term and vote. The oldest file is deleted first, so a crash leaves no gap in
+    /// the log.
     pub(in super::super) fn compact(&mut self, snapshot_index: u64) -> Result<(), RaftError> {
         let covered = self.closed.iter().take_while(|file| file.last_index <= snapshot_index).count();
         for file in self.closed.drain(..covered) {
@@ -238,8 +239,8 @@ impl ActiveSegment {
         Ok(())
     }
 
-    /// Writes more zeros if the next record ends after the existing ones. `end` is the offset at
-    /// which this record will end.
+    /// Writes more zeros if the next record would extend beyond the existing zeros. `end` is the
+    /// offset at which this record will end.
     fn write_zeros(&mut self, end: u64) -> Result<(), RaftError> {
         if end <= self.zeroed {
             return Ok(());
@@ -296,8 +297,8 @@ fn read_segments(dir: &Path) -> Result<Vec<RecoveredSegment>, RaftError> {
     Ok(files)
 }
 
-/// Decrypts the records of a file. Also returns whether they use an old data key (`false` if the
-/// file has no records).
+/// Decrypts the records of a file. Also returns whether the records use an old data key (`false` if
+/// the file has no records).
 fn decrypt_records(dir: &RaftDir, file: &RecoveredSegment) -> Result<(Vec<LogRecord>, bool), RaftError> {
     let Some((ordinal, body)) = file.scan.records.first() else { return Ok((Vec::new(), false)) };
     let opens = |key: &FileKey| key.open(*ordinal, &mut file.bytes[body.clone()].to_vec()).is_some();
@@ -315,8 +316,8 @@ fn decrypt_records(dir: &RaftDir, file: &RecoveredSegment) -> Result<(Vec<LogRec
     Ok((records?, place > 0))
 }
 
-/// Removes the zeros and an interrupted write from the end of the last file. Nothing is appended to
-/// this file any more, so the zeros would only use disk space.
+/// Truncates the last file, to remove the zeros and any interrupted write. Nothing is appended to
+/// this file any more, so the zeros would only waste disk space.
 fn truncate(last: &RecoveredSegment) -> Result<(), RaftError> {
     let file = OpenOptions::new().write(true).open(&last.path).map_err(RaftError::file("open", &last.path))?;
     file.set_len(last.scan.end as u64).and_then(|()| file.sync_all()).map_err(RaftError::file("truncate", &last.path))

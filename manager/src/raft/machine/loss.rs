@@ -1,17 +1,19 @@
 //! Handles a disk that has lost acknowledged log entries, for example because an old copy of the
 //! directory was restored.
 //!
-//! Raft assumes that a disk never loses acknowledged entries. The raft crate panics if it happens.
-//! Here the member continues, but follows two rules until it has all entries again:
+//! Raft assumes that a disk never loses acknowledged entries. The raft crate panics if entries are
+//! lost. With this module, the member continues, but follows two rules until it has all entries
+//! again:
 //! - It starts no election.
 //! - It votes only for candidates that have the lost entries.
 //!
-//! So a majority that includes this member cannot elect a leader without the acknowledged entries.
-//! The leader accepts that the member has fewer entries than before and sends the missing ones.
+//! So a majority that includes this member cannot elect a leader that lacks the acknowledged
+//! entries. The leader accepts that the member has fewer entries than before, and sends the missing
+//! entries.
 //!
-//! A member learns that it has lost entries only from a leader that still has them. Until then it
-//! votes as usual. With three managers, one such loss is harmless unless the other two managers
-//! fail at the same time.
+//! Only a leader that still has the lost entries can tell a member about the loss. Until then, the
+//! member votes as usual. With three managers, one such loss is harmless unless the other two
+//! managers fail at the same time.
 
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
@@ -23,24 +25,25 @@ use super::RaftMachine;
 pub(in crate::raft) struct LogLoss {
     /// Index of the last committed entry that this member acknowledged.
     pub(in crate::raft) acknowledged: u64,
-    /// Index of the last entry that this member's log still has.
+    /// Index of the last entry that is still in this member's log.
     pub(in crate::raft) last_index: u64,
     /// Term of the leader whose heartbeat revealed the loss.
     term: u64,
 }
 
 impl LogLoss {
-    /// Returns the loss that a message reveals, if any. `last_index` is the end of this member's
-    /// log. In a heartbeat, the leader never sends a commit index beyond the entries that this
-    /// member acknowledged. So a commit index above `last_index` proves that entries were lost.
+    /// Checks whether a message shows that this member has lost entries, and returns the loss.
+    /// `last_index` is the end of this member's log. In a heartbeat, the leader never sends a
+    /// commit index beyond the entries that this member acknowledged. So a commit index above
+    /// `last_index` proves that entries were lost.
     pub(super) fn detect(message: &Message, last_index: u64) -> Option<Self> {
         let has_lost = message.get_msg_type() == MessageType::MsgHeartbeat && message.commit > last_index;
         has_lost.then_some(Self { acknowledged: message.commit, last_index, term: message.term })
     }
 
-    /// Returns whether the member may handle this message. It ignores requests to start an
-    /// election. It also ignores vote requests from candidates that may lack the lost entries. A
-    /// candidate has these entries if its last entry is at least as new as the last lost entry.
+    /// Returns whether the member may handle this message. The member must ignore requests to start
+    /// an election, and vote requests from candidates that may lack the lost entries. A candidate
+    /// has these entries if its last entry is at least as new as the last lost entry.
     pub(super) fn accepts(self, message: &Message) -> bool {
         match message.get_msg_type() {
             MessageType::MsgTimeoutNow => false,
@@ -51,13 +54,13 @@ impl LogLoss {
         }
     }
 
-    /// Returns whether the member may send this message. It must not ask for votes.
+    /// Returns whether the member may send this message. The member must not ask for votes.
     pub(super) fn may_send(message: &Message) -> bool {
         !matches!(message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote)
     }
 
-    /// Returns the response that asks the leader for the missing entries. It looks like the usual
-    /// rejection of a member whose log is too short.
+    /// Returns the response that asks the leader for the missing entries. The response is the same
+    /// rejection that any member sends when its log is too short.
     pub(super) fn rejection(self, heartbeat: &Message, last_term: u64) -> Message {
         Message {
             msg_type: MessageType::MsgAppendResponse,
@@ -81,14 +84,15 @@ impl RaftMachine {
         self.loss
     }
 
-    /// Returns a newly found loss once, so that the caller can log it.
+    /// Returns a newly found loss of entries, so that the caller can log it. Each loss is returned
+    /// only once.
     pub(in crate::raft) fn take_loss(&mut self) -> Option<LogLoss> {
         self.unreported_loss.take()
     }
 
     /// Checks whether a message proves that this member's log has lost acknowledged entries. If so,
-    /// returns the message with its commit index lowered to fit this log, and a request for the
-    /// missing entries.
+    /// lowers the commit index in the message to fit this log. Returns the message, and a request
+    /// for the missing entries if entries were lost.
     pub(super) fn detect_loss(&mut self, mut message: Message) -> (Message, Option<Message>) {
         let log = &self.raw.raft.raft_log;
         let (last, last_term) = (log.last_index(), log.last_term());
@@ -103,8 +107,8 @@ impl RaftMachine {
     }
 
     /// Handles a response in which a member reports fewer entries than it acknowledged before.
-    /// Either its disk lost entries, or the response is stale. In both cases the leader sends the
-    /// entries again.
+    /// Either the member's disk has lost entries, or the response is stale. In both cases the
+    /// leader sends the entries again.
     pub(super) fn handle_lost_entries(&mut self, message: &Message) {
         let raft = &mut self.raw.raft;
         let is_regression = message.get_msg_type() == MessageType::MsgAppendResponse && message.reject;

@@ -38,16 +38,16 @@ impl StreamId {
     }
 }
 
-/// The addresses that the members have reported. Clones are cheap and share the data. There is one
-/// entry for each member that has existed since this process started, so the address book stays
-/// small.
+/// The addresses that the members have reported. Clones are cheap and share the data. The address
+/// book stays small, because it has only one entry for each member that has existed since this
+/// process started.
 #[derive(Clone, Debug, Default)]
 pub(in crate::raft) struct AddressBook {
     addresses: Arc<Mutex<BTreeMap<u64, String>>>,
     /// The newest feature level that each member supports. There is one value for each open stream
     /// of the member.
     newest_levels: Arc<Mutex<BTreeMap<u64, BTreeMap<StreamId, FeatureLevel>>>>,
-    /// Members with an incompatible feature level. Each is logged only once.
+    /// Members that have an incompatible feature level. Each such member is logged only once.
     incompatible: Arc<Mutex<BTreeSet<u64>>>,
 }
 
@@ -69,9 +69,10 @@ impl AddressBook {
         ReportedLevel { addresses: self.clone(), id, stream }
     }
 
-    /// Returns the newest feature level that a member supports, or `None` if it has no open stream.
-    /// After a member has restarted with another version, its old stream may still be open for a
-    /// short time. If the levels of its streams differ, the function returns the lowest one.
+    /// Returns the newest feature level that a member supports, or `None` if the member has no open
+    /// stream. After a member has restarted with another version of Skep, its old stream may still
+    /// be open for a short time. If the member's streams report different levels, the lowest level
+    /// is returned.
     pub(in crate::raft) fn newest_level(&self, id: u64) -> Option<FeatureLevel> {
         self.newest_levels.lock().get(&id)?.values().min().copied()
     }
@@ -87,8 +88,8 @@ impl AddressBook {
         self.incompatible.lock().remove(&id);
     }
 
-    /// Returns the possible addresses of a member: first the address that it has reported, then the
-    /// one in the cluster state.
+    /// Returns the possible addresses of a member: first the address that the member has reported,
+    /// then the address in the cluster state.
     #[must_use]
     pub(in crate::raft) fn addresses(&self, id: u64, state: &State) -> Vec<String> {
         let reported = self.addresses.lock().get(&id).cloned();

@@ -1,15 +1,15 @@
-//! Connections between the members.
+//! Connections between the members of the Raft group.
 //!
 //! - **Streams:** this module keeps two outgoing streams to each other member. One stream carries
 //!   small urgent messages (heartbeats, votes, acknowledgements), the other carries entries. So a
 //!   large message does not delay heartbeats. The module also sends snapshots and keeps the address
 //!   book.
-//! - **Input and output:** the module sends the messages of the state machine. It passes the
-//!   messages from other members to the Raft thread as commands.
+//! - **Input and output:** the module sends the messages of the state machine. Each message from
+//!   another member becomes a command for the Raft thread.
 //! - **Network delays:** the Raft thread never waits for the network. A message that does not fit
 //!   into the queue is dropped, and the state machine sends it again later.
-//! - **Flow control:** an incoming stream is read only as fast as the thread handles its messages.
-//!   If there are too many messages, they wait at the sender.
+//! - **Flow control:** an incoming stream is read only as fast as the Raft thread handles the
+//!   messages. If there are too many messages, they wait at the sender.
 //! - **Snapshots** are sent from file to file in frames. Neither side holds the whole file in
 //!   memory.
 //! - **Addresses:** this module first tries the address that a member has reported, and then the
@@ -17,9 +17,9 @@
 //!   opened a stream to this manager.
 //! - **Feature levels:** each stream and each snapshot starts with the sender's feature levels.
 //!   Incompatible levels are refused before any message is handled ([`crate::feature`]).
-//! - **Broken streams:** if the process of a member ends, its connections close immediately, long
-//!   before its missing heartbeats are noticed. So this module reports each broken stream to the
-//!   state machine at once.
+//! - **Broken streams:** if the process of a member ends, its connections close immediately.
+//!   Missing heartbeats would be noticed much later. So this module reports each broken stream to
+//!   the state machine at once.
 //! - **Crash:** streams end and messages are lost, which Raft tolerates.
 //!
 //! Read [`address_book`] for addresses, [`streams`] for outgoing messages and snapshots,

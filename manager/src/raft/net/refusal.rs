@@ -12,8 +12,8 @@ use crate::store::EpochClaim;
 /// Response header that contains the current epoch of the cluster.
 const EPOCH_HEADER: &str = "skep-epoch";
 
-/// Returns the error for a sender with an outdated epoch. It contains the current epoch and a proof
-/// of this epoch.
+/// Returns the error for a sender that has an outdated epoch. The error contains the current epoch
+/// and a proof of this epoch.
 pub(super) fn superseded(ours: ClusterEpoch, proof: &str) -> Status {
     let text = "failed to accept the message: the cluster has a new epoch without the sender, which must join again";
     let mut status = Status::new(Code::FailedPrecondition, text);
@@ -23,17 +23,17 @@ pub(super) fn superseded(ours: ClusterEpoch, proof: &str) -> Status {
     status
 }
 
-/// Returns the epoch and its proof from the error for an outdated epoch. Returns `None` if the
+/// Extracts the current epoch and its proof from an "outdated epoch" error. Returns `None` if the
 /// request failed for another reason.
 pub(super) fn epoch_of(status: &Status) -> Option<EpochClaim> {
     let epoch = status.metadata().get(EPOCH_HEADER)?.to_str().ok()?.parse().ok().map(ClusterEpoch)?;
     Some(EpochClaim { epoch, managers: Vec::new(), proof: attached(status.metadata()) })
 }
 
-/// Response header that marks an error because of incompatible feature levels.
+/// Response header that says that the error was caused by incompatible feature levels.
 const LEVEL_HEADER: &str = "skep-feature-level";
 
-/// Returns the error for a sender with an incompatible feature level.
+/// Returns the error for a sender that has an incompatible feature level.
 pub(super) fn incompatible_levels(error: &IncompatibleLevels) -> Status {
     let mut status = Status::new(Code::FailedPrecondition, format!("failed to {error}"));
     status.metadata_mut().insert(LEVEL_HEADER, MetadataValue::from_static("incompatible"));

@@ -28,7 +28,7 @@ const MESSAGE_BYTES_MAX: usize = 40 << 20;
 /// But after a leader change, the transfers from the old and the new leader can overlap.
 const RECEIVED_SNAPSHOTS_MAX: usize = 2;
 
-/// Maximum number of snapshot frames that wait between the connection and the file.
+/// Maximum number of received snapshot frames that wait to be written to the file.
 const FRAMES_MAX: usize = 4;
 
 /// The gRPC service that receives the streams of the other members.
@@ -61,8 +61,8 @@ impl RaftService {
         Ok(sender)
     }
 
-    /// Checks again whether messages of the sender are accepted, because the state may have changed
-    /// since the stream began.
+    /// Checks again whether messages from the sender are accepted, because the state may have
+    /// changed since the stream began.
     fn check_sender(&self, sender: &mut Sender) -> Result<(), Status> {
         let node = sender.node;
         // Look for the sender in the state first, because this is cheaper than checking the
@@ -78,8 +78,8 @@ impl RaftService {
         if is_removed { Err(permission_denied(CallerError::Removed { node })) } else { Ok(()) }
     }
 
-    /// Returns the Raft id of the leader, if this member heard from it within the last election
-    /// timeout. The leader can also be this member itself.
+    /// Returns the Raft id of the leader, if this member heard from the leader within the last
+    /// election timeout. The leader can also be this member itself.
     fn reachable_leader(&self) -> Option<u64> {
         let group = self.handle.group();
         let group = group.borrow();
@@ -115,7 +115,7 @@ impl RaftService {
         result
     }
 
-    /// Checks the feature levels in the first batch of a stream, before its messages are handled.
+    /// Checks the feature levels in the first batch of a stream, before any message is handled.
     fn check_levels(&self, first: &pb::RaftBatch) -> Result<ReportedLevel, Status> {
         let (from, addresses) = (first.from, self.handle.addresses());
         let levels = ManagerLevels::from(first.levels);
@@ -250,8 +250,8 @@ struct Sender {
 }
 
 /// Returns the node's id if the caller is a manager of this cluster. The certificate must have the
-/// role manager. If the state contains the node, its current role must also be manager, because a
-/// demoted node can still have its old certificate.
+/// manager role. If the state contains the node, the node must also have the manager role there,
+/// because a demoted node can still have its old certificate.
 fn admit(caller: Caller, cluster: ClusterId, state: &State) -> Result<NodeId, CallerError> {
     let CertifiedNode { node, role, cluster: theirs, .. } = match caller {
         Caller::Node(identity) => identity,
@@ -266,11 +266,11 @@ fn admit(caller: Caller, cluster: ClusterId, state: &State) -> Result<NodeId, Ca
     if role.min(now) == NodeRole::Manager { Ok(node) } else { Err(CallerError::NotAManager { node }) }
 }
 
-/// Returns whether to refuse a node that the state does not contain. Such a node was either
-/// removed, or it joined so recently that this member does not know it yet. A node without a proof
-/// is always refused, because a removed node cannot prove that it has the current state. A node
-/// with a proof is refused only while this member follows a known leader. That refusal is
-/// temporary, because the leader will soon send the entry that adds the node.
+/// Returns whether to refuse a node that is not in the state. Such a node was either removed, or it
+/// joined so recently that this member does not know it yet. A node without a proof is always
+/// refused, because a removed node cannot prove that it has the current state. A node with a proof
+/// is refused only while this member follows a known leader. That refusal is temporary, because the
+/// leader will soon send the entry that adds the node.
 fn is_removed((node, is_holder): (NodeId, bool), leader: Option<u64>, state: &State) -> bool {
     let is_led = || leader.is_some_and(|leader| state.manager(leader).is_some());
     state.cluster().is_some() && state.node(node).is_none() && (!is_holder || is_led())

@@ -25,19 +25,19 @@ use crate::raft::disk::{RaftDir, snapshot};
 use crate::raft::run::RaftCommand;
 use crate::store::Store;
 
-/// Maximum number of messages that wait for one stream. The raft crate never sends so many messages
-/// without an answer. Further messages are dropped.
+/// Maximum number of messages in the queue of one stream. Further messages are dropped. The raft
+/// crate never sends this many messages without getting an answer.
 const QUEUE_MAX: usize = 1024;
 
-/// Maximum number of messages in a batch, and the size in bytes after which no message is added.
+/// Maximum number of messages in a batch. A batch is also limited by its size in bytes.
 const BATCH_MAX: usize = 64;
 const BATCH_BYTES: usize = 256 << 10;
 
-/// Maximum number of batches that wait between the queue and the connection.
+/// Maximum number of batches that were taken from the queue and wait to be sent.
 const BATCHES_MAX: usize = 4;
 
-/// Maximum number of snapshot frames that wait between the file and the connection. Each frame has
-/// a few hundred kilobytes.
+/// Maximum number of snapshot frames that were read from the file and wait to be sent. Each frame
+/// has a few hundred kilobytes.
 const FRAMES_MAX: usize = 4;
 
 /// Minimum and maximum delay before the next attempt to reach a member. The delay doubles after
@@ -52,13 +52,13 @@ pub struct PeerConfig {
     pub dialer: Dialer,
     /// Id of this node.
     pub node: NodeId,
-    /// HOST:PORT at which other members reach this one.
+    /// HOST:PORT at which other members reach this member.
     pub address: String,
-    /// Store with the addresses of the managers.
+    /// The store, which contains the addresses of the managers.
     pub store: Store,
 }
 
-/// Data that all tasks of the streams share.
+/// Data that is shared by the async tasks of all streams.
 #[derive(Debug)]
 struct PeerContext {
     own_id: u64,
@@ -67,9 +67,9 @@ struct PeerContext {
     commands: mpsc::Sender<RaftCommand>,
 }
 
-/// Streams to the other members. The first message for a member creates two streams to it, even if
-/// the state does not contain the member yet. After a member was removed, the async tasks of its
-/// streams remain, but are idle.
+/// Streams to the other members. When the first message is sent to a member, two streams to that
+/// member are created, even if the state does not contain the member yet. After a member was
+/// removed, the async tasks of its streams remain, but are idle.
 #[derive(Debug)]
 pub(in crate::raft) struct PeerStreams {
     context: Arc<PeerContext>,
@@ -77,7 +77,7 @@ pub(in crate::raft) struct PeerStreams {
     peers: BTreeMap<u64, PeerQueues>,
 }
 
-/// Message queues of one member. When the queues are dropped, the tasks of the streams end.
+/// Message queues of one member. When the queues are dropped, the async tasks of the streams end.
 #[derive(Debug)]
 struct PeerQueues {
     urgent: mpsc::Sender<Message>,
@@ -85,8 +85,8 @@ struct PeerQueues {
 }
 
 impl PeerStreams {
-    /// Creates a `PeerStreams` without open streams. The tasks of later streams run in the tokio
-    /// runtime of the caller.
+    /// Creates a `PeerStreams` without open streams. The async tasks of later streams run in the
+    /// Tokio runtime of the caller.
     pub(in crate::raft) fn new(
         own_id: u64,
         config: PeerConfig,
@@ -125,7 +125,7 @@ impl PeerStreams {
     }
 }
 
-/// Runs one stream to a member. If the stream ends, opens it again for the next message.
+/// Runs one stream to a member. If the stream ends, it is opened again when there is a new message.
 async fn run_stream(context: Arc<PeerContext>, to: u64, mut queue: mpsc::Receiver<Message>) {
     let mut wait = RETRY;
     while let Some(first) = queue.recv().await {
@@ -163,8 +163,8 @@ impl PeerContext {
         None
     }
 
-    /// Creates a call with the proof that this node has the cluster state. A member that does not
-    /// know this node refuses calls without this proof.
+    /// Creates a request that carries a proof that this node has the cluster state. A member that
+    /// does not know this node refuses requests without this proof.
     fn with_proof<T>(&self, stream: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(stream);
         proof::attach(request.metadata_mut(), &proof::proof(&self.config.store, Claim::Holder(self.config.node)));
@@ -258,8 +258,8 @@ async fn send_snapshot(context: Arc<PeerContext>, dir: Arc<RaftDir>, message: Me
         }
     }
     let arrived = arrived.is_ok();
-    // This command must not be lost. The state machine sends the member nothing until it knows the
-    // result.
+    // This command must not be lost. The state machine sends nothing to the member until the result
+    // is known.
     drop(context.commands.send(RaftCommand::SnapshotSent { to, arrived }).await);
 }
 

@@ -45,7 +45,7 @@ pub(super) struct DriverChannels {
 #[derive(Debug)]
 pub(super) enum MemberState {
     Running(Box<LocalMember>),
-    /// The member is read-only. If `retry_at` is `None`, it has left its group for good.
+    /// The member is read-only. If `retry_at` is `None`, the member has permanently left its group.
     ReadOnly {
         log: Box<Log>,
         applied: (u64, u64),
@@ -63,8 +63,8 @@ pub(super) struct RaftDriver {
     pub(super) state: MemberState,
     pub(super) snapshot_bytes: u64,
     pub(super) snapshot_thread: Option<JoinHandle<()>>,
-    /// Earliest time for the next snapshot. After a failed snapshot, it is some seconds in the
-    /// future.
+    /// Earliest time for the next snapshot. After a failed snapshot, this time is a few seconds in
+    /// the future.
     pub(super) snapshot_after: Instant,
     /// Whether the newest snapshot uses the same data key as new files. The newest snapshot can be
     /// one that is still being written.
@@ -74,12 +74,13 @@ pub(super) struct RaftDriver {
     pub(super) options: RaftOptions,
     pub(super) raft_id: u64,
     ticks: u32,
-    /// Time of the next check whether a full disk has free space again. `None` while the log has
-    /// its reserve.
+    /// When to check again whether a full disk has free space. `None` while the log still has its
+    /// reserve file.
     pub(super) retry_reserve_at: Option<Instant>,
-    /// The error if this version is too old for the state. The member has then stopped for good.
+    /// This error is set if this version of Skep is too old for the state. The member has then
+    /// stopped permanently.
     pub(super) too_old: Option<RaftError>,
-    /// The last leader that this member has followed, and the time of its last message.
+    /// The last leader that this member has followed, and the time of that leader's last message.
     pub(super) last_leader: Option<(u64, Instant)>,
     logger: slog::Logger,
 }
@@ -175,7 +176,7 @@ impl RaftDriver {
     }
 
     /// Returns the next time at which the thread must wake up even if no command or proposal
-    /// arrives. The only member of a group sends no heartbeats, so it needs no ticks.
+    /// arrives. If a group has only one member, that member sends no heartbeats and needs no ticks.
     fn wake_at(&self, next_tick: Instant) -> Option<Instant> {
         match &self.state {
             MemberState::Running(member) if member.machine().is_alone() => self.retry_reserve_at,
@@ -184,10 +185,10 @@ impl RaftDriver {
         }
     }
 
-    /// Advances the member's time. If the last round took longer than one tick, a leader catches up
-    /// on the missed ticks, up to one heartbeat interval. Otherwise its heartbeats would be late,
-    /// and the other members would elect another leader. A follower does not catch up, because the
-    /// leader's heartbeats may already be waiting in its queue.
+    /// Advances the member's time. If the last round took longer than one tick, a leader also runs
+    /// the missed ticks, up to one heartbeat interval. Otherwise its heartbeats would be late, and
+    /// the other members would elect another leader. A follower skips the missed ticks, because the
+    /// leader's heartbeats may already be waiting in the follower's queue.
     fn handle_timer(&mut self, passed: Duration) {
         let is_up = matches!(self.state, MemberState::Running(_));
         if is_up && self.retry_reserve_at.is_some_and(|at| at <= Instant::now()) {
@@ -225,8 +226,8 @@ impl RaftDriver {
         self.stop_member(&ProposeError::ReadOnly(reason.clone()), reason, (Some(Instant::now() + wait), wait));
     }
 
-    /// Stops the member for good. The member no longer votes, leads or receives messages, even if
-    /// its old group still lists it as a member.
+    /// Stops the member permanently. The member no longer votes, leads or receives messages, even
+    /// if it is still a member of its old group.
     fn retire(&mut self, reason: &RetiredReason) {
         if matches!(self.state, MemberState::ReadOnly { retry_at: None, .. }) {
             return;
@@ -239,8 +240,8 @@ impl RaftDriver {
         self.stop_member(&ProposeError::NotLeader, reason.to_owned(), (None, RETRY));
     }
 
-    /// Stops the member for good, because this version cannot apply the next entry. The entry stays
-    /// in the log for the newer version.
+    /// Stops the member permanently, because this version of Skep cannot apply the next entry. The
+    /// entry stays in the log, so that a newer version can apply it.
     pub(super) fn stop_too_old(&mut self, error: RaftError) {
         let reason = skep_proto::chain::chain(&error).to_string();
         tracing::error!(reason, "this manager is too old for the swarm and has stopped taking part");
@@ -248,7 +249,7 @@ impl RaftDriver {
         self.too_old = Some(error);
     }
 
-    /// Replaces the running member by its durable log, and reports the new state.
+    /// Stops the running member, keeps only its durable log, and reports the new state.
     fn stop_member(&mut self, error: &ProposeError, reason: String, retry: (Option<Instant>, Duration)) {
         self.replace_by_log(error, reason, retry);
         self.report();
@@ -309,8 +310,8 @@ impl RaftDriver {
         }
     }
 
-    /// Answers a proposal while the member is read-only. Refuses every write. Answers a read if
-    /// this manager is the only one, and refuses it otherwise.
+    /// Answers a proposal while the member is read-only. Every write is refused. A read is answered
+    /// only if this manager is the only manager.
     pub(super) fn refuse(&self, proposal: Proposal) {
         let MemberState::ReadOnly { reason, .. } = &self.state else { return };
         let is_leader = self.channels.leadership.borrow().is_leader;
@@ -323,8 +324,8 @@ impl RaftDriver {
     }
 }
 
-/// Returns the number of ticks that are due. The result is at least one tick, and at most the ticks
-/// of one heartbeat.
+/// Returns the number of ticks that are due. The result is at least one, and at most the number of
+/// ticks in one heartbeat interval.
 fn ticks_due(passed: Duration, heartbeat: Duration) -> u32 {
     let ticks = passed.as_micros() * u128::from(TICKS_A_HEARTBEAT) / heartbeat.as_micros().max(1);
     u32::try_from(ticks).unwrap_or(u32::MAX).clamp(1, TICKS_A_HEARTBEAT)

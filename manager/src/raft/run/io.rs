@@ -20,7 +20,7 @@ pub(super) struct DriverIo {
     pub(super) dir: Arc<RaftDir>,
     pub(super) wal: wal::Wal,
     peers: Option<PeerStreams>,
-    /// The snapshot that arrived together with the next message for the member.
+    /// A received snapshot. It belongs to the next message that the member handles.
     received: Option<Box<ReceivedSnapshot>>,
     /// Index and size of a newly installed snapshot. The Raft thread takes this value after the
     /// round.
@@ -39,7 +39,7 @@ impl DriverIo {
         self.wal.start_new_file(&self.dir)
     }
 
-    /// Stores the snapshot that arrived together with the next message for the member.
+    /// Stores a received snapshot. It belongs to the next message that the member handles.
     pub(super) fn set_received(&mut self, received: Box<ReceivedSnapshot>) {
         self.received = Some(received);
     }

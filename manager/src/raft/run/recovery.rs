@@ -1,6 +1,5 @@
-//! Builds the state machine when the manager starts. For this, it reads the log and the Raft timing
-//! from the recovered files. This module also connects the log output of the raft crate to
-//! `tracing`.
+//! Builds the state machine when the manager starts. The Raft log and the Raft timing come from the
+//! recovered files. This module also connects the log output of the raft crate to `tracing`.
 
 use raft::eraftpb::SnapshotMetadata;
 use raft::storage::{GetEntriesContext, Storage};
@@ -40,15 +39,15 @@ pub(super) fn recovered_log(
     let log = Log::recover(base, std::mem::take(&mut recovered.records));
     let log = log.map_err(|index| RaftError::Gap { dir: dir.path().to_owned(), index })?;
     // The log is empty, because an earlier join ended before this member received any state. The
-    // member cannot know whether the group has accepted it, so it must join again.
+    // member cannot know whether the group has accepted the join, so the member must join again.
     if dir.is_resumed && log.last() == 0 {
         return Err(RaftError::Empty { path: dir.path().to_owned() });
     }
     Ok(log)
 }
 
-/// Number of entries at the beginning of a new log in which [`cluster_options`] searches for the
-/// cluster's settings. If there is no snapshot yet, the settings are always among these entries.
+/// [`cluster_options`] searches this many entries at the beginning of a new log for the cluster's
+/// settings. If there is no snapshot yet, the settings are always among these entries.
 const FOUNDING_MAX: u64 = 16;
 
 /// Returns the Raft timing from the cluster's settings, if this member knows them.
@@ -81,8 +80,8 @@ pub(super) fn machine(
     machine.map_err(|source| RaftError::Machine { action: "start", source })
 }
 
-/// Passes log lines of the raft crate to `tracing`. Lines with the level info become debug output,
-/// because operators do not need them.
+/// Passes the log lines of the raft crate to `tracing`. Lines at the level `info` are lowered to
+/// `debug`, because operators do not need them.
 #[derive(Debug)]
 pub(super) struct TracingDrain;
 

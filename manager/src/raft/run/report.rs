@@ -32,8 +32,8 @@ impl RaftDriver {
         self.report_leadership();
     }
 
-    /// Publishes the group if it has changed. The progress of the members changes all the time, so
-    /// a change of the progress alone is published only if `ticked` is `true`.
+    /// Publishes the group if it has changed. The progress of the members changes all the time. So
+    /// if only the progress has changed, the group is published only if `ticked` is `true`.
     pub(super) fn report_group(&self, ticked: bool) {
         let MemberState::Running(member) = &self.state else { return };
         let mut now = member.group();
@@ -61,8 +61,8 @@ impl RaftDriver {
         Leadership { before, ..now }
     }
 
-    /// Stores the time of a message from the member `from`, if this member follows it as the
-    /// leader.
+    /// Stores the time of a message from the member `from`, if `from` is the leader that this
+    /// member follows.
     pub(super) fn record_leader_contact(&mut self, from: u64) {
         let MemberState::Running(member) = &self.state else { return };
         if member.machine().leader() == Some(from) && from != self.raft_id {
@@ -71,8 +71,8 @@ impl RaftDriver {
     }
 
     /// Publishes the leadership if it has changed. A single manager stays leader while it is
-    /// read-only, because it can still answer reads. In a larger group, the others elect a new
-    /// leader.
+    /// read-only, because it can still answer reads. In a larger group, the other members elect a
+    /// new leader.
     fn report_leadership(&self) {
         let previous = *self.channels.leadership.borrow();
         let now = match &self.state {

@@ -20,18 +20,18 @@ use crate::store::{Proposal, ProposeError};
 const BATCH_MAX: usize = 4096;
 const BATCH_BYTES: usize = 4 << 20;
 
-/// Total size in bytes after which a round accepts no more messages from other members. The limit
-/// leaves room for one more message with the largest entry, so that the whole round fits into one
+/// A round accepts no more messages from other members after it has received this many bytes. One
+/// more message with the largest possible entry can follow, and the whole round still fits into one
 /// log record.
 const STEP_BYTES: usize = 16 << 20;
 
-/// The reason that a manager with a full disk gives when it refuses a proposal.
+/// The error text with which a manager refuses a proposal when its disk is full.
 pub(super) const DISK_FULL: &str = "No space left on its disk, so it accepts no new services, updates and nodes; remove or scale down services to \
      free some";
 
 impl RaftDriver {
-    /// Processes the first command or proposal and all others that wait. One sync makes all of them
-    /// durable. Returns `true` if the thread must stop.
+    /// Processes the first command or proposal, and all other waiting ones. One sync makes all of
+    /// them durable. Returns `true` if the thread must stop.
     pub(super) fn round(
         &mut self,
         mut command: Option<RaftCommand>,
@@ -101,8 +101,8 @@ impl RaftDriver {
         0
     }
 
-    /// Calls `act` with the running member. Does nothing while the member is read-only, because it
-    /// could not answer messages.
+    /// Calls `act` with the running member. Does nothing while the member is read-only, because a
+    /// read-only member cannot answer messages.
     fn with_member(&mut self, act: impl FnOnce(&mut crate::raft::member::LocalMember)) {
         if let MemberState::Running(member) = &mut self.state {
             act(member);
@@ -123,13 +123,13 @@ impl RaftDriver {
         bytes
     }
 
-    /// Handles a snapshot from another member. The snapshot gets its own round, so that the member
-    /// cannot confuse its file with that of a different snapshot message.
+    /// Handles a snapshot from another member. The snapshot gets its own round, so that its file
+    /// cannot be confused with the file of a different snapshot message.
     fn receive(&mut self, received: Box<ReceivedSnapshot>) {
         self.drive();
         if !Arc::ptr_eq(&received.keys, &self.io.dir.keys()) {
-            // The file is encrypted with a data key that will soon be removed. The sender repeats
-            // the snapshot, because this member continues to request it.
+            // The file is encrypted with a data key that will soon be removed. The sender will send
+            // the snapshot again, because this member continues to request it.
             return snapshot::discard(&received.path);
         }
         let message = received.message.clone();
@@ -197,7 +197,7 @@ impl RaftDriver {
         }
     }
 
-    /// Hands over leadership after the log has used its reserve, because another manager may have
+    /// Transfers leadership if the log has used its reserve file, because another manager may have
     /// free disk space.
     pub(super) fn check_reserve(&mut self) {
         if self.retry_reserve_at.is_none() && self.io.wal.lacks_reserve() {
@@ -207,7 +207,7 @@ impl RaftDriver {
         }
     }
 
-    /// Creates the log's reserve again if the disk has free space.
+    /// Creates the log's reserve file again if the disk has free space.
     pub(super) fn retry_reserve(&mut self) {
         if self.io.wal.refill_reserve() {
             tracing::info!("the disk has free space again; this manager accepts all changes");

@@ -21,7 +21,8 @@ use crate::store::SnapshotReader;
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(10);
 
 impl RaftDriver {
-    /// Starts a snapshot in a separate thread if one is due, or another member needs one.
+    /// Starts to write a snapshot in a separate thread, if a snapshot is due or another member
+    /// needs one.
     pub(super) fn begin_snapshot(&mut self) {
         let MemberState::Running(member) = &self.state else { return };
         let (log, applied) = (member.machine().log(), member.applied());
@@ -71,15 +72,15 @@ impl RaftDriver {
         self.report();
     }
 
-    /// Returns whether a snapshot is needed so that files with an old data key can be deleted. If
-    /// these files contain entries that are newer than the first such snapshot, a second snapshot
-    /// is needed.
+    /// Returns whether a snapshot is needed so that files with an old data key can be deleted.
+    /// Sometimes a second snapshot is needed, because these files contain entries that are newer
+    /// than the first snapshot.
     fn needs_snapshot_for_new_key(&self, entries: u64) -> bool {
         self.io.dir.keys().has_old_keys() && (!self.snapshot_has_new_key || (entries > 0 && self.io.wal.has_old_key()))
     }
 
-    /// Encrypts the data key with the node's key if `sealed` is `true`, or stores it unencrypted if
-    /// it is `false`. If a new data key replaces the old one, the log continues in a new file.
+    /// If `sealed` is `true`, encrypts the data key with the node key. Otherwise stores the data
+    /// key unencrypted. If a new data key replaces the old one, the log continues in a new file.
     ///
     /// # Errors
     /// If a file operation fails. Existing files stay readable, because the old keys are kept.
@@ -109,15 +110,15 @@ impl RaftDriver {
         }
     }
 
-    /// Removes from memory the log entries that the snapshot contains. Then appends a record to the
-    /// log on disk, so that the newest file contains the term and the vote. After that, deletes the
-    /// old log files and then the older snapshots.
+    /// First removes the log entries that are in the snapshot from memory. Then appends a record to
+    /// the log on disk, so that the newest file contains this member's Raft term and vote. Finally
+    /// deletes the old log files, and then the older snapshots.
     fn compact(&mut self, written: &WrittenSnapshot) {
         let log = match &mut self.state {
             MemberState::Running(member) => member.machine_mut().log_mut(),
             MemberState::ReadOnly { log, .. } => &mut **log,
         };
-        // While this snapshot was written, the member may have received a newer one.
+        // While this snapshot was being written, the member may have received a newer snapshot.
         if written.index < log.last_snapshot().index {
             return;
         }
@@ -134,7 +135,7 @@ impl RaftDriver {
         }
     }
 
-    /// Deletes log files and snapshots that a durable snapshot has replaced.
+    /// Deletes the log files and snapshots that were replaced by a durable snapshot.
     pub(super) fn delete_old_files(&mut self, index: u64) {
         let deleted = self.io.wal.compact(index).and_then(|()| snapshot::delete_older(&self.io.dir, index));
         if let Err(error) = deleted {

@@ -124,8 +124,8 @@ async fn oversized_proposal_is_refused() {
     raft.shutdown().await;
 }
 
-/// Writes until a snapshot exists, and then once more. After a restart, the state must contain all
-/// writes.
+/// Makes changes until a snapshot exists, and then makes one more change. After a restart, the
+/// state must contain all changes.
 #[tokio::test]
 async fn restart_restores_the_state_from_snapshot_and_raft_log() {
     let temp = tempfile::tempdir().unwrap();
@@ -223,7 +223,7 @@ async fn acknowledged_writes_survive_a_kill_of_the_process() {
     assert!(acknowledged.len() > 1000);
 }
 
-/// A small separate file system. Mounting it needs root.
+/// A small separate file system. Only root can mount it.
 struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
@@ -242,7 +242,7 @@ impl Drop for SmallDisk {
 }
 
 impl SmallDisk {
-    /// Fills the disk with one file, and returns its path.
+    /// Fills the disk with one file, and returns the path of this file.
     fn fill(&self) -> PathBuf {
         let path = self.0.path().join("ballast");
         let mut file = std::fs::File::create(&path).unwrap();
@@ -367,7 +367,7 @@ async fn file_of_a_failed_snapshot_is_deleted() {
     assert_eq!(std::fs::read_dir(temp.path().join("snap")).unwrap().count(), 0);
 }
 
-/// Sends the command that makes the Raft thread panic, then waits for the end of the process.
+/// Sends the command that makes the Raft thread panic, then waits until the process ends.
 #[tokio::test]
 #[ignore = "the next test runs it in a child process"]
 async fn raft_thread_of_the_child_process_panics() {

@@ -9,7 +9,7 @@ use crate::raft::log::{Log, new_cluster_base};
 use crate::raft::record::LogRecord;
 use crate::store::{State, StateBuilder};
 
-/// The write during which a member crashes, and the data that remains of this write.
+/// Says during which write a member crashes, and how much of this write reaches the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrashPoint {
     /// Number of the write that the crash interrupts, starting with 0.
@@ -32,7 +32,7 @@ pub enum TornWrite {
     BitFlipped(u64),
 }
 
-/// Result of starting a member after a bit has flipped in a synced record.
+/// The result of starting a member after a bit in a synced record was flipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BitFlipOutcome {
     /// The member detects the damage and refuses to start.
@@ -41,8 +41,8 @@ pub enum BitFlipOutcome {
     Undetected,
 }
 
-/// Number of records at the end of the log that are written in the real file format to simulate
-/// damage. The last one is the interrupted record.
+/// To simulate damage, this many records at the end of the log are written in the real file format.
+/// The last of them is the interrupted record.
 const TAIL: usize = 3;
 
 /// Durable data of one member. It survives a crash of the member.
@@ -81,8 +81,8 @@ impl MemoryDisk {
         level.map(FeatureLevel).unwrap_or_default()
     }
 
-    /// Copies the log, flips a bit in a synced record of the copy, and reads the copy as a starting
-    /// member does. Returns `None` if the member still finds all records.
+    /// Copies the log, flips a bit in a synced record of the copy, and reads the copy in the same
+    /// way as a starting member. Returns `None` if the member still finds all records.
     #[must_use]
     pub fn start_after_bit_flip(&self, bit: u64) -> Option<BitFlipOutcome> {
         let last = &self.records[self.records.len().saturating_sub(TAIL)..];
@@ -104,8 +104,8 @@ impl MemoryDisk {
         self.records.extend(read_after_crash(&tail, torn_write));
     }
 
-    /// Stores a snapshot and removes the records that it replaces. The last record stays, because
-    /// it contains the term and the vote.
+    /// Stores a snapshot and removes the records that the snapshot replaces. The last record stays,
+    /// because it contains this member's Raft term and vote.
     pub(super) fn keep(&mut self, metadata: SnapshotMetadata, chunks: Vec<SnapshotChunk>) {
         let covered = self.records.iter().take_while(|record| record.last_index() <= metadata.index).count();
         let last = self.records.last().map(|record| LogRecord { entries: Vec::new(), ..record.clone() });
@@ -118,7 +118,8 @@ impl MemoryDisk {
         self.snapshot.as_ref().map(|(_, chunks)| chunks.clone()).unwrap_or_default()
     }
 
-    /// Returns the log and the state of the snapshot, as a starting member reads them.
+    /// Reads the disk in the same way as a starting member. Returns the log, and the state from the
+    /// snapshot.
     pub(super) fn recover(&self) -> (Log, Option<State>) {
         let nothing = || if self.is_founder { new_cluster_base(self.raft_id) } else { SnapshotMetadata::default() };
         let base = self.snapshot.as_ref().map_or_else(nothing, |(metadata, _)| metadata.clone());

@@ -34,7 +34,7 @@ pub struct RaftPacket {
     pub from: u64,
     /// Raft id of the receiver.
     pub to: u64,
-    /// Feature levels of the sender. The receiver checks them at the beginning of a stream and of
+    /// Feature levels of the sender. The receiver checks them at the beginning of each stream and
     /// each snapshot.
     pub levels: ManagerLevels,
     message: Vec<u8>,
@@ -42,8 +42,8 @@ pub struct RaftPacket {
 }
 
 impl RaftPacket {
-    /// Returns whether the message includes a snapshot. The caller must then tell the sender with
-    /// [`MemoryMember::snapshot_sent`] whether the snapshot arrived.
+    /// Returns whether the message includes a snapshot. If so, the caller must call
+    /// [`MemoryMember::snapshot_sent`] to tell the sender whether the snapshot arrived.
     #[must_use]
     pub fn has_snapshot(&self) -> bool {
         self.snapshot.is_some()
@@ -55,7 +55,7 @@ impl RaftPacket {
         Message::parse_from_bytes(&self.message).is_ok_and(|message| !message.entries.is_empty())
     }
 
-    /// Returns whether the message gives its receiver a vote.
+    /// Returns whether the message is a vote for its receiver.
     #[must_use]
     pub fn is_vote(&self) -> bool {
         self.ballot().is_some_and(|(_, candidate)| candidate == self.to)
@@ -131,8 +131,8 @@ impl MemoryMember {
         Self { member, store, disk, newest_level, peer_levels, slow_writes: SlowWriteCounter::default(), stopped: None }
     }
 
-    /// Restarts the member from its durable log after a failed write, as the Raft thread does. The
-    /// state in the store stays unchanged. All waiting proposers get an error.
+    /// Restarts the member from its durable log after a failed write, in the same way as the Raft
+    /// thread. The state in the store stays unchanged. All waiting proposers get an error.
     ///
     /// # Panics
     /// If the log is invalid.
@@ -171,7 +171,7 @@ impl MemoryMember {
         };
     }
 
-    /// Handles a message of another member. Returns messages to send.
+    /// Handles a message from another member. Returns the messages to send.
     ///
     /// # Panics
     /// If the message cannot be decoded.
@@ -207,14 +207,15 @@ impl MemoryMember {
         self.member.propose(proposal);
     }
 
-    /// Starts a change of the group.
+    /// Starts a membership change.
     pub fn change(&mut self, change: MemberChange) -> oneshot::Receiver<Result<(), ChangeError>> {
         let (reply, answer) = oneshot::channel();
         self.member.change_group(change, reply);
         answer
     }
 
-    /// Hands leadership to the member with this Raft id. `None` means the most up-to-date member.
+    /// Transfers leadership to the member with this Raft id. `None` means the most up-to-date
+    /// member.
     pub fn transfer(&mut self, to: Option<u64>) {
         let machine = self.member.machine_mut();
         if let Some(to) = to.or_else(|| machine.successor()).filter(|_| machine.leads()) {
@@ -222,7 +223,7 @@ impl MemoryMember {
         }
     }
 
-    /// Reports that a write took the time `took`. A leader with a slow disk hands over leadership.
+    /// Reports the duration of a write (`took`). A leader with a slow disk transfers leadership.
     /// `tick` is the duration of one tick.
     pub fn record_write_time(&mut self, took: Duration, tick: Duration, now: Duration) {
         let election = tick * u32::try_from(HEARTBEAT_TICKS * ELECTION_HEARTBEATS).unwrap_or(u32::MAX);
@@ -231,8 +232,8 @@ impl MemoryMember {
         }
     }
 
-    /// Starts an election, as after an election timeout. Does nothing if this member has no vote or
-    /// already leads.
+    /// Starts an election, as after an election timeout. Does nothing if this member is not a voter
+    /// or is already the leader.
     pub fn campaign(&mut self) {
         let has_vote = self.member.group().voters().any(|voter| voter.id == self.disk.raft_id);
         if has_vote && !self.member.machine().leads() {
@@ -240,15 +241,15 @@ impl MemoryMember {
         }
     }
 
-    /// Returns the term of the entry at this index, or `None` if the log no longer contains it.
+    /// Returns the term of the entry at this index, or `None` if the entry is no longer in the log.
     #[must_use]
     pub fn term_of(&self, index: u64) -> Option<u64> {
         raft::storage::Storage::term(self.member.machine().log(), index).ok()
     }
 
-    /// Processes all outputs of the member. Returns the messages to send, and the reason if the
-    /// member has stopped. A stopped member can continue only through [`MemoryMember::into_disk`]
-    /// or [`MemoryMember::restart_from_log`].
+    /// Processes all outputs of the member. Returns the messages to send. If the member has
+    /// stopped, also returns why. A stopped member can continue only through
+    /// [`MemoryMember::into_disk`] or [`MemoryMember::restart_from_log`].
     pub fn drive(&mut self, crash: Option<CrashPoint>) -> (Vec<RaftPacket>, Option<StopReason>) {
         if self.stopped.is_some() { (Vec::new(), self.stopped) } else { self.drive_with(None, crash) }
     }
@@ -315,8 +316,8 @@ impl MemoryMember {
         self.member.machine_mut().take_loss().is_some()
     }
 
-    /// Returns the term in which this member leads, or `None` if it does not lead. The state of a
-    /// new leader may still lack some earlier entries.
+    /// Returns the term in which this member is the leader, or `None` if it is not the leader. The
+    /// state of a new leader may still lack some earlier entries.
     #[must_use]
     pub fn elected_term(&self) -> Option<u64> {
         let machine = self.member.machine();

@@ -1,6 +1,6 @@
-//! Raft members for the simulator, without threads, clocks, files or a network. They use the same
-//! [`LocalMember`](super::member::LocalMember) as the Raft thread, but their disk and messages are
-//! in memory.
+//! Raft members for the simulator, without threads, clocks, files or a network. These members use
+//! the same [`LocalMember`](super::member::LocalMember) as the Raft thread, but their disk and
+//! messages are in memory.
 
 mod disk;
 mod member;

@@ -1,4 +1,4 @@
-//! Tests groups of members with reordered and lost messages, and with crashes during writes.
+//! Tests of Raft groups in which messages are reordered or lost, and members crash during writes.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,8 @@ struct Group {
     packets: Vec<RaftPacket>,
     /// Connections that lose all messages, as pairs of sender and receiver.
     cut: Vec<(u64, u64)>,
-    /// Members with an old version, and the newest feature level that each of them supports.
+    /// Members that run an old version of Skep, and the newest feature level that each of them
+    /// supports.
     old_versions: BTreeMap<u64, FeatureLevel>,
     seed: Seed,
     queues: Vec<mpsc::Receiver<Proposal>>,
@@ -119,7 +120,7 @@ impl Group {
         self.round_with(|_| true);
     }
 
-    /// Like [`Group::round`], but loses all messages that do not pass the filter.
+    /// Like [`Group::round`], but drops all messages that do not pass the filter.
     fn round_with(&mut self, is_delivered: impl Fn(&RaftPacket) -> bool) {
         self.deliver_all(is_delivered);
         let ids: Vec<u64> = self.members.keys().copied().collect();
@@ -173,8 +174,8 @@ impl Group {
         answer
     }
 
-    /// Gives a proposal to the member, but does not process it yet. So the next proposals share the
-    /// same log entry.
+    /// Gives a proposal to the member, but does not process the proposal yet. So the following
+    /// proposals share the same log entry.
     fn propose(
         &mut self,
         id: u64,
@@ -429,7 +430,7 @@ fn removed_member_resigns_after_winning_an_election() {
     let term = group.members[&before].group().leadership.term;
     group.kill(before);
     others.iter().for_each(|id| group.members.get_mut(id).unwrap().peer_disconnected(before));
-    // The removed member starts an election first and gets the vote of the other one.
+    // The removed member starts an election first and gets the vote of the other follower.
     while group.members[&left].group().leadership.term == term {
         group.members.get_mut(&removed).unwrap().tick();
         group.drive(removed, None);

@@ -12,8 +12,8 @@ const SECTOR_BYTES: usize = 64;
 /// Number of zero bytes that were written after the last record.
 const ZEROS: usize = 256;
 
-/// Returns the records that a member finds when it starts after a crash. The crash interrupted the
-/// write of the last one of `records`.
+/// Simulates a crash during the write of the last record in `records`. Returns the records that the
+/// member finds when it starts again.
 pub(super) fn read_after_crash(records: &[LogRecord], torn_write: TornWrite) -> Vec<LogRecord> {
     let (mut bytes, offsets, key) = write_file(records);
     let last = offsets.last().copied().unwrap_or(bytes.len());
@@ -22,8 +22,8 @@ pub(super) fn read_after_crash(records: &[LogRecord], torn_write: TornWrite) -> 
     read(&bytes, &key)
 }
 
-/// Flips a bit in a record before the last one, and returns the records that a starting member
-/// finds. Returns `None` if the member refuses the file.
+/// Flips a bit in a record that is not the last one. Returns the records that a starting member
+/// then finds, or `None` if the member refuses the file.
 pub(super) fn read_after_bit_flip(records: &[LogRecord], bit: u64) -> Option<Vec<LogRecord>> {
     let (mut bytes, offsets, key) = write_file(records);
     let last = offsets.last().copied().filter(|last| *last > HEADER_LEN)?;
@@ -33,7 +33,8 @@ pub(super) fn read_after_bit_flip(records: &[LogRecord], bit: u64) -> Option<Vec
     scan(&bytes, &header, None).is_ok().then(|| read(&bytes, &key))
 }
 
-/// Returns a log file with these records, the offset of each, and the key of the file.
+/// Writes these records into a log file in memory. Returns the file's content, the offset of each
+/// record, and the file's key.
 fn write_file(records: &[LogRecord]) -> (Vec<u8>, Vec<usize>, FileKey) {
     let header = SegmentHeader { sequence: 3, first: 7, salt: [5; KEY_LEN] };
     let key = DataKey::new(&[9; KEY_LEN]).file_key(&header.salt);

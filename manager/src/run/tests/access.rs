@@ -1,5 +1,5 @@
-//! Tests the access rights of every RPC. Each kind of caller calls every RPC of every proto file.
-//! An RPC without a row in the table fails the test.
+//! Tests of the access rights of every RPC. Each kind of caller calls every RPC of every proto
+//! file. The test fails if an RPC has no row in the table.
 #![expect(clippy::disallowed_methods, reason = "a test: reads the proto files")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,17 +26,17 @@ enum CallerKind {
     Anonymous,
     /// A manager with an expired certificate.
     Expired,
-    /// A node with a certificate of the same root, but for another cluster.
+    /// A node whose certificate was signed by the same root, but for another cluster.
     OtherCluster,
     /// A manager that was removed a moment ago.
     Removed,
     /// A worker.
     Worker,
-    /// A manager that was demoted: its certificate is for a manager, but the cluster state
-    /// lists this node as a worker.
+    /// A manager that was demoted. Its certificate has the manager role, but the node is a worker
+    /// in the cluster state.
     Demoted,
-    /// A worker that was promoted: its certificate is for a worker, but the cluster state
-    /// lists this node as a manager.
+    /// A worker that was promoted. Its certificate has the worker role, but the node is a manager
+    /// in the cluster state.
     Promoted,
     /// A manager.
     Manager,
@@ -67,8 +67,8 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
         ("TaskAccess", _) => Some(CallerKind::Worker),
         ("Tunnels", _) => Some(CallerKind::Manager),
         ("Control" | "Authority", _) | ("Membership", "Join") => Some(CallerKind::Manager),
-        // The manager in this test has no Raft service. The tests of that service check its
-        // callers.
+        // The manager in this test has no Raft service. The access rights of that service are
+        // checked in its own tests.
         ("Local" | "Raft", _) => None,
         _ => return None,
     })
@@ -92,10 +92,10 @@ fn rpc_paths() -> BTreeSet<String> {
     found
 }
 
-/// The RPC that a removed node can still open. All other RPCs refuse such a node.
+/// The only RPC that a removed node can still call. All other RPCs refuse such a node.
 const SESSION: &str = "/skep.v1.Dispatcher/Session";
 
-/// Calls the RPC with an empty message, and returns the resulting code.
+/// Calls the RPC with an empty message, and returns the gRPC status code.
 async fn call(channel: Channel, path: &str) -> Code {
     let mut grpc = Grpc::new(channel);
     grpc.ready().await.unwrap();

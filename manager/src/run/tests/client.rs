@@ -1,5 +1,5 @@
-//! Provides a manager with a store but without Raft, and nodes that connect to it over TLS on the
-//! loopback interface.
+//! Test helpers: a manager that has a store but no Raft, and nodes that connect to this manager
+//! over TLS on the loopback interface.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use crate::net::{self, Dialer};
 use crate::run::{ManagerServer, ServerContext};
 use crate::store::{Change, Store, Transaction, testing};
 
-/// Time limit for each wait in the tests. It is sufficient on a busy machine.
+/// Time limit for each wait in the tests. The limit is sufficient on a busy machine.
 pub(super) const TIME_LIMIT: Duration = Duration::from_secs(20);
 
 pub(super) struct World {
@@ -56,8 +56,8 @@ pub(super) struct Agent {
 }
 
 impl World {
-    /// Creates a cluster with one manager. A short heartbeat makes the manager notice silent nodes
-    /// soon.
+    /// Creates a cluster with one manager. With a short heartbeat period, the manager notices
+    /// silent nodes soon.
     pub(super) async fn new(heartbeat: Duration) -> Self {
         let options = ClusterOptions {
             spec: ClusterSpec { heartbeat, ..ClusterSpec::default() },
@@ -126,7 +126,7 @@ impl World {
         NodeCredentials { id, certificate: reply.certificate, key }
     }
 
-    /// Opens a session, and waits for the welcome message of the leader.
+    /// Opens a session, and waits for the leader's `Welcome` message.
     pub(super) async fn open_session(&self, credentials: &NodeCredentials) -> Agent {
         open_session(self.connect(Some(credentials)).await, credentials).await
     }
@@ -140,8 +140,8 @@ impl World {
         self.store.propose(Transaction { changes, at: crate::sys::now() }).await.unwrap()
     }
 
-    /// Returns credentials with the same key and an expired certificate: it was created 100 days
-    /// ago and was valid for 90 days.
+    /// Returns credentials that have the same key but an expired certificate. The certificate was
+    /// created 100 days ago and was valid for 90 days.
     pub(super) fn with_expired_certificate(&self, credentials: &NodeCredentials) -> NodeCredentials {
         let (cluster, role) = {
             let state = self.store.read();
@@ -185,7 +185,7 @@ pub(super) async fn open_stream(channel: Channel) -> Agent {
     Agent { out, inbound }
 }
 
-/// Opens a session with a hello in the first message, as the real agent does, and waits until it is
+/// Opens a session and sends `Hello` immediately, like the real agent. Waits until the session is
 /// accepted.
 pub(super) async fn open_session_at_once(channel: Channel, hello: pb::Hello) -> Agent {
     let (out, stream) = mpsc::channel(16);
@@ -194,7 +194,7 @@ pub(super) async fn open_session_at_once(channel: Channel, hello: pb::Hello) -> 
     Agent { out, inbound }
 }
 
-/// Opens a session, and waits for the welcome message of the leader.
+/// Opens a session, and waits for the leader's `Welcome` message.
 pub(super) async fn open_session(channel: Channel, credentials: &NodeCredentials) -> Agent {
     let open = async {
         loop {
@@ -236,7 +236,7 @@ impl Agent {
         next.unwrap().and_then(|message| message.message)
     }
 
-    /// Returns the next message with assignments.
+    /// Returns the next message that contains assignments.
     pub(super) async fn assignments(&mut self) -> pb::Assignments {
         loop {
             if let FromManager::Assignments(assignments) = self.receive().await.expect("the session is open") {

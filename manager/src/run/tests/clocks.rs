@@ -1,5 +1,5 @@
-//! Tests nodes and managers with wrong clocks. The leader measures and shows the difference to its
-//! own clock, and everything continues to work.
+//! Tests of nodes and managers whose clocks are wrong. The leader measures and shows the difference
+//! to its own clock, and everything continues to work.
 #![expect(clippy::disallowed_methods, reason = "a test: opens a session while there is no leader")]
 
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::sys;
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 const TEN_MINUTES: Duration = Duration::from_secs(600);
 
-/// Returns a certificate for the node, as a manager with this time on its clock would sign it.
+/// Signs a certificate for the node, as if the signing manager's clock showed the given time.
 fn certificate_signed_at(world: &World, node: &NodeCredentials, role: NodeRole, now: Moment) -> NodeCredentials {
     let (csr, key) = signing_request();
     let cluster = world.store.read().cluster().cloned().unwrap();
@@ -71,8 +71,8 @@ async fn time_spent_waiting_for_a_leader_is_not_network_delay() {
     before.receive_end().await;
     let channel = world.connect(Some(&node)).await;
     let opening = tokio::spawn(open_session_at_once(channel.clone(), hello("n")));
-    // Requests on one connection arrive in order, so the hello has arrived before the second
-    // answer.
+    // Requests on one connection arrive in order, so the `Hello` message has arrived before the
+    // second answer.
     for _ in 0..2 {
         CaClient::new(channel.clone()).get_root(pb::GetRootRequest::default()).await.unwrap();
     }

@@ -1,5 +1,6 @@
-//! Tests expired certificates. A node can use an expired certificate to renew it, but for nothing
-//! else. The renewal works only if the cluster state contains the key of the certificate.
+//! Tests of expired certificates. A node can use an expired certificate to get a new one, but for
+//! nothing else. The renewal works only if the cluster state contains the key of the expired
+//! certificate.
 
 use std::time::Duration;
 

@@ -42,8 +42,7 @@ async fn manager_refuses_peers_with_incompatible_feature_levels() {
         let error = MembershipClient::new(channel.clone()).join(join).await.unwrap_err();
         assert_refused(&error, reason);
         assert!(error.message().starts_with("failed to join as a manager: "), "{error}");
-        // The message is malformed, which would cause another error if the manager tried to read
-        // it.
+        // The message is malformed. If the manager tried to read it, the error would be different.
         let messages = vec![b"no message".to_vec()];
         let batch = pb::RaftBatch { from: 77, messages, levels: Some(levels), ..Default::default() };
         let error = RaftClient::new(channel.clone()).send_messages(tokio_stream::once(batch)).await.unwrap_err();

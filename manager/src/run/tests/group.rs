@@ -1,4 +1,4 @@
-//! Tests a Raft group of complete managers on the loopback interface.
+//! Tests of a Raft group of complete managers on the loopback interface.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::raft::{RaftOptions, StartMode};
 use crate::store::{Change, ProposeError, Refusal, RetiredReason, Transaction};
 use crate::{Manager, ManagerConfig, NewCluster, sys};
 
-/// A machine that runs a manager. Its state directory and configuration remain when the manager
+/// A machine that runs a manager. The state directory and the configuration remain when the manager
 /// stops.
 pub(super) struct TestHost {
     pub(super) manager: Option<Manager>,
@@ -81,7 +81,7 @@ fn config(dir: &tempfile::TempDir, listen: SocketAddr, identity: NodeIdentity, m
     }
 }
 
-/// Creates a node with the role of a manager, and returns its identity.
+/// Creates a node that has the manager role, and returns the node's identity.
 pub(super) async fn manager_certificate(host: &TestHost) -> NodeIdentity {
     let (csr, key) = signing_request();
     let cluster = host.manager().store().read().cluster().cloned().unwrap();
@@ -101,8 +101,8 @@ pub(super) async fn join_host(host: &TestHost) -> TestHost {
     TestHost { manager: Some(manager), config, _dir: dir }
 }
 
-/// Writes to the state: adds a label to the first node. Tries again if the manager itself has
-/// written to the node meanwhile.
+/// Adds a label to the first node, in order to cause a write. Tries again if the manager itself has
+/// changed the node in the meantime.
 pub(super) async fn add_label(host: &TestHost, label: &str) -> Result<u64, ProposeError> {
     let store = host.manager().store();
     loop {

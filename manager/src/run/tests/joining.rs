@@ -216,8 +216,8 @@ async fn concurrent_requests_of_one_join_attempt_create_one_node() {
     let world = World::new(LONG_HEARTBEAT).await;
     let token = token_for_one(&world).await;
     let all = futures_util::future::join_all((0..8).map(|_| join_by(&world, &token, attempt(1)))).await;
-    // A request may be aborted because of conflicts with the others. But no request may fail
-    // because the token is used up.
+    // A request may be aborted because it conflicts with the other requests. But no request may
+    // fail because the token is used up.
     let refused: Vec<_> = all.into_iter().filter_map(Result::err).filter(|it| it.code() != Code::Aborted).collect();
     assert!(refused.is_empty(), "{refused:?}");
     assert_eq!(world.store.read().nodes().count(), 2);

@@ -1,4 +1,4 @@
-//! Tests the unlock key: how it changes, and which nodes get it.
+//! Tests of the unlock key: how the key changes, and which nodes get it.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Tests how log lines get from an agent to a reader.
+//! Tests of how log lines travel from an agent to a reader.
 
 use std::time::Duration;
 
@@ -189,8 +189,8 @@ async fn log_stream_warns_once_about_a_disconnected_node() {
     );
 }
 
-/// Answers a log request as the agent of this node. Sends one line for each of these times, and
-/// then a message that all existing lines were sent.
+/// Acts as the agent of this node and answers a log request. Sends one line for each given
+/// timestamp, and then a message that says that all existing lines were sent.
 async fn answer(world: &World, member: &NodeCredentials, times: &[u64]) {
     let mut broker = LogBrokerClient::new(world.connect(Some(member)).await);
     let mut listen = broker.listen(pb::ListenRequest {}).await.unwrap().into_inner();

@@ -14,12 +14,12 @@ use crate::feature::NEWEST;
 /// each level would overflow the stack.
 const DEPTH: usize = 1 << 20;
 
-/// The beginning of a protobuf group with the field number 15. No Raft message has this field.
+/// The tag that starts a protobuf group with the field number 15. No Raft message has this field.
 /// *Source*: the encoding of protocol buffers.
 const GROUP: u8 = 15 << 3 | 3;
-/// The end of that group.
+/// The tag that ends the protobuf group that [`GROUP`] starts.
 const GROUP_END: u8 = 15 << 3 | 4;
-/// The beginning of `entries`, a list of messages in a Raft message.
+/// The protobuf tag of `entries`, which is a repeated field of a Raft message.
 const ENTRIES: u8 = 7 << 3 | 2;
 
 fn nested_groups() -> Vec<u8> {

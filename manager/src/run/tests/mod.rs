@@ -1,5 +1,5 @@
-//! Tests whole managers over TLS on the loopback interface: single managers without Raft, and
-//! groups of managers with Raft.
+//! Tests of whole managers over TLS on the loopback interface. They cover single managers without
+//! Raft, and groups of managers with Raft.
 
 mod access;
 mod client;

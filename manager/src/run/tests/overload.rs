@@ -1,5 +1,5 @@
-//! Tests workers that send too much data. These workers have valid certificates. They must not harm
-//! other nodes or administrators.
+//! Tests of workers that send too much data. These workers have valid certificates. They must not
+//! harm other nodes or administrators.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::services::{create, replicated};
 
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 
-/// Returns a text that just fits into a gRPC message.
+/// Returns a string that is almost as large as the limit for a gRPC message.
 fn huge() -> String {
     "x".repeat(4_000_000)
 }

@@ -27,8 +27,8 @@ async fn connection(identity: &NodeIdentity, to: &TestHost) -> Channel {
     channel(to.manager().address(), &root, Some(&NodeCredentials { id: node, certificate, key })).await
 }
 
-/// Creates a manager's certificate, and then removes this manager from the cluster. Returns its
-/// identity.
+/// Creates a manager's certificate, and then removes this manager from the cluster. Returns the
+/// identity of the removed manager.
 async fn removed_manager(hosts: &[TestHost]) -> NodeIdentity {
     let leading = &hosts[leader(hosts).await];
     let identity = manager_certificate(leading).await;
@@ -45,8 +45,8 @@ fn is_active(host: &TestHost) -> bool {
     host.manager().store().watch_retired().borrow().is_none()
 }
 
-/// Sends [`ABSURD_EPOCH`] in every call that can contain an epoch. Returns the codes of the
-/// answers.
+/// Sends [`ABSURD_EPOCH`] in every call that can contain an epoch. Returns the gRPC status codes of
+/// the answers.
 async fn claim_absurd_epoch(channel: &Channel, proof: &str) -> Vec<Code> {
     let mut membership = MembershipClient::new(channel.clone());
     let (epoch, managers) = (Some(ABSURD_EPOCH), vec!["127.0.0.1:9".to_owned()]);
@@ -81,8 +81,8 @@ async fn removed_manager_cannot_stop_other_managers() {
     assert!(hosts.iter().all(is_active));
     let leading = leader(&hosts).await;
     add_label(&hosts[leading], "still").await.unwrap();
-    // Without a leader, a manager accepts messages from an unknown node that has a proof, because
-    // that node may be the leader. A removed node has no proof.
+    // While there is no leader, a manager accepts messages from an unknown node that has a proof,
+    // because that node may be the leader. A removed node has no proof.
     for other in [(leading + 1) % 3, (leading + 2) % 3] {
         hosts[other].stop().await;
     }
@@ -110,8 +110,8 @@ async fn manager_cannot_stop_other_managers_with_an_unproven_epoch() {
     shut_down(hosts).await;
 }
 
-/// A malicious manager. It answers each question about membership with this reply, which says that
-/// the caller was removed.
+/// A malicious manager. It answers each question about membership with the stored reply, which says
+/// that the caller was removed.
 #[derive(Clone, Debug)]
 struct Impostor(pb::RaftMembershipReply);
 

@@ -1,4 +1,4 @@
-//! Tests a manager with Raft that is stopped and started again.
+//! Tests in which a manager with Raft is stopped and started again.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;

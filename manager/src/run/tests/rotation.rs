@@ -1,5 +1,5 @@
-//! Tests the replacement of the root certificate: which messages agents get, in which order, and
-//! which certificates of the old root remain valid.
+//! Tests of the replacement of the root certificate. They check which messages agents get and in
+//! which order, and which certificates of the old root remain valid.
 
 use std::time::Duration;
 
@@ -19,13 +19,13 @@ use crate::ca::run::generate_root;
 use crate::ca::token::{digest, trust_digest};
 use crate::net::leads_to;
 
-/// Interval between the heartbeats of an agent. It is much shorter than the time limit for a silent
-/// agent.
+/// Interval between the heartbeats of an agent. This interval is much shorter than the time limit
+/// for a silent agent.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 
-/// A simulated agent that renews its credentials when the manager requests it.
+/// A simulated agent that renews its credentials when the manager tells it to.
 struct TestAgent {
     node: NodeCredentials,
     trust: String,
@@ -41,7 +41,7 @@ impl TestAgent {
         test_agent
     }
 
-    /// Computes the digests of the certificates as a real agent does.
+    /// Computes the digests of the certificates in the same way as a real agent.
     fn credentials(&self) -> pb::Credentials {
         let mut roots = self.trust.split_inclusive("-----END CERTIFICATE-----\n");
         let signer = roots.find(|root| is_signed_by(&self.node.certificate, root));

@@ -1,4 +1,4 @@
-//! Tests large states and large numbers of objects. Such sizes have caused failures in other
+//! Tests with large states and large numbers of objects. Such sizes have caused failures in other
 //! orchestrators.
 
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::{Manager, sys};
 
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 
-/// Joins a worker through this manager, and returns its credentials.
+/// Adds a worker to the cluster through this manager, and returns the worker's credentials.
 async fn join_worker(manager: &Manager) -> NodeCredentials {
     let root = manager.store().read().cluster().unwrap().root_certificate.clone();
     let (csr, key) = signing_request();
@@ -28,7 +28,7 @@ async fn join_worker(manager: &Manager) -> NodeCredentials {
     NodeCredentials { id, certificate: reply.certificate, key }
 }
 
-/// Joins this number of workers, which execute their tasks immediately.
+/// Adds this number of workers to the cluster. The workers execute their tasks immediately.
 async fn join_workers(manager: &Manager, count: usize) -> JoinSet<()> {
     let mut all = JoinSet::new();
     for _ in 0..count {
@@ -77,8 +77,8 @@ async fn manager_can_join_a_cluster_with_a_very_large_state() {
     shut_down(vec![first, second]).await;
 }
 
-/// In some orchestrators, a busy leader misses its heartbeats. The others elect a new leader, which
-/// is soon just as busy.
+/// In some orchestrators, a busy leader sends its heartbeats too late. The other managers elect a
+/// new leader, which is soon just as busy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn creating_a_thousand_tasks_does_not_cause_an_election() {
     let hosts = three_hosts().await;
@@ -94,8 +94,8 @@ async fn creating_a_thousand_tasks_does_not_cause_an_election() {
     shut_down(hosts).await;
 }
 
-/// In some orchestrators, every change checks all services, so a change is slow in a cluster with a
-/// few hundred services.
+/// In some orchestrators, all services are checked after every change. So a change is slow in a
+/// cluster with a few hundred services.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_service_starts_quickly_among_five_thousand_services() {
     let world = World::new(LONG_HEARTBEAT).await;
@@ -125,8 +125,8 @@ async fn new_service_starts_quickly_among_five_thousand_services() {
     world.server.close().await;
 }
 
-/// In some orchestrators, a new leader writes a log entry about each waiting task, and is
-/// overloaded by them.
+/// In some orchestrators, a new leader writes a log entry about each waiting task, and these
+/// entries overload the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_leader_does_not_write_log_entries_for_waiting_tasks() {
     let mut host = new_cluster().await;
@@ -147,7 +147,7 @@ async fn new_leader_does_not_write_log_entries_for_waiting_tasks() {
     host.start().await;
     wait_for("the manager to lead", || host.manager().leads()).await;
     let before = host.manager().store().read().index();
-    // The new leader has checked the whole state by the time it creates new tasks.
+    // The new leader checks the whole state before it creates new tasks.
     create(host.manager(), "new", 2).await;
     wait_for("the new tasks to be created", || host.manager().store().read().task_count() == 602).await;
     let written = host.manager().store().read().index() - before;
@@ -155,8 +155,8 @@ async fn new_leader_does_not_write_log_entries_for_waiting_tasks() {
     shut_down(vec![host]).await;
 }
 
-/// In some orchestrators, a manager that starts first does not respond until the other managers
-/// run.
+/// In some orchestrators, the manager that starts first does not respond until the other managers
+/// are running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manager_responds_before_the_other_managers_have_started() {
     let mut hosts = three_hosts().await;

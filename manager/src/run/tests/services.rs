@@ -1,4 +1,4 @@
-//! Tests services, nodes and errors through the API, as a user does.
+//! Tests of services, nodes and errors. The tests use the API in the same way as a user.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! Tests the sessions of agents: they get tasks, send reports, and count as down when they are
-//! silent.
+//! Tests of agent sessions. Agents get tasks, send reports, and count as down when they are silent.
 
 use std::time::Duration;
 

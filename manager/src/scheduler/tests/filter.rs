@@ -1,4 +1,5 @@
-//! Tests of the checks whether a node is suitable, and of the explanations for waiting tasks.
+//! Tests of the filters that decide whether a node is suitable, and of the explanations for waiting
+//! tasks.
 
 use skep_proto::model::{Availability, Constraint, Mode, NodeState, PublishMode, ServiceSpec};
 

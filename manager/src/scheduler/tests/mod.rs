@@ -23,7 +23,7 @@ impl World {
         self.apply(tasks.into_iter().map(|task| Change::CreateTask(Box::new(task))).collect());
     }
 
-    /// Creates tasks of a global service, one for each node from number 1 to number `nodes`.
+    /// Creates one task of a global service for each node, from node 1 to node `nodes`.
     fn add_global_tasks(&mut self, service: ServiceId, nodes: u32) {
         let tasks: Vec<Task> =
             (1..=nodes).map(|node| pending(self.seed.draw(), service, Slot::Node(node_id(node)))).collect();

@@ -1,4 +1,4 @@
-//! Tests the scheduler's loop with a real store.
+//! Tests of the scheduler's loop with a real store.
 
 use skep_proto::model::Slot;
 

@@ -1,5 +1,5 @@
-//! The rules for containers of users on attachable networks. The status of a node lists its
-//! containers, so their addresses are free as soon as the node is removed.
+//! The rules for containers that users connect to attachable networks. These containers are listed
+//! in the status of their node, so their addresses become free as soon as the node is removed.
 
 use ipnet::IpNet;
 use skep_proto::model::{AttachedContainer, NetworkAddress, Node, NodeId};
@@ -7,13 +7,13 @@ use skep_proto::model::{AttachedContainer, NetworkAddress, Node, NodeId};
 use super::super::apply::ApplyContext;
 use super::super::error::{NetworkRefusal, Refusal};
 
-/// Maximum number of attachments on one node. A further one is refused, because each change copies
-/// the list.
+/// Maximum number of attachments on one node. Further attachments are refused, because each change
+/// copies the whole list.
 const ATTACHMENTS_MAX: usize = 1_024;
 
 impl ApplyContext<'_> {
     /// Replaces the attachment of a container to a network. If the new attachment has no DNS names,
-    /// only removes the old one.
+    /// the old attachment is only removed.
     pub(in super::super) fn set_attachment(
         &mut self,
         id: NodeId,
@@ -34,8 +34,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns one address in each subnet: the requested one, the one that the container had
-    /// `before`, or the next free one. `others` is the number of other attachments on the node.
+    /// Chooses one address in each subnet for a container. The first choice is the requested
+    /// address, then the address from `before`, and then the next free address. `others` is the
+    /// number of other attachments on the node.
     fn container_addresses(
         &mut self,
         wanted: &AttachedContainer,

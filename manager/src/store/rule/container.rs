@@ -15,7 +15,7 @@ use super::super::error::Refusal;
 use super::super::files::FileError;
 use super::object::OBJECTS_BYTES_MAX;
 
-/// Maximum number of services that an error names.
+/// Maximum number of services that are listed in an error message.
 const USERS_SHOWN: usize = 10;
 
 /// Number of older versions of an object that are kept although no service uses them.
@@ -25,16 +25,17 @@ const UNUSED_VERSIONS_MAX: usize = 4;
 const OLDER_BYTES_MAX: usize = 2 << 20;
 
 impl ApplyContext<'_> {
-    /// Checks the container of a new spec against the state, and completes its references. Accepts
-    /// an unchanged container without a check, so that a service can always be scaled.
+    /// Checks the container settings of a new spec against the state, and completes their
+    /// references to secrets and configs. Unchanged settings are accepted without a check, so that
+    /// a service can always be scaled.
     pub(super) fn admit_container(&self, spec: &mut ServiceSpec, before: Option<&Service>) -> Result<(), Refusal> {
         if before.is_some_and(|before| before.spec.task == spec.task) {
             return Ok(());
         }
         self.state.resolve_files(spec)?;
         let denied = self.state.cluster().map(|cluster| cluster.spec.denied).unwrap_or_default();
-        // A denied option is still allowed in a container spec that the service already had. So the
-        // service can keep that spec or roll back to it.
+        // A forbidden option is still allowed in a container spec that the service already had. So
+        // the service can keep that spec or roll back to it.
         let previous = before.and_then(|before| before.previous_spec.as_deref()).map(|spec| &spec.task);
         let known = || before.iter().flat_map(|before| before.revisions.values()).map(|it| &it.task).chain(previous);
         for option in denied.iter().filter(|option| option.is_used_by(&spec.task)) {
@@ -47,7 +48,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Refuses the removal of a secret or config that a service uses.
+    /// Refuses to remove a secret or config that is used by a service.
     pub(super) fn check_file_is_unused(&self, object: &Object) -> Result<(), Refusal> {
         let users = self.state.file_users(object.id);
         let names: BTreeSet<&str> = users.iter().map(|(service, _)| service.spec.name.as_str()).collect();
@@ -101,17 +102,17 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Returns the container spec of a task without the versions of its secrets and configs. These
-/// versions are ignored so that a service with a denied option can still get a new version of its
-/// secret.
+/// Returns the container spec of a task, with the versions of its secrets and configs cleared.
+/// These versions are ignored so that a service with a forbidden option can still get a new version
+/// of its secret.
 fn without_versions(task: &TaskSpec) -> ContainerSpec {
     let mut container = task.container.clone();
     container.files_mut().for_each(|(_, file)| file.version = None);
     container
 }
 
-/// Removes the oldest unused versions until the rest is within the limits. Returns `false` if the
-/// used versions alone are too large.
+/// Removes the oldest unused versions until the remaining versions are within the limits. Returns
+/// `false` if the versions that are in use already exceed the limits.
 fn drop_unused_versions(object: &mut Object, used: &BTreeSet<u32>) -> bool {
     let older = &mut object.versions.older;
     let bytes = |versions: &mut dyn Iterator<Item = &Zeroizing<Vec<u8>>>| versions.map(|it| it.len()).sum::<usize>();

@@ -1,6 +1,5 @@
-//! The rules of overlay networks: their subnets, the addresses of tasks and services, and the
-//! numbers of nodes. `apply` makes these choices itself, so two proposals can never get the same
-//! value.
+//! The rules of overlay networks. They cover subnets, the addresses of tasks and services, and node
+//! numbers. `apply` chooses these values itself, so two proposals can never get the same value.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,10 +21,10 @@ use crate::feature;
 
 /// A VXLAN network identifier has 24 bits.
 const VNI_END: u32 = 1 << 24;
-/// Maximum number of networks. A further network is refused, because the choice of a subnet looks
-/// at all networks.
+/// Maximum number of networks. Further networks are refused, because all networks must be checked
+/// when a subnet is chosen.
 const NETWORKS_MAX: usize = 10_000;
-/// Maximum number of services that an error names.
+/// Maximum number of services that are listed in an error message.
 const NAMED_MAX: usize = 10;
 
 impl State {
@@ -39,7 +38,7 @@ impl State {
     /// Returns how many more tasks can get addresses on a network.
     ///
     /// # Errors
-    /// If the network does not exist, or if it is full once `planned` more tasks have their
+    /// If the network does not exist, or if it would be full after `planned` more tasks got their
     /// addresses.
     pub fn free_addresses(&self, id: ObjectId, planned: u128) -> Result<u128, NetworkRefusal> {
         let (name, network) = self.network(id).ok_or(NetworkRefusal::Missing(id))?;
@@ -100,9 +99,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns the address ranges that a new network must avoid: the subnets of all networks, with
-    /// the network names, and the addresses of the nodes. A container could not reach a node whose
-    /// address is in the subnet of its network.
+    /// Returns the address ranges that a new network must avoid. These are the subnets of all
+    /// networks (each with the network's name), and the addresses of the nodes. A container could
+    /// not reach a node whose address is in the subnet of the container's network.
     fn taken_ranges(&self) -> Vec<(IpNet, Option<&str>)> {
         let networks = self.state.all_networks();
         let subnets = networks.flat_map(|(name, it)| it.subnets.iter().map(move |subnet| (subnet.cidr, Some(name))));
@@ -110,8 +109,9 @@ impl ApplyContext<'_> {
         subnets.chain(nodes.flatten().map(|address| (address.into(), None))).collect()
     }
 
-    /// Returns an unused identifier. The search begins at the Raft index, so a new network does not
-    /// get the identifier of a removed network whose last tasks are still stopping.
+    /// Returns an unused VXLAN network identifier. The search begins at the current Raft index. So
+    /// a new network does not get the identifier of a removed network whose last tasks are still
+    /// stopping.
     fn free_vni(&self) -> u32 {
         let used: BTreeSet<u32> = self.state.all_networks().map(|(_, network)| network.vni).collect();
         let first = INGRESS_VNI + 1;
@@ -119,8 +119,8 @@ impl ApplyContext<'_> {
         (start..VNI_END).chain(first..start).find(|vni| !used.contains(vni)).expect("there are fewer networks")
     }
 
-    /// Refuses the removal of a network that a service or one of its tasks still needs. Stopping
-    /// tasks do not count, so a user can remove a network immediately after its services.
+    /// Refuses to remove a network that is still needed by a service or one of its tasks. Stopping
+    /// tasks do not count, so a user can remove a network immediately after removing its services.
     pub(super) fn check_network_is_unused(&self, object: &Object) -> Result<(), Refusal> {
         let Some(network) = object.spec.content.network() else { return Ok(()) };
         if network.is_ingress {
@@ -171,8 +171,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns the addresses for a task that is being assigned, or `None` if one of its networks is
-    /// full or was removed.
+    /// Returns the addresses for a task that is being assigned, or `None` if one of the task's
+    /// networks is full or was removed.
     pub(super) fn connect_task(&mut self, handle: Handle) -> Option<Box<[NetworkAddress]>> {
         if self.state.objects(ObjectKind::Network).next().is_none() {
             return Some(Box::default());
@@ -184,7 +184,7 @@ impl ApplyContext<'_> {
         Some(addresses.into())
     }
 
-    /// Stores in each subnet which address it gave out last.
+    /// Stores the last assigned address in each subnet.
     pub(super) fn record_given(&mut self, addresses: &[NetworkAddress]) {
         for given in addresses {
             let Some(before) = self.state.object(ObjectKind::Network, given.network) else { continue };
@@ -197,15 +197,15 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Returns the number of a node that is being written. A node keeps its number.
+    /// Returns the node number for a node that is being written. An existing node keeps its number.
     pub(super) fn node_number(&self, id: NodeId) -> u16 {
         let is_numbered = self.state.feature_level() >= feature::WORKLOADS;
         let new = || if is_numbered { self.state.networks.free_number() } else { 0 };
         self.state.networks.number(id).unwrap_or_else(new)
     }
 
-    /// Creates the ingress network and numbers the nodes, if the cluster has just reached the
-    /// feature level that has networks.
+    /// If the cluster has just reached the feature level that supports networks, creates the
+    /// ingress network and gives each node a number.
     pub(super) fn begin_networks(&mut self) {
         let Some(cluster) = self.state.cluster().filter(|it| it.feature_level >= feature::WORKLOADS) else { return };
         let id = ObjectId::new(!cluster.id.bits());

@@ -14,7 +14,7 @@ use super::super::task_table::Handle;
 use super::check_version;
 
 impl ApplyContext<'_> {
-    /// Returns the new metadata of an object that the current change writes.
+    /// Returns the new metadata for an object that is written by the current change.
     pub(super) fn new_meta(&self, before: Option<&Meta>) -> Meta {
         let created_at = before.map_or(self.at, |meta| meta.created_at);
         Meta { version: self.state.index, created_at, updated_at: self.at }
@@ -46,8 +46,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Checks a token and counts its use. Unknown and deleted tokens get the same error, so an
-    /// attacker who guesses tokens learns nothing.
+    /// Checks a join token and counts this use of the token. Unknown and deleted tokens get the
+    /// same error, so an attacker who guesses tokens learns nothing.
     pub(in super::super) fn use_token(&mut self, token: &str) -> Result<(), Refusal> {
         let cluster = self.state.cluster().ok_or(Refusal::Cluster("it does not exist yet"))?;
         let Some(position) = cluster.grants.iter().position(|grant| grant.token == token) else {
@@ -122,7 +122,7 @@ impl ApplyContext<'_> {
     }
 
     /// Sets the tasks of a removed node to ORPHANED, including tasks that were still waiting for
-    /// room on this node. Tasks that have ended keep their state.
+    /// free resources on this node. Tasks that have ended keep their state.
     fn orphan_tasks_on(&mut self, id: NodeId) {
         let handles: Vec<Handle> =
             self.state.nodes.get(&id).map(|entry| entry.tasks.iter().copied().collect()).unwrap_or_default();
@@ -157,7 +157,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Removes the parts of a description that a manager of the current feature level may not know.
+    /// Removes the parts of a node description that a manager of the current feature level may not
+    /// know.
     fn known_at_level(&self, description: NodeDescription) -> NodeDescription {
         if self.state.feature_level() >= crate::feature::WORKLOADS {
             return description;
@@ -165,7 +166,8 @@ impl ApplyContext<'_> {
         NodeDescription { data_path_address: None, data_path_key: None, generic_resources: Vec::new(), ..description }
     }
 
-    /// Marks the services that have tasks on this node as changed, and all global services.
+    /// Marks two kinds of services as changed: services that have tasks on this node, and all
+    /// global services.
     fn mark_services_changed(&mut self, id: NodeId) {
         let services: BTreeSet<ServiceId> = self.state.tasks_on(id).map(|task| task.service).collect();
         self.effects.changed.services.extend(services);

@@ -23,7 +23,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Records a move. If `was` is 0, the version of the service is neither checked nor changed.
+    /// Records that a task of the service moves. If `was` is 0, the version of the service is
+    /// neither checked nor changed.
     pub(in super::super) fn set_move_status(
         &mut self,
         id: ServiceId,
@@ -39,9 +40,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Stops a task for a preemption. If the task has changed, the stop is skipped and the
-    /// scheduler plans again. It is not refused, because a refusal would also undo the placements
-    /// of the same pass.
+    /// Stops a task for a preemption. If the task has changed, this change is skipped and the
+    /// scheduler plans again. The change is not refused, because a refusal would also undo the
+    /// placements of the same pass.
     pub(in super::super) fn preempt_task(&mut self, id: TaskId, was: u64) -> Result<(), Refusal> {
         self.effects.changed.scheduling = true;
         if let Ok(handle) = self.task(id, was) {
@@ -53,9 +54,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Records the nodes of the slots with volumes, after their tasks were assigned. The version of
-    /// the service does not change, so a placement cannot cause a version conflict for a user's
-    /// update.
+    /// Records the node of each slot that has volumes, after the slot's task was assigned. The
+    /// version of the service does not change, so a placement cannot cause a version conflict for a
+    /// user's update.
     pub(super) fn record_volume_nodes(&mut self, assigned: &[Handle]) {
         if self.state.feature_level() < feature::WORKLOADS {
             return;

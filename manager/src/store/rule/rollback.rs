@@ -1,4 +1,4 @@
-//! The history of a service's specs, rollbacks, and changes of the replicas by the autoscaler.
+//! The rules for a service's spec history, for rollbacks, and for scaling by the autoscaler.
 
 use std::sync::Arc;
 
@@ -16,12 +16,13 @@ use crate::feature;
 /// Maximum number of earlier specs of one service.
 const HISTORY_SPECS_MAX: usize = 10;
 
-/// Maximum size of the earlier specs of one service in bytes. Most specs have less than 2 KiB. A
-/// service with a very large spec keeps fewer of them, but always its previous spec.
+/// Maximum total size in bytes of the earlier specs of one service. Most specs have less than 2
+/// KiB. A service with a very large spec keeps fewer earlier specs, but always keeps the previous
+/// spec.
 const HISTORY_BYTES_MAX: usize = 64 << 10;
 
 impl ApplyContext<'_> {
-    /// Returns the history of a service whose spec is replaced now.
+    /// Returns the history that a service has after its current spec is replaced.
     pub(super) fn history_after(&self, before: &Service) -> SpecHistory {
         if self.state.feature_level() < feature::WORKLOADS {
             return SpecHistory::default();
@@ -67,7 +68,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Records that the spec that was just stored is the result of a rollback.
+    /// Marks the newly stored spec as the result of a rollback.
     fn mark_as_rollback(&mut self, id: ServiceId, rollback: Rollback) -> Result<(), Refusal> {
         let mut service = Service::clone(self.state.service(id).ok_or(Refusal::NoService(id))?);
         service.history.restores = Some(rollback.to);
@@ -82,7 +83,7 @@ impl ApplyContext<'_> {
         }
         let running = service.update_status.as_ref().map_or(0, |status| status.running);
         let begun = UpdateStatus::begun(true, running, self.at);
-        // A job has no rolling update. It only runs again with the earlier spec.
+        // A job has no rolling update. The job only runs again with the earlier spec.
         if !service.spec.mode.is_job() {
             service.update_status = Some(UpdateStatus { message, rollback: Some(rollback), ..begun });
         }
@@ -109,8 +110,8 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Returns the spec that a rollback to this version sets. An autoscaled service keeps its number of
-/// replicas, because the earlier number belonged to an earlier load.
+/// Returns the spec that a service gets when it rolls back to `version`. An autoscaled service
+/// keeps its number of replicas, because the earlier number was chosen for an earlier load.
 fn restored_spec(service: &Service, version: u64) -> Option<ServiceSpec> {
     let mut spec = service.past_spec(version)?.clone();
     if let (Some(autoscale), Mode::Replicated { replicas }) = (&spec.autoscale, service.spec.mode) {
@@ -120,8 +121,8 @@ fn restored_spec(service: &Service, version: u64) -> Option<ServiceSpec> {
 }
 
 /// Returns the position of the spec to drop first. The first choice is the oldest spec that differs
-/// from its successor only in the number of replicas. The second choice is the oldest spec. The
-/// last completed spec is kept longest, because a failed update returns to it.
+/// from the next spec only in the number of replicas. The second choice is the oldest spec. The
+/// last completed spec is kept longest, because a failed update rolls back to that spec.
 fn least_useful(past: &[Arc<SpecRecord>]) -> usize {
     let good = past.iter().rposition(|record| record.outcome == SpecOutcome::Completed);
     let was_scaled = |place: &usize| {

@@ -91,7 +91,7 @@ impl ApplyContext<'_> {
             ..Service::clone(&before)
         };
         // If the revision has not changed, share it. So a service that was only scaled has one task
-        // spec in memory and not two.
+        // spec in memory, not two.
         let same = before.current();
         let revision = if **same == revision { Arc::clone(same) } else { Arc::new(revision) };
         after.revisions.insert(spec_version, revision);
@@ -101,9 +101,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns the status of an update that replaces an unfinished update. It keeps the number of
-    /// slots that had a running task before the first of these updates. Otherwise, each of several
-    /// quick updates could stop one more running task.
+    /// Returns the status for an update that replaces an unfinished update. The status keeps the
+    /// number of slots that had a running task before the first of these updates. Otherwise, each
+    /// of several quick updates could stop one more running task.
     fn replaced_update(&self, before: &UpdateStatus) -> Option<UpdateStatus> {
         let is_unfinished = before.replaces && before.state != UpdateState::Completed;
         is_unfinished.then(|| UpdateStatus::begun(true, before.running, self.at))
@@ -151,8 +151,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Removes the revisions of a service that no task uses any more. If the user has removed the
-    /// service and it has no tasks, deletes the service as well.
+    /// Removes the revisions of a service that are no longer used by any task. If the user has
+    /// removed the service and no tasks are left, deletes the service as well.
     pub(super) fn remove_unused(&mut self, id: ServiceId) {
         let Some(entry) = self.state.services.get(&id) else { return };
         let (service, used) = (&entry.service, &entry.tasks_by_version);
@@ -163,8 +163,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Writes a service without its unused revisions. If the user has removed the service and it
-    /// has no tasks, deletes it.
+    /// Removes the unused revisions from a service, and writes the service. If the user has removed
+    /// the service and no tasks are left, deletes the service instead.
     fn write_without_unused(&mut self, mut service: Service) {
         let (id, current) = (service.id, service.spec_version);
         let used = self.state.services.get(&id).map(|entry| &entry.tasks_by_version);

@@ -55,8 +55,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Records that the node of the task must be informed. Does nothing if the task still waits for
-    /// room on its node, because the node does not know the task yet.
+    /// Records that the node of the task must be informed. Does nothing if the task is still
+    /// waiting for free resources on its node, because the node does not know the task yet.
     pub(super) fn notify_node(&mut self, handle: Handle) {
         let task = self.state.tasks.get(handle);
         let id = task.id;
@@ -109,8 +109,8 @@ impl ApplyContext<'_> {
             if !may_report(self.state.tasks.get(handle), &item) {
                 continue;
             }
-            // If the managers decided the state, the agent does not know it yet, so inform the
-            // agent.
+            // If the managers decided the state, the agent does not know this state yet. So inform
+            // the agent.
             if item.node.is_none() {
                 self.notify_node(handle);
             }
@@ -143,9 +143,9 @@ fn may_report(task: &Task, reported: &ObservedStatus) -> bool {
     is_from_node && is_new
 }
 
-/// Returns whether a report may change the state `is` to `next`. A task needs a node for ASSIGNED
-/// and later states, so only a placement can set them. A report can set a task without a node only
-/// to PENDING or to a final state.
+/// Returns whether a report may change a task's state from `is` to `next`. A task needs a node for
+/// ASSIGNED and later states, so only a placement can set these states. If a task has no node, a
+/// report can only set PENDING or a final state.
 fn is_allowed_change(is: TaskState, next: TaskState) -> bool {
     is >= TaskState::Assigned || next <= TaskState::Pending || next.is_terminal()
 }

@@ -1,9 +1,10 @@
-//! Stores later epochs that this manager learns of, and whether this manager is retired.
+//! Records that the cluster has a later epoch, and whether this manager has retired (stopped acting
+//! as a manager).
 //!
 //! A manager retires if there is a later epoch. A mere claim from another node is not enough,
-//! because a removed manager still has its certificate and could send any epoch number. So only a
-//! proof that is signed with the cluster's root key counts ([`skep_proto::proof`]). A node without
-//! a proof can name managers that have a proof ([`Store::set_unproven_epoch`]).
+//! because a removed manager still has its certificate and could send any epoch number. So a claim
+//! counts only with a proof that is signed with the cluster's root key ([`skep_proto::proof`]). A
+//! node without a proof can refer to managers that have a proof ([`Store::set_unproven_epoch`]).
 
 use skep_proto::model::{ClusterEpoch, NodeId};
 use skep_proto::proof::{epoch_name, holder_name, proves, removed_manager_name};
@@ -31,8 +32,8 @@ impl Store {
         self.read().cluster().map(|cluster| cluster.epoch)
     }
 
-    /// Retires this manager if another manager's epoch is later than ours and proven. Returns
-    /// `true` in this case.
+    /// Retires this manager if another manager has proven a later epoch. Returns `true` in this
+    /// case.
     pub fn accept_epoch_claim(&self, claim: EpochClaim) -> bool {
         let EpochClaim { epoch, managers, proof } = claim;
         let is_later = self.is_later(epoch) && self.is_epoch_proven(epoch, &proof);
@@ -83,16 +84,17 @@ impl Store {
         is_later
     }
 
-    /// Returns a receiver of the latest epoch that was reported without a proof. A background task
-    /// uses it to ask the managers of that epoch for a proof.
+    /// Returns a receiver for the latest epoch that was reported without a proof. A background task
+    /// watches this receiver, and asks the managers of that epoch for a proof.
     #[must_use]
     pub fn watch_unproven_epoch(&self) -> watch::Receiver<Option<(ClusterEpoch, Vec<String>)>> {
         self.inner.unproven_epoch.subscribe()
     }
 
-    /// Retires this manager if the proof says that it was removed from the group of managers in the
-    /// current epoch. `node` and `raft_id` are the ids of this manager. Returns whether it was
-    /// removed. A manager that is still joining has no state to lose, so it needs no proof.
+    /// Retires this manager if the proof says that this manager was removed from the Raft group in
+    /// the current epoch. `node` and `raft_id` are the ids of this manager. Returns whether the
+    /// manager was removed. A manager that is still joining has no state to lose, so it needs no
+    /// proof.
     pub fn accept_removal(&self, node: NodeId, raft_id: u64, proof: &str) -> bool {
         let was_removed = self
             .epoch()
@@ -113,8 +115,8 @@ impl Store {
         });
     }
 
-    /// Returns a receiver of the reason why this manager is retired. The reason is `None` while the
-    /// manager is not retired.
+    /// Returns a receiver that shows why this manager has retired. The value is `None` while the
+    /// manager has not retired.
     #[must_use]
     pub fn watch_retired(&self) -> watch::Receiver<Option<RetiredReason>> {
         self.inner.retired.subscribe()

@@ -1,8 +1,9 @@
 //! Wakes subscribers and watchers.
 //!
-//! A subscriber is a loop that wants the changes of all objects of some topics. Its changes are
-//! merged until it reads them. A watcher wants the changes of one object. The watchers of an object
-//! are found by the object's id, so watchers of other objects do not make a change slower.
+//! A subscriber is a loop that wants all changes that belong to certain topics. These changes are
+//! merged until the subscriber reads them. A watcher wants the changes of one object. The watchers
+//! of an object are found by the object's id, so watchers of other objects do not make a change
+//! slower.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -43,8 +44,8 @@ impl Subscribers {
         Subscription { inbox }
     }
 
-    /// Adds to each inbox the changes that belong to its topics. Inboxes of dropped subscriptions
-    /// are removed.
+    /// Adds the changes to each inbox that has subscribed to their topics. Inboxes of dropped
+    /// subscriptions are removed.
     pub(super) fn publish(&self, changed: &ChangedObjects) {
         self.inboxes.lock().retain(|inbox| {
             let Some(inbox) = inbox.upgrade() else { return false };
@@ -112,7 +113,7 @@ impl<K: Copy + Ord + Debug + Send + Sync + 'static> WatchRegistry<K> {
         }
     }
 
-    /// Wakes the watchers of these objects and gives them the changed tasks.
+    /// Wakes the watchers of these objects, and tells the watchers which tasks have changed.
     pub(super) fn wake_with_tasks(&self, keys: &BTreeSet<K>, tasks: &BTreeMap<K, Vec<TaskId>>) {
         let entries = self.entries.lock();
         for (key, entry) in keys.iter().filter_map(|key| Some((key, entries.get(key)?))) {
@@ -138,7 +139,7 @@ pub struct Watch {
     /// `None` only while `drop` runs. The receiver must be dropped before the registry
     /// checks whether an entry still has receivers.
     receiver: Option<watch::Receiver<RecentChanges>>,
-    /// The number of changes at the last call of [`Watch::changed_tasks`].
+    /// The total number of changes at the time of the last call to [`Watch::changed_tasks`].
     seen: Option<u64>,
     unregister: Box<dyn Fn() + Send + Sync>,
 }

@@ -1,20 +1,20 @@
-//! Remembers the last changed tasks of an object, so that each watcher can catch up at its own
-//! speed.
+//! Remembers which tasks of a watched object have changed recently, so that each watcher can catch
+//! up at its own speed.
 
 use std::collections::VecDeque;
 
 use skep_proto::model::TaskId;
 
-/// Maximum number of remembered changes for each object. They take about two kilobytes. One plan
-/// changes only a few tasks of a node, so this is enough. A watcher that has missed more changes
-/// checks all tasks.
+/// Maximum number of remembered changes for each object. This many changes take about two
+/// kilobytes. One plan changes only a few tasks of a node, so the limit is high enough. A watcher
+/// that has missed more changes checks all tasks.
 const RECENT_MAX: usize = 128;
 
 /// The tasks that a watcher must check because they may have changed. The watcher reads the tasks
 /// themselves from the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangedTasks {
-    /// It is not known which tasks changed, so the watcher must check all.
+    /// It is not known which tasks changed, so the watcher must check all tasks.
     Unknown,
     /// These tasks changed, in this order.
     Known(Vec<TaskId>),
@@ -47,7 +47,8 @@ impl RecentChanges {
         self.count
     }
 
-    /// Returns the changes that were added after [`RecentChanges::count`] returned `seen`.
+    /// Returns the changes that were added since the total number of changes was `seen` (see
+    /// [`RecentChanges::count`]).
     pub(super) fn since(&self, seen: Option<u64>) -> ChangedTasks {
         let missed = seen.and_then(|seen| usize::try_from(self.count - seen).ok());
         match missed.filter(|missed| *missed <= self.last.len()) {

@@ -1,4 +1,4 @@
-//! Reads the state as of one moment, while the store continues to change.
+//! Reads a consistent view of the state while the store continues to change.
 
 use skep_proto::pb::SnapshotChunk;
 
@@ -18,8 +18,8 @@ pub struct SnapshotReader {
     next: Option<usize>,
 }
 
-/// A snapshot from another manager has replaced the whole state before the reader had read all of
-/// it. The chunks that were read are incomplete and must not be used.
+/// Error: a snapshot from another manager replaced the whole state before the reader had finished.
+/// The chunks that were read are incomplete and must not be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("read the whole state: a snapshot from another manager has replaced it")]
 pub struct SnapshotReplaced;
@@ -39,8 +39,8 @@ impl SnapshotReader {
     }
 }
 
-/// If another state replaces the frozen state, the iterator yields an error. Simply ending would
-/// make the caller treat the incomplete state as complete.
+/// If another state replaces the frozen state, the iterator yields an error. If the iterator simply
+/// ended, the caller would treat the incomplete state as complete.
 impl Iterator for SnapshotReader {
     type Item = Result<SnapshotChunk, SnapshotReplaced>;
 

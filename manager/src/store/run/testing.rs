@@ -1,13 +1,13 @@
-//! A store without Raft for tests.
+//! A store for tests that works without Raft.
 //!
-//! `let store = testing::start();` in a tokio runtime returns a store that applies its proposals in
-//! order, the first one at index 1. Without a runtime, call [`Store::apply`] with an index instead.
+//! Call `testing::start()` in a Tokio runtime to get a store that applies its proposals in order.
+//! The first proposal gets index 1. Without a runtime, call [`Store::apply`] with an index instead.
 #![expect(clippy::disallowed_methods, reason = "driver: starts the task that replaces Raft")]
 
 use super::Store;
 
-/// Returns a store that applies each proposal at the next index. The task that does this ends with
-/// the tokio runtime of the test.
+/// Returns a store that applies each proposal at the next index. An async task applies the
+/// proposals, and ends with the Tokio runtime of the test.
 #[must_use]
 pub fn start() -> Store {
     let (store, mut proposals) = Store::new();

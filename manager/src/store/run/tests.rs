@@ -1,4 +1,4 @@
-//! Tests the notifications of changes, the leader state and snapshots.
+//! Tests of change notifications, the leader state and snapshots.
 
 use futures_util::FutureExt;
 

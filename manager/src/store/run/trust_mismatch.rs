@@ -14,11 +14,11 @@ use crate::caller::{MANAGER_OU, validity};
 /// Which of two managers has the outdated root certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutdatedRoot {
-    /// The other manager. Our cluster has replaced the root that signed its certificate. That
-    /// manager missed the replacement, or its disk was restored from an old copy.
+    /// The other manager is outdated. Its certificate was signed by a root that our cluster has
+    /// replaced. That manager missed the replacement, or its disk was restored from an old copy.
     Theirs,
-    /// This manager. It does not know the root that signed the certificate of the other manager, so
-    /// that root is newer. This manager missed the replacement.
+    /// This manager is outdated, because it missed a replacement of the root. The other manager's
+    /// certificate was signed by a newer root that this manager does not know.
     Ours,
 }
 
@@ -32,7 +32,7 @@ impl Store {
         }
         let past = self.read().cluster().map(|cluster| cluster.past_roots.clone()).unwrap_or_default();
         let is_old = untrusted_manager(error).is_some_and(|shown| {
-            // Check the certificate as of the last moment of its validity, because it may have
+            // Check the certificate at the last moment when it was valid, because it may have
             // expired since then. This happens, for example, if an old copy of the machine was
             // restored.
             let then = validity(&shown.certificate).map_or(0, |(_, until)| until);
@@ -42,8 +42,8 @@ impl Store {
         Some(if is_old { OutdatedRoot::Theirs } else { OutdatedRoot::Ours })
     }
 
-    /// Stores which manager has an outdated root: this one or the one with this Raft id. `None`
-    /// means that the two managers accept each other's certificates, or that the other one does not
+    /// Stores whether this manager or the manager `raft_id` has an outdated root. `None` means that
+    /// the two managers accept each other's certificates, or that the other manager does not
     /// answer.
     pub fn set_trust_mismatch(&self, raft_id: u64, why: Option<OutdatedRoot>) {
         let mut trust_mismatch = self.inner.trust_mismatch.lock();

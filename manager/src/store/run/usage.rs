@@ -11,7 +11,7 @@ use super::Store;
 
 impl Store {
     /// Begins a round of measurements, and wakes the sessions of the nodes that must measure tasks.
-    /// `loads` describes the result of the previous round for users.
+    /// `loads` contains the results of the previous round, as text for users.
     pub fn request_usage(&self, requests: BTreeMap<NodeId, pb::UsageRequest>, loads: BTreeMap<ServiceId, String>) {
         let nodes = requests.keys().copied().collect();
         self.inner.leader_state.write().usage.begin(requests, loads);

@@ -1,4 +1,4 @@
-//! Tests services that use secrets, registry logins and dangerous options.
+//! Tests of services that use secrets, registry logins and dangerous options.
 
 use skep_proto::model::danger::DangerousOption;
 use skep_proto::model::{

@@ -1,4 +1,4 @@
-//! Tests overlay networks and their addresses.
+//! Tests of overlay networks and their addresses.
 
 use std::collections::{BTreeSet, VecDeque};
 

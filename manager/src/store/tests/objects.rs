@@ -1,4 +1,4 @@
-//! Tests configs and secrets, and the feature level that they need.
+//! Tests of configs and secrets, and of the feature level that they need.
 
 use std::collections::BTreeMap;
 

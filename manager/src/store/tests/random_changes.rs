@@ -59,7 +59,7 @@ fn contents(state: &State) -> StateContents {
     }
 }
 
-/// Returns the contents of a state without the use of its indexes. The result must be equal to
+/// Computes the contents of a state without using its indexes. The result must be equal to
 /// [`contents`].
 fn recounted(state: &State) -> StateContents {
     let mut slots: BTreeMap<_, Vec<&Task>> = BTreeMap::new();
@@ -112,8 +112,8 @@ fn used<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>) -> NodeUsage {
     usage
 }
 
-/// A random change. [`RandomChange::change`] converts it to a [`Change`] with the versions that are
-/// in the state. There are only a few ids, so that many changes affect the same object.
+/// A random change. [`RandomChange::change`] converts it to a [`Change`], using the current
+/// versions from the state. There are only a few ids, so that many changes affect the same object.
 #[derive(Clone, Debug)]
 pub(super) struct RandomChange {
     kind: usize,

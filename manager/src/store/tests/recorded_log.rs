@@ -22,8 +22,8 @@ use crate::feature::NEWEST;
 use crate::fixture::World;
 use crate::fixture::network::create_network;
 
-/// The recorded feature levels, each with its log and the expected digest. The digest covers the
-/// final state and all results.
+/// The recorded feature levels. Each entry has the level, its Raft log and the expected digest. The
+/// digest covers the final state and all results.
 const RECORDED: [(u32, &[u8], &str); 3] = [
     (1, include_bytes!("level-1.log"), "1aa292a00bdd85dec2bad2be0b13dcd2892c04ce42029f442719c1c30e5a8b17"),
     (2, include_bytes!("level-2.log"), "d9809c901600d795107e4d050ef194032366d4efa1338fd3af0e3cf84aee3a84"),

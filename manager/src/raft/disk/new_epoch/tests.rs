@@ -18,8 +18,8 @@ fn put_node(number: u128) -> Transaction {
     transaction(1, vec![Change::PutNode(Box::new(node(number)))])
 }
 
-/// Creates the directory of a follower. Its log has two entries, and only the first is known to be
-/// committed.
+/// Creates the directory of a follower. The log has two entries, but only the first entry is
+/// known to be committed.
 fn follower(path: &Path) -> u64 {
     let dir = RaftDir::open(path, StartMode::Create, None).unwrap();
     let mut wal = wal::Wal::begin(&dir, wal::RecoveredLog::read(&dir, false).unwrap()).unwrap();

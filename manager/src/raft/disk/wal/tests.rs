@@ -1,4 +1,4 @@
-//! Tests the log with damaged files.
+//! Tests of the write-ahead log with damaged files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -32,7 +32,7 @@ fn expected(records: u64) -> Vec<LogRecord> {
     (1..=records).map(record).collect()
 }
 
-/// Returns the offset of each record, and the end of the last one.
+/// Returns the offset of each record, and the offset at which the last record ends.
 fn record_offsets(file: &Path) -> Vec<usize> {
     let bytes = fs::read(file).unwrap();
     let header = SegmentHeader::decode(&bytes).unwrap();
@@ -66,8 +66,8 @@ fn truncated_last_record_of_the_raft_log_is_ignored() {
             torn.resize(cut + zeros, 0);
             fs::write(&file, &torn).unwrap();
             let found = read_log(temp.path()).unwrap();
-            // A record ends with up to seven zeros after its body. It is valid even if they are
-            // missing.
+            // A record ends with up to seven zeros after its body. The record is valid even if
+            // these zeros are missing.
             assert!(found == expected(2) || (found == expected(3) && cut + 8 > end), "cut at {cut}, {zeros} zeros");
         }
     }

@@ -1,4 +1,4 @@
-//! Tests members that are too old for the feature level of the cluster.
+//! Tests of members that are too old for the feature level of the cluster.
 
 use skep_proto::model::{Cluster, Meta};
 

@@ -1,4 +1,4 @@
-//! Tests members whose disk lost acknowledged entries, because an older copy of the disk was
+//! Tests of members whose disk has lost acknowledged entries because an older copy of the disk was
 //! restored.
 
 use super::*;
@@ -64,8 +64,8 @@ fn former_leader_with_an_outdated_log_receives_the_lost_entries() {
     group.until_all_have(200);
 }
 
-/// One of three members never received an acknowledged entry, and another one has lost it. These
-/// two members are a majority, but must not elect a leader.
+/// Of three members, one never received an acknowledged entry, and a second member has lost this
+/// entry. These two members are a majority, but must not elect a leader.
 #[test]
 fn member_that_lost_entries_votes_only_for_up_to_date_candidates() {
     let mut group = Group::of(3, 12);
@@ -78,7 +78,8 @@ fn member_that_lost_entries_votes_only_for_up_to_date_candidates() {
     group.kill(behind);
     group.write(101);
     group.until_all_have(101);
-    // The victim learns that it has lost entries. The leader dies before it can send them again.
+    // The victim learns that it has lost entries. The leader dies before it can send these entries
+    // again.
     group.restore_old_disk(victim, copy);
     let mut rounds = 0..PATIENCE;
     while !group.members.get_mut(&victim).unwrap().take_log_loss() {

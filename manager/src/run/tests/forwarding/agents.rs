@@ -1,4 +1,4 @@
-//! Tests agents that connect to a follower, and agents whose leader changes.
+//! Tests of agents that connect to a follower, and of agents whose leader changes.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ fn address(group: &TestGroup, id: u64) -> String {
     group.manager(id).server.address().to_string()
 }
 
-/// Opens the stream of a session with this manager.
+/// Opens a session stream to the manager `id`.
 async fn open_stream_with(group: &TestGroup, id: u64, member: &NodeCredentials) -> Agent {
     open_stream(group.connect(id, Some(member)).await).await
 }
@@ -93,7 +93,8 @@ async fn agent_gets_each_change_of_the_manager_list() {
     let moved = next_managers(&mut agent).await;
     assert!(moved.contains(&"127.0.0.2:2377".to_owned()) && !moved.contains(&second), "{moved:?}");
     let mut known = Node::clone(group.cluster.store.read().node(third).unwrap());
-    // A manager without an address is not in the list, because agents cannot connect to it.
+    // A manager without an address is not in the list, because agents cannot connect to such a
+    // manager.
     known.manager = Some(ManagerStatus { raft_id: 3, address: String::new() });
     group.cluster.put_node(known).await;
     let fewer = next_managers(&mut agent).await;

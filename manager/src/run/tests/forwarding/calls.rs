@@ -84,8 +84,8 @@ async fn forwarded_call_contains_the_identity_of_its_original_caller() {
 #[tokio::test]
 async fn caller_identity_survives_a_change_of_the_leader() {
     let group = ForwardingGroup::new(3).await;
-    // The second manager does not know yet that the third one leads. It forwards the call to the
-    // first manager, which answers that the third one leads.
+    // The second manager does not know yet that the third manager is the leader. The second manager
+    // forwards the call to the first manager, which replies with the id of the new leader.
     group.manager(1).raft.set_leader(Some(3));
     group.manager(3).raft.set_leader(Some(3));
     let worker_credentials = worker_credentials(&group);
@@ -245,8 +245,8 @@ async fn unfinished_requests_of_one_node_do_not_block_other_nodes() {
         let mut unfinished = Vec::new();
         for _ in 0..=WORKER_REQUESTS_MAX {
             let rest = futures_util::stream::pending::<Result<Frame<Bytes>, Status>>();
-            // Without `unconstrained`, tokio pauses this task after about 100 polls, and all
-            // further calls would wait for tokio and not for a permit.
+            // Without `unconstrained`, Tokio pauses this async task after about 100 polls. All
+            // further calls would then wait for Tokio instead of a permit.
             let mut call = tokio::task::unconstrained(start_call(77, Body::new(StreamBody::new(rest))));
             assert!(futures_util::poll!(&mut call).is_pending());
             unfinished.push(call);

@@ -1,5 +1,5 @@
-//! Provides managers that only forward calls. A test service replaces the real ones and records the
-//! calls.
+//! Test managers that only forward calls. A test service replaces the real gRPC services and
+//! records the calls.
 #![expect(clippy::disallowed_methods, reason = "callers and services of the test run beside it")]
 
 use std::convert::Infallible;
@@ -57,7 +57,7 @@ impl CallCounter {
     }
 }
 
-/// An open call of the service.
+/// A call that the service has not finished yet.
 struct OpenCall(Arc<CallCounter>);
 
 impl OpenCall {
@@ -76,7 +76,7 @@ impl Drop for OpenCall {
     }
 }
 
-/// A test service. The last part of the path determines its answer.
+/// A test service. The last part of a call's path determines the answer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct EchoService(Arc<CallCounter>);
 
@@ -184,7 +184,8 @@ pub(super) struct ForwardingGroup {
 }
 
 impl ForwardingGroup {
-    /// Starts this number of managers. Their Raft ids start at 1, and the first one leads.
+    /// Starts this number of managers. Their Raft ids start at 1, and the first manager is the
+    /// leader.
     pub(super) async fn new(count: u64) -> Self {
         let cluster = TestCluster::new().await;
         let mut managers = Vec::new();
@@ -257,7 +258,7 @@ pub(super) fn call(method: &str, body: Body) -> Request<Body> {
     call_to("Control", method, body)
 }
 
-/// Returns a call that every caller may make. The leader answers it like `GetWho`.
+/// Returns a call that every caller may make. The leader answers this call like `GetWho`.
 pub(super) fn public_call() -> Request<Body> {
     call_to("Ca", "Join", Body::empty())
 }
@@ -268,7 +269,7 @@ fn call_to(service: &str, method: &str, body: Body) -> Request<Body> {
     request.header("content-type", "application/grpc").body(body).unwrap()
 }
 
-/// Returns the status of a response without a body.
+/// Returns the gRPC status of a response that has no body.
 pub(super) fn status(response: &Response<Body>) -> Status {
     Status::from_header_map(response.headers()).expect("an answer that is a status")
 }

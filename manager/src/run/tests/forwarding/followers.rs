@@ -1,4 +1,4 @@
-//! Tests complete managers with users and nodes that connect to a follower.
+//! Tests in which users and nodes connect to a follower. The tests use complete managers.
 #![expect(clippy::disallowed_methods, reason = "callers and services of the test run beside it")]
 
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! Provides a group of complete managers without Raft. They share one store, and the test sets the
-//! leader. They forward calls to each other over TLS on the loopback interface.
+//! A group of test managers that are complete except for Raft. The managers share one store, and
+//! the test sets the leader. The managers forward calls to each other over TLS on the loopback
+//! interface.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -113,7 +114,7 @@ impl TestCluster {
         self.store.propose(Transaction { changes, at: crate::sys::now() }).await.unwrap();
     }
 
-    /// Joins a worker through the manager at this address.
+    /// Adds a worker to the cluster through the manager at this address.
     pub(super) async fn join(&self, at: SocketAddr) -> NodeCredentials {
         let (csr, key) = signing_request();
         let token = self.store.read().cluster().unwrap().worker_token.clone();
@@ -146,7 +147,7 @@ pub(super) struct TestGroup {
 }
 
 impl TestGroup {
-    /// Starts this number of managers. The first one leads.
+    /// Starts this number of managers. The first manager is the leader.
     pub(super) async fn new(count: u64) -> Self {
         let cluster = TestCluster::new().await;
         let mut managers = Vec::new();
@@ -174,7 +175,7 @@ impl TestGroup {
         self.managers.iter().find(|manager| manager.raft.id == id).unwrap()
     }
 
-    /// Sets the leader on all managers.
+    /// Tells all managers who the leader is.
     pub(super) fn set_leader(&self, leader: Option<u64>) {
         for manager in &self.managers {
             manager.raft.set_leader(leader);

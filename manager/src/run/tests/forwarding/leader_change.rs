@@ -1,4 +1,5 @@
-//! Tests calls while there is no leader, while the leader changes, and while the leader fails.
+//! Tests of calls that arrive while there is no leader, while the leader changes, or while the
+//! leader fails.
 #![expect(clippy::disallowed_methods, reason = "callers and services of the test run beside it")]
 
 use std::sync::Arc;
@@ -23,7 +24,7 @@ async fn response(call: tokio::task::JoinHandle<http::Response<Body>>) -> http::
     tokio::time::timeout(TIME_LIMIT, call).await.expect("an answer in time").unwrap()
 }
 
-/// Lets all spawned tasks run until they wait.
+/// Lets all spawned async tasks run until they are blocked.
 async fn settle() {
     for _ in 0..100 {
         tokio::task::yield_now().await;
@@ -71,8 +72,8 @@ async fn leader_confirms_leadership_before_answering() {
     };
     let (answer, ()) = tokio::join!(read, confirming);
     assert!(reported_caller(&answer.unwrap()).starts_with("Local None"));
-    // A change that never reached the leader's service was certainly not made. So it can be retried
-    // like a read.
+    // If a change request never reached the leader's service, the change was certainly not made. So
+    // the request can be retried like a read.
     let change = manager.calls.local().oneshot(call("CreateRefused", Body::empty()));
     let confirming = async {
         for answer in [Err(ProposeError::NotLeader), Ok(Vec::new())] {
@@ -95,7 +96,7 @@ async fn leader_confirms_leadership_before_answering() {
 #[tokio::test]
 async fn call_to_a_former_leader_is_executed_once_by_the_new_leader() {
     let group = ForwardingGroup::new(3).await;
-    // Manager 2 does not know yet that manager 3 leads.
+    // Manager 2 does not know yet that manager 3 is the leader.
     group.manager(1).raft.set_leader(Some(3));
     group.manager(3).raft.set_leader(Some(3));
     let waiting = start_call(&group, 2, "CreateRefused");

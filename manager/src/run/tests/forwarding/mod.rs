@@ -1,4 +1,4 @@
-//! Tests managers that do not lead: they forward calls to the leader.
+//! Tests of followers, which forward calls to the leader.
 
 mod agents;
 mod calls;
