@@ -29,8 +29,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".skep.v1.ImageUpload.data")
         .bytes(".skep.v1.LogLine.data")
         .bytes(".skep.v1.StackRevision.snapshot")
-        // Box this large field, because only one of many chunks uses it. This keeps the other
-        // chunks small.
+        // Box this large field, because only one chunk of a snapshot uses it. The box keeps the
+        // other chunks small.
         .boxed(".skep.v1.SnapshotChunk.cluster")
         .boxed(".skep.v1.AgentMessage.message.hello")
         .boxed(".skep.v1.BackupPart.part.chunk")

@@ -11,8 +11,8 @@ use crate::order::{Template, TemplateKey};
 /// One message with assignments.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Assignments {
-    /// Whether the message is part of a complete set of all tasks. Otherwise, it contains only
-    /// changes.
+    /// Whether the message is part of a complete set of all tasks. If `false`, the message contains
+    /// only changes.
     pub complete: bool,
     /// Whether this is the last message of the complete set.
     pub complete_end: bool,

@@ -33,8 +33,8 @@ const CONNECT_MAX: Duration = Duration::from_secs(3);
 
 /// Time in milliseconds after which the kernel closes the connection if the manager has not
 /// acknowledged the sent data. Heartbeats are sent regularly, so this timeout always detects a lost
-/// connection. It is short because the next leader marks a node as down unless the node connects
-/// within three seconds.
+/// connection. The timeout is short, because a new leader marks a node as down if the node does not
+/// connect within three seconds.
 const SILENCE_MS_MAX: u32 = 2_000;
 
 /// Interval of HTTP/2 pings on an idle connection. The pings detect connections that hang before a
@@ -48,8 +48,8 @@ const PING_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of bytes that the manager may send in one call before the agent reads them.
 const CALL_WINDOW: u32 = 1 << 20;
 
-/// Maximum number of unread bytes in all calls. It has room for all tunnels of the node, so a
-/// container that does not read its input cannot delay the messages of the session.
+/// Maximum number of unread bytes in all calls. The limit is large enough for all tunnels of the
+/// node. So a container that does not read its input cannot delay the messages of the session.
 const CONNECTION_WINDOW: u32 = 256 * CALL_WINDOW;
 
 /// The reason why a manager was not reached.

@@ -4,9 +4,9 @@
 //! same time.
 //!
 //! All times are durations since the machine's boot. This clock also advances while the machine
-//! sleeps, and nobody can set it. The time of a contact is the time when the node sent the
-//! confirmed heartbeat. It is not the time when the confirmation arrived, because a confirmation
-//! can arrive very late.
+//! sleeps, and nobody can set it. A contact is a heartbeat that the leader has confirmed. The time
+//! of the contact is when the node sent the heartbeat, because the confirmation can arrive very
+//! late.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -29,14 +29,14 @@ pub struct LeaderContact {
 
 impl LeaderContact {
     /// Creates the state of a new process. `last` is the last contact of the previous process, and
-    /// `now` is the current time. If `last` is later than `now`, it was stored before the machine's
-    /// last boot, and is ignored.
+    /// `now` is the current time. Ignores `last` if it is later than `now`, because such a value
+    /// was stored before the machine's last boot.
     #[must_use]
     pub fn restored(last: Option<Duration>, now: Duration) -> Self {
         Self { now, last: last.filter(|last| *last <= now), ..Self::default() }
     }
 
-    /// Sets the current time. An earlier time is ignored.
+    /// Sets the current time. Does nothing if `now` is earlier than the stored time.
     pub fn advance(&mut self, now: Duration) {
         self.now = self.now.max(now);
     }
@@ -58,7 +58,7 @@ impl LeaderContact {
     }
 
     /// Records that the leader confirmed a heartbeat. Returns the time of the last contact, or
-    /// `None` if the number is unknown.
+    /// `None` if the heartbeat number `seq` is unknown.
     pub fn confirmed(&mut self, seq: u64) -> Option<Duration> {
         let at = self.unconfirmed.iter().find(|(number, _)| *number == seq).map(|(_, at)| *at)?;
         self.unconfirmed.retain(|(number, _)| *number > seq);
@@ -89,8 +89,8 @@ impl LeaderContact {
         self.last.map_or(Duration::ZERO, |last| (last + after).saturating_sub(self.now))
     }
 
-    /// Returns how long ago a task should have stopped. `after` is the time without contact after
-    /// which the task must stop.
+    /// Returns the time that has passed since a task had to stop. `after` is the time without
+    /// contact after which the task must stop.
     #[must_use]
     pub fn overdue(&self, after: Duration) -> Duration {
         self.last.map_or(Duration::MAX, |last| self.now.saturating_sub(last + after))

@@ -1,8 +1,9 @@
 //! The agent's files: the task list, the addresses of the managers, and the epoch of the cluster. A
 //! damaged task list prevents the agent from starting. The other files are optional.
 //!
-//! To replace a file, the agent writes a new file beside it, syncs it, and renames it. So after a
-//! power failure, the file has either the complete old content or the complete new content.
+//! To replace a file, the agent writes a new file in the same directory, syncs the new file, and
+//! renames it. So after a power failure, the file has either the complete old content or the
+//! complete new content.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the agent's files")]
 
 use std::fs::{self, File, OpenOptions};
@@ -38,7 +39,8 @@ pub struct Files {
 }
 
 impl Files {
-    /// Creates the directory `DATA/agent`, which only root can read, and the key of the task list.
+    /// Creates the key of the task list and the directory `DATA/agent`. Only root can read the
+    /// directory.
     ///
     /// # Errors
     /// If the directory or the key cannot be created or used.
@@ -163,11 +165,11 @@ pub(crate) fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
 const ALLOCATED_MIN: u64 = 64 << 10;
 
 /// Replaces a file like [`replace`], but needs no new disk space unless the content has grown a
-/// lot. Two preallocated files exchange their names at each write, so a file can be longer than its
-/// content.
+/// lot. The function keeps two preallocated files, and swaps their names at each write. So a file
+/// can be longer than its content.
 ///
-/// This lets the agent record the end of a task on a full disk. The disk space of the task is freed
-/// only after that write.
+/// The agent needs this function to record the end of a task on a full disk. The disk space of the
+/// task is freed only after the end is recorded.
 ///
 /// # Errors
 /// If a system call fails. The old content is then still there.
@@ -186,7 +188,8 @@ fn exchange(path: &Path, bytes: &[u8]) -> io::Result<()> {
     sync_parent(path)
 }
 
-/// Opens a file and preallocates at least `bytes` bytes, or twice as many if the disk has room.
+/// Opens a file and preallocates at least `bytes` bytes, or twice as many if the disk has enough
+/// space.
 fn allocated(path: &Path, bytes: u64) -> io::Result<File> {
     let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
     let there = file.metadata()?.len();

@@ -1,4 +1,5 @@
-//! Errors of the agent as a whole. An error of a single task is in the status of this task instead.
+//! Errors of the agent as a whole. An error of a single task is reported in the status of that
+//! task.
 
 use std::io;
 use std::path::PathBuf;
@@ -48,7 +49,7 @@ pub enum AgentError {
     /// it could run tasks twice.
     #[error("list the containers of this node")]
     Recover(#[source] ExecError),
-    /// The machine cannot be described.
+    /// The description of the machine cannot be read.
     #[error("describe this machine")]
     Describe(#[source] ExecError),
     /// The certificate or the key cannot be used.

@@ -1,6 +1,6 @@
-//! The agent of a node. It keeps a session with the leader, stores the list of the node's tasks on
-//! disk, and runs the tasks through an [`Executor`](sys::Executor). It makes no decisions about the
-//! cluster, and continues to work without managers.
+//! The agent of a node. The agent keeps a session with the leader, stores the list of the node's
+//! tasks on disk, and runs the tasks through an [`Executor`](sys::Executor). The agent makes no
+//! decisions about the cluster, and continues to work without managers.
 //!
 //! An assignment takes this path:
 //!

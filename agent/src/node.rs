@@ -30,8 +30,8 @@ use crate::task::TaskInput;
 use crate::worker::{TaskList, Worker, WorkerEffect};
 use crate::write_schedule::WriteSchedule;
 
-/// Minimum number of heartbeats within the disconnect time limit of a task. With this number, the
-/// task keeps running even if two heartbeats and one answer are lost.
+/// Minimum number of heartbeats within the time that a task may run without contact with a leader.
+/// With this number, the task keeps running even if two heartbeats and one answer are lost.
 const HEARTBEATS_MIN: u32 = 4;
 
 /// The state machine of one node.
@@ -45,7 +45,8 @@ pub struct NodeMachine {
     description: NodeDescription,
     /// The description of the machine that was last sent in this session.
     sent_description: NodeDescription,
-    /// Tasks that are not on disk yet, with the number of the write that will contain them.
+    /// Tasks that are not in the task list on disk yet. Each task has the number of the write that
+    /// will store it.
     unwritten: BTreeMap<TaskId, u64>,
     /// Tasks that start as soon as the task list on disk contains them.
     waiting_starts: BTreeSet<TaskId>,
@@ -120,8 +121,8 @@ impl NodeMachine {
         if self.session.is_open() { self.send_description() } else { Vec::new() }
     }
 
-    /// Sets or clears the problem that prevents new tasks on the node. The managers show it as the
-    /// reason why tasks wait.
+    /// Sets or clears the problem that prevents new tasks on the node. The managers show this
+    /// problem to explain why tasks are waiting.
     pub fn set_trouble(&mut self, what: String) -> Vec<NodeEffect> {
         self.description.trouble = what;
         if self.session.is_open() { self.send_description() } else { Vec::new() }
@@ -141,16 +142,16 @@ impl NodeMachine {
         vec![NodeEffect::Send(ToManager::Description((&self.description).into()))]
     }
 
-    /// Restores the last contact with a leader that an earlier daemon stored. Both times are
-    /// durations since the machine's boot. The driver must call this before
+    /// Restores the time of the last contact with a leader. An earlier daemon has stored this time.
+    /// Both arguments are durations since the machine's boot. The driver must call this before
     /// [`NodeMachine::restore`].
     pub fn restore_contact(&mut self, last: Option<Duration>, uptime: Duration) {
         self.worker.restore_contact(LeaderContact::restored(last, uptime));
     }
 
-    /// Updates the time since the machine's boot, which also advances while the machine sleeps.
-    /// Stops tasks that were disconnected for too long. The driver must call this before it passes
-    /// any other input.
+    /// Updates the time since the machine's boot. This time also advances while the machine sleeps.
+    /// Stops tasks that were disconnected for too long. The driver must call this function before
+    /// it passes any other input.
     pub fn advance_uptime(&mut self, now: Moment, uptime: Duration) -> Vec<NodeEffect> {
         let effects = self.worker.advance_uptime(now, uptime);
         self.apply_worker_effects(now, effects)
@@ -196,7 +197,7 @@ impl NodeMachine {
         [self.worker.wake_at(), self.writes.wake_at(), session, ending].into_iter().flatten().min()
     }
 
-    /// Handles an opened stream.
+    /// Handles the event that the stream to a manager has opened.
     pub fn connected(&mut self, now: Moment) -> Vec<NodeEffect> {
         self.session_step(now, AgentSessionInput::Connected)
     }
@@ -262,9 +263,9 @@ impl NodeMachine {
         [NodeEffect::StoreContact(contact)].into_iter().chain(self.apply_worker_effects(now, effects)).collect()
     }
 
-    /// Adjusts the heartbeat interval to the tasks that stop on a disconnected node. These tasks
-    /// need several confirmed heartbeats within their time limit. Sends a heartbeat immediately if
-    /// a task waits for a confirmation before it can start.
+    /// Adjusts the heartbeat interval for tasks that must stop when the node is disconnected. These
+    /// tasks need several confirmed heartbeats within their time limit. Sends a heartbeat
+    /// immediately if a task needs a confirmed heartbeat before it can start.
     fn request_contact(&mut self, now: Moment) -> Vec<NodeEffect> {
         self.session.set_max_period(now, self.worker.shortest_stop_after().map(|after| after / HEARTBEATS_MIN));
         if self.session.is_open() && self.worker.needs_contact() { vec![self.heartbeat()] } else { Vec::new() }
@@ -370,8 +371,8 @@ impl NodeMachine {
         out
     }
 
-    /// Returns the next report, if there is one and a session is open. The driver must call this
-    /// only if the stream has room for a message.
+    /// Returns the next report, if a status must be sent and a session is open. The driver must
+    /// call this only if the stream can accept another message.
     pub fn next_report(&mut self) -> Option<pb::StatusReport> {
         let batch = self.session.is_open().then(|| self.reporter.next_batch(self.writes.written())).flatten()?;
         let reports = batch.tasks.into_iter().filter_map(|id| {
@@ -454,7 +455,8 @@ mod tests {
         })
     }
 
-    /// Returns a node with a task in the prepare step. The write of the task list is in progress.
+    /// Returns a node with a task that is being prepared. The write of the task list is in
+    /// progress.
     fn prepared() -> (NodeMachine, TaskId) {
         let (now, task) = (Moment(0), TaskId::new(7));
         let mut machine = NodeMachine::new(NodeId::new(1), String::new(), Vec::new(), Seed::new(1), now);
@@ -501,7 +503,8 @@ mod tests {
         assert!(machine.has_ended(now + shutdown::STOP_MAX, false));
     }
 
-    /// Returns a node with an open session and a task that stops on a disconnected node.
+    /// Returns a node with an open session and one task. The task must stop when the node is
+    /// disconnected.
     fn fenced() -> (NodeMachine, Vec<NodeEffect>) {
         let (now, managers) = (Moment(0), vec!["a:1".to_owned()]);
         let mut machine = NodeMachine::new(NodeId::new(1), String::new(), managers, Seed::new(1), now);

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use skep_proto::model::{NodeId, PortConfig, ServiceId, TaskId, TaskSpec};
 
-/// The data that all tasks of one service and spec version share. It is stored only once.
+/// The data that is shared by all tasks with the same service and spec version. The data is stored
+/// only once.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Template {
     /// The service of the tasks.
@@ -79,7 +80,7 @@ pub struct Exited {
     pub code: i32,
     /// Whether the kernel killed the program because of its memory limit.
     pub oom: bool,
-    /// Set if the program has no real exit code. The text gives the reason.
+    /// If the program has no real exit code, this field explains why.
     pub error: Option<String>,
 }
 
@@ -112,6 +113,6 @@ pub enum FaultKind {
 pub struct Fault {
     /// Kind of failure.
     pub kind: FaultKind,
-    /// The reason, as the user sees it in the error of the task.
+    /// The error message that the user sees in the status of the task.
     pub reason: String,
 }

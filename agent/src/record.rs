@@ -24,7 +24,7 @@ const MAGIC_2: &[u8; 8] = b"SKEPTL2\n";
 /// Length of the salt in bytes. Each write uses a new salt, and so a new key.
 pub const SALT_LEN: usize = 32;
 
-/// Purpose of the encryption. Decryption needs the same text.
+/// The purpose string that is passed to the encryption. Decryption needs the same string.
 const PURPOSE: &str = "skep task list";
 
 /// The reason why a task list cannot be decoded.

@@ -9,8 +9,8 @@ use skep_proto::model::TaskId;
 /// all size limits.
 pub const BATCH_MAX: usize = 1_000;
 
-/// Maximum number of unacknowledged batches. At this limit, new changes wait, and later only the
-/// newest status of each task is sent. So a busy manager receives fewer messages.
+/// Maximum number of unacknowledged batches. When this limit is reached, new changes must wait.
+/// Later, only the newest status of each task is sent. So a busy manager receives fewer messages.
 pub const UNACKNOWLEDGED_MAX: u64 = 4;
 
 /// The content of one report message.
@@ -25,7 +25,8 @@ pub struct ReportBatch {
 /// The tasks whose status must still be sent.
 #[derive(Debug, Default)]
 pub struct Reporter {
-    /// For each task, the number of the write that must be on disk before its status is sent.
+    /// For each task, the number of a write of the task list. The task's status is sent only after
+    /// this write has succeeded.
     pending: BTreeMap<TaskId, u64>,
     seq: u64,
     acked: u64,
@@ -53,8 +54,8 @@ impl Reporter {
         (self.seq, self.acked) = (0, 0);
     }
 
-    /// Returns the next message, unless there is nothing to send or too many messages are
-    /// unacknowledged. `written` is the number of the last successful write.
+    /// Returns the next message, or `None` if there is nothing to send or too many messages are
+    /// unacknowledged. `written` is the number of the last successful write of the task list.
     pub fn next_batch(&mut self, written: u64) -> Option<ReportBatch> {
         if self.seq - self.acked >= UNACKNOWLEDGED_MAX {
             return None;

@@ -4,12 +4,12 @@
 //! The agent stops connecting only when the node was removed from the cluster or the daemon stops.
 //! After any other failure, the agent tries another manager:
 //!
-//! - If a manager named the leader, the agent tries the leader almost immediately.
+//! - If a manager gave the address of the leader, the agent tries the leader almost immediately.
 //! - Otherwise it tries each known manager once, in random order. So a thousand agents that lost
 //!   the same leader do not all connect to the same manager.
-//! - After all managers have failed, a new round begins after a delay that doubles each time. The
-//!   new round includes the initial addresses. An initial address may still be correct after all
-//!   managers have got new addresses.
+//! - After all managers have failed, a new round begins. The delay between rounds doubles each
+//!   time. The new round includes the addresses from the configuration, because such an address may
+//!   still be correct after all managers have changed their addresses.
 //! - The delay stays short if a manager answered that there is no leader. That manager has already
 //!   waited for a leader before it answered.
 
@@ -22,13 +22,13 @@ use skep_proto::model::{ClusterEpoch, Moment, Seed};
 
 pub use self::message::{AgentSessionEffect, AgentSessionInput};
 
-/// Maximum delay before the agent tries the named leader or another manager of the same round. The
-/// random delay keeps a thousand agents from connecting at the same moment.
+/// Maximum delay before the agent follows a redirect to the leader, or tries the next manager of a
+/// round. The delay is random, so that a thousand agents do not connect at the same moment.
 pub const NEXT_DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// Delay between the first and the second round of connection attempts. The managers need about one
-/// second to replace a dead leader. A tenth of a second finds the new leader soon, and does not
-/// overload the managers.
+/// second to replace a dead leader. With this delay, the agent finds the new leader soon, and does
+/// not overload the managers.
 pub const BACKOFF_MIN: Duration = Duration::from_millis(100);
 
 /// Maximum delay between two rounds of connection attempts. A new leader waits three seconds before
@@ -39,24 +39,24 @@ pub const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// waits three seconds for an election before it answers.
 pub const WELCOME_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Maximum number of consecutive redirects to a leader. Without this limit, two managers that name
-/// each other as the leader would cause an endless loop.
+/// Maximum number of consecutive redirects to a leader. Without this limit, two managers that
+/// redirect to each other would cause an endless loop.
 pub const REDIRECTS_MAX: u32 = 3;
 
 /// Maximum number of managers to store. No cluster has more managers. Further addresses are
 /// ignored.
 pub const MANAGERS_MAX: usize = 64;
 
-/// Minimum number of unanswered heartbeats before the manager counts as dead. A suspended agent
+/// Minimum number of unanswered heartbeats before the manager is considered dead. A suspended agent
 /// sends only one overdue heartbeat when it resumes. So a pause of the agent cannot make the
 /// manager look dead.
 const UNANSWERED_MAX: u32 = 2;
 
-/// Minimum time without a message before a manager counts as dead, even with a short heartbeat
+/// Minimum time without a message before a manager is considered dead, even with a short heartbeat
 /// interval. The time must be long enough for a manager that is busy with thousands of new
-/// connections. It must also be short, because a new leader marks the node as down after three
-/// seconds. In a large swarm, heartbeats are less frequent, and both the agent and the leader wait
-/// longer.
+/// connections. The time must also be short, because a new leader marks the node as down after
+/// three seconds. In a large swarm, heartbeats are less frequent, and both the agent and the leader
+/// wait longer.
 const SILENCE_MIN: Duration = Duration::from_millis(2_900);
 
 /// Minimum heartbeat interval, even if a manager requests a shorter one.
@@ -124,8 +124,8 @@ impl Session {
         self.epoch
     }
 
-    /// Records the epoch of a manager. Returns `false` if it is earlier than the latest known
-    /// epoch. The agent must not obey such a manager.
+    /// Records the epoch of a manager. Returns `false` if this epoch is earlier than the latest
+    /// known epoch. The agent must not obey such a manager.
     pub fn observe_epoch(&mut self, epoch: ClusterEpoch) -> bool {
         self.epoch = self.epoch.max(epoch);
         self.epoch == epoch
@@ -238,8 +238,8 @@ impl Session {
         vec![AgentSessionEffect::Connect(address)]
     }
 
-    /// Adds a manager for this and all later rounds of connection attempts. Tries this manager
-    /// next, unless a session is open.
+    /// Adds a manager to the current round and to all later rounds of connection attempts. Tries
+    /// this manager next, unless a session is open.
     fn add_manager(&mut self, now: Moment, address: String) -> Vec<AgentSessionEffect> {
         if !self.initial.contains(&address) {
             self.initial.insert(0, address.clone());
@@ -261,7 +261,7 @@ impl Session {
 
     /// Chooses the next manager, in this order:
     ///
-    /// 1. The leader, if a manager has named it.
+    /// 1. The leader, if a manager has given its address.
     /// 2. The manager of the last session, which is first in the list.
     /// 3. A random manager that was not tried in this round.
     fn choose(&mut self) -> Option<String> {
@@ -327,7 +327,7 @@ impl Session {
     }
 
     /// Stores the list of managers. The manager of the current session is put first, so that the
-    /// next daemon tries it first.
+    /// next daemon tries this manager first.
     fn update_managers(&mut self, mut managers: Vec<String>) -> Option<AgentSessionEffect> {
         if managers.is_empty() {
             managers.clone_from(&self.managers);
@@ -352,8 +352,9 @@ impl Session {
         Vec::new()
     }
 
-    /// Returns a random delay between 80% and 95% of the heartbeat interval. So a heartbeat is
-    /// still in time after a short delay of the network, and not all nodes send at the same moment.
+    /// Returns a random delay between 80% and 95% of the heartbeat interval. So a heartbeat arrives
+    /// in time even if the network delays it a little. Also, the nodes do not all send at the same
+    /// moment.
     fn heartbeat_delay(&mut self) -> Duration {
         let period = self.max_period.map_or(self.period, |max_period| max_period.min(self.period));
         self.random_delay(period * 4 / 5, period * 19 / 20)

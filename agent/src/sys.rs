@@ -19,9 +19,10 @@ use crate::order::{Exited, Fault, FaultKind, Recovered, Started, TaskOrder};
 /// time, with two exceptions:
 ///
 /// - `wait` and `logs` run concurrently with the other calls.
-/// - When the node leaves, a second `stop` with a shorter grace period can overlap the first.
+/// - When the node leaves the cluster, a second `stop` with a shorter grace period can overlap the
+///   first `stop`.
 ///
-/// If the future of a call is dropped, its work may or may not be completed.
+/// If the future of a call is dropped, the work of the call may or may not be completed.
 #[async_trait]
 pub trait Executor: Send + Sync + 'static {
     /// Returns the current description of the machine.
@@ -38,8 +39,8 @@ pub trait Executor: Send + Sync + 'static {
     /// behind.
     async fn fetch_image(&self, order: &TaskOrder) -> Result<(), ExecError>;
 
-    /// Creates the container, but does not start it. Replaces any leftovers of an earlier attempt
-    /// for the same task.
+    /// Creates the container, but does not start it. Replaces anything that is left from an earlier
+    /// attempt for the same task.
     ///
     /// # Errors
     /// [`ExecError::kind`] tells whether to repeat the call. After a failed call, no container is
@@ -69,12 +70,12 @@ pub trait Executor: Send + Sync + 'static {
     /// block.
     fn update_networks(&self, _page: pb::NetworkUpdate) {}
 
-    /// Waits until a started task has ended. Stops it if it becomes unhealthy. Returns immediately
-    /// if it has already ended.
+    /// Waits until a started task has ended. Stops the task if it becomes unhealthy. Returns
+    /// immediately if the task has already ended.
     async fn wait(&self, task: TaskId) -> Exited;
 
-    /// Asks the program to stop, and kills it after `grace`. Returns after the program has ended,
-    /// with its exit information if it ever ran. A missing task counts as stopped.
+    /// Asks the program to stop, kills it after `grace`, and waits until it has ended. Returns the
+    /// exit information, or `None` if the program never ran. A missing task counts as stopped.
     ///
     /// # Errors
     /// If the program may still be running.
@@ -87,16 +88,16 @@ pub trait Executor: Send + Sync + 'static {
     async fn remove(&self, task: TaskId) -> Result<(), ExecError>;
 
     /// Stores the time of the last contact with a leader, as a duration since the machine's boot.
-    /// The watchdogs of containers read this time. They stop the tasks that must not run on a
-    /// disconnected node, even if the daemon dies or hangs. The call takes no longer than the write
-    /// of a small file.
+    /// The watchdogs of containers read this time. The watchdogs stop the tasks that must not run
+    /// on a disconnected node, even if the daemon dies or hangs. The call takes no longer than the
+    /// write of a small file.
     ///
     /// # Errors
-    /// If the time cannot be stored. The watchdogs will then stop these containers.
+    /// If the time cannot be stored. The watchdogs will then stop their containers.
     fn keep_contact(&self, contact: Duration) -> Result<(), ExecError>;
 
-    /// Returns the time that [`Executor::keep_contact`] stored last, unless the machine was
-    /// restarted since.
+    /// Returns the last time that was stored by [`Executor::keep_contact`]. Returns `None` if no
+    /// time was stored since the machine's boot.
     fn last_contact(&self) -> Option<Duration>;
 
     /// Returns all tasks that have a container on this node.
@@ -117,8 +118,8 @@ pub trait Executor: Send + Sync + 'static {
     async fn logs(&self, task: TaskId, options: LogOptions) -> Result<LogStream, ExecError>;
 }
 
-/// The lines of one task, oldest first. The stream ends at the end of the log. If the reader waits
-/// for new lines, the stream ends together with the container.
+/// The log lines of one task, oldest first. The stream ends at the end of the log. If the reader
+/// waits for new lines, the stream ends when the container ends.
 pub type LogStream = Pin<Box<dyn Stream<Item = Result<LogItem, ExecError>> + Send>>;
 
 /// An item of a log stream.
@@ -158,7 +159,7 @@ pub struct LogLine {
     pub partial: bool,
 }
 
-/// A failed call. The source contains the reason.
+/// A failed call of the executor. The field `source` contains the cause.
 #[derive(Debug, thiserror::Error)]
 #[error("{action}")]
 pub struct ExecError {
@@ -172,8 +173,8 @@ pub struct ExecError {
 }
 
 impl ExecError {
-    /// Returns the failure for the task machine. The reason contains only the cause, because the
-    /// state of the task already shows the failed action.
+    /// Converts the error into a failure for the task's state machine. The message contains only
+    /// the cause, because the state of the task already shows which action failed.
     #[must_use]
     pub fn fault(&self) -> Fault {
         let cause: &(dyn Error + 'static) = &*self.source;

@@ -3,12 +3,12 @@
 //!
 //! - Assignments arrive first as a complete set in several messages, then as changes. The worker
 //!   handles the tasks of each message immediately. Tasks that are missing from the set are removed
-//!   only after its last message.
-//! - A template is kept while a task uses it. It is also kept until the end of the session in which
-//!   it was sent, because the manager sends each template only once in a session.
+//!   only after the last message of the set.
+//! - A template is kept while a task uses it. A template is also kept until the end of the session
+//!   in which it was sent, because the manager sends each template only once in a session.
 //! - After a restart, the worker reads the tasks from disk and compares them with the existing
-//!   containers. It removes containers that belong to no known task. If the managers assign such a
-//!   task again, the task waits until its old container is gone.
+//!   containers. The worker removes containers whose task is not on disk. If the managers assign
+//!   such a task again, the task waits until its old container is gone.
 //! - The worker never restarts a task. It works without managers, except for *fenced* tasks, which
 //!   have [`OnDisconnect::StopAfter`](skep_proto::model::OnDisconnect). A fenced task starts only
 //!   while the node has contact with a leader, and stops after a certain time without contact
@@ -28,8 +28,9 @@ use crate::task::{TaskEffect, TaskInput, TaskMachine};
 use unclaimed::Unclaimed;
 
 /// Maximum number of unused templates to keep during a session. A service that is updated every
-/// minute reaches this limit after four hours. The worker then drops the oldest spec versions. If
-/// the manager refers to a dropped template, the agent begins a new session to get it again.
+/// minute reaches this limit after four hours. The worker then drops the templates of the oldest
+/// spec versions. If the manager refers to a dropped template, the agent begins a new session to
+/// get the template again.
 pub const IDLE_TEMPLATES_MAX: usize = 256;
 
 /// An action for a task.
@@ -37,7 +38,7 @@ pub const IDLE_TEMPLATES_MAX: usize = 256;
 pub enum WorkerEffect {
     /// Fetch the image and create the container.
     Prepare(TaskOrder),
-    /// End the wait in the prepare or start step of a task.
+    /// Interrupt the prepare or start step of a task while that step is waiting.
     CancelStep(TaskId),
     /// Start the program.
     Start(TaskId),
@@ -52,7 +53,8 @@ pub enum WorkerEffect {
     Report(TaskId, bool),
     /// The task no longer exists, so do not report it.
     Forget(TaskId),
-    /// Write the task list. With `true`, as soon as possible, because a report waits for it.
+    /// Write the task list. If the value is `true`, write as soon as possible, because a report is
+    /// waiting for the write.
     Persist(bool),
     /// Begin a new session, because a task refers to an unknown template. If this happens in a
     /// complete set, the task is refused instead, because a new session would send the same set
@@ -183,8 +185,8 @@ impl Worker {
         effects
     }
 
-    /// Stops a task that the managers consider ended, but that still runs on this node. This
-    /// happens if the managers have replaced the task while the node was disconnected.
+    /// Stops a task that is still running on this node although the managers consider it ended.
+    /// This happens if the managers have replaced the task while the node was disconnected.
     fn stop_ended(&mut self, now: Moment, id: TaskId) -> Vec<WorkerEffect> {
         let lives = self.tasks.get(&id).filter(|held| !held.machine.state().is_terminal());
         let generation = lives.map(|held| held.machine.generation());
@@ -192,7 +194,7 @@ impl Worker {
         order.map(|order| self.step(now, id, order)).unwrap_or_default()
     }
 
-    /// Returns the tasks that the complete set of assignments did not contain.
+    /// Returns the tasks that were missing from the complete set of assignments.
     fn unlisted(&mut self) -> Vec<TaskId> {
         let listed = self.listed.take().unwrap_or_default();
         self.tasks.keys().filter(|id| !listed.contains(id)).copied().collect()
@@ -232,8 +234,8 @@ impl Worker {
     }
 
     /// Passes an input to a task. Ignores inputs for unknown tasks, because those tasks were
-    /// already removed. The result of a step for an unclaimed container never reaches a task, not
-    /// even a new task with the same id.
+    /// already removed. The result of a step for an unclaimed container is never passed to a task,
+    /// even if a new task has the same id.
     pub fn step(&mut self, now: Moment, id: TaskId, input: TaskInput) -> Vec<WorkerEffect> {
         if let Some(effects) = self.unclaimed_step(id, &input) {
             return effects;

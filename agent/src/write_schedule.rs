@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use skep_proto::model::Moment;
 
-/// Maximum delay of a write if no report waits for it. If the daemon dies during this delay, the
-/// next daemon gets the same information from the containers. After a power failure during this
-/// delay, a task that had just started may be started again.
+/// Maximum delay of a write if no report is waiting for the write. If the daemon dies during this
+/// delay, the next daemon gets the same information from the containers. After a power failure
+/// during this delay, a task that had just started may be started again.
 pub const LAZY_DELAY: Duration = Duration::from_millis(500);
 
 /// Schedules and counts the writes of the task list. The writes are numbered from 1, and only one
 /// write is in progress at a time. If a write fails, the next write has a new number and also
-/// contains the changes of the failed one.
+/// contains the changes of the failed write.
 #[derive(Debug, Default)]
 pub struct WriteSchedule {
     begun: u64,
@@ -36,7 +36,8 @@ impl WriteSchedule {
         if self.due.is_some() { self.begun + 1 } else { self.begun }
     }
 
-    /// Begins a write and returns `true` if one is due and none is in progress.
+    /// Begins a write if a write is due and no other write is in progress. Returns whether a write
+    /// has begun.
     pub fn begin(&mut self, now: Moment) -> bool {
         let ready = !self.is_in_progress && self.due.is_some_and(|due| due <= now);
         if ready {

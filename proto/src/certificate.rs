@@ -1,5 +1,5 @@
-//! Reads the certificates of nodes. The common name (CN) of a certificate is the node's id, the
-//! organizational unit (OU) is its role, and the organization (O) is the id of its cluster.
+//! Reads the certificates of nodes. The common name (CN) of a certificate is the node's id. The
+//! organizational unit (OU) is the node's role, and the organization (O) is the id of the cluster.
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;

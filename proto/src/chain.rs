@@ -1,5 +1,5 @@
-//! Prints an error with all its causes. Error texts never contain the text of their source, so
-//! nothing is printed twice.
+//! Prints an error with all its causes. An error message never contains the message of its cause,
+//! so nothing is printed twice.
 
 use std::error::Error;
 use std::fmt;

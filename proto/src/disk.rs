@@ -10,10 +10,11 @@ use std::path::Path;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-/// A block of zeros. A file is overwritten with one such block after another.
+/// A block of zeros. To overwrite a file, this block is written repeatedly.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// Creates a directory and its parents, if they are missing. Only their owner can enter them.
+/// Creates a directory and its parents, if they are missing. Only the owner can access the new
+/// directories.
 ///
 /// # Errors
 /// If the system call fails.

@@ -11,7 +11,7 @@
 //! - [`tls`]: configures connections to managers.
 //! - [`trust_mismatch`]: detects managers that do not trust each other's certificates.
 //! - [`proof`]: proofs that only managers can create.
-//! - [`reason`]: reasons for refused calls that programs recognize.
+//! - [`reason`]: machine-readable reasons for refused calls.
 //! - [`sys`]: ends the process if an essential part panics.
 //!
 //! This crate depends on no other crate of Skep.

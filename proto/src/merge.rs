@@ -1,5 +1,5 @@
-//! Merges several sorted sources into one sequence in order of time. Managers and agents use it for
-//! log lines. This module does no I/O.
+//! Merges several sorted sources into one sequence in order of time. Managers and agents use this
+//! module for log lines. The module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 ///
 /// An item is returned only when no source can still deliver an older item. A source has *caught
 /// up* when it has delivered all its existing items. The merge does not wait for such a source,
-/// because its further items are newer.
+/// because all future items of this source will be newer.
 #[derive(Debug)]
 pub struct Merge<K, T> {
     sources: BTreeMap<K, Source<T>>,
@@ -43,8 +43,8 @@ impl<K, T> Default for Merge<K, T> {
 }
 
 impl<K: Copy + Ord, T> Merge<K, T> {
-    /// Adds a source. If `is_behind` is true, the source may still deliver old items, so the other
-    /// sources wait for it.
+    /// Adds a source. If `is_behind` is true, the source may still deliver old items, so the merge
+    /// waits for this source.
     pub fn open(&mut self, source: K, is_behind: bool) {
         self.sources.insert(source, Source { items: VecDeque::new(), is_behind, is_closed: false });
         self.settle(source);
@@ -69,7 +69,8 @@ impl<K: Copy + Ord, T> Merge<K, T> {
         self.settle(source);
     }
 
-    /// Marks that the source delivers no more items. Its remaining items are still returned.
+    /// Records that the source will deliver no more items. The buffered items of the source are
+    /// still returned.
     pub fn close(&mut self, source: K) {
         let Some(found) = self.sources.get_mut(&source) else { return };
         found.is_closed = true;

@@ -1,18 +1,18 @@
 //! Proofs for claims that only a manager may make. There are three kinds of claims: the cluster is
 //! in a certain epoch, a node has the cluster's state, or a node or manager was removed.
 //!
-//! The certificate of a node proves its identity. It does not prove that the node still belongs to
-//! the cluster, because a removed node keeps its certificate. So a message about a later epoch or a
-//! removed node needs another proof.
+//! The certificate of a node proves the node's identity. The certificate does not prove that the
+//! node still belongs to the cluster, because a removed node keeps its certificate. So a message
+//! about a later epoch or a removed node needs an additional proof.
 //!
-//! A proof is a certificate signed by the cluster's root key, which only managers have. Its DNS
-//! name encodes the whole claim, for example the cluster and the removed node. So a proof cannot be
-//! replayed for another node. Its public key is that of the root, so a machine without the root key
-//! cannot use the proof as a TLS certificate.
+//! A proof is a certificate signed by the cluster's root key, which only managers have. The DNS
+//! name in the proof encodes the whole claim, for example the cluster and the removed node. So a
+//! proof cannot be replayed for another node. The proof contains the root's public key, so a
+//! machine without the root key cannot use the proof as a TLS certificate.
 //!
-//! The receiver checks a proof with the roots that it trusts at that moment. During a root
-//! rotation, the chain leads to both roots. After the rotation, proofs from the old root are
-//! invalid, like its certificates.
+//! The receiver checks a proof against its currently trusted roots. During a root rotation, the
+//! proof's certificate chain is valid under both roots. After the rotation, all proofs and
+//! certificates from the old root are invalid.
 
 use std::time::Duration;
 
@@ -57,15 +57,15 @@ pub fn removed_manager_name(cluster: ClusterId, epoch: ClusterEpoch, node: NodeI
     format!("removed-manager-{raft_id}.node-{node}.epoch-{}.cluster-{cluster}", epoch.0)
 }
 
-/// Returns whether the proof is valid for this name and leads to one of the roots. `proof` and
-/// `roots` are PEM.
+/// Returns whether the proof is valid for this DNS name and can be verified with one of the roots.
+/// `proof` and `roots` are PEM.
 #[must_use]
 pub fn proves(proof: &str, roots: &str, name: &str, now: Moment) -> bool {
     proof.len() <= PROOF_LEN_MAX && leads_to(name, proof, roots, now)
 }
 
-/// Returns whether the first certificate of the chain is valid for this name and leads to one of
-/// the roots, directly or through the rest of the chain.
+/// Returns whether the first certificate of the chain is valid for this DNS name and was signed by
+/// one of the roots. The root may have signed directly or through the rest of the chain.
 #[must_use]
 pub fn leads_to(name: &str, chain: &str, roots: &str, now: Moment) -> bool {
     let (Ok(chain), Ok(trust)) = (certificates(chain, "certificate"), root_store(roots)) else { return false };

@@ -1,6 +1,6 @@
-//! Reasons why a call was refused, for programs that must react to them. The gRPC status contains
-//! the reason in its metadata, and also a message for users. Programs ignore this message, so it
-//! can be changed.
+//! Machine-readable reasons why a call was refused. The gRPC status contains the reason in its
+//! metadata. The status also contains a message for users. Programs ignore this message, so its
+//! wording can be changed.
 
 use tonic::Status;
 use tonic::metadata::MetadataValue;
@@ -24,14 +24,14 @@ impl Reason {
         }
     }
 
-    /// Returns the status with this reason.
+    /// Adds this reason to a gRPC status.
     #[must_use]
     pub fn add_to(self, mut status: Status) -> Status {
         status.metadata_mut().insert(REASON_HEADER, MetadataValue::from_static(self.name()));
         status
     }
 
-    /// Returns the reason in a status, or `None` if the status has no known reason.
+    /// Reads the reason from a gRPC status. Returns `None` if the status has no known reason.
     #[must_use]
     pub fn of(status: &Status) -> Option<Self> {
         let name = status.metadata().get(REASON_HEADER)?;

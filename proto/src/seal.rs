@@ -13,7 +13,7 @@ pub const KEY_LEN: usize = 32;
 pub const NONCE_LEN: usize = aead::NONCE_LEN;
 
 /// The key that encrypts the secrets of one node. On disk, this key is itself encrypted with the
-/// unlock key. Its memory is wiped when it is dropped.
+/// unlock key. The key is erased from memory on drop.
 #[derive(Clone, PartialEq, Eq)]
 pub struct NodeKey([u8; KEY_LEN]);
 
@@ -50,8 +50,8 @@ impl std::fmt::Debug for NodeKey {
 #[must_use]
 pub fn seal(key: &[u8; KEY_LEN], purpose: &str, nonce: [u8; NONCE_LEN], secret: &[u8]) -> Vec<u8> {
     let mut sealed = secret.to_vec();
-    // Reserve room for the tag that the encryption appends. Otherwise, the vector could move and
-    // leave a copy of the unencrypted secret in memory.
+    // Reserve space for the tag that the encryption appends. Otherwise, the vector could be
+    // reallocated and leave a copy of the unencrypted secret in memory.
     sealed.reserve_exact(AES_256_GCM.tag_len());
     let unique = Nonce::assume_unique_for_key(nonce);
     cipher(key)

@@ -1,10 +1,11 @@
-//! Ends the process when an essential part of it panics. Also reads the time zone database.
+//! Ends the process when an essential thread or tokio task panics. Also reads the time zone
+//! database.
 //!
-//! By default, a panic ends only its own thread or task. A manager without its Raft thread, for
-//! example, would still accept calls but never decide anything. So the process ends at once if an
-//! essential part panics. The service manager restarts it within a second, and containers are not
-//! affected. A task that serves a single caller or container is not essential, so its panic does
-//! not end the process.
+//! By default, a panic ends only its own thread or tokio task. For example, a manager without its
+//! Raft thread would still accept calls but never decide anything. So the process ends at once if
+//! an essential part panics. The service manager (such as systemd) restarts the process within a
+//! second, and containers are not affected. A tokio task that serves a single caller or container
+//! is not essential, so its panic does not end the process.
 
 use std::any::Any;
 use std::io::Write as _;
@@ -14,8 +15,8 @@ use std::task::Poll;
 
 use crate::model::{ScheduleError, Zone};
 
-/// Looks up a time zone such as `Europe/Berlin` in the database of this machine. The variable
-/// `TZDIR` can name the directory of the database.
+/// Looks up a time zone such as `Europe/Berlin` in the database of this machine. The environment
+/// variable `TZDIR` can specify the directory of the database.
 ///
 /// # Errors
 /// If the database has no such zone, or if the zone has no regular rule.
@@ -31,7 +32,7 @@ pub fn time_zone(name: &str) -> Result<Zone, ScheduleError> {
     Zone::from_database_file(name, &file, jiff::Timestamp::now())
 }
 
-/// Runs an essential task. If it panics, the process ends.
+/// Runs an essential future. If the future panics, the process ends.
 pub async fn essential<F: Future>(part: &'static str, task: F) -> F::Output {
     let mut task = pin!(task);
     std::future::poll_fn(|context| {
@@ -46,7 +47,7 @@ pub fn essential_thread<T>(part: &'static str, work: impl FnOnce() -> T) -> T {
     catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| end_process(&describe(part, &*panic)))
 }
 
-/// Logs the reason and ends the process at once.
+/// Logs `why` and ends the process at once.
 pub fn end_process(why: &str) -> ! {
     if tracing::dispatcher::has_been_set() {
         tracing::error!(why, "this process ends and must be started again; containers continue to run");

@@ -51,8 +51,8 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Returns the configuration with which a node connects to managers. The node presents its
-/// certificate. It accepts only managers of its own cluster. All texts are PEM.
+/// Returns the TLS configuration that a node uses to connect to managers. The node presents its
+/// certificate, and accepts only managers of its own cluster. All arguments are PEM.
 ///
 /// # Errors
 /// If the certificate, the key or a root cannot be read, or if the key does not belong to the
@@ -61,9 +61,9 @@ pub fn client_config(certificate: &str, key: &str, roots: &str) -> Result<Arc<Cl
     node_config((certificate, key, roots), false)
 }
 
-/// Returns a configuration like [`client_config`] that also accepts expired certificates of
-/// managers. A node that was offline for a long time uses it to renew its own certificate. The
-/// connection must not be used for anything else.
+/// Returns a configuration that is like [`client_config`], but also accepts expired certificates of
+/// managers. A node that was offline for a long time uses this configuration to renew its own
+/// certificate. The connection must not be used for anything else.
 ///
 /// # Errors
 /// The same errors as in [`client_config`].
@@ -112,8 +112,8 @@ pub fn root_store(roots: &str) -> Result<RootCertStore, TlsError> {
     Ok(store)
 }
 
-/// Returns a verifier that accepts a server certificate if one of the roots signed it, directly or
-/// through other certificates.
+/// Returns a verifier that accepts a server certificate if it was signed by one of the roots,
+/// directly or through other certificates.
 ///
 /// # Errors
 /// If there is no root.
@@ -136,8 +136,8 @@ pub fn nearest_valid_time(certificate: &CertificateDer<'_>, now: UnixTime) -> Un
     UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
 }
 
-/// Accepts only managers of one cluster. If an unknown root signed the certificate of a manager of
-/// this cluster, the error is an [`UntrustedManager`] that contains this certificate.
+/// Accepts only managers of one cluster. If a manager of this cluster has a certificate from an
+/// unknown root, the error is an [`UntrustedManager`] that contains this certificate.
 #[derive(Debug)]
 struct ManagerVerifier {
     inner: Arc<WebPkiServerVerifier>,

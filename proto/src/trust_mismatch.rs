@@ -43,7 +43,7 @@ impl From<TrustMismatch> for rustls::Error {
 }
 
 /// The error [`TrustMismatch::Root`] together with the certificate of the other manager. The
-/// certificate shows which root signed it.
+/// certificate shows which root has issued it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UntrustedManager {
     /// The certificate in DER.
@@ -74,8 +74,8 @@ pub fn untrusted_manager<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Unt
     })
 }
 
-/// Returns the TLS error, even if it is inside an I/O error. Returns `None` if there is no TLS
-/// error.
+/// Finds the TLS error in `error`, even if it is wrapped in an I/O error. Returns `None` if there
+/// is no TLS error.
 fn typed<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
     let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
     error.downcast_ref().or(inner.and_then(|inner| inner.downcast_ref()))
@@ -106,8 +106,8 @@ fn is_tls_mismatch(error: &rustls::Error) -> bool {
     }
 }
 
-/// Returns whether the text is the text of one of the [`ALERTS`]. In TLS 1.3 these alerts arrive
-/// after HTTP/2 has begun, and HTTP/2 keeps only the text of an error.
+/// Returns whether `text` is the message of one of the [`ALERTS`]. In TLS 1.3 these alerts arrive
+/// after HTTP/2 has begun, and the HTTP/2 library keeps only the message of an error.
 fn is_alert_text(text: &str) -> bool {
     ALERTS.iter().any(|alert| rustls::Error::AlertReceived(*alert).to_string() == text)
 }

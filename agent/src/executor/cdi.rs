@@ -1,5 +1,5 @@
-//! Reads the files of the Container Device Interface (CDI). Vendors use them to describe what a
-//! container needs for one of their devices.
+//! Reads the files of the Container Device Interface (CDI). In such a file, a vendor describes what
+//! a container needs in order to use a device.
 //!
 //! *Source*: the CDI specification, version 1.0.0, of the CNCF.
 
@@ -14,7 +14,7 @@ use skep_runtime::container::{Device, Mount, MountAccess, MountSource, Propagati
 /// Maximum nesting of lists and maps in a file. The specification uses seven levels.
 const DEPTH_MAX: usize = 16;
 
-/// One device of a file.
+/// One device in a CDI file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CdiDevice {
     /// The class of the device, such as `gpu`.
@@ -31,10 +31,10 @@ pub struct CdiDevice {
     mounts: Vec<Mount>,
 }
 
-/// Reads the devices of a file in JSON or YAML.
+/// Reads the devices from a CDI file, which is in JSON or YAML format.
 ///
 /// # Errors
-/// A sentence about the first problem of the file.
+/// Returns a message that describes the first problem in the file.
 pub fn read_devices(text: &str) -> Result<Vec<CdiDevice>, String> {
     let file: Value = serde_json::from_str(text).or_else(|_| read_yaml(text))?;
     let kind = word(&file["kind"]);
@@ -66,7 +66,7 @@ pub fn read_devices(text: &str) -> Result<Vec<CdiDevice>, String> {
 
 impl CdiDevice {
     /// Adds the device to a container. Devices of one vendor share many settings, which are added
-    /// only once. A mount that the user has specified overrides a mount of the device.
+    /// only once. If the user has specified a mount, it overrides the mount of the device.
     pub fn add_to(&self, spec: &mut ContainerSpec) {
         add_missing(&mut spec.env, &self.env, |a, b| a == b);
         add_missing(&mut spec.groups, &self.groups, |a, b| a == b);

@@ -40,8 +40,8 @@ pub fn container_id(task: TaskId) -> ContainerId {
     ContainerId::new(task.to_string()).expect("a task id is a valid container id")
 }
 
-/// Returns the task of a container. Returns `None` for a container that does not belong to a task.
-/// The agent must not touch such a container.
+/// Returns the task of a container, or `None` if the container belongs to no task. The agent must
+/// not touch a container without a task.
 #[must_use]
 pub fn task_id(info: &ContainerInfo) -> Option<TaskId> {
     let marked = info.spec.labels.contains_key(&format!("{LABEL_PREFIX}task.id"));
@@ -83,8 +83,8 @@ pub fn spec(order: &TaskOrder, node_hostname: &str) -> Result<ContainerSpec, Spe
     })
 }
 
-/// Returns the environment variables that every container gets. They tell a program its service,
-/// task, slot and node, so that the user needs no placeholders for this. The user's variables come
+/// Returns the environment variables that every container gets. They contain the service, task,
+/// slot and node, so the user needs no placeholders for these values. The user's variables come
 /// later in the list, so they override these variables.
 fn task_env(order: &TaskOrder, node_hostname: &str) -> [String; 4] {
     [
@@ -95,8 +95,8 @@ fn task_env(order: &TaskOrder, node_hostname: &str) -> [String; 4] {
     ]
 }
 
-/// Adds the labels by which Docker's tools find the container of a task. They override the user's
-/// labels with the same names.
+/// Adds the labels that Docker's tools use to find the container of a task. These labels override
+/// user labels that have the same names.
 fn labels(order: &TaskOrder, mut own: BTreeMap<String, String>) -> BTreeMap<String, String> {
     let swarm = [
         ("node.id", order.node.to_string()),
@@ -120,8 +120,8 @@ fn limits(limits: Resources) -> skep_runtime::Resources {
 }
 
 /// Returns the watchdog configuration of a task, or `None` if the task keeps running on a
-/// disconnected node. The watchdog fires slightly after the agent's own deadline. So the agent
-/// normally stops the task, and can report the reason.
+/// disconnected node. The watchdog's deadline is slightly later than the agent's own deadline. So
+/// normally the agent stops the task first, and can report why the task was stopped.
 fn watchdog(spec: &TaskSpec) -> Option<Watchdog> {
     let after = spec.on_disconnect.stops_after()?;
     Some(Watchdog { after: after + WATCHDOG_DELAY, grace: spec.container.stop_grace })
@@ -154,7 +154,7 @@ pub fn started(info: &ContainerInfo) -> Started {
     Started { pid: info.pid.unwrap_or(0), container_id: info.id.to_string(), ports }
 }
 
-/// Converts a port whose number this node has chosen. Such a port is always a host-mode port,
+/// Converts a port whose number was chosen by this node. Such a port is always a host-mode port,
 /// because the managers choose the numbers of all other ports.
 fn host_port(port: &PublishedPort) -> PortConfig {
     let protocol = match port.protocol {

@@ -11,7 +11,7 @@ use skep_proto::model::{NodeDescription, Platform, Resources};
 const NANOS: u64 = 1_000_000_000;
 
 /// Files that can contain the memory limit of the daemon's cgroup. The file of cgroup v1 comes
-/// first, because a machine with both versions has no limit in v2.
+/// first, because a machine with both cgroup versions has no memory limit in v2.
 const MEMORY_LIMITS: [&str; 2] = ["/sys/fs/cgroup/memory/memory.limit_in_bytes", "/sys/fs/cgroup/memory.max"];
 
 /// Data about the machine. [`describe`] converts it into the description of the node.

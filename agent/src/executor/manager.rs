@@ -18,8 +18,8 @@ use super::tunnel::{self, GuestApi};
 /// Delay before a call is retried after the connection to the manager was lost.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Delay before a long-lived stream is reopened. A manager of an older version refuses every
-/// attempt.
+/// Delay before a long-lived stream is reopened. Without a delay, the agent would retry in a busy
+/// loop, because older versions of the manager refuse every attempt.
 const LISTEN_DELAY: Duration = Duration::from_secs(5);
 
 /// The content of one secret or config of a task.
@@ -27,7 +27,8 @@ pub(super) struct ReceivedFile {
     /// Position in [`ContainerSpec::files`](skep_proto::model::ContainerSpec::files).
     pub(super) position: u32,
     pub(super) data: Zeroizing<Vec<u8>>,
-    /// The signal to send to the program when the file changes. Empty means no signal.
+    /// The signal to send to the program when the file changes. If the string is empty, no signal
+    /// is sent.
     pub(super) signal: String,
 }
 
@@ -53,7 +54,8 @@ impl Drop for SessionGuard<'_> {
 }
 
 impl ManagerLink {
-    /// Uses the connection of a session, until the caller drops the future.
+    /// Uses the connection of a session for all calls to the manager. Runs until the caller drops
+    /// the future.
     pub(super) async fn serve(&self, channel: Channel, api: &GuestApi) -> Infallible {
         let mut number = 0;
         self.session.send_modify(|session| {
@@ -68,7 +70,7 @@ impl ManagerLink {
     }
 
     /// Forwards the manager's notifications about new versions of secrets and configs. Opens the
-    /// stream only when a task needs them, which is rare.
+    /// stream only when a task needs these notifications, which is rare.
     async fn watch_files(&self, channel: &Channel) -> Result<(), Status> {
         drop(self.has_followers.subscribe().wait_for(|has| *has).await);
         let mut notices = TaskAccessClient::new(channel.clone()).watch_files(pb::Empty {}).await?.into_inner();
@@ -88,7 +90,7 @@ impl ManagerLink {
         self.session.borrow().1.is_some()
     }
 
-    /// Returns the secrets and configs of a task. Waits until a manager answers.
+    /// Waits until a manager answers, and returns the secrets and configs of a task.
     pub(super) async fn files(&self, task: TaskId, only_followed: bool) -> Result<Vec<ReceivedFile>, Status> {
         self.ask(|mut client| async move {
             let request = pb::TaskFilesRequest { task: task.to_bytes(), only_followed };
@@ -101,8 +103,8 @@ impl ManagerLink {
         .await
     }
 
-    /// Returns the login of a task for a registry, if its service has one. Waits until a manager
-    /// answers.
+    /// Waits until a manager answers, and returns the registry login of a task. Returns `None` if
+    /// the task's service has no login for this registry.
     pub(super) async fn login(&self, task: TaskId, registry: &str) -> Option<Credentials> {
         let request = || pb::TaskLoginRequest { task: task.to_bytes(), registry: registry.to_owned() };
         let reply = self.ask(|mut client| async move { client.get_registry_login(request()).await }).await;

@@ -1,27 +1,27 @@
 //! Runs tasks as containers of this node's engine. So Docker clients see these containers, too.
 //!
-//! The executor has no state of its own: the files of the engine, of its runtime and of the tasks
-//! (`task_dir.rs`) contain all state.
-//! The id of a container is the id of its task. So a restarted daemon finds the container of each
-//! task without a separate table, which could get lost. Containers whose id is not a task id were
-//! not created by the agent and are ignored.
+//! The executor has no state of its own. All state is in the files of the engine, the runtime and
+//! the tasks (`task_dir.rs`). The id of a container is the id of its task. So a restarted daemon
+//! finds the container of each task without a separate table, which could get lost. If the id of a
+//! container is not a task id, the agent did not create the container and ignores it.
 //!
 //! - Templates in the environment and the hostname are expanded by the executor and not by the
 //!   managers, because only the node knows its hostname.
-//! - If an earlier attempt to prepare a task left a container, this container is removed before the
-//!   new one is created. A started container is never created again.
+//! - An earlier attempt to prepare a task may have left a container behind. The executor removes
+//!   this container before it creates the new one. A started container is never created again.
 //! - The container publishes the host-mode ports, and [`crate::network`] publishes the ingress
-//!   ports. A task fails with a clear error if another program on the node uses one of its ports.
-//! - The executor asks the manager for secrets, configs and registry logins when it needs them
-//!   (`manager.rs`), and keeps no copy. So a task that needs them waits for a session.
+//!   ports. A task fails with a clear error if another program on the node uses one of the task's
+//!   ports.
+//! - The executor asks the manager for secrets, configs and registry logins each time, and keeps no
+//!   copy. So a task that needs such data waits until the agent has a session. See `manager.rs`.
 //! - A task is ready after its post-start hooks and its first successful health check. If a hook
-//!   fails or the task becomes unhealthy, the executor stops the task before it reports the failure
-//!   (`supervisor.rs`).
+//!   fails or the task becomes unhealthy, the executor first stops the task and then reports the
+//!   failure (`supervisor.rs`).
 //!
-//! [`options`] converts mounts and other options, and [`tunnel`] serves users of the managers.
-//! [`template`] expands templates, [`container`] converts a task into a container, [`describe`]
-//! describes the machine, [`units`] chooses GPUs and other generic resources, and [`run`] calls
-//! the runtime.
+//! [`options`] converts mounts and other options, and [`tunnel`] serves users who connect to a task
+//! through a manager. [`template`] expands templates, [`container`] converts a task into a
+//! container, [`describe`] describes the machine, [`units`] chooses GPUs and other generic
+//! resources, and [`run`] calls the runtime.
 
 pub mod cdi;
 pub mod container;

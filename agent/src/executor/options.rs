@@ -36,8 +36,8 @@ pub struct NodeFacts<'a> {
     pub hostname: &'a str,
     /// Address of the node in the container network.
     pub gateway: Ipv4Addr,
-    /// The layers of each image that the task mounts. The key is the image name as written in the
-    /// mount.
+    /// The layers of each image that is mounted by the task. The key is the image name as written
+    /// in the mount.
     pub image_layers: BTreeMap<String, Vec<PathBuf>>,
     /// The paths of the task's secrets and configs on this node, in the order of the spec.
     pub files: Vec<PathBuf>,

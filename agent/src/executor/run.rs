@@ -72,8 +72,8 @@ impl RuntimeExecutor {
         let content = &order.template.spec.container.image_digest;
         if !content.is_empty() && self.runtime.images().get(content).is_ok() {
             let digest = content.rsplit('@').next().unwrap_or_default();
-            // The name keeps its tag, because Docker clients then show the name instead of the
-            // digest.
+            // Keep the tag in the image name, because Docker clients then show the name instead of
+            // the digest.
             let name = parse_reference(&spec.image).map_or_else(|_| spec.image.clone(), |name| name.familiar());
             spec.image = format!("{name}@{digest}");
         }
@@ -131,7 +131,7 @@ impl RuntimeExecutor {
         pull(credentials).finish().await.map(drop)
     }
 
-    /// Runs the hooks of a task, and sends its program the stop signal.
+    /// Runs the pre-stop hooks of a task, and sends the stop signal to the task's program.
     async fn stop_program(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
         let id = container_id(task);
         let is_running = self.runtime.inspect(&id).is_ok_and(|info| info.status == ContainerStatus::Running);
@@ -159,8 +159,8 @@ impl RuntimeExecutor {
         Exited { error: self.supervisor.ended(task).or(exit.error), ..exit }
     }
 
-    /// Stops a task that has failed although its program still runs. Returns only after the end of
-    /// the program, because the managers must not replace a task that still runs.
+    /// Stops a failed task whose program is still running. Returns only after the program has
+    /// ended, because the managers must not replace a task that is still running.
     async fn fail(&self, task: TaskId, reason: String) -> Exited {
         let id = container_id(task);
         if !self.runtime.inspect(&id).is_ok_and(|info| info.status == ContainerStatus::Running) {
@@ -180,7 +180,7 @@ impl RuntimeExecutor {
 
 /// Returns the name of the image to pull for a container. If the specification pins a digest, the
 /// node needs exactly that image. Otherwise, any image with the right name is sufficient, so the
-/// result is `None` if the node already has one (`has_name`).
+/// result is `None` if the node already has such an image (`has_name`).
 fn image_to_pull(container: &ContainerSpec, has_name: bool) -> Option<Result<ImageReference, ImageError>> {
     let from_registry = ImageReference::parse(&container.image_digest).ok().filter(|name| name.digest().is_some());
     match from_registry {
@@ -243,8 +243,8 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn wait_until_ready(&self, task: TaskId) -> Result<(), Exited> {
-        // A restarted daemon first sends connections to every running program. Undo that until this
-        // task is ready.
+        // A restarted daemon first forwards connections to every running program. Stop this
+        // forwarding until the task is ready.
         self.networks.close_ports(task);
         let ready = tokio::select! {
             biased;
@@ -269,13 +269,14 @@ impl Executor for RuntimeExecutor {
         Box::pin(self.fail(task, reason)).await
     }
 
-    /// Returns the exit code, or `None` if the container was never started. A container that was
-    /// never started already has a waiting process, which ends when the container is removed.
+    /// Stops a task and returns its exit code, or `None` if the container was never started. Such a
+    /// container already has a process that waits for the start. This process ends when the
+    /// container is removed.
     async fn stop(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
         self.networks.drain(task, grace).await;
         let exit = self.stop_program(task, grace).await?;
-        // A container that never started holds its generic resources until it is removed. It has no
-        // logs to keep.
+        // A container that was never started holds its generic resources until it is removed.
+        // Remove it now, because it has no logs to keep.
         if self.runtime.inspect(&container_id(task)).is_ok_and(|info| is_unstarted_with_units(&info)) {
             self.remove_container(task).await?;
         }

@@ -28,7 +28,8 @@ use super::tunnel::GuestApi;
 use crate::order::{Exited, FaultKind, Recovered, TaskOrder};
 use crate::sys::ExecError;
 
-/// Maximum number of characters of a command's output in the error of a task.
+/// Maximum number of characters of a command's output that are copied into the error message of a
+/// task.
 const OUTPUT_SHOWN: usize = 200;
 
 /// The parts of the daemon that tasks need in addition to the engine.
@@ -60,7 +61,7 @@ pub(super) struct Supervisor {
     containers: Containers,
     pub(super) settings: TaskSettings,
     pub(super) manager: ManagerLink,
-    /// Held while the notes of any task are changed.
+    /// This lock is held while the [`TaskNotes`] of any task are changed.
     notes_lock: Mutex<()>,
 }
 
@@ -82,15 +83,16 @@ impl Supervisor {
         self.dir(task).edit_notes(edit)
     }
 
-    /// Updates the notes of a task. An error is not fatal, because these notes are needed only
-    /// after a restart of the daemon.
+    /// Updates the [`TaskNotes`] of a task. An error is not fatal, because the notes are needed
+    /// only after a restart of the daemon.
     fn note(&self, task: TaskId, edit: impl FnOnce(&mut TaskNotes)) {
         if let Err(error) = self.edit_notes(task, edit) {
             tracing::warn!(task.id = %task, %error, "the notes of a task cannot be written");
         }
     }
 
-    /// Gets the secrets and configs of a task, and writes them into memory. Waits for a manager.
+    /// Fetches the secrets and configs of a task, and writes them to a tmpfs. Waits until a manager
+    /// answers.
     pub(super) async fn fetch_files(&self, order: &TaskOrder) -> Result<(), ExecError> {
         let (action, container) = ("get the secrets and configs", &order.template.spec.container);
         let count = container.files().count();
@@ -110,7 +112,8 @@ impl Supervisor {
         })
     }
 
-    /// Prepares the mounts of a task, writes its notes, and adds its options to `config`.
+    /// Prepares the mounts of a task, writes the [`TaskNotes`], and adds the task's options to
+    /// `config`.
     pub(super) fn configure(
         &self,
         config: &mut ContainerConfig,
@@ -149,7 +152,7 @@ impl Supervisor {
     }
 
     /// Unmounts the secrets and configs from the host after an attempt to create the container.
-    /// They stay mounted if the task may get new versions.
+    /// They stay mounted if the task may get new versions of these files.
     pub(super) fn created(&self, task: TaskId, has_container: bool) {
         if !has_container || !self.dir(task).notes().follows_files {
             self.dir(task).detach_files();
@@ -157,7 +160,7 @@ impl Supervisor {
     }
 
     /// Frees the secrets and configs of a task whose program has ended. If the executor has stopped
-    /// the program because of a failure, returns the reason.
+    /// the program because of a failure, returns the description of this failure.
     pub(super) fn ended(&self, task: TaskId) -> Option<String> {
         self.dir(task).detach_files();
         Some(self.dir(task).notes().failure).filter(|failure| !failure.is_empty())
@@ -187,8 +190,8 @@ impl Supervisor {
         }
     }
 
-    /// Uses the notes of a task to correct the state that was recovered after a restart of the
-    /// daemon.
+    /// Corrects the recovered state of a task after a restart of the daemon, using the
+    /// [`TaskNotes`].
     pub(super) fn complete(&self, task: TaskId, found: Recovered) -> Recovered {
         let has_check = self.containers.has_health_check(container_id(task).as_str());
         match found {
@@ -200,8 +203,8 @@ impl Supervisor {
         }
     }
 
-    /// Runs the post-start hooks, and waits for the first result of the health check. Returns the
-    /// reason if the task has failed.
+    /// Runs the post-start hooks, and waits for the first result of the health check. Returns an
+    /// error message if the task has failed.
     pub(super) async fn until_ready(&self, task: TaskId) -> Result<(), String> {
         let notes = self.dir(task).notes();
         if !notes.failure.is_empty() {
@@ -220,8 +223,8 @@ impl Supervisor {
         }
     }
 
-    /// Watches a running task, and gives it the new versions of its files. Returns the reason when
-    /// the task has become unhealthy.
+    /// Watches a running task, and updates its secrets and configs when they change. Returns an
+    /// error message when the task becomes unhealthy.
     pub(super) async fn until_unhealthy(&self, task: TaskId) -> String {
         let id = container_id(task);
         tokio::select! {
@@ -284,8 +287,8 @@ impl Supervisor {
     fn replace_files(&self, task: TaskId, files: &[ReceivedFile]) -> io::Result<()> {
         for ReceivedFile { position, data, signal } in files {
             let Some(file) = self.dir(task).open_if_changed(*position as usize, data)? else { continue };
-            // Record the signal before the file changes, so that it is sent even if the daemon
-            // crashes.
+            // Before the file changes, record which signal the program must get. Then the signal is
+            // sent even if the daemon crashes.
             self.edit_notes(task, |notes| {
                 notes.signals.extend((!notes.signals.contains(signal)).then(|| signal.clone()))
             })?;
@@ -308,13 +311,13 @@ impl Supervisor {
     }
 }
 
-/// Returns the owner name that pins the images mounted by a task.
+/// Returns the owner name that is used to pin the mounted images of a task.
 fn mount_user(task: TaskId) -> String {
     format!("{task}-mounts")
 }
 
-/// Checks that the source of a bind mount exists, or creates it. The error message is the same as
-/// Docker's.
+/// Checks that the source of a bind mount exists, or creates the source if `may_create` is set. The
+/// error message is the same as Docker's.
 fn find_source(source: &str, may_create: bool) -> Result<(), String> {
     match Path::new(source).exists() {
         true => Ok(()),
@@ -331,7 +334,7 @@ fn unhealthy(health: &HealthState) -> String {
     with_output(text, health.log.last().map_or("", |result| &result.output))
 }
 
-/// Appends the last line of a command's output to a text.
+/// Appends the last line of a command's output to `text`.
 fn with_output(text: String, output: &str) -> String {
     match output.lines().map(str::trim).rfind(|line| !line.is_empty()) {
         Some(line) => format!("{text}: {}", line.chars().take(OUTPUT_SHOWN).collect::<String>()),

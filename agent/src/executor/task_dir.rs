@@ -1,11 +1,11 @@
-//! The directory of a task in the run directory. Only tasks with secrets, configs, hooks, image
-//! mounts or a failed health check have one. Like the container, it survives a restart of the
-//! daemon but not a reboot.
+//! The directory of a task, below the daemon's run directory. A task has a directory only if it has
+//! secrets, configs, hooks, image mounts or a failed health check. Like the container, the
+//! directory survives a restart of the daemon but not a reboot.
 //!
 //! Secrets and configs are stored in a separate tmpfs. The tmpfs is unmounted from the host as soon
 //! as the container has mounted the files. So the kernel frees the memory when the container ends,
-//! even if the daemon is dead. The tmpfs stays mounted only if the task gets new versions while it
-//! runs.
+//! even if the daemon is dead. The tmpfs stays mounted only if the running task gets new versions
+//! of these files.
 #![expect(clippy::disallowed_methods, reason = "driver: writes the files of a task and mounts their tmpfs")]
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -34,7 +34,7 @@ pub(super) struct TaskNotes {
     /// Whether the task gets new versions of its files while it runs.
     #[prost(bool, tag = "4")]
     pub(super) follows_files: bool,
-    /// Signals for changed files that were not sent yet.
+    /// Signals that must still be sent to the program because its files have changed.
     #[prost(string, repeated, tag = "5")]
     pub(super) signals: Vec<String>,
     /// The reason why the executor is stopping the container, or empty. Without this note, a
@@ -58,7 +58,7 @@ impl TaskDir {
         entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
     }
 
-    /// Returns the notes of the task. They are empty if none were written.
+    /// Returns the notes of the task. Returns empty notes if none were written.
     pub(super) fn notes(&self) -> TaskNotes {
         fs::read(self.0.join("notes")).ok().and_then(|bytes| TaskNotes::decode(&*bytes).ok()).unwrap_or_default()
     }
@@ -106,8 +106,8 @@ impl TaskDir {
         Ok(())
     }
 
-    /// Opens a file for [`overwrite`] if its content differs from `data`. Returns `None` after the
-    /// tmpfs was detached, so that no secret is written to the underlying directory.
+    /// Opens a file for [`overwrite`] if its content differs from `data`. Returns `None` if the
+    /// tmpfs is no longer mounted, so that no secret is written to the underlying directory.
     pub(super) fn open_if_changed(&self, position: usize, data: &[u8]) -> io::Result<Option<File>> {
         let file = OpenOptions::new().write(true).open(self.file(position))?;
         let is_mounted = rustix::fs::fstat(&file)?.st_dev != rustix::fs::stat(&self.0)?.st_dev;

@@ -1,4 +1,5 @@
-//! The ends of a tunnel, which carries one connection between a user and the container of a task.
+//! The two ends of a tunnel. A tunnel carries one connection between a user and the container of a
+//! task.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,21 +16,23 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-/// Maximum number of bytes in one part. The managers accept twice as many.
+/// Maximum number of bytes in one message of a tunnel. The managers accept twice as many bytes.
 const PART_BYTES_MAX: usize = 32 << 10;
 
-/// Maximum number of parts that wait to be sent. If the queue is full, the socket is not read.
+/// Maximum number of tunnel messages in the send queue. If the queue is full, the socket is not
+/// read.
 const WAITING_PARTS_MAX: usize = 4;
 
-/// Maximum number of open tunnels of this node. Further offers are ignored, and their users get an
-/// error from the manager.
+/// Maximum number of open tunnels of this node. The node ignores offers of further tunnels, and the
+/// users of these tunnels get an error from the manager.
 const TUNNELS_MAX: usize = 128;
 
 /// Serves the Docker API on a connection, but only for the container of a task. The last argument
-/// names the user for the log.
+/// is the user's name, which is written to the daemon's log.
 pub type ServeGuest = dyn Fn(UnixStream, TaskId, String) -> BoxFuture<'static, ()> + Send + Sync;
 
-/// The Docker API of this node. The daemon provides it, because the agent does not depend on it.
+/// The Docker API of this node. The daemon provides the implementation, because the agent does not
+/// depend on the crate that implements the API.
 #[derive(Clone)]
 pub struct GuestApi(pub Arc<ServeGuest>);
 
@@ -39,7 +42,8 @@ impl fmt::Debug for GuestApi {
     }
 }
 
-/// Accepts the tunnels that the manager offers, until its stream ends. The tunnels end with it.
+/// Accepts the tunnels that are offered by the manager. When the stream of offers ends, the
+/// function closes all tunnels and returns.
 pub(super) async fn listen(channel: &Channel, api: &GuestApi) -> Result<(), Status> {
     let mut client = TaskAccessClient::new(channel.clone());
     let mut offers = client.listen_for_tunnels(pb::Empty {}).await?.into_inner();
@@ -63,10 +67,11 @@ async fn accept(mut client: TaskAccessClient<Channel>, offer: pb::TunnelOffer, a
     tokio::join!(relaying, (api.0)(far, task, offer.user)).0
 }
 
-/// Returns the sender for [`relay`], and the stream for the call. The stream begins with `first`.
+/// Returns the sender for [`relay`], and the stream for the gRPC call. The stream begins with
+/// `first`.
 ///
 /// # Panics
-/// Never: a new queue has room for one part.
+/// Never: a new queue has space for one message.
 #[must_use]
 pub fn outgoing(first: pb::TunnelPart) -> (mpsc::Sender<pb::TunnelPart>, ReceiverStream<pb::TunnelPart>) {
     let (out, parts) = mpsc::channel(WAITING_PARTS_MAX);
@@ -111,7 +116,8 @@ pub async fn relay(
             }
         }
         let _ = (writer.shutdown().await, tell_end.send(()));
-        // The call must stay open until the other side has received everything and closes it.
+        // The gRPC call must stay open until the other side has received everything and has closed
+        // the call.
         while let Ok(Some(_)) = inbound.message().await {}
         Ok::<(), Status>(())
     };

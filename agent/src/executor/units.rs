@@ -1,8 +1,8 @@
 //! Gives the units of generic resources, such as GPUs, to tasks.
 //!
-//! The scheduler only counts the units. The node chooses them, because only the node knows whether
-//! a container still uses one. A label of each container lists its units, so a restarted daemon
-//! needs no other record.
+//! The scheduler only counts the units. The node chooses the units, because only the node knows
+//! which units are still used by containers. Each container has a label with its units, so a
+//! restarted daemon needs no other record.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,7 +16,7 @@ use super::cdi::{CdiDevice, read_devices};
 use crate::order::{FaultKind, TaskOrder};
 use crate::sys::ExecError;
 
-/// The label that lists the named units of a container as `KIND=NAME`, separated by commas.
+/// The label that contains the named units of a container, as comma-separated `KIND=NAME` pairs.
 const UNITS_LABEL: &str = "skep.units";
 
 /// The generic resources of this node.
@@ -24,7 +24,8 @@ const UNITS_LABEL: &str = "skep.units";
 pub struct NodeUnits {
     resources: Vec<GenericResource>,
     devices: Vec<CdiDevice>,
-    /// Held from the time when a task's units are chosen until its container exists.
+    /// This lock is taken before the units of a task are chosen, and released when the task's
+    /// container exists.
     choosing: Mutex<()>,
 }
 
@@ -37,10 +38,10 @@ pub enum UnitError {
          contains no comma"
     )]
     Option(String),
-    /// An option of the daemon names an unknown CDI device.
+    /// An option of the daemon refers to an unknown CDI device.
     #[error("offer the device {0}: no CDI file describes it; check --cdi-spec-dir")]
     NoDevice(String),
-    /// Other containers use the units.
+    /// Too few units are free, because other containers are using them.
     #[error("this node has {free} free units of {kind}, and the task needs {wanted}")]
     Taken {
         /// Kind of the resource.
@@ -53,11 +54,12 @@ pub enum UnitError {
 }
 
 impl NodeUnits {
-    /// Reads the CDI files in these directories, and adds the resources in the options of the
-    /// daemon. A malformed file is logged and skipped, because another program has written it.
+    /// Reads the CDI files in these directories, and adds the resources that are given in the
+    /// daemon's options. A malformed file is logged and skipped, because another program has
+    /// written it.
     ///
     /// # Errors
-    /// If an option is malformed or names an unknown device.
+    /// If an option is malformed or refers to an unknown device.
     pub fn discover(options: &[String], directories: &[PathBuf]) -> Result<Self, UnitError> {
         let mut devices: Vec<CdiDevice> = Vec::new();
         for found in directories.iter().flat_map(|directory| cdi_files(directory)).map(|path| read_file(&path)) {
@@ -68,7 +70,8 @@ impl NodeUnits {
         Self::new(options, devices)
     }
 
-    /// Combines options and devices. An option replaces the discovered devices of its kind.
+    /// Combines the resources from the daemon's options with the discovered devices. If both have
+    /// the same kind of resource, only the options are used for that kind.
     fn new(options: &[String], devices: Vec<CdiDevice>) -> Result<Self, UnitError> {
         let mut resources: Vec<GenericResource> = Vec::new();
         for text in options {
@@ -153,7 +156,7 @@ pub(super) fn is_unstarted_with_units(info: &ContainerInfo) -> bool {
     info.status == ContainerStatus::Created && info.spec.labels.contains_key(UNITS_LABEL)
 }
 
-/// Returns the units of the containers that run or can still start.
+/// Returns the units of all containers that are running or can still start.
 fn used_units(containers: impl Iterator<Item = ContainerInfo>) -> BTreeSet<String> {
     let living = containers.filter(|info| info.status != ContainerStatus::Exited);
     let labels: Vec<String> = living.filter_map(|info| info.spec.labels.get(UNITS_LABEL).cloned()).collect();
@@ -180,8 +183,8 @@ fn add_units(resources: &mut Vec<GenericResource>, kind: &str, value: &str) -> b
     true
 }
 
-/// Returns the CDI files of a directory in the order of their names. Most machines have no such
-/// directory.
+/// Returns the CDI files in a directory, sorted by name. On most machines, the directory does not
+/// exist.
 #[expect(clippy::disallowed_methods, reason = "driver: lists the CDI files")]
 fn cdi_files(directory: &Path) -> BTreeSet<PathBuf> {
     let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());

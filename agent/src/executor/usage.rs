@@ -1,7 +1,7 @@
-//! Measures a task for the autoscaler: its CPU time, its memory, and a number that it serves over
-//! HTTP.
+//! Measures a task for the autoscaler: the CPU time, the memory, and a custom metric that the task
+//! serves over HTTP.
 //!
-//! The request for the number comes from inside the task's network namespace. So it works with any
+//! The HTTP request is sent from inside the task's network namespace. So the request works with any
 //! network of the task, and the port need not be published.
 #![expect(clippy::disallowed_methods, reason = "driver: enters a network namespace in a thread of its own")]
 
@@ -29,13 +29,13 @@ const REQUEST_TIME_MAX: Duration = Duration::from_millis(1_500);
 /// Maximum number of bytes that are read from a task. A longer answer is an error.
 const ANSWER_BYTES_MAX: u64 = 8 << 10;
 
-/// Measures a task. Returns `None` if it does not run.
+/// Measures a task. Returns `None` if the task is not running.
 pub(super) async fn measure(runtime: &Arc<Runtime>, probe: &pb::UsageProbe) -> Option<pb::TaskUsage> {
     let id = container_id(TaskId::from_bytes(&probe.task).ok()?);
     let pid = runtime.inspect(&id).ok()?.pid?;
     let namespace = File::open(format!("/proc/{pid}/ns/net"));
-    // This call fails if the task has ended. Its success proves that the process id used above was
-    // not reused.
+    // This call fails if the task has ended. So success proves that no other process has reused the
+    // process id above.
     let usage = runtime.usage(&id).await.ok()?;
     let counter = |name: &str| usage.memory_stats.iter().find(|(key, _)| key == name).map(|(_, bytes)| *bytes);
     let cached = counter("total_inactive_file").or(counter("inactive_file")).unwrap_or(0);
@@ -75,9 +75,9 @@ async fn fetch(namespace: File, port: u16, path: &str) -> io::Result<Vec<u8>> {
     Ok(answer)
 }
 
-/// Returns the number in an HTTP answer, in thousandths. Errors never quote the answer. A task in
-/// the host network can name any port of the node, so a quote could leak the data of another
-/// program.
+/// Returns the number that an HTTP answer contains, in thousandths. Error messages never include
+/// the answer. The reason is that a task in the host network can specify any port of the node, so
+/// the answer could be the data of another program.
 fn read_number(answer: &[u8]) -> io::Result<u64> {
     let text = String::from_utf8_lossy(answer);
     let status = text.strip_prefix("HTTP/1.").and_then(|rest| rest.split_whitespace().nth(1)?.parse::<u16>().ok());

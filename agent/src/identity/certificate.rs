@@ -56,7 +56,7 @@ impl Identity {
         let (from, until) = period.ok_or(problem("it is not an X.509 certificate"))?;
         let at = |seconds: i64| Moment(u64::try_from(seconds).unwrap_or(0) * 1000);
         // A certificate from another version of Skep may have a lifetime that is shorter than
-        // `BACKDATE`. For such a certificate, `from` must not be later than `until`.
+        // `BACKDATE`. Even then, `from` must not be later than `until`.
         Ok(Validity { from: (at(from) + BACKDATE).min(at(until)), until: at(until) })
     }
 }

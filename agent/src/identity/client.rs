@@ -1,4 +1,4 @@
-//! Requests certificates from a manager: the first one with a join token, the following ones with
+//! Requests certificates from a manager. The first request uses a join token. Later requests use
 //! the current certificate.
 
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::vault::disk::random;
 /// several elections on a busy machine.
 const JOIN_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Delay before a join repeats its request.
+/// Delay before a join request is repeated.
 const JOIN_AGAIN: Duration = Duration::from_millis(200);
 
 /// The parameters of a join request.
@@ -32,8 +32,8 @@ pub struct JoinOptions {
     pub address: String,
     /// Digest of the root certificate of the expected cluster.
     pub digest: RootDigest,
-    /// The join token, or `None` if the machine lost it in a power failure. A request without a
-    /// token only returns the result of an earlier request of the same join attempt.
+    /// The join token, or `None` if the machine lost the token in a power failure. Without a token,
+    /// the managers only return the result that this join attempt already had.
     pub token: Option<JoinToken>,
     /// Description of the machine.
     pub description: NodeDescription,
@@ -70,13 +70,13 @@ impl JoinOptions {
 pub struct IssuedIdentity {
     /// The new identity.
     pub identity: Identity,
-    /// The unlock keys with which a manager protects its private keys. Empty if autolock is off.
+    /// The unlock keys that protect the private keys of a manager. Empty if autolock is off.
     pub lock: Autolock,
 }
 
-/// Joins the cluster and returns the new identity. If the leader changes during a request, its
-/// outcome may be unknown, and the function retries with the next leader. The request is
-/// idempotent: the managers recognise the attempt id and return the same node again.
+/// Joins the cluster and returns the new identity. If the leader changes during a request, the
+/// outcome of the request may be unknown, and the function retries with the next leader. The
+/// request is idempotent: the managers recognise the attempt id and return the same node again.
 ///
 /// # Errors
 /// If no manager answers, if a manager of another cluster answers, or if the manager refuses.
@@ -86,8 +86,9 @@ pub async fn join(order: &JoinOptions) -> Result<IssuedIdentity, IdentityError> 
     loop {
         let error = match ask_to_join(order).await {
             Err(error) if error.is_outcome_unknown() => error,
-            // If the manager answered an earlier request, it may be restarting now, so try again.
-            // Report its earlier answer, which tells the user more than a connection error.
+            // If the manager answered an earlier request, the manager may be restarting now, so try
+            // again. Keep the earlier answer as the error, because it is more helpful than a
+            // connection error.
             Err(error) if !error.is_final() => asked.ok_or(error)?,
             joined => return joined,
         };
@@ -101,7 +102,7 @@ pub async fn join(order: &JoinOptions) -> Result<IssuedIdentity, IdentityError> 
 
 /// Sends one join request. First, the function compares the root certificate of the manager with
 /// the digest in the token. Then it sends the token over a connection that is verified with this
-/// root. So no other server can receive the token.
+/// root certificate. So no other server can receive the token.
 async fn ask_to_join(order: &JoinOptions) -> Result<IssuedIdentity, IdentityError> {
     let (mut client, root) = verified(order).await?;
     let (key, csr) = request()?;
@@ -113,14 +114,14 @@ async fn ask_to_join(order: &JoinOptions) -> Result<IssuedIdentity, IdentityErro
         attempt: order.attempt.to_bytes(),
     };
     let reply = client.join(message).await.map_err(|status| not_admitted(&order.address, &status))?.into_inner();
-    // The manager was verified with the root that the token names. So the root certificates that it
-    // sends are trusted too.
+    // The manager was verified with the root certificate whose digest is in the token. So the other
+    // root certificates from this manager are trusted too.
     let trust = if reply.trust.is_empty() { root } else { reply.trust };
     issued(Identity::new(reply.certificate, key, trust)?, reply.lock)
 }
 
-/// Withdraws a join that could not be completed. The managers then remove the node that the join
-/// has created.
+/// Cancels a join that could not be completed. The managers then remove the node that was created
+/// for this join.
 ///
 /// # Errors
 /// If no manager answers, or if the manager cannot remove the node.
@@ -139,7 +140,7 @@ async fn verified(order: &JoinOptions) -> Result<(CaClient<Channel>, String), Id
     Ok((CaClient::new(channel), root))
 }
 
-/// Requests the next certificate, for a new key, over a connection that uses the current
+/// Creates a new key and requests a certificate for it. The connection uses the current
 /// certificate. The managers decide the role in the new certificate.
 ///
 /// # Errors
@@ -159,7 +160,8 @@ pub async fn renew(channel: Channel, address: &str, current: &Identity) -> Resul
     issued(identity, reply.lock)
 }
 
-/// Ignores the unlock keys for a worker, because only managers encrypt their keys.
+/// Combines a new identity with the unlock keys. A worker gets no unlock keys, because only
+/// managers encrypt their keys.
 fn issued(identity: Identity, lock: Option<pb::Autolock>) -> Result<IssuedIdentity, IdentityError> {
     let lock = lock.filter(|_| identity.role == NodeRole::Manager).unwrap_or_default();
     let lock = lock
@@ -204,16 +206,17 @@ fn refused(address: &str, status: &Status) -> IdentityError {
     IdentityError::Refused { address: address.to_owned(), reason: status.message().to_owned() }
 }
 
-/// Converts the manager's refusal, which explains the problem with the token. Removes the prefix of
-/// the message, because our own error adds the same prefix.
+/// Converts the manager's refusal into an error. The manager's message explains the problem with
+/// the token. The prefix of this message is removed, because our own error adds the same prefix.
 fn not_admitted(address: &str, status: &Status) -> IdentityError {
     let said = status.message();
     let reason = said.strip_prefix("failed to join: ").unwrap_or(said).to_owned();
     IdentityError::NotAdmitted { address: address.to_owned(), reason, is_final: is_decided(status.code()) }
 }
 
-/// Returns whether this code is a final decision of the manager, so that a retry would have the
-/// same result. Any other code means that there was no decision, or that it is unknown.
+/// Returns whether this status code is a final decision of the manager, so that a retry would have
+/// the same result. With any other code, the manager has made no decision, or the decision is
+/// unknown.
 fn is_decided(code: Code) -> bool {
     matches!(code, Code::PermissionDenied | Code::InvalidArgument | Code::NotFound | Code::AlreadyExists)
 }

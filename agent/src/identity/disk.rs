@@ -1,7 +1,7 @@
-//! Manages the files in `DATA/certificates/`. `node.pem` contains the key and its certificate, so
-//! that both are always from the same pair. `root.pem` contains the trusted root certificates. The
-//! key of a manager is encrypted with the vault's key while autolock is on. The key of a worker is
-//! never encrypted.
+//! Manages the files in `DATA/certificates/`. `node.pem` contains both the key and its certificate,
+//! so that the two always match. `root.pem` contains the trusted root certificates. The key of a
+//! manager is encrypted with the vault's key while autolock is on. The key of a worker is never
+//! encrypted.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,12 +23,12 @@ const KEY_END: &str = "-----END PRIVATE KEY-----\n";
 /// The lines before and after an encrypted key.
 const SEALED: (&str, &str) = ("-----BEGIN SKEP SEALED KEY-----\n", "\n-----END SKEP SEALED KEY-----\n");
 
-/// Marks an encrypted key that was once stored unencrypted. Unencrypted copies may exist, so the
-/// key must be replaced. The marker is a line in the file, so that it survives a restart of the
-/// daemon.
+/// The marker for an encrypted key that was stored without encryption in the past. Unencrypted
+/// copies may exist, so the key must be replaced. The marker is a line in the file, so that it
+/// survives a restart of the daemon.
 const EXPOSED: &str = "Lay-In-Clear: yes\n";
 
-/// Purpose of the encryption. Decryption needs the same text.
+/// The purpose string that is passed to the encryption. Decryption needs the same string.
 const PURPOSE: &str = "skep tls key";
 
 /// The key as it is stored in the file.
@@ -69,8 +69,8 @@ pub fn store(vault: &Vault, identity: &Identity) -> Result<(), IdentityError> {
     };
     write_pair(&guard, form, &path, (&identity.key, &identity.certificate))?;
     drop(guard);
-    // The key of the task list is encrypted only if the private key is. A worker never gets an
-    // unlock key, so both of its keys must be unencrypted.
+    // The key of the task list is encrypted only if the private key is encrypted. A worker never
+    // gets an unlock key, so both keys of a worker must be unencrypted.
     Ok(list_key::set_sealed(vault, form != KeyForm::Clear)?)
 }
 
@@ -118,7 +118,7 @@ pub fn load(vault: &Vault) -> Result<Option<Identity>, IdentityError> {
     Identity::new(certificate.to_owned(), key, root).map(Some).map_err(damaged)
 }
 
-/// Adds the path and the remedy to a certificate error.
+/// Extends a certificate error with the path of the file and with advice for the operator.
 fn damaged(vault: &Vault, error: IdentityError) -> IdentityError {
     match error {
         IdentityError::Certificate { problem } => IdentityError::Damaged { path: node_path(vault), problem },
@@ -126,7 +126,7 @@ fn damaged(vault: &Vault, error: IdentityError) -> IdentityError {
     }
 }
 
-/// Reads the identity without its private key, so no unlock key is necessary. The `key` field of
+/// Reads only the public part of the identity, so no unlock key is necessary. The `key` field of
 /// the result is empty. Returns `None` if this machine is not a node.
 ///
 /// # Errors

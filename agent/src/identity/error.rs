@@ -9,7 +9,7 @@ use skep_proto::tls::TlsError;
 
 use crate::vault::VaultError;
 
-/// The reason why a machine has no identity. The user of `swarm join` reads these texts.
+/// The reason why a machine has no identity. These messages are shown to the user of `swarm join`.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// The text is not a join token.
@@ -56,7 +56,7 @@ pub enum IdentityError {
         /// The explanation from the manager.
         reason: String,
     },
-    /// The certificate is not the valid certificate of a node.
+    /// The certificate is not a valid node certificate.
     #[error("read the node's certificate: {problem}")]
     Certificate {
         /// Description of the problem.
@@ -122,7 +122,7 @@ impl IdentityError {
     }
 
     /// Returns whether the result of a join request is unknown, because the leader was changing or
-    /// there was none.
+    /// there was no leader.
     #[must_use]
     pub fn is_outcome_unknown(&self) -> bool {
         matches!(self, Self::NotAdmitted { is_final: false, .. })

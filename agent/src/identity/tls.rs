@@ -1,5 +1,5 @@
-//! The TLS configurations of a joining node, and the description of a node's certificates for the
-//! managers.
+//! Creates the TLS configurations for a node that is joining a cluster. Also describes the
+//! certificates of a node to the managers.
 
 use std::sync::Arc;
 
@@ -17,8 +17,9 @@ use skep_proto::tls::{ALPN, TlsError, provider, root_store, verifier};
 use super::certificate::{Identity, first_certificate};
 use super::error::IdentityError;
 
-/// Returns the configuration for a joining node that has compared the root certificate with its
-/// token. With this configuration, the node presents no certificate, and trusts only this root.
+/// Returns the TLS configuration that a joining node uses after it has checked the root certificate
+/// against the join token. With this configuration, the node presents no certificate, and trusts
+/// only this root certificate.
 ///
 /// # Errors
 /// If the root is not a certificate.
@@ -28,8 +29,8 @@ pub fn joiner_config(root: &str) -> Result<Arc<ClientConfig>, IdentityError> {
     Ok(with_h2(builder.with_webpki_verifier(verifier(root_store(root)?)?).with_no_client_auth()))
 }
 
-/// Returns the configuration for a joining node that knows no root certificate yet. With this
-/// configuration, the node accepts every certificate. So it must not send a secret over the
+/// Returns the TLS configuration for a joining node that knows no root certificate yet. With this
+/// configuration, the node accepts every certificate. So the node must not send a secret over the
 /// connection.
 ///
 /// # Errors
@@ -50,8 +51,8 @@ pub fn check_trust(roots: &str) -> Result<(), IdentityError> {
     Ok(())
 }
 
-/// Describes the certificates of a node to the managers. The result contains the digest of the
-/// trusted root that directly signed the certificate, and the digest of all trusted roots.
+/// Describes the certificates of a node to the managers. The result contains two digests: one of
+/// the trusted root that directly signed the node's certificate, and one of all trusted roots.
 #[must_use]
 pub fn credentials(identity: &Identity) -> pb::Credentials {
     let roots: Vec<CertificateDer<'_>> =
@@ -74,8 +75,8 @@ fn with_h2(mut config: ClientConfig) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
-/// Accepts every server certificate. The signatures of the handshake are still checked, which needs
-/// only one call of the library.
+/// Accepts every server certificate. The signatures of the handshake are still checked, because
+/// this check needs only one call of the TLS library.
 #[derive(Debug)]
 struct NoVerification {
     provider: Arc<CryptoProvider>,

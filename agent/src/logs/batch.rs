@@ -8,8 +8,9 @@ use crate::sys::{LogLine, LogOptions};
 /// Maximum number of lines in one message.
 pub const LINES_MAX: usize = 256;
 
-/// Maximum size of a message in bytes. The last line of a message may exceed this limit. Managers
-/// copy each message when they forward it, and larger messages would make these copies expensive.
+/// Maximum size of a message in bytes. The last line may make a message larger than this limit. The
+/// limit exists because managers copy each message that they forward, and large copies are
+/// expensive.
 pub const BYTES_MAX: usize = 256 << 10;
 
 /// The lines of the next message.
@@ -53,8 +54,8 @@ impl LineBatch {
     }
 }
 
-/// Reads the options of a subscription. If the options select neither standard output nor standard
-/// error, they include both.
+/// Reads the options of a subscription. If neither standard output nor standard error is selected,
+/// the result selects both.
 #[must_use]
 pub fn options(message: Option<pb::LogOptions>) -> LogOptions {
     let message = message.unwrap_or_else(|| pb::LogOptions { tail: -1, ..pb::LogOptions::default() });

@@ -1,15 +1,15 @@
 //! Sends the output of tasks to the managers, for `skep service logs`.
 //!
 //! This component stores nothing. The manager sends the log subscriptions for this node, and the
-//! agent answers each one with a stream of lines. It reads lines from the executor only as fast as
-//! the manager accepts them. The channel between the executor and the manager holds only a few
-//! batches. So if a reader is slow, the agent waits and does not fill the memory.
+//! agent answers each subscription with a stream of lines. The agent reads lines from the executor
+//! only as fast as the manager accepts them. The channel between the executor and the manager holds
+//! only a few batches. So if a reader is slow, the agent waits and does not fill the memory.
 //!
-//! - A subscription ends when its logs end, when the manager closes it, or when the connection is
-//!   lost. After the last line, the agent closes the stream.
-//! - The lines of all tasks are merged in order of time. A reader that waits for new lines gets a
-//!   notice when all existing lines have been sent.
-//! - If the last line of a task has no newline, the agent ends this line when the log ends.
+//! - A subscription ends when all its lines are sent, when the manager closes the subscription, or
+//!   when the connection is lost. After the last line, the agent closes the stream.
+//! - The lines of all tasks are merged in order of time. When all existing lines have been sent,
+//!   the agent notifies a reader that waits for new lines.
+//! - If the log of a task ends without a newline, the agent marks the last line as complete.
 //! - If the log of a task cannot be read, the reader gets an error message for this task. The logs
 //!   of the other tasks continue.
 //! - A change of leader ends all subscriptions. The readers must subscribe again.

@@ -1,4 +1,4 @@
-//! Receives log subscriptions, and starts a reader for each.
+//! Receives log subscriptions, and starts a reader for each subscription.
 #![expect(clippy::disallowed_methods, reason = "driver: starts a reader for each subscription and ends it")]
 
 use std::collections::BTreeMap;
@@ -21,14 +21,15 @@ use crate::sys::{ExecError, Executor, LogItem, LogLine, LogOptions, LogStream};
 /// Maximum number of subscriptions of one node. Further readers get an error message.
 const SUBSCRIPTIONS_MAX: usize = 64;
 
-/// Maximum number of messages that wait to be sent to the manager. When this queue is full, no more
-/// lines are read.
+/// Maximum number of messages in the queue to the manager. When this queue is full, no more lines
+/// are read.
 const OUTBOUND_MAX: usize = 4;
 
 /// Maximum number of lines to read from one log at once.
 const CHUNK_MAX: usize = 64;
 
-/// Delay before the next attempt after the manager has refused to send subscriptions.
+/// Delay before the agent asks for log subscriptions again after the manager has refused the
+/// request.
 const LISTEN_RETRY: Duration = Duration::from_secs(5);
 
 type Readers = BTreeMap<Vec<u8>, AbortOnDropHandle<()>>;
@@ -68,8 +69,9 @@ struct Reader {
 }
 
 impl Reader {
-    /// Sends log lines to the manager until the logs end. One future reads the lines, and another
-    /// one sends them. Both run in the same tokio task, so both end when this task is dropped.
+    /// Sends log lines to the manager until all logs have ended. One future reads the lines, and
+    /// another future sends them. Both futures run in the same tokio task, so both end when the
+    /// tokio task is dropped.
     async fn run(self, is_full: bool) {
         let (out, messages) = mpsc::channel(OUTBOUND_MAX);
         let mut client = LogBrokerClient::new(self.channel.clone());
@@ -125,8 +127,8 @@ impl Reader {
         Ok(TaskLog { task, stream: stream.ready_chunks(CHUNK_MAX), unfinished: [None; 2] })
     }
 
-    /// Returns a message without lines. It contains an error for the reader, or only the id of the
-    /// subscription if `error` is empty.
+    /// Returns a message that has no log lines. The message contains an error for the reader, or
+    /// only the id of the subscription if `error` is empty.
     fn problem(&self, error: String) -> pb::PublishRequest {
         pb::PublishRequest { subscription: self.subscription.id.clone(), error, ..pb::PublishRequest::default() }
     }
@@ -136,8 +138,8 @@ impl Reader {
 struct TaskLog {
     task: TaskId,
     stream: ReadyChunks<LogStream>,
-    /// For standard output and standard error: the time of the last piece of a line that has not
-    /// ended yet.
+    /// One entry for standard output and one for standard error. If the current line is incomplete,
+    /// the entry is the time of the latest piece of that line.
     unfinished: [Option<Moment>; 2],
 }
 
@@ -154,8 +156,8 @@ impl TaskLog {
         self.unfinished[usize::from(line.stderr)] = line.partial.then_some(line.at);
     }
 
-    /// Returns an empty last piece for each output stream whose last line has no newline. This ends
-    /// the line, because no more output will come.
+    /// Returns an empty final piece for each output stream whose last line has no newline. This
+    /// piece completes the line, because no more output will come.
     fn ends(&self) -> impl Iterator<Item = LogLine> {
         let end =
             |(at, stderr): (Option<Moment>, bool)| Some(LogLine { at: at?, stderr, data: Vec::new(), partial: false });
@@ -163,11 +165,11 @@ impl TaskLog {
     }
 }
 
-/// Lines from all logs that wait to be sent to the manager, merged in order of time.
+/// The unsent lines of all logs, merged in order of time.
 struct OutgoingLines<'a> {
     reader: &'a Reader,
     merge: Merge<TaskId, LogLine>,
-    /// Logs to read again as soon as their lines have been sent.
+    /// The agent reads these logs again as soon as their current lines have been sent.
     sent_logs: BTreeMap<TaskId, TaskLog>,
     batch: LineBatch,
     out: mpsc::Sender<pb::PublishRequest>,
@@ -175,7 +177,7 @@ struct OutgoingLines<'a> {
 
 impl OutgoingLines<'_> {
     /// Adds the lines of a log. If `items` contains no lines, returns the log, so that the caller
-    /// reads it again immediately.
+    /// reads this log again immediately.
     async fn take(&mut self, mut log: TaskLog, items: Items) -> Result<Option<TaskLog>, Closed> {
         let task = log.task;
         let Some(items) = items else {
@@ -204,8 +206,8 @@ impl OutgoingLines<'_> {
         Ok(None)
     }
 
-    /// Sends one message with the oldest lines. Returns the logs to read next, or `None` if there
-    /// was nothing to send.
+    /// Sends one message with the oldest lines. Returns the logs that must be read next, or `None`
+    /// if there was nothing to send.
     async fn send(&mut self) -> Result<Option<Vec<TaskLog>>, Closed> {
         let mut drained = Vec::new();
         while !self.batch.is_full()

@@ -1,29 +1,31 @@
-//! Decides when a stopping task has finished its requests.
+//! Decides when a task that is stopping has answered all its requests.
 //!
 //! The agent does not wait for idle connections, because clients keep them open for minutes. Only
-//! the task's program can close them without losing a request, and it does that after its stop
-//! signal.
+//! the task's program can close such a connection without losing a request. The program does that
+//! when it gets the stop signal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::sockets::TcpSocket;
 
-/// A connection that has sent nothing for this time after an answer counts as idle.
+/// A connection counts as idle if the task has answered and then sent nothing for this time.
 const IDLE_AFTER: Duration = Duration::from_millis(500);
 
 /// The requests that were in flight when a task stopped getting new connections.
 #[derive(Debug, Default)]
 pub(super) struct OpenRequests {
-    /// For each connection: the number of bytes received when an answer was first seen.
+    /// For each connection: how many bytes the task had received when the agent first saw an
+    /// answer.
     answered: BTreeMap<u64, u64>,
-    /// For each connection: the number of bytes sent when the connection was first seen.
+    /// For each connection: how many bytes the task had sent when the agent first saw the
+    /// connection.
     first_sent: BTreeMap<u64, u64>,
 }
 
 impl OpenRequests {
-    /// Returns whether a connection to the task still waits for the end of an answer. `sockets` are
-    /// all current sockets of the task.
+    /// Returns whether the task has not finished its answer on at least one connection. `sockets`
+    /// are all current sockets of the task.
     pub(super) fn remain(&mut self, sockets: &[TcpSocket]) -> bool {
         let listening: BTreeSet<u16> = sockets.iter().filter(|it| it.is_listening).map(|it| it.port).collect();
         let is_incoming = |socket: &&TcpSocket| listening.contains(&socket.port);
@@ -34,7 +36,8 @@ impl OpenRequests {
     fn is_open(&mut self, socket: &TcpSocket) -> bool {
         let first_sent = *self.first_sent.entry(socket.cookie).or_insert(socket.bytes_sent);
         if socket.bytes_sent > first_sent {
-            // Bytes that arrive after a part of the answer belong to the next request.
+            // If more bytes arrive after the task has begun to answer, they belong to the next
+            // request.
             let received = *self.answered.entry(socket.cookie).or_insert(socket.bytes_received);
             if socket.bytes_received > received {
                 return false;

@@ -1,19 +1,20 @@
-//! Connects the tasks of this node to overlay networks, names and ingress ports.
+//! Connects the tasks of this node to overlay networks, DNS names and ingress ports.
 //!
 //! - **Owns** this node's view of the cluster's networks ([`NetworkView`]), and the list of local
 //!   tasks that get connections from ingress ports.
-//! - **Input and output.** The dispatcher sends changes together with the assignments. The agent
-//!   passes peers, endpoints, virtual addresses and ports to the runtime's mesh, and names to the
-//!   runtime's name server. A change of one service does not affect other services.
-//! - **Invariants.** Names, virtual addresses and ingress ports lead only to ready tasks on nodes
-//!   that are not down. An update with several pages is applied atomically, so a new session does
-//!   not interrupt traffic.
+//! - **Input and output.** The dispatcher sends network changes together with the assignments. The
+//!   agent passes peers, endpoints, virtual addresses and ports to the runtime's mesh. It passes
+//!   DNS names to the runtime's name server. A change of one service does not affect other
+//!   services.
+//! - **Invariants.** DNS names, virtual addresses and ingress ports lead only to ready tasks on
+//!   nodes that are not down. An update with several pages is applied atomically, so a new session
+//!   does not interrupt traffic.
 //! - **Local tasks.** The node itself decides which of its tasks get connections from ingress
 //!   ports. So a crashed task stops getting connections even while there is no leader.
-//! - **Draining.** When a task must stop, the managers tell its node. At the same time, they tell
-//!   the other nodes to send it no more connections. The task's node waits until no new connections
-//!   arrive, and then until the in-flight requests are answered (`drain.rs`). Only then does the
-//!   program get its stop signal.
+//! - **Draining.** When a task must stop, the managers tell the task's node. At the same time, they
+//!   tell the other nodes to send no more connections to the task. The task's node waits until no
+//!   new connections arrive, and then until the in-flight requests are answered (`drain.rs`). After
+//!   that, the program gets its stop signal.
 //! - **Crash and leader change.** The kernel keeps forwarding traffic without the daemon. The view
 //!   is stored in the run directory, so the next daemon can answer DNS queries before it finds a
 //!   leader.

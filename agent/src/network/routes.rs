@@ -1,4 +1,4 @@
-//! Computes the targets of names, virtual addresses and ingress ports from the network view.
+//! Computes the targets of DNS names, virtual addresses and ingress ports from the network view.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
@@ -16,10 +16,11 @@ use super::view::{NetworkView, addresses};
 pub(super) struct LocalTask {
     /// The address on the bridge of this node.
     pub(super) address: Ipv4Addr,
-    /// The target of each published port, from the spec at the time when the task was created.
+    /// The target port for each published port. The values are from the spec with which the task
+    /// was created.
     pub(super) targets: BTreeMap<(Protocol, u16), u16>,
     /// Whether the task is about to stop. Other nodes may still forward connections to this node.
-    /// The stopping task gets them only if the service has no other task here.
+    /// The task gets these connections only if its service has no other task on this node.
     pub(super) is_leaving: bool,
 }
 
@@ -61,8 +62,9 @@ impl NetworkView {
         self.service(network, service).iter().flat_map(|it| addresses(&it.virtual_addresses)).map(balancer).collect()
     }
 
-    /// Returns all living tasks of a service on a network. A task must be reachable before it is
-    /// ready and while it stops, because it opens connections itself.
+    /// Returns all tasks of a service on a network that have not ended. A task must also be
+    /// reachable before it is ready and while it stops, because the task may open outgoing
+    /// connections.
     pub(super) fn endpoints(&self, network: ObjectId, service: ServiceId) -> Vec<OverlayEndpoint> {
         let endpoint = |task: &pb::NetworkEndpoint| {
             let hardware = hardware_address(task.addresses.iter().find_map(|text| text.parse().ok())?);
@@ -96,7 +98,7 @@ impl NetworkView {
         self.networks.get(&network)?.object.spec.content.network()
     }
 
-    /// Describes a network to the runtime. It has an MTU only if the user has chosen one.
+    /// Describes a network to the runtime. The result has an MTU only if the user has set the MTU.
     pub(super) fn network_spec(&self, network: ObjectId) -> Option<NetworkSpec> {
         let content = self.content(network)?;
         let subnet = |is_ipv6: bool| {
@@ -174,7 +176,7 @@ mod tests {
         })
     }
 
-    /// Returns task N, which has the address 10.0.0.N and runs on peer N.
+    /// Returns a task for the number N. The task has the address 10.0.0.N and runs on peer N.
     fn task(number: u32, ready: bool) -> Change {
         Change::Endpoint(pb::NetworkEndpoint {
             network_id: NETWORK.to_bytes(),

@@ -14,7 +14,7 @@ use super::view::NetworkView;
 /// The running tasks of this node, by service.
 pub(super) type LocalTasks = BTreeMap<ServiceId, BTreeMap<TaskId, LocalTask>>;
 
-/// One setting of the runtime. It replaces the earlier one with the same key.
+/// One setting of the runtime. A setting replaces an earlier setting with the same key.
 #[derive(Debug)]
 pub(super) enum TrafficSetting {
     Local(LocalPeer),
@@ -31,7 +31,7 @@ pub(super) enum TrafficSetting {
     Port((Protocol, u16), Option<IngressPort>),
 }
 
-/// Records which settings the runtime has, so that they can be removed later.
+/// Records which settings were given to the runtime, so that they can be removed later.
 #[derive(Debug, Default)]
 pub(super) struct GivenSettings {
     data_path: Option<pb::DataPath>,
@@ -40,7 +40,8 @@ pub(super) struct GivenSettings {
 }
 
 impl GivenSettings {
-    /// Returns the settings for all changes of the view, and records that the runtime has them.
+    /// Returns the settings for all changes of the view, and records these settings as given to the
+    /// runtime.
     pub(super) fn catch_up(&mut self, view: &mut NetworkView, local: &LocalTasks) -> Vec<TrafficSetting> {
         let (changed, view) = (view.take_changed(), &*view);
         let mut settings = Vec::new();
@@ -64,7 +65,8 @@ impl GivenSettings {
         settings
     }
 
-    /// Returns the setting for a network that is new or gone. The settings of a network are constant.
+    /// Returns the setting for a network that was added or removed. The settings of an existing
+    /// network never change.
     fn network(&mut self, view: &NetworkView, id: ObjectId) -> Option<TrafficSetting> {
         let Some((content, spec)) = view.content(id).zip(view.network_spec(id)) else {
             return self.networks.remove(&id).then(|| TrafficSetting::NetworkLeft(id.to_string()));

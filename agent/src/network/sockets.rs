@@ -43,8 +43,8 @@ pub(super) fn request(family: u8) -> Vec<u8> {
     [&header[..], &[family, IPPROTO_TCP, 1 << (INET_DIAG_INFO - 1), 0], &STATES.to_ne_bytes(), &[0; 48]].concat()
 }
 
-/// Adds the sockets in one datagram of the answer. Returns whether more datagrams follow, or `None`
-/// if the kernel has refused the request.
+/// Parses one datagram of the kernel's answer, and appends the result to `sockets`. Returns whether
+/// more datagrams follow, or `None` if the kernel has refused the request.
 pub(super) fn read_answer(mut datagram: &[u8], sockets: &mut Vec<TcpSocket>) -> Option<bool> {
     while let (Some(length), Some(kind)) = (field(datagram, 0), field(datagram, 4)) {
         let length = u32::from_ne_bytes(length) as usize;
@@ -94,8 +94,9 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..at + N)?.try_into().ok()
 }
 
-/// Returns the number of TCP connections that a network namespace has accepted, from the text of
-/// its `/proc/net/snmp`. With `with_udp`, each received UDP datagram counts as well.
+/// Returns the number of TCP connections that a network namespace has accepted. `snmp` is the
+/// content of `/proc/net/snmp` in this namespace. If `with_udp` is set, each received UDP datagram
+/// is counted too.
 pub(super) fn arrivals(snmp: &str, with_udp: bool) -> u64 {
     let counter = |protocol: &str, name: &str| {
         let mut lines = snmp.lines().filter(|line| line.starts_with(protocol)).map(str::split_whitespace);

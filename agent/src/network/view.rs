@@ -1,4 +1,4 @@
-//! What this node knows about the networks and ingress ports of the cluster.
+//! This node's view of the networks and ingress ports of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,7 +26,7 @@ pub struct NetworkView {
 pub(super) struct KnownNetwork {
     pub(super) object: Object,
     pub(super) services: BTreeMap<ServiceId, pb::NetworkService>,
-    /// The living tasks of each service.
+    /// For each service, the tasks that have not ended.
     pub(super) endpoints: BTreeMap<ServiceId, BTreeMap<TaskId, pb::NetworkEndpoint>>,
     owners: BTreeMap<TaskId, ServiceId>,
 }
@@ -40,14 +40,14 @@ pub(super) struct ChangedParts {
     pub(super) ports: BTreeSet<ServiceId>,
 }
 
-/// Reads IP addresses, and skips texts that are not addresses.
+/// Parses IP addresses, and skips strings that are not addresses.
 pub(super) fn addresses(texts: &[String]) -> impl Iterator<Item = IpAddr> {
     texts.iter().filter_map(|text| text.parse().ok())
 }
 
 impl NetworkView {
-    /// Accepts one page of an update. Returns `true` for the last page, because only then does the
-    /// view change. Skips changes that this version cannot read.
+    /// Accepts one page of an update. The view changes only with the last page, and the function
+    /// then returns `true`. Skips changes that this version of Skep cannot read.
     pub fn receive(&mut self, page: pb::NetworkUpdate) -> bool {
         if page.complete {
             self.unfinished = pb::NetworkUpdate { complete: true, ..pb::NetworkUpdate::default() };
@@ -87,17 +87,18 @@ impl NetworkView {
         pb::NetworkUpdate { complete: true, more: false, changes }
     }
 
-    /// Returns whether a service has a name or an ingress port that this node knows.
+    /// Returns whether this node knows a DNS name or an ingress port of a service.
     #[must_use]
     pub fn leads_to(&self, service: ServiceId) -> bool {
         self.ports.contains_key(&service) || self.networks.values().any(|it| it.services.contains_key(&service))
     }
 
-    /// Returns the standalone containers that the managers list for this node, each with a network.
+    /// Returns the standalone containers of this node that the managers know, as pairs of container
+    /// id and network.
     pub(super) fn own_containers(&self) -> Vec<(String, ObjectId)> {
         let own = self.data_path.as_ref().map(|own| own.number);
         let endpoints = self.networks.iter().flat_map(|(&id, network)| {
-            // A container is the only endpoint of its owner.
+            // The owner of a standalone container's endpoint has no other endpoint.
             network.endpoints.values().filter_map(|tasks| tasks.values().next()).map(move |endpoint| (endpoint, id))
         });
         let containers = endpoints.filter(|(it, _)| Some(it.peer) == own && !it.container_id.is_empty());

@@ -17,7 +17,7 @@ pub enum NodeEffect {
     /// Send a message if there is a stream.
     Send(ToManager),
     /// Store the time of the last confirmed contact with a leader, as a duration since the
-    /// machine's boot. The driver must do this before the effects that follow, because the
+    /// machine's boot. The driver must do this before it executes the next effects, because the
     /// watchdogs of containers read this time.
     StoreContact(Duration),
     /// Begin to serve log subscriptions, because a session has begun.
@@ -32,13 +32,13 @@ pub enum NodeEffect {
     FinishStream,
     /// The cluster has removed this node.
     Removed,
-    /// Apply the managers' policy for the node's certificate: its role, the trusted roots, and
-    /// whether to renew it.
+    /// Apply the managers' policy for the node's certificate: the role, the trusted roots, and
+    /// whether the certificate must be renewed.
     ApplyPolicy(pb::CertificatePolicy),
-    /// A manager refused a part of a report, for this reason.
+    /// A manager refused a part of a report. The string says why.
     ReportRefused(String),
     /// Apply a page of changes to the overlay networks and ingress ports. The driver must do this
-    /// before the effects that follow, because they may need these networks.
+    /// before it executes the next effects, because those effects may need the networks.
     UpdateNetworks(pb::NetworkUpdate),
     /// A message with assignments is invalid.
     InvalidAssignments(ConvertError),

@@ -1,4 +1,4 @@
-//! Passes the changes of networks to the driver.
+//! Passes network changes to the driver.
 
 use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as ToManager;
@@ -8,8 +8,8 @@ use super::{NodeEffect, NodeMachine};
 
 impl NodeMachine {
     /// Handles a page of network changes. If the data path arrives during a session, the node sends
-    /// its description again. The reason: below feature level 3, the managers drop the node's key
-    /// and address from a description, and the session may have begun at such a level.
+    /// its description again. This is needed because the session may have begun below feature level
+    /// 3. At such a level, the managers drop the node's key and address from the description.
     pub(super) fn receive_networks(&self, page: pb::NetworkUpdate) -> Vec<NodeEffect> {
         let is_data_path = |change: &pb::NetworkChange| matches!(change.change, Some(Change::DataPath(_)));
         let is_late = !page.complete && page.changes.iter().any(is_data_path);

@@ -9,16 +9,16 @@ use skep_proto::pb::agent_message::Message as ToManager;
 
 use super::{NodeEffect, NodeMachine};
 
-/// Maximum time that a stopping agent waits for steps and writes. If a step takes longer, the next
-/// daemon finds its result.
+/// Maximum time that the agent waits for steps and disk writes during shutdown. If a step takes
+/// longer, the next daemon finds the result of the step.
 pub(super) const STOP_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum time for the manager to close the stream after the goodbye message. A working manager
 /// needs one round trip.
 const FINISH_MAX: Duration = Duration::from_millis(500);
 
-/// Maximum time for a leaving agent to remove everything. Containers are killed immediately, so the
-/// agent waits only for the kernel.
+/// Maximum time for removing all tasks when the node leaves the cluster. Containers are killed
+/// immediately, so the agent waits only for the kernel.
 const LEAVE_MAX: Duration = Duration::from_secs(60);
 
 /// State of an agent that is ending.

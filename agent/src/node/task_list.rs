@@ -1,4 +1,4 @@
-//! Writes the task list to disk before any step or report that depends on it.
+//! Writes the task list to disk before any step or report that depends on the stored list.
 
 use std::time::Duration;
 
@@ -13,11 +13,12 @@ use crate::worker::TaskList;
 const REWRITE_DELAY: Duration = Duration::from_secs(1);
 
 impl NodeMachine {
-    /// Starts a task now if the task list on disk contains it, and otherwise after the next write.
+    /// Starts a task now if it is in the task list on disk. Otherwise, the task starts after the
+    /// next write.
     ///
-    /// This rule prevents a double start. If the daemon crashed between the start and the write,
-    /// the next daemon would remove the unknown container. The managers would then assign the task
-    /// again.
+    /// This rule prevents a task from starting twice. Without the rule, the daemon could crash
+    /// after the start but before the write. The next daemon would remove the unknown container,
+    /// and the managers would assign the task again.
     pub(super) fn start(&mut self, task: TaskId) -> Option<NodeEffect> {
         let is_written = self.unwritten.get(&task).is_none_or(|write| *write <= self.writes.written());
         if is_written {
@@ -33,8 +34,8 @@ impl NodeMachine {
         self.writes.begin(now).then(|| self.worker.list())
     }
 
-    /// Handles the end of a write. If the write failed, the start of each task that waited for it
-    /// counts as a temporary failure.
+    /// Handles the end of a write. If the write failed, each task that waited for the write gets a
+    /// temporary start failure.
     pub fn written(&mut self, now: Moment, is_done: bool) -> Vec<NodeEffect> {
         if is_done {
             self.writes.end();
@@ -47,8 +48,8 @@ impl NodeMachine {
         waiting_starts.into_iter().flat_map(|task| self.release(now, task, is_done)).collect()
     }
 
-    /// Handles a full disk. The start of each waiting task counts as a temporary failure. The agent
-    /// soon writes the list again to check whether there is room.
+    /// Handles a full disk. Each waiting task gets a temporary start failure. The agent soon writes
+    /// the list again to check whether the disk has free space.
     pub fn disk_full(&mut self, now: Moment) -> Vec<NodeEffect> {
         self.writes.mark_changed(now + REWRITE_DELAY, true);
         let waiting_starts = std::mem::take(&mut self.waiting_starts);

@@ -1,4 +1,4 @@
-//! The handle with which the daemon controls its agent.
+//! The handle that the daemon uses to control the agent.
 #![expect(clippy::disallowed_methods, reason = "driver: starts the loop and waits for its end")]
 
 use std::collections::BTreeMap;
@@ -18,8 +18,8 @@ use crate::identity::Identity;
 use crate::sys::Executor;
 use crate::vault::Vault;
 
-/// Maximum number of waiting commands. A few are enough, because there are few callers and each
-/// waits for its answer.
+/// Maximum number of queued commands. The limit can be small, because there are few callers and
+/// each caller waits for its answer.
 const COMMANDS_MAX: usize = 8;
 
 /// Configuration of an agent.
@@ -28,18 +28,19 @@ pub struct AgentConfig {
     /// The daemon's data directory. The agent's files are in its subdirectories `agent/` and
     /// `certificates/`.
     pub data_dir: PathBuf,
-    /// The vault that encrypts a manager's key, in the same directory.
+    /// The vault that encrypts a manager's key. The vault is also in the data directory.
     pub vault: Vault,
     /// The identity of the node.
     pub identity: Arc<Identity>,
-    /// HOST:PORT of managers to try before the stored ones, because an operator has just given
-    /// these addresses.
+    /// HOST:PORT of managers that an operator has just specified. They are tried before the stored
+    /// addresses.
     pub named: Vec<String>,
-    /// HOST:PORT of managers to try after the stored ones.
+    /// HOST:PORT of managers that are tried after the stored addresses.
     pub managers: Vec<String>,
     /// Address of this node. If it is empty, the manager uses the address of the connection.
     pub address: String,
-    /// Address for the traffic of containers between nodes. `None`: the address of the node.
+    /// Address for the traffic of containers between nodes. If `None`, the address of the node is
+    /// used.
     pub data_path_address: Option<IpAddr>,
     /// Hostname to use instead of the hostname of the machine.
     pub hostname: Option<String>,
@@ -56,8 +57,8 @@ pub struct AgentView {
     pub manager: Option<String>,
     /// All known managers. The manager of the last session is first.
     pub managers: Vec<String>,
-    /// Whether the cluster has removed this node. The agent then contacts no manager any more, and
-    /// the daemon should make the node leave.
+    /// Whether the cluster has removed this node. The agent then no longer contacts any manager,
+    /// and the daemon should leave the cluster.
     pub removed: bool,
     /// The latest known epoch of the cluster.
     pub epoch: ClusterEpoch,
@@ -66,8 +67,9 @@ pub struct AgentView {
     pub trust_mismatch: bool,
     /// The current identity. It changes with every certificate renewal.
     pub identity: Arc<Identity>,
-    /// The role of this node according to the managers. `None` before the first message. If it
-    /// differs from the role in the identity, the agent is already requesting a new certificate.
+    /// The role of this node according to the managers. `None` before the first message. If this
+    /// role differs from the role in the identity, the agent is already requesting a new
+    /// certificate.
     pub role: Option<NodeRole>,
     /// Number of tasks on this node, including ended ones.
     pub tasks: usize,
@@ -141,7 +143,8 @@ impl Agent {
         self.view.clone()
     }
 
-    /// Sends the new autolock version to the managers, after the vault has applied it.
+    /// Sends the new autolock version to the managers. Call this after the vault has applied the
+    /// autolock change.
     pub async fn refresh(&self) {
         // Ignore errors. They only mean that the agent has ended, and the daemon sees this in the
         // view.
@@ -163,8 +166,8 @@ impl Agent {
         let _ = self.commands.send(Command::AddManager(manager)).await;
     }
 
-    /// Uses a certificate that the manager on this machine has issued, because no other manager was
-    /// reachable. The certificate is already on disk.
+    /// Switches to a certificate from the manager on this machine. This manager issues a
+    /// certificate if no other manager is reachable. The certificate is already on disk.
     pub async fn use_identity(&self, identity: Identity) {
         // Ignore errors. They only mean that the agent has ended, and the daemon sees this in the
         // view.

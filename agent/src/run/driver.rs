@@ -1,5 +1,5 @@
-//! Runs the loop of the agent, which waits for an event, passes it to the state machine, and
-//! executes the resulting actions.
+//! Runs the loop of the agent. The loop waits for an event, passes the event to the state machine,
+//! and executes the resulting actions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::task::TaskInput;
 /// labels of a machine change rarely, so a delay of one minute is acceptable.
 pub(super) const DESCRIBE_EVERY: Duration = Duration::from_secs(60);
 
-/// The result of writing the task list, and whether the disk has room for new tasks.
+/// The result of writing the task list, and whether the disk has enough space for new tasks.
 pub(crate) struct Written {
     pub(crate) result: Result<(), AgentError>,
     pub(crate) room: Result<(), AgentError>,
@@ -48,7 +48,7 @@ pub(crate) enum Event {
     Described(Result<NodeDescription, ExecError>),
     /// Result of a certificate renewal.
     Renewed(Result<Identity, IdentityError>),
-    /// The time of a planned action has come.
+    /// A planned action is due.
     Tick,
 }
 
@@ -156,8 +156,8 @@ impl Driver {
         }
     }
 
-    /// Reads the clocks, and stops the tasks whose disconnect time limit has expired. The loop
-    /// calls this before it handles an event.
+    /// Reads the clocks, and stops the tasks that were disconnected for too long. The loop calls
+    /// this function before each event.
     fn advance_time(&mut self) -> Moment {
         let now = self.clock.now();
         let effects = self.machine.advance_uptime(now, uptime());
@@ -206,8 +206,8 @@ impl Driver {
         }
     }
 
-    /// Does everything that can become necessary after an event: writes, reports, certificate
-    /// renewals, and the update of the view.
+    /// Does the work that can become necessary after an event: writes the task list, sends reports,
+    /// renews the certificate, and updates the view.
     fn follow_up(&mut self, now: Moment) {
         if let Some(list) = self.machine.begin_write(now) {
             let files = self.files.clone();
@@ -279,12 +279,12 @@ impl Driver {
         self.machine.has_ended(now, self.steps.is_idle() && self.link.is_idle())
     }
 
-    /// Waits for the last write and sends the result to the daemon. An agent that left the cluster
-    /// removes its files instead of writing the list.
+    /// Waits for the last write and sends the result to the daemon. If the node has left the
+    /// cluster, the agent removes its files instead of writing the task list.
     async fn finish(mut self) {
         let write = self.write.take();
         if let Some(write) = write {
-            // Ignore the result, because the next step writes or removes the same file.
+            // Ignore the result, because the code below writes or removes the same file.
             let _ = write.await;
         }
         let left = self.machine.ending() == Some(true);
@@ -320,8 +320,8 @@ async fn ended<T>(handle: &mut Option<JoinHandle<T>>) -> T {
     }
 }
 
-/// Returns the managers in the order of the connection attempts: first the addresses from an
-/// operator, then the stored ones, then those from the configuration.
+/// Returns the addresses of the managers in the order in which they are tried: addresses from an
+/// operator, then stored addresses, then addresses from the configuration.
 fn managers_to_try(config: &AgentConfig, remembered: Vec<String>) -> Vec<String> {
     let mut managers: Vec<String> = Vec::new();
     for manager in config.named.iter().cloned().chain(remembered).chain(config.managers.iter().cloned()) {

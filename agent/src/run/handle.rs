@@ -23,11 +23,11 @@ use crate::sys::ExecError;
 use skep_proto::model::time::{ClockOffset, clock_offset};
 
 /// Maximum number of messages to read before the agent checks whether the manager is silent. Even a
-/// busy agent has only a few waiting messages.
+/// busy agent has only a few queued messages.
 const CATCH_UP_MAX: usize = 64;
 
-/// Minimum clock difference in milliseconds for a warning. With a larger difference, the logs of
-/// two machines are hard to compare.
+/// The agent logs a warning if its clock differs from the manager's clock by this many
+/// milliseconds. With such a difference, the logs of two machines are hard to compare.
 const CLOCK_OFF_MS: u64 = 1_000;
 
 impl Driver {
@@ -104,7 +104,8 @@ impl Driver {
         self.apply(now, effects);
     }
 
-    /// Ignores a later epoch or a removal of this node, unless the message contains a valid proof.
+    /// Ignores a message that announces a later epoch or the removal of this node, unless the
+    /// message contains a valid proof.
     ///
     /// A removed manager still has its certificate, but only current managers can create proofs.
     /// Without this check, a removed manager could make this node ignore all other managers or
@@ -159,8 +160,8 @@ impl Driver {
         }
     }
 
-    /// Adds the wall-clock time to a heartbeat. The state machine uses a clock that never goes
-    /// back, which may differ from the wall clock.
+    /// Adds the wall-clock time to a heartbeat. The clock of the state machine never goes back, so
+    /// it may differ from the wall clock.
     fn with_time(&self, message: ToManager) -> ToManager {
         match message {
             ToManager::Heartbeat(pb::Heartbeat { seq, .. }) => {
@@ -217,8 +218,8 @@ impl Driver {
     }
 
     /// Stores the time of the last leader contact for the watchdogs of containers. If the write
-    /// fails, the watchdogs eventually stop their containers. That is the safe outcome, because no
-    /// task may run at the same time as its replacement.
+    /// fails, the watchdogs eventually stop their containers. That is the safe outcome, because a
+    /// task must never run at the same time as its replacement.
     fn store_contact(&self, contact: Duration) {
         if let Err(error) = self.executor.keep_contact(contact) {
             tracing::error!(error = %skep_proto::chain::chain(&error), "failed to store the last contact with the leader; tasks that stop on a disconnected node will be stopped");
@@ -261,8 +262,8 @@ impl Driver {
         self.apply(now, effects);
     }
 
-    /// Reports a problem with the task list to the managers. Logs it once when it begins and once
-    /// when it ends.
+    /// Reports a problem with the task list to the managers. Logs only the beginning and the end of
+    /// the problem.
     fn report_trouble(&mut self, now: Moment, what: String) {
         if self.machine.description().trouble == what {
             return;

@@ -41,12 +41,12 @@ pub(crate) enum LinkEvent {
     Connected,
     /// A message from the manager.
     Message(FromManager),
-    /// The stream failed or was closed, for this reason.
+    /// The stream failed or was closed. The string says why.
     Lost(String),
     /// A manager of this cluster answered, but the manager or this node does not trust the
     /// certificate of the other side.
     TrustMismatch,
-    /// The manager was not reached, for this reason.
+    /// The manager was not reached. The string says why.
     Unreachable(String),
 }
 
@@ -97,12 +97,12 @@ impl Link {
         matches!(self.state, State::Idle)
     }
 
-    /// Returns whether the queue has room for another report.
+    /// Returns whether the queue can accept another report.
     pub(crate) fn has_room(&self) -> bool {
         self.outbound().is_some_and(|out| out.capacity() > OUTBOUND_MAX / 2)
     }
 
-    /// Sends a message if there is a stream and its queue has room. Callers must check
+    /// Sends a message if there is a stream and the queue is not full. Callers must check
     /// [`Link::has_room`] first if the message must not be lost.
     pub(crate) fn send(&mut self, message: ToManager) {
         if let (State::Open(stream), ToManager::Heartbeat(_)) = (&mut self.state, &message) {
@@ -159,7 +159,8 @@ impl Link {
         })));
     }
 
-    /// Returns when the hello message was sent, by the wall clock, and how long ago that was.
+    /// Returns the wall-clock time at which the hello message was sent, and the time that has
+    /// passed since then.
     pub(crate) fn hello_sent(&self) -> Option<(Moment, Duration)> {
         match &self.state {
             State::Open(stream) => Some((stream.hello_sent.0, stream.hello_sent.1.elapsed())),
@@ -243,8 +244,8 @@ impl Link {
     }
 }
 
-/// Opens a stream. The hello message is queued before the call, because a manager may answer the
-/// call only after it has received this message.
+/// Opens a stream. The hello message is queued before the gRPC call, because a manager might not
+/// answer the call until it has received this message.
 async fn open(connector: Arc<dyn Connect>, address: String, mut hello: pb::Hello) -> Result<Stream, ConnectError> {
     let channel = connector.connect(&address).await?;
     let hello_sent = (wall(), Instant::now());
@@ -266,6 +267,6 @@ async fn open(connector: Arc<dyn Connect>, address: String, mut hello: pb::Hello
     })
 }
 
-/// Maximum size of a message from a manager. Most messages are a hundred times smaller, but even a
-/// very large template is sent in one message.
+/// Maximum size of a message from a manager. Most messages are a hundred times smaller. The limit
+/// is high, because a very large template cannot be split into several messages.
 const MESSAGE_LEN_MAX: usize = 64 << 20;

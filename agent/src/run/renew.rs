@@ -20,13 +20,13 @@ use crate::vault::Vault;
 const RETRY_MIN: Duration = Duration::from_secs(5);
 
 /// Maximum delay between two renewal attempts. A certificate is valid for at least one hour, so at
-/// least one more attempt happens before it expires.
+/// least one more attempt happens before the certificate expires.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 
 /// Minimum and maximum delay between two renewal attempts after the certificate has expired. These
-/// delays are short, because the node cannot open a session without a new certificate. After the
-/// whole cluster was switched off, the managers wait only a few seconds for this node before they
-/// move its tasks.
+/// delays are short, because the node cannot open a session without a new certificate. After a
+/// restart of the whole cluster, the managers wait only a few seconds for this node, and then move
+/// its tasks.
 const EXPIRED_RETRY_MIN: Duration = Duration::from_millis(100);
 const EXPIRED_RETRY_MAX: Duration = Duration::from_secs(2);
 
@@ -36,7 +36,7 @@ pub(crate) struct Renewal {
     identity: Arc<Identity>,
     /// Role of the node according to the managers.
     role: Option<NodeRole>,
-    /// Information about the certificates of this node that is sent to the managers.
+    /// Information about this node's certificates. The agent sends it to the managers.
     credentials: pb::Credentials,
     /// Time when the certificate expires.
     until: Option<Moment>,
@@ -64,15 +64,15 @@ impl Renewal {
         self.role
     }
 
-    /// Returns the information about the certificates of this node to send to the managers, with
-    /// the version of the last applied autolock change.
+    /// Returns the information about this node's certificates that is sent to the managers. It
+    /// includes the version of the last applied autolock change.
     pub(crate) fn credentials(&self) -> pb::Credentials {
         pb::Credentials { lock: self.vault.applied_version(), ..self.credentials.clone() }
     }
 
     /// Applies the managers' policy for the certificate. If the role has changed, a new certificate
-    /// is requested immediately. The managers decide which role it contains. An unknown role is
-    /// ignored.
+    /// is requested immediately. The managers decide which role the new certificate contains. An
+    /// unknown role is ignored.
     pub(crate) fn apply_policy(&mut self, now: Moment, policy: pb::CertificatePolicy) {
         let role = NodeRole::try_from(policy.role()).ok();
         self.role = role.or(self.role);
@@ -105,7 +105,7 @@ impl Renewal {
         self.due.filter(|_| self.under_way.is_none())
     }
 
-    /// Plans the renewal for now, for example because the node's role has changed.
+    /// Makes the renewal due immediately, for example because the node's role has changed.
     pub(crate) fn renew_now(&mut self, now: Moment) {
         self.due = Some(now);
     }
@@ -196,8 +196,8 @@ fn due(identity: &Identity) -> Option<Moment> {
     identity.validity().ok().map(|validity| validity.renew_at(seed()))
 }
 
-/// Requests a new certificate and stores it on disk. The node uses the certificate only after that,
-/// because a crash would otherwise lose its key.
+/// Requests a new certificate and stores it on disk. The node must not use the certificate before
+/// it is stored, because a crash would lose the certificate's key.
 async fn fetch(
     channel: Channel,
     manager: String,

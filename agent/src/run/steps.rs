@@ -1,5 +1,5 @@
-//! Executes steps with the executor. Each step runs in its own tokio task, so unrelated tasks do
-//! not wait for each other.
+//! Executes steps with the executor. Each step runs in its own tokio task, so the steps of
+//! different tasks do not wait for each other.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -18,9 +18,9 @@ use crate::order::{Exited, Fault, FaultKind, Started, TaskOrder};
 use crate::sys::{ExecError, Executor};
 use crate::task::TaskInput;
 
-/// Maximum number of containers to create at the same time. Half of the time is spent waiting for
-/// the kernel, so eight containers keep a machine with two cores busy. More containers at the same
-/// time would only wait for the same locks in the kernel.
+/// Maximum number of containers that are created at the same time. Half of the creation time is
+/// spent waiting for the kernel, so eight containers keep a machine with two cores busy. Additional
+/// containers would only wait for the same locks in the kernel.
 const PREPARES_MAX: usize = 8;
 
 /// Result of a step.
@@ -32,8 +32,8 @@ pub(crate) struct Steps {
     running: JoinSet<Outcome>,
     waits: FuturesUnordered<BoxFuture<'static, Outcome>>,
     prepares: Arc<Semaphore>,
-    /// A cancellation token for each task in a prepare or start step. It cancels the wait for
-    /// downloads, hooks and the health check.
+    /// A cancellation token for each task that is in a prepare or start step. The token interrupts
+    /// the step while it waits for downloads, hooks or the health check.
     cancels: BTreeMap<TaskId, CancellationToken>,
 }
 
@@ -58,12 +58,12 @@ impl Steps {
         });
     }
 
-    /// Cancels the wait in the prepare or start step of a task.
+    /// Interrupts the prepare or start step of a task while that step is waiting.
     pub(crate) fn cancel_step(&self, task: TaskId) {
         self.cancels.get(&task).iter().for_each(|token| token.cancel());
     }
 
-    /// Cancels the waits of all prepare and start steps, because the agent is stopping.
+    /// Interrupts all prepare and start steps that are waiting, because the agent is stopping.
     pub(crate) fn cancel_all_steps(&self) {
         self.cancels.values().for_each(CancellationToken::cancel);
     }
@@ -97,8 +97,8 @@ impl Steps {
         self.spawn(task, TaskInput::Removed, async move { executor.remove(task).await });
     }
 
-    /// Begins to wait for the end of a task's program. This starts no tokio task, so that even a
-    /// million running programs need only a list of futures.
+    /// Begins to wait for the end of a task's program. This function spawns no tokio task, so even
+    /// a million running programs need only a list of futures.
     pub(crate) fn wait(&mut self, task: TaskId) {
         let executor = Arc::clone(&self.executor);
         let wait = async move { (task, TaskInput::Exited(executor.wait(task).await)) };
@@ -146,14 +146,13 @@ impl Steps {
     }
 }
 
-/// Returns the error of a cancelled wait. The error is temporary, so that a shutdown of the agent
-/// does not fail the task. The next agent repeats the step.
+/// Returns the error for a step that was interrupted while it waited. The error is temporary, so
+/// that the task does not fail when the agent shuts down. The next agent repeats the step.
 fn cancellation(action: &'static str) -> ExecError {
     ExecError { action, kind: FaultKind::Temporary, source: "the wait was cancelled".into() }
 }
 
-/// Logs all details of a failed step. Returns the failure for the task's status, which contains
-/// only the reason.
+/// Logs all details of a failed step. Returns a short form of the failure for the task's status.
 fn log_fault(task: TaskId, error: &ExecError) -> Fault {
     tracing::warn!(task.id = %task, error = %skep_proto::chain::chain(error), "a step of a task failed");
     error.fault()

@@ -1,11 +1,11 @@
-//! Interrupts the loop of the agent at every possible step. All tasks must nevertheless run in the
-//! end.
+//! Interrupts the loop of the agent at every possible step, and checks that all tasks still run in
+//! the end.
 //!
 //! The method is the same as for the loops of the leader (`manager/src/fixture/run/trial.rs`). The
-//! test runs the real loop with paused time. It interrupts the first run after one step, the next
-//! run after two steps, and so on, until a run reaches the goal before its interruption. A step is
-//! a poll of the loop or a message at the manager. An interruption is a crash of the daemon, a
-//! clean stop, or a broken connection.
+//! test runs the real loop with paused time. The first run is interrupted after one step, the next
+//! run after two steps, and so on. The test ends when a run reaches the goal before it is
+//! interrupted. A step is one poll of the loop, or one message that the manager receives. An
+//! interruption is a crash of the daemon, a clean stop, or a broken connection.
 //!
 //! The test checks four claims: a stop ends within a time limit, no program starts twice, each
 //! acknowledged report is true, and in the end all tasks run and the manager knows it.
@@ -47,8 +47,8 @@ use crate::vault::Vault;
 #[path = "../../../tests/support/watchdog.rs"]
 mod watchdog;
 
-/// Number of random seeds. Each seed makes other calls to the manager fail. One more case runs
-/// without a seed and without failing calls.
+/// Number of random seeds. With each seed, different calls to the manager fail. One additional case
+/// has no seed, and no call fails in that case.
 const SEEDS: u64 = 2;
 const TROUBLED_CALLS: usize = 4;
 
@@ -89,7 +89,7 @@ struct Now {
     connection: CancellationToken,
     /// Number of the open session. Messages of earlier sessions do not count.
     session: u64,
-    /// Tasks that were reported as running in this session and acknowledged.
+    /// Tasks whose RUNNING status was reported and acknowledged in this session.
     running: BTreeSet<TaskId>,
 }
 
@@ -137,7 +137,7 @@ impl Bed {
         }
     }
 
-    /// Counts a call to the manager and returns whether it fails in this case.
+    /// Counts a call to the manager, and returns whether the call must fail in this test case.
     fn fails(&self) -> bool {
         self.step();
         let mut now = self.now.lock();
@@ -149,7 +149,7 @@ impl Bed {
         fails
     }
 
-    /// Ends the open session and begins the next one. Returns its number.
+    /// Ends the open session and begins the next session. Returns the number of the new session.
     fn begin_session(&self, connection: CancellationToken) -> u64 {
         let mut now = self.now.lock();
         std::mem::replace(&mut now.connection, connection).cancel();

@@ -5,7 +5,7 @@ use std::time::Duration;
 /// An event that the session must handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AgentSessionInput {
-    /// The time of a planned action has come.
+    /// A planned action is due.
     Tick,
     /// The stream is open, and the hello message was sent.
     Connected,
@@ -18,19 +18,20 @@ pub enum AgentSessionInput {
         /// Addresses of all managers.
         managers: Vec<String>,
     },
-    /// The manager requests another heartbeat interval.
+    /// The manager requests a different heartbeat interval.
     Heartbeat(Duration),
-    /// The addresses of all managers have changed.
+    /// The list of manager addresses has changed.
     Managers(Vec<String>),
     /// The manager ends the session, or refuses to begin one.
     EndSession {
-        /// Whether the node was removed from the cluster. In this case, no manager accepts it any
-        /// more.
+        /// Whether the node was removed from the cluster. In this case, no manager accepts the node
+        /// any more.
         removed: bool,
         /// Address of the leader. Empty if unknown.
         leader: String,
     },
-    /// The agent needs a complete set of assignments. Only a new session provides one.
+    /// The agent needs a complete set of assignments. The manager sends such a set only in a new
+    /// session.
     Resync,
     /// An operator has given the address of a manager.
     AddManager(String),
@@ -49,6 +50,6 @@ pub enum AgentSessionEffect {
     StoreManagers(Vec<String>),
     /// Close the connection.
     Disconnect,
-    /// The node was removed from the cluster. The session connects to no manager any more.
+    /// The node was removed from the cluster. The session no longer connects to any manager.
     Removed,
 }

@@ -57,8 +57,7 @@ fn reconnect_delay_doubles_up_to_a_limit() {
     assert!(session.wake_at().unwrap().since(now) <= BACKOFF_MIN);
 }
 
-/// Waits for the delay before the next connection attempt. Returns the manager of this attempt, and
-/// the delay.
+/// Waits until the next connection attempt. Returns the manager that is tried, and the time waited.
 fn next(session: &mut Session, now: &mut Moment) -> (String, Duration) {
     let at = session.wake_at().unwrap();
     let delay = at.since(*now);

@@ -21,7 +21,8 @@ pub struct SimConfig {
     pub hostname: String,
     /// CPUs and memory of the machine.
     pub resources: Resources,
-    /// Time to create a container. With zero, the call completes at its first poll.
+    /// Time that is needed to create a container. If the time is zero, the call completes at its
+    /// first poll.
     pub prepare: Duration,
     /// Time to start a program.
     pub start: Duration,
@@ -56,7 +57,7 @@ struct SimTask {
     lines: Vec<LogLine>,
 }
 
-/// Numbers of executed steps, for checks in tests.
+/// Counters of executed steps. Tests check these counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SimCounts {
     /// Number of created containers.
@@ -170,8 +171,8 @@ async fn delay(span: Duration) {
     }
 }
 
-/// Returns the information about a started program. The process id depends only on the task, so it
-/// is the same after a restart of the daemon.
+/// Returns the information about a started program. The process id depends only on the task, so the
+/// id is the same after a restart of the daemon.
 fn started(task: TaskId) -> Started {
     let pid = u32::try_from(task.bits() % 4_000_000).expect("a remainder of four million fits") + 1;
     Started { pid, container_id: task.to_string(), ports: Vec::new() }
@@ -276,8 +277,8 @@ impl SimReader {
     async fn step(mut self) -> Option<(Result<LogItem, ExecError>, Self)> {
         let changed = Arc::clone(&self.changed);
         loop {
-            // Register for the notification before the read. Otherwise, a line that is written
-            // between these two steps would be missed.
+            // Register for the notification before reading. Otherwise, the reader could miss a line
+            // that is written between the read and the registration.
             let change = changed.notified();
             if let Some(line) = self.next_line() {
                 return Some((Ok(LogItem::Line(line)), self));

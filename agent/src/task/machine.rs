@@ -45,7 +45,8 @@ pub struct TaskMachine {
     step: Option<Step>,
     tries: u32,
     retry_at: Option<Moment>,
-    /// Set when the task must be removed. With `true`, the program is killed immediately.
+    /// Set when the task must be removed. If the value is `true`, the program is killed
+    /// immediately.
     forget: Option<bool>,
     /// Whether the program may still be running although the task is already in a final state.
     may_still_run: bool,
@@ -76,7 +77,7 @@ impl TaskMachine {
         }
     }
 
-    /// Restores a task from disk. A task that was not started yet begins again with the prepare
+    /// Restores a task from disk. If the task was not started yet, it begins again with the prepare
     /// step. The first input must be [`TaskInput::Recovered`].
     #[must_use]
     pub fn restored(desired: DesiredState, generation: u64, status: &TaskStatus) -> Self {
@@ -150,8 +151,8 @@ impl TaskMachine {
     }
 
     /// Reports a new state. A final state is written to disk first, because the task must never run
-    /// again. A start can be written later, because a restarted daemon can see it from the
-    /// container.
+    /// again. The start of a task can be written later, because a restarted daemon sees that the
+    /// container was started.
     fn report_change(&self, effects: &mut Vec<TaskEffect>) {
         if self.state >= TaskState::Running {
             effects.push(TaskEffect::Persist(self.state.is_terminal()));
@@ -265,8 +266,8 @@ impl TaskMachine {
         Vec::new()
     }
 
-    /// Handles the result of a remove step. After too many failures, the container stays. The
-    /// daemon removes it at its next start.
+    /// Handles the result of a remove step. After too many failures, the agent gives up. The daemon
+    /// then removes the container when the daemon starts again.
     fn removed(&mut self, now: Moment, result: Result<(), Fault>) -> Vec<TaskEffect> {
         if self.step != Some(Step::Remove) {
             return Vec::new();

@@ -9,16 +9,16 @@ use crate::order::{Exited, Fault, Recovered, Started};
 pub enum TaskInput {
     /// The desired state and the generation of the assignment.
     Desired(DesiredState, u64),
-    /// The managers no longer know the task: stop it, clean up, and remove it. With `true`, kill
-    /// the program without a grace period.
+    /// The managers no longer know the task, so it must be stopped and removed. If the value is
+    /// `true`, the program is killed without a grace period.
     Forget(bool),
-    /// The task cannot be prepared, for this reason.
+    /// The task cannot be prepared. The string says why.
     Refused(String),
     /// Result of a prepare step.
     Prepared(Result<(), Fault>),
     /// Result of a start step.
     Started(Result<Started, Fault>),
-    /// Result of a start step whose program has ended before it was ready.
+    /// Result of a start step if the program ended before it was ready.
     EndedAtStart(Exited),
     /// The program has ended.
     Exited(Exited),
@@ -28,8 +28,8 @@ pub enum TaskInput {
     Removed(Result<(), Fault>),
     /// The container's state after a restart of the daemon. `None` if there is no container.
     Recovered(Option<Recovered>),
-    /// Whether a task with a disconnect time limit may start now. Other tasks never receive this
-    /// input and may always start.
+    /// Whether the task may start now. Only tasks that must stop on a disconnected node receive
+    /// this input. Other tasks may always start.
     StartAllowed(bool),
     /// The node was disconnected for too long, so the task must stop, even if the node has
     /// reconnected since. The text is the explanation for the user.
@@ -43,7 +43,7 @@ pub enum TaskInput {
 pub enum TaskEffect {
     /// Fetch the image and create the container.
     Prepare,
-    /// End the wait for the image or for the first health check, because the task is no longer
+    /// Stop waiting for the image or for the first health check, because the task is no longer
     /// wanted. The step then ends with an error, unless it is already complete.
     CancelStep,
     /// Start the program.

@@ -8,15 +8,16 @@
 //!
 //! - At most one step (prepare, start, stop, remove) is in progress. If a stop is requested during
 //!   a step, the task stops after this step has ended.
-//! - The observed state never returns to an earlier state; the code panics if it does. The same
-//!   order holds for the desired state, so an assignment with an older generation is ignored.
-//! - A container is removed only after the task has stopped and the managers no longer need it.
-//!   Until then its log can be read.
+//! - The observed state never returns to an earlier state; the code panics if it does. The desired
+//!   state never returns to an earlier state either, so an assignment with an older generation is
+//!   ignored.
+//! - A container is removed only after the task has stopped and the managers no longer need the
+//!   task. Until then, the container's log can be read.
 //! - The start step lasts until the task is ready, so RUNNING means healthy.
 //! - A task runs only once. A restart creates a new task.
 //!
-//! [`message`] contains the inputs and effects, [`machine`] the decisions, and [`status`] the texts
-//! for users.
+//! [`message`] contains the inputs and effects, [`machine`] contains the decisions, and [`status`]
+//! contains the status messages for users.
 
 pub mod machine;
 pub mod message;

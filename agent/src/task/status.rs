@@ -1,11 +1,11 @@
-//! Texts about a task for users. Where Docker has a text for the same case, Skep uses the same
-//! text.
+//! The status messages of a task that users see. If Docker has a message for the same case, Skep
+//! uses Docker's message.
 
 use skep_proto::model::TaskState;
 
 use crate::order::Exited;
 
-/// Returns Docker's message for a state: the last thing that the task did.
+/// Returns Docker's message for a state. The message describes the last thing that the task did.
 pub(super) fn state_text(state: TaskState) -> &'static str {
     match state {
         TaskState::Ready => "prepared",

@@ -20,7 +20,8 @@ fn exit(code: i32) -> Exited {
     Exited { code, ..Exited::default() }
 }
 
-/// Returns a task that should run, after the shortest sequence of inputs that leads to `state`.
+/// Returns a task in `state` whose desired state is RUNNING. Uses the shortest sequence of inputs
+/// to reach `state`.
 fn at(state: TaskState) -> TaskMachine {
     let desired = if state == TaskState::Ready { DesiredState::Ready } else { DesiredState::Running };
     let mut task = TaskMachine::new(desired, 5, NOW);

@@ -52,7 +52,7 @@ impl Vault {
         &self.data_dir
     }
 
-    /// Reads `lock.json`. If the vault already knows the node key, it keeps this key.
+    /// Reads `lock.json`. If the vault already knows the node key, the vault keeps this key.
     ///
     /// # Errors
     /// If the file cannot be read or is damaged.
@@ -125,8 +125,8 @@ impl Vault {
         self.inner.lock().applied
     }
 
-    /// Changes the unlock key if `lock` is newer than the current version and has a key. Otherwise
-    /// does nothing. When this function returns, the change is on disk.
+    /// Changes the unlock key if `lock` contains a key and is newer than the current version.
+    /// Otherwise does nothing. When this function returns, the change is on disk.
     ///
     /// # Errors
     /// If the file cannot be written or the vault is locked. After an error, nothing has changed.
@@ -172,8 +172,8 @@ impl Vault {
         Ok(())
     }
 
-    /// Locks the vault, so that no other thread can change it or the files that are encrypted with
-    /// it.
+    /// Acquires the vault's mutex, so that no other thread can change the vault or the files that
+    /// it encrypts.
     pub(crate) fn lock(&self) -> VaultGuard<'_> {
         VaultGuard(self.inner.lock())
     }
@@ -200,8 +200,8 @@ impl VaultGuard<'_> {
         Some(seal::seal(key.as_bytes(), purpose, *random(), secret))
     }
 
-    /// Decrypts a secret. Returns `None` if the node key is unknown or is not the right one, or if
-    /// the data is damaged.
+    /// Decrypts a secret. Returns `None` if the node key is unknown or wrong, or if the data is
+    /// damaged.
     pub(crate) fn open(&self, purpose: &str, sealed: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         seal::open(self.0.node_key.as_ref()?.as_bytes(), purpose, sealed)
     }
@@ -220,7 +220,8 @@ pub fn new_unlock_key() -> UnlockKey {
     UnlockKey::new(*random())
 }
 
-// Keys and nonces have different lengths, so the compiler detects a mix-up.
+// Keys and nonces have different lengths, so the compiler detects if one is used in place of the
+// other.
 const _: () = assert!(NONCE_LEN < KEY_LEN);
 
 #[cfg(test)]

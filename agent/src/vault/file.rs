@@ -41,7 +41,7 @@ impl SealedKey {
     }
 }
 
-/// Purpose of the encryption. Decryption needs the same text.
+/// The purpose string that is passed to the encryption. Decryption needs the same string.
 const PURPOSE: &str = "skep node key";
 
 impl LockFile {
@@ -88,7 +88,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Returns the bytes of a hexadecimal text. Returns `None` if the text is not hexadecimal.
+/// Decodes a hexadecimal string. Returns `None` if the string is not hexadecimal.
 pub(crate) fn unhex(text: &str) -> Option<Vec<u8>> {
     let digit = |byte: &u8| char::from(*byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let (pairs, rest) = text.as_bytes().as_chunks::<2>();

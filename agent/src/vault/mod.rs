@@ -1,23 +1,23 @@
 //! Encrypts the keys of a manager on its disk while autolock is on.
 //!
 //! - **State:** this component owns `DATA/lock.json`, and the node key in memory. The node key
-//!   consists of 32 random bytes. It encrypts this manager's TLS key (`certificates/node.pem`) and,
-//!   in the manager crate, the key of its Raft log. The file contains the node key, encrypted with
-//!   the swarm's unlock key.
+//!   consists of 32 random bytes. The node key encrypts this manager's TLS key
+//!   (`certificates/node.pem`) and, in the manager crate, the key of the Raft log. `lock.json`
+//!   contains the node key, encrypted with the swarm's unlock key.
 //! - **Input and output:** an operator enters the unlock key after a restart. The managers send
 //!   changes of the unlock key ([`Vault::apply_lock`], [`Vault::remove_lock`]). The vault returns
-//!   the node key as soon as it is known.
+//!   the node key as soon as this key is known.
 //! - **Why a separate node key:** two files contain a secret key, and two files cannot be changed
 //!   atomically. With the node key, a new unlock key changes only `lock.json`. So a single unlock
 //!   key always opens all secrets. `lock.json` contains the id of that key
 //!   ([`KeyId`](skep_proto::model::KeyId)).
 //! - **Order:** when autolock is turned on, the encrypted node key is on disk before anything is
-//!   encrypted with it. When autolock is turned off, everything is decrypted before the node key is
-//!   deleted. After a crash between these steps, some secrets are encrypted and others are not.
-//!   Readers accept both, and the daemon completes the change.
-//! - **Stale changes are ignored:** the file contains the version of the last applied change. A
-//!   starting manager replays its Raft log, which contains older autolock settings. The vault
-//!   ignores them because of their lower version.
+//!   encrypted with the node key. When autolock is turned off, everything is decrypted before the
+//!   node key is deleted. After a crash between these steps, some secrets are encrypted and others
+//!   are not. The code that reads secrets accepts both forms, and the daemon completes the change.
+//! - **Stale changes are ignored:** `lock.json` contains the version of the last applied change.
+//!   When a manager starts, it replays its Raft log, which contains older autolock settings. The
+//!   vault ignores these settings because their version is lower.
 //! - **Memory** that contained a key is wiped before it is freed. The kernel may have written such
 //!   memory to the swap space before, so operators should encrypt the swap space.
 //! - **Why no password:** an unlock key has 256 random bits, so no slow key derivation is needed.

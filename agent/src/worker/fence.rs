@@ -17,8 +17,8 @@ impl Worker {
         self.contact = contact;
     }
 
-    /// Marks a task as fenced if its template requires it. The task cannot start before the next
-    /// contact with a leader.
+    /// Marks a task as fenced if the task's template requires fencing. A fenced task cannot start
+    /// before the next contact with a leader.
     pub(super) fn fence(&mut self, id: TaskId) {
         if self.stops_after(id).is_some() {
             self.fenced.insert(id);
@@ -110,8 +110,8 @@ impl Worker {
         let held = self.tasks.get(&id);
         let template = held.and_then(|held| self.template(held));
         let grace = template.map_or(STOP_GRACE_DEFAULT, |template| template.spec.container.stop_grace);
-        // The grace period begins when the disconnect time limit expires, even if the agent notices
-        // that later. So subtract the time that has passed since the expiry.
+        // The grace period begins when the time limit for a disconnected node expires, even if the
+        // agent notices the expiry later. So subtract the time that has passed since the expiry.
         let after = template.and_then(|template| template.spec.on_disconnect.stops_after());
         let overdue =
             after.filter(|after| !self.contact.allows_running(*after)).map(|after| self.contact.overdue(after));
@@ -141,8 +141,8 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
     const TASK: TaskId = TaskId::new(1);
 
-    /// Returns the assignment of a task that stops after thirty seconds without contact, with a
-    /// grace period of ten seconds.
+    /// Returns the assignment of a task that stops after thirty seconds without contact. The task's
+    /// grace period is ten seconds.
     fn assignments(desired: DesiredState) -> Assignments {
         let container = ContainerSpec { stop_grace: SECOND * 10, ..ContainerSpec::default() };
         let on_disconnect = OnDisconnect::StopAfter(SECOND * 30);

@@ -41,7 +41,7 @@ fn delta(tasks: &[TaskAssignment], removed: &[u128]) -> Assignments {
     }
 }
 
-/// Simulates that all steps succeed, until the worker requests no more steps. Returns all effects.
+/// Reports success for every step, until the worker requests no more steps. Returns all effects.
 fn settle(worker: &mut Worker, effects: Vec<WorkerEffect>) -> Vec<WorkerEffect> {
     let (mut queue, mut done) = (effects, Vec::new());
     while let Some(effect) = queue.pop() {

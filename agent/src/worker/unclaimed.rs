@@ -1,5 +1,5 @@
-//! Removes unclaimed containers. A container is unclaimed if it belongs to no task in the task list
-//! when the daemon starts.
+//! Removes unclaimed containers. A container is unclaimed if the daemon finds it at startup, but
+//! its task is not in the task list.
 //!
 //! If the daemon crashes before it has written a new task to the task list, the managers assign
 //! this task again. The container from the first assignment may still exist, and has the same id as
@@ -14,8 +14,8 @@ use skep_proto::model::TaskId;
 use super::{Worker, WorkerEffect};
 use crate::task::{TaskEffect, TaskInput};
 
-/// The unclaimed containers that are not removed yet. The value is the next step of the new task
-/// with the same id, if there is such a task.
+/// The unclaimed containers that are not removed yet. If a new task has the same id as a container,
+/// the map value is the next step of that task.
 pub(super) type Unclaimed = BTreeMap<TaskId, Option<TaskEffect>>;
 
 impl Worker {
@@ -25,8 +25,8 @@ impl Worker {
         WorkerEffect::Stop(id, Duration::ZERO)
     }
 
-    /// Handles the result of a step for an unclaimed container. Returns `None` if the input is for
-    /// the task with the same id.
+    /// Handles the result of a step for an unclaimed container. Returns `None` if the input is not
+    /// for this container but for a new task with the same id.
     pub(super) fn unclaimed_step(&mut self, id: TaskId, input: &TaskInput) -> Option<Vec<WorkerEffect>> {
         self.unclaimed.get(&id)?;
         match input {

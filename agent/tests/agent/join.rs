@@ -48,7 +48,7 @@ struct Authority {
     joins: AtomicUsize,
 }
 
-/// Signs a request with the key of a new certificate authority that no node trusts.
+/// Signs a certificate request with the key of a new, untrusted certificate authority.
 pub(crate) fn signed(csr: &str, node: NodeId, cluster: ClusterId, role: NodeRole) -> pb::JoinReply {
     let mut request = CertificateSigningRequestParams::from_pem(csr).unwrap();
     let ou = if role == NodeRole::Manager { "swarm-manager" } else { "swarm-worker" };

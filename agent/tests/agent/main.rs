@@ -73,7 +73,7 @@ async fn wait_for(what: &str, condition: impl Fn() -> bool) {
     tokio::time::timeout(PATIENCE, poll).await.unwrap_or_else(|_| panic!("timed out while waiting until {what}"));
 }
 
-/// Returns an agent with running tasks, and the session that it has opened.
+/// Returns an agent with running tasks, and the agent's session.
 async fn running(dir: &Path, manager: &mut Manager, executor: &Arc<SimExecutor>, tasks: &[TaskId]) -> (Agent, Session) {
     let agent = start(dir, manager, executor).await;
     let mut session = manager.session().await;
@@ -99,8 +99,8 @@ async fn number_of_simultaneous_container_creations_is_limited() {
     agent.shutdown(false).await.unwrap();
 }
 
-/// The download of an image can take minutes. It must not delay other tasks, and the task that
-/// needs the image can be removed before the download has ended.
+/// The download of an image can take minutes. The download must not delay other tasks. Also, the
+/// task that needs the image can be removed before the download has ended.
 #[tokio::test]
 async fn slow_image_download_does_not_delay_other_tasks() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);

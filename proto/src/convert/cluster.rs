@@ -16,8 +16,8 @@ const HEARTBEAT_MS_MIN: u64 = 100;
 /// too long.
 const HEARTBEAT_MS_MAX: u64 = 600_000;
 /// Minimum lifetime of certificates: one hour, as in Docker. With a shorter lifetime, nodes would
-/// renew all the time, and a brief outage would let their certificates expire. The lifetime also
-/// should not be shorter than the hour by which certificates are backdated.
+/// renew their certificates all the time, and the certificates would expire during a brief outage.
+/// Also, the lifetime should not be shorter than `BACKDATE`, which is one hour.
 const CERTIFICATE_MS_MIN: u64 = 3_600_000;
 /// Maximum lifetime of certificates: a hundred years.
 const CERTIFICATE_MS_MAX: u64 = 100 * 366 * 24 * 3_600_000;

@@ -1,6 +1,6 @@
 //! Converts the container of a task between messages and validated values. Options with default
-//! values are omitted from the message. So a spec that uses no new option is encoded as in older
-//! versions.
+//! values are omitted from the message. So a spec without new options has the same encoding as in
+//! older versions of Skep.
 
 use super::error::ConvertError;
 use super::fields::{each, in_range, span, span_ms};

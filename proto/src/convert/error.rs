@@ -27,7 +27,7 @@ pub enum ConvertError {
     /// The number is outside its range.
     #[error("use {value} as {field}: it must be between {min} and {max}")]
     Range {
-        /// The field, in words that users know.
+        /// The name of the field, as users know it.
         field: &'static str,
         /// The refused value.
         value: u64,
@@ -39,7 +39,7 @@ pub enum ConvertError {
     /// The duration is outside its range.
     #[error("use {} as {field}: it must be between {} and {}", span_text(*ms), span_text(*min_ms), span_text(*max_ms))]
     Span {
-        /// The field, in words that users know.
+        /// The name of the field, as users know it.
         field: &'static str,
         /// The refused duration in milliseconds.
         ms: u64,
@@ -51,7 +51,7 @@ pub enum ConvertError {
     /// The text has the wrong format.
     #[error("use {value:?} as {field}: {rule}")]
     Form {
-        /// The field, in words that users know.
+        /// The name of the field, as users know it.
         field: &'static str,
         /// The refused text.
         value: String,

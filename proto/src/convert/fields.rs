@@ -60,7 +60,7 @@ pub(super) fn in_range(value: u64, field: &'static str, min: u64, max: u64) -> R
     if (min..=max).contains(&value) { Ok(value) } else { Err(ConvertError::Range { field, value, min, max }) }
 }
 
-/// Reads a port number of at least `min`.
+/// Reads a port number, which must be at least `min`.
 pub(super) fn port(value: u32, field: &'static str, min: u64) -> Result<u16, ConvertError> {
     let value = in_range(value.into(), field, min, u16::MAX.into())?;
     Ok(u16::try_from(value).expect("checked against the largest port"))

@@ -9,7 +9,8 @@ use crate::model::{
 };
 use crate::pb;
 
-/// Maximum number of runs that a job keeps. Each change of a run writes all of them to the log.
+/// Maximum number of runs in the history of a job. Each change of a run writes the whole history to
+/// the Raft log.
 const HISTORY_MAX: u64 = 100;
 
 /// Bounds for the time until an ended job is removed. The minimum gives a waiting client some

@@ -24,7 +24,7 @@ impl From<&RegistryLogin> for pb::RegistryLogin {
 }
 
 impl RegistryLogin {
-    /// Returns the message that stores the login of the service with this id.
+    /// Converts the login into a message for storage. `service` is the id of the service.
     #[must_use]
     pub fn stored(&self, service: Vec<u8>) -> pb::StoredLogin {
         pb::StoredLogin { service, registry: self.registry.clone(), login: Some(self.into()) }
@@ -32,7 +32,7 @@ impl RegistryLogin {
 }
 
 impl Object {
-    /// Returns the messages that store the older versions of the content.
+    /// Converts the older versions of the content into messages for storage.
     pub fn stored_versions(&self) -> impl Iterator<Item = pb::ObjectVersion> {
         let stored = |(version, data): (&u32, &Zeroizing<Vec<u8>>)| pb::ObjectVersion {
             id: self.id.to_bytes(),

@@ -114,8 +114,8 @@ impl TryFrom<pb::FileReference> for FileReference {
     }
 }
 
-/// Reads a numeric user or group id. Names cannot be resolved, because the node writes the file
-/// before the container exists.
+/// Reads a numeric user or group id. User and group names cannot be resolved, because the node
+/// writes the secret or config before the container exists.
 fn owner(text: String, field: &'static str) -> Result<u32, ConvertError> {
     let number = if text.is_empty() { Some(0) } else { text.parse::<i32>().ok().and_then(|id| id.try_into().ok()) };
     number.ok_or(ConvertError::Form { field, value: text, rule: "give a number from 0 to 2147483647" })

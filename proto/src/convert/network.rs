@@ -22,12 +22,12 @@ fn parse<T: FromStr>(text: &str, field: &'static str, rule: &'static str) -> Res
     text.parse().map_err(|_| ConvertError::Form { field, value: text.to_owned(), rule })
 }
 
-/// Reads an IP address. An empty text means `None`.
+/// Reads an IP address. An empty string means `None`.
 pub(super) fn optional_address(text: &str, field: &'static str) -> Result<Option<IpAddr>, ConvertError> {
     (!text.is_empty()).then(|| parse(text, field, ADDRESS_RULE)).transpose()
 }
 
-/// Writes a value as text. `None` becomes an empty text.
+/// Writes a value as a string. `None` becomes an empty string.
 pub(super) fn optional_text(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }
@@ -184,8 +184,9 @@ fn pool(text: &str, subnet_bits: u8) -> Result<Ipv4Net, ConvertError> {
     Ok(pool)
 }
 
-/// Returns the pools, the prefix length and the port for a message. Default values are omitted, so
-/// a cluster without these settings is encoded as in older versions.
+/// Returns the address pools, the prefix length and the port, as fields for a message. Default
+/// values are omitted, so a cluster without these settings has the same encoding as in older
+/// versions of Skep.
 pub(super) fn overlay_settings_out(settings: &OverlaySettings) -> (Vec<String>, u32, u32) {
     let pools = settings.pools.iter().flatten().map(Ipv4Net::to_string).collect();
     let bits = if settings.subnet_bits == SUBNET_BITS_DEFAULT { 0 } else { settings.subnet_bits };

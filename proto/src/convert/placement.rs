@@ -8,7 +8,7 @@ use crate::model::{
 };
 use crate::pb;
 
-/// Bounds for the time between two automatic moves.
+/// Bounds for the time between two automatic task moves during rebalancing.
 const REBALANCE_EVERY_MS: std::ops::RangeInclusive<u64> = 1_000..=366 * 24 * 3_600_000;
 
 impl TryFrom<pb::Placement> for Placement {

@@ -1,4 +1,5 @@
-//! Converts the settings of updates and of the autoscaler, rollbacks and earlier specs.
+//! Converts update settings, autoscaler settings, rollbacks and earlier specs between messages and
+//! validated values.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +15,8 @@ use crate::model::{
 };
 use crate::pb;
 
-/// Maximum target in percent. A target can be above 100, because a task may use more than it
-/// reserves.
+/// Maximum target of the autoscaler in percent. A target can be above 100, because a task may use
+/// more resources than it reserves.
 const PERCENT_MAX: u64 = 100_000;
 
 /// Reads a duration for which zero means the default.

@@ -2,9 +2,9 @@
 //! machine knows the secret.
 //!
 //! The id of the new node is a digest of the secret. If the machine loses the connection before the
-//! answer arrives, it repeats the request with the same secret and gets the same node. No other
-//! machine can request this node, because the id does not reveal the secret. After the node has
-//! connected, the secret is no longer needed.
+//! answer arrives, the machine repeats the request with the same secret and gets the same node id.
+//! No other machine can join with this id, because the id does not reveal the secret. After the
+//! node has connected, the secret is no longer needed.
 
 use std::fmt;
 

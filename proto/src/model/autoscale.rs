@@ -1,4 +1,4 @@
-//! The settings with which the managers choose the number of replicas of a service.
+//! The settings of the autoscaler, which chooses the number of replicas of a service.
 
 use std::time::Duration;
 
@@ -14,27 +14,27 @@ pub struct Autoscale {
     pub min_replicas: u32,
     /// Maximum number of replicas.
     pub max_replicas: u32,
-    /// Target CPU use in percent. 100% is the task's reservation, or its limit if it has no
-    /// reservation, or one CPU if it has neither.
+    /// Target CPU use in percent. 100% is the task's CPU reservation. Without a reservation, 100%
+    /// is the task's CPU limit. Without a limit either, 100% is one CPU.
     pub cpu_percent: Option<u32>,
-    /// Target memory use in percent. 100% is the task's reservation, or its limit if it has no
-    /// reservation.
+    /// Target memory use in percent. 100% is the task's memory reservation. Without a reservation,
+    /// 100% is the task's memory limit.
     pub memory_percent: Option<u32>,
-    /// A number that each task serves over HTTP.
+    /// A custom metric that each task serves over HTTP.
     pub metric: Option<MetricTarget>,
     /// Time for which the load must stay low before replicas are removed.
     pub quiet: Duration,
 }
 
 impl Autoscale {
-    /// Returns the number within the bounds that is closest to `replicas`.
+    /// Clamps `replicas` to the range from the minimum to the maximum.
     #[must_use]
     pub fn bounded(&self, replicas: u32) -> u32 {
         replicas.min(self.max_replicas).max(self.min_replicas)
     }
 }
 
-/// A number that each task serves over HTTP, such as the length of its queue.
+/// A custom metric that each task serves over HTTP, such as the length of the task's queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetricTarget {
     /// Port in the container.
@@ -58,7 +58,7 @@ pub struct ScaleEvent {
     pub reason: String,
 }
 
-/// Reads a decimal number that is not negative, and returns it in thousandths.
+/// Parses a non-negative decimal number, and returns it in thousandths.
 #[must_use]
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the range is checked")]
 pub fn parse_millis(text: &str) -> Option<u64> {

@@ -11,12 +11,13 @@ use super::lock::Autolock;
 use super::moment::Moment;
 use super::subnet::OverlaySettings;
 
-/// Maximum number of former root certificates to store. They are used to recognize managers that
-/// missed a rotation. A manager with an even older root is not recognized.
+/// Maximum number of former root certificates to store. These certificates are used to recognize
+/// managers that missed a root rotation. A manager with an even older root is not recognized.
 pub const PAST_ROOTS_MAX: usize = 8;
 
-/// The validity of a certificate begins this long before its creation, so that machines with a late
-/// clock accept it. The lifetime of the certificate is counted from its creation.
+/// The validity of a certificate begins this long before the certificate is created. So a machine
+/// accepts the certificate even if the machine's clock is behind. The lifetime is counted from the
+/// creation.
 pub const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// The cluster object. The managers' state contains exactly one.
@@ -50,17 +51,17 @@ pub struct Cluster {
     /// PEM of the replaced root certificates, newest first. A manager whose certificate was signed
     /// by one of these roots has missed a rotation.
     pub past_roots: Vec<String>,
-    /// The current feature level. It decides how managers apply log entries.
+    /// The current feature level. It decides how managers apply Raft log entries.
     pub feature_level: FeatureLevel,
 }
 
-/// The version of the rules by which managers apply the log. The managers raise it together, once
-/// every manager supports the next level.
+/// The version of the rules that managers use to apply the Raft log. The managers raise the level
+/// together, as soon as every manager supports the next level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FeatureLevel(pub u32);
 
 impl Default for FeatureLevel {
-    /// Returns the first level. A cluster that stores no level has this one.
+    /// Returns the first level. A cluster without a stored level has the first level.
     fn default() -> Self {
         Self(1)
     }
@@ -75,9 +76,9 @@ impl std::fmt::Display for FeatureLevel {
 /// The epoch of a cluster. A new epoch begins when an operator recreates the cluster from one
 /// manager or from a backup. Nodes of an earlier epoch must not act any more.
 ///
-/// The number is the time of the operator's command in Unix milliseconds, raised if needed to
-/// exceed the previous epoch. So the latest command creates the highest epoch, and all nodes follow
-/// that epoch.
+/// The number is the time of the operator's command in Unix milliseconds. If necessary, the number
+/// is increased so that it is larger than the previous epoch. So the latest command creates the
+/// highest epoch, and all nodes follow that epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClusterEpoch(pub u64);
 
@@ -91,7 +92,7 @@ impl ClusterEpoch {
 
 impl Cluster {
     /// Returns the PEM of all trusted root certificates. The join tokens contain the digest of the
-    /// first one.
+    /// first certificate.
     #[must_use]
     pub fn trust(&self) -> String {
         let next = self.rotation.as_ref().map_or("", |rotation| &rotation.certificate);
@@ -112,7 +113,7 @@ pub struct Rotation {
     pub cross_signed: String,
     /// Time when the replacement began.
     pub started_at: Moment,
-    /// Nodes for which the replacement does not wait.
+    /// The rotation does not wait for these nodes.
     pub abandoned: BTreeSet<NodeId>,
 }
 
@@ -152,14 +153,14 @@ pub struct ClusterSpec {
     pub overlay: OverlaySettings,
 }
 
-/// Heartbeat and election timeout of Raft. All managers must use the same values, so they are
-/// constant after the cluster was created.
+/// Heartbeat interval and election timeout of Raft. All managers must use the same values, so the
+/// values cannot change after the cluster was created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
     /// Heartbeat interval of the leader. The default is a tenth of the election timeout, so that
     /// nine lost heartbeats do not cause an election.
     pub heartbeat: Duration,
-    /// Election timeout: a follower without a heartbeat for this time starts an election.
+    /// Election timeout: a follower starts an election if it gets no heartbeat for this time.
     pub election: Duration,
 }
 
@@ -171,8 +172,8 @@ impl Default for RaftTiming {
 
 impl Default for ClusterSpec {
     /// The history limit and the certificate lifetime are the same as in Docker. The heartbeat
-    /// interval is a fifth of Docker's: one message per second is cheap on an open stream, and a
-    /// dead node is detected after three seconds.
+    /// interval is one second, a fifth of Docker's interval. One message per second is cheap on an
+    /// open stream, and a dead node is detected after three seconds.
     fn default() -> Self {
         Self {
             task_history_limit: 5,

@@ -40,7 +40,8 @@ pub enum Operand {
 )]
 pub struct ConstraintError(String);
 
-/// The property of a node that a constraint checks. The key of the constraint names this property.
+/// The property of a node that is checked by a constraint. The key of the constraint selects this
+/// property.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Attribute<'a> {
     Id,
@@ -73,7 +74,7 @@ impl Constraint {
     /// Checks that the key and the values of the constraint are valid.
     ///
     /// # Errors
-    /// The rule that the constraint violates.
+    /// Returns a description of the violated rule.
     pub fn check(&self) -> Result<(), &'static str> {
         let any = |is_wrong: fn(&str) -> bool| self.values().iter().any(|value| is_wrong(value.trim()));
         match attribute(&self.key) {
@@ -94,8 +95,8 @@ impl Constraint {
         }
     }
 
-    /// Returns whether no node can satisfy both this constraint and `other`. Addresses and
-    /// architectures are not compared, because different texts can match the same node.
+    /// Returns `true` if no node can satisfy both this constraint and `other`. Addresses and
+    /// architectures are not compared, because different strings can match the same node.
     #[must_use]
     pub fn excludes(&self, other: &Self) -> bool {
         if !self.equal || self.key != other.key || matches!(attribute(&self.key), Some(Attribute::Ip | Attribute::Arch))
@@ -111,7 +112,7 @@ impl Constraint {
     }
 
     /// Returns whether the node satisfies the constraint. In a comparison, a missing label counts
-    /// as an empty text. So a node without the label `zone` satisfies `node.labels.zone != a`. No
+    /// as an empty string. So a node without the label `zone` satisfies `node.labels.zone != a`. No
     /// node satisfies a constraint with an invalid key.
     #[must_use]
     pub fn holds(&self, node: &Node) -> bool {
@@ -167,7 +168,8 @@ impl fmt::Display for Constraint {
     }
 }
 
-/// Returns the node's value for a key such as `node.labels.zone`, or an empty text if it has none.
+/// Returns the node's value for a key such as `node.labels.zone`, or an empty string if there is no
+/// value.
 #[must_use]
 pub fn label_of<'a>(key: &str, node: &'a Node) -> &'a str {
     let labels = match attribute(key) {
@@ -220,8 +222,8 @@ fn role_name(role: NodeRole) -> &'static str {
     }
 }
 
-/// Returns the kernel's name of an architecture, such as `x86_64` for `amd64`. Images use names
-/// such as `amd64`.
+/// Returns the kernel's name of an architecture. For example, an image says `amd64`, but the kernel
+/// says `x86_64`.
 pub(super) fn architecture(name: &str) -> &str {
     let known = [("amd64", "x86_64"), ("arm64", "aarch64"), ("386", "x86"), ("ppc64le", "powerpc64")];
     known.iter().find(|(alias, _)| alias.eq_ignore_ascii_case(name)).map_or(name, |&(_, canonical)| canonical)

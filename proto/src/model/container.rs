@@ -13,9 +13,9 @@ pub struct ContainerSpec {
     /// Image reference.
     pub image: String,
     /// The pinned image: `NAME@DIGEST` for an image from a registry, or the id of a loaded image.
-    /// Empty if unknown. It is resolved when the spec is created, so all nodes run the same image
-    /// even if the tag moves later. A node that can neither find nor pull the pinned image falls
-    /// back to the image name.
+    /// Empty if unknown. The digest is resolved when the spec is created, so all nodes run the same
+    /// image even if the tag later points to another image. If a node can neither find nor pull the
+    /// pinned image, the node uses the image name instead.
     pub image_digest: String,
     /// Command that replaces the image's entrypoint. `[""]` removes the entrypoint.
     pub command: Vec<String>,
@@ -51,7 +51,7 @@ pub struct ContainerSpec {
     pub secrets: Vec<FileReference>,
     /// Configs that appear as files.
     pub configs: Vec<FileReference>,
-    /// The health check. The default value means the health check of the image.
+    /// The health check. With the default value, the health check of the image is used.
     pub health: HealthCheck,
     /// Names or numbers of additional groups of the user.
     pub groups: Vec<String>,
@@ -69,7 +69,7 @@ pub struct ContainerSpec {
     pub sysctls: BTreeMap<String, String>,
     /// Limits for each process.
     pub ulimits: Vec<Ulimit>,
-    /// A number from -1000 to 1000. If the node has no more memory, the kernel first kills
+    /// A number from -1000 to 1000. If the node runs out of memory, the kernel first kills
     /// processes with a high number.
     pub oom_score_adj: i32,
     /// Settings that change how the container is isolated from its node.
@@ -148,19 +148,19 @@ impl ContainerSpec {
     }
 }
 
-/// A command that regularly checks a container. A field that is zero takes its value from the
-/// image, or else from Docker's defaults.
+/// A command that regularly checks a container. If a field is zero, its value comes from the image,
+/// or else from Docker's defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthCheck {
     /// The command.
     pub test: HealthTest,
     /// Time between two checks.
     pub interval: Duration,
-    /// Time after which a check has failed.
+    /// A check fails if it takes longer than this time.
     pub timeout: Duration,
     /// Number of failures in a row after which the container is unhealthy.
     pub retries: u32,
-    /// Time after the start in which failures do not count.
+    /// Time after the start of the container during which failed checks are ignored.
     pub start_period: Duration,
     /// Time between two checks during the start period.
     pub start_interval: Duration,
@@ -245,7 +245,8 @@ pub struct CgroupSettings {
     pub memory_swappiness: Option<u32>,
     /// Weight of the container, from 10 to 1000, when the disk is busy.
     pub blkio_weight: u16,
-    /// Whether the kernel suspends processes at the memory limit instead of killing one.
+    /// If `true`, the kernel suspends the container's processes at the memory limit instead of
+    /// killing a process.
     pub oom_kill_disable: bool,
 }
 

@@ -1,5 +1,5 @@
-//! Options with which a task can take over its node. A cluster allows all of them, as Docker does,
-//! until an operator denies some.
+//! Options that allow a task to take control of its node. By default, a cluster allows all these
+//! options, as Docker does. An operator can deny some of them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -27,7 +27,7 @@ impl DangerousOption {
     pub const ALL: [Self; 5] =
         [Self::Privileged, Self::Capabilities, Self::Devices, Self::HostNamespaces, Self::BindMounts];
 
-    /// Returns the word for the group in commands and messages.
+    /// Returns the name of the group, as used in commands and messages.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -39,8 +39,8 @@ impl DangerousOption {
         }
     }
 
-    /// Returns whether the task uses an option of this group. A privileged container uses all
-    /// groups, because it can get everything that the other options give.
+    /// Returns whether the task uses an option of this group. A privileged container counts as
+    /// using all groups, because it can get everything that the other options give.
     #[must_use]
     pub fn is_used_by(self, task: &TaskSpec) -> bool {
         let (container, privileges) = (&task.container, &task.container.privileges);

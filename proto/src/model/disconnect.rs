@@ -1,5 +1,5 @@
-//! What happens to a task when its node loses contact to the managers, and when the managers may
-//! start a replacement.
+//! Defines what happens to a task when its node loses contact with the managers, and when the
+//! managers may start a replacement.
 //!
 //! With [`OnDisconnect::Keep`] the task continues to run. Its replacement starts as soon as the
 //! node counts as down, so both can run at the same time. With [`OnDisconnect::StopAfter`] the two
@@ -11,15 +11,16 @@
 //! acknowledges a heartbeat only after three steps:
 //!
 //! 1. It has received the heartbeat.
-//! 2. It has confirmed with a majority of the managers that it still leads.
+//! 2. It has confirmed with a majority of the managers that it is still the leader.
 //! 3. It has sent the node every decision that was made until then.
 //!
-//! The node remembers when it *sent* the heartbeat that was acknowledged last. Let `a` be this
-//! time, and `h` the time when the leader received the heartbeat. Then `a <= h`.
+//! The node remembers when it *sent* the last acknowledged heartbeat. Let `a` be this time, and `h`
+//! the time when the leader received the heartbeat. Then `a <= h`.
 //!
 //! *The node.* Let `T` be the time in [`OnDisconnect::StopAfter`]. The node starts the task only
-//! before `a + T`. It asks the task to stop at `a + T`, and kills it at the end of the stop grace
-//! period. If the daemon is dead or hangs, the task's shim does the same [`WATCHDOG_DELAY`] later.
+//! before `a + T`. At `a + T`, the node asks the task to stop. At the end of the stop grace period,
+//! the node kills the task. If the daemon is dead or hangs, the task's shim does the same, with a
+//! delay of [`WATCHDOG_DELAY`].
 //!
 //! The daemon and the shim read `CLOCK_BOOTTIME`, which also advances while the machine sleeps. The
 //! node stores `a` in a file, so that it survives a restart of the daemon. After a reboot, the file
@@ -33,16 +34,17 @@
 //! least `W / 1.01`. So `W` is longer, because `1.025 / 1.01 > 1 / 0.99`. The assumption is safe: a
 //! quartz clock errs by about 0.01%, and the kernel adjusts it by at most 0.05%.
 //!
-//! *A new leader.* A new leader counts `W` from the beginning of its term, `e`. A majority of the
-//! managers confirmed the old leader after `a`. At least one of them voted for the new leader
-//! later, so `a < e`. The log of the new leader contains all decisions of earlier leaders. The new
-//! leader applies them before it acknowledges a heartbeat.
+//! *A new leader.* Let `e` be the time when the term of a new leader begins. The new leader counts
+//! `W` from `e`. A majority of the managers confirmed the old leader after `a`. At least one of
+//! these managers voted for the new leader later, so `a < e`. The Raft log of the new leader
+//! contains all decisions of earlier leaders. The new leader applies these decisions before it
+//! acknowledges a heartbeat.
 //!
 //! *Decisions during the disconnection.* When the managers decide that a task has stopped, they
-//! write this decision to the log before the node counts as ready again. The leader acknowledges
-//! heartbeats only from ready nodes. A node needs such an acknowledgement to start a task, and it
-//! gets the order to remove the task first. So a task that was not started before the decision
-//! never starts.
+//! write this decision to the Raft log before the node counts as ready again. The leader
+//! acknowledges heartbeats only from ready nodes. A node needs such an acknowledgement to start a
+//! task, but the order to remove the task arrives before the acknowledgement. So a task that was
+//! not started before the decision never starts.
 //!
 //! # Limits of timers
 //! The guarantee has two limits. A process that hangs in the kernel ends only when the kernel call
@@ -62,8 +64,8 @@ pub const STOP_AFTER_MIN: Duration = Duration::from_secs(5);
 /// [`OnDisconnect::Keep`] is the better choice.
 pub const STOP_AFTER_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// How much later than the daemon the shim stops a task on a disconnected node. The delay lets a
-/// working daemon act first, because only the daemon can report the reason.
+/// On a disconnected node, the shim stops a task this much later than the daemon would. The delay
+/// lets a working daemon act first, because only the daemon can report why the task was stopped.
 pub const WATCHDOG_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum time from the kill signal until the task has ended. It includes late timers, a busy
@@ -74,13 +76,13 @@ pub const KILL_TIME: Duration = Duration::from_secs(5);
 /// run at the same time.
 pub const CLOCK_ERROR_PERCENT_MAX: u32 = 1;
 
-/// What happens to a task when its node loses contact to the managers.
+/// What happens to a task when its node loses contact with the managers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnDisconnect {
     /// The task continues to run.
     #[default]
     Keep,
-    /// The node stops the task after this time without contact to a leader. A replacement starts
+    /// The node stops the task after this time without contact with a leader. A replacement starts
     /// only after the task has certainly stopped.
     StopAfter(Duration),
 }
@@ -96,9 +98,9 @@ impl OnDisconnect {
         }
     }
 
-    /// Returns the time after the last contact with a node at which its task has certainly stopped.
-    /// `stop_grace` is the stop grace period of the task. Returns `None` if the node never stops
-    /// the task by itself.
+    /// Returns how long the managers must wait after the last contact with a node until the task
+    /// has certainly stopped. `stop_grace` is the stop grace period of the task. Returns `None` if
+    /// the node never stops the task by itself.
     #[must_use]
     pub fn fence(self, stop_grace: Duration) -> Option<Duration> {
         let gone = self.stops_after()? + WATCHDOG_DELAY + stop_grace + KILL_TIME;

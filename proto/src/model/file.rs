@@ -1,4 +1,5 @@
-//! References from a service to the secrets and configs that its containers see as files.
+//! References from a service to secrets and configs. The containers of the service see them as
+//! files.
 
 use super::id::ObjectId;
 use super::mount::clean_path;
@@ -34,8 +35,8 @@ pub enum OnChange {
     /// The tasks keep the content with which they have started.
     #[default]
     Nothing,
-    /// The files of the tasks get the new content. Then their programs get the signal with this
-    /// name.
+    /// The files of the tasks get the new content. Then the programs of the tasks get a signal. The
+    /// string is the name of the signal.
     Signal(String),
     /// A rolling update replaces the tasks. The managers set [`FileReference::version`] in the spec
     /// to the newest version, so a rollback also restores the earlier content.

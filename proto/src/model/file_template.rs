@@ -12,11 +12,12 @@ use zeroize::Zeroizing;
 use super::object::ObjectKind;
 use super::template::{Placeholder, TaskValues, action_end, placeholder, quoted};
 
-/// Maximum size of an expanded template in bytes. The file reaches its node in one message.
+/// Maximum size of an expanded template in bytes. The limit exists because the file is sent to the
+/// node in one message.
 pub const EXPANDED_BYTES_MAX: usize = 2 << 20;
 
-/// Maximum number of characters that an error quotes from a template action (`{{…}}`). The limit
-/// exists because a template can contain secrets.
+/// Maximum number of characters of a template action (`{{…}}`) that appear in an error message. The
+/// limit exists because a template can contain secrets.
 const SHOWN_MAX: usize = 40;
 
 /// The reason why a template cannot be expanded.
@@ -40,7 +41,7 @@ pub enum FileTemplateError {
         /// Number of the line, from 1.
         line: usize,
     },
-    /// The template names a file that the container does not have.
+    /// The template refers to a file that the container does not have.
     #[error("it uses the {kind} with the target {target:?}, which the service does not have; add it with --{kind}")]
     NoFile {
         /// The kind of the missing object.
@@ -59,7 +60,7 @@ pub struct TemplateInputs<'a> {
     pub values: &'a TaskValues<'a>,
     /// The environment of the container, as in its spec.
     pub env: &'a [String],
-    /// Returns the data of the secret or config with this target.
+    /// Returns the data of the secret or config that has the given target path.
     pub file: &'a dyn Fn(ObjectKind, &str) -> Option<&'a [u8]>,
 }
 
@@ -79,7 +80,7 @@ enum Action {
 /// Returns the data with all actions replaced by their values.
 ///
 /// # Errors
-/// If the data is not a valid template, or if it names a file that does not exist.
+/// If the data is not a valid template, or if the template refers to a file that does not exist.
 pub fn expand_file(data: &[u8], inputs: &TemplateInputs<'_>) -> Result<Zeroizing<Vec<u8>>, FileTemplateError> {
     let text = str::from_utf8(data).map_err(|_| FileTemplateError::NotText)?;
     let (mut out, mut rest) = (Zeroizing::new(Vec::new()), text);

@@ -1,5 +1,5 @@
-//! Limits of a join token: its expiry and its number of uses. A grant also records that a token was
-//! replaced. A token without a grant is valid forever.
+//! A grant stores the limits of a join token: the expiry time and the maximum number of uses. A
+//! grant also records that a token was replaced. A token without a grant is valid forever.
 
 use super::moment::Moment;
 use super::node::NodeRole;
@@ -36,7 +36,7 @@ impl std::fmt::Debug for Grant {
     }
 }
 
-/// The reason why a token that was valid before is refused.
+/// The reason why a token is no longer valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GrantError {
     /// The token was replaced.
@@ -76,8 +76,8 @@ impl Grant {
     }
 }
 
-/// Deletes the oldest grants of invalid tokens until there is room for one more grant. Returns
-/// `false` if there are too many valid tokens.
+/// Deletes the oldest grants of invalid tokens until one more grant can be stored. Returns `false`
+/// if there are too many valid tokens.
 #[must_use]
 pub fn make_room(grants: &mut Vec<Grant>, now: Moment) -> bool {
     while grants.len() >= GRANTS_MAX {
@@ -98,8 +98,8 @@ fn join_count(uses: u32) -> String {
     if uses == 1 { "one join".to_owned() } else { format!("{uses} joins") }
 }
 
-/// Formats a duration as a number of its largest unit, such as "2 days". This is exact enough to
-/// say when a token expired.
+/// Formats a duration with only its largest unit, such as "2 days". This is exact enough to say
+/// when a token expired.
 fn coarse_duration(span: Duration) -> String {
     let seconds = span.as_secs();
     let (count, unit) = match seconds {

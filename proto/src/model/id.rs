@@ -60,9 +60,9 @@ pub fn prefix_range(prefix: &str) -> Option<(u128, u128)> {
     Some((fill(0), fill(35)))
 }
 
-/// The bits of an id as two words. The upper word is first, so that the derived comparison gives
-/// the numeric order. A `u128` needs an alignment of 16 bytes, and would add 40 bytes of padding to
-/// each task. That matters in a cluster with a million tasks.
+/// The bits of an id as two `u64` values. The upper half is first, so that the derived comparison
+/// gives the numeric order. A `u128` needs an alignment of 16 bytes, and would add 40 bytes of
+/// padding to each task. That matters in a cluster with a million tasks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Halves(u64, u64);
 
@@ -139,7 +139,7 @@ typed_id!(
     ClusterId
 );
 typed_id!(
-    /// Id of a node. Its certificate contains it as CN (common name).
+    /// Id of a node. The node's certificate contains the id as CN (common name).
     NodeId
 );
 typed_id!(

@@ -10,8 +10,8 @@ use super::spec::{Mode, ServiceSpec};
 /// Default number of runs that a job keeps.
 pub const JOB_HISTORY_DEFAULT: u32 = 5;
 
-/// Maximum number of concurrent runs of one job. Further runs are refused or skipped, so that
-/// endless runs cannot fill the cluster.
+/// Maximum number of concurrent runs of one job. At this limit, a new run is refused or skipped. So
+/// the cluster cannot fill up with runs that never end.
 pub const ACTIVE_RUNS_MAX: usize = 10;
 
 /// The settings that only jobs have.
@@ -21,13 +21,15 @@ pub struct JobSettings {
     pub backoff_limit: Option<u32>,
     /// A run fails if it takes longer than this. `None`: no limit.
     pub time_limit: Option<Duration>,
-    /// The service is removed this long after the end of its last run. `None`: it stays.
+    /// The service is removed this long after its last run has ended. `None`: the service is never
+    /// removed.
     pub remove_after: Option<Duration>,
-    /// Number of runs that are kept with their tasks. `None`: [`JOB_HISTORY_DEFAULT`].
+    /// Number of runs in the job's history. The tasks of these runs are kept too. `None`:
+    /// [`JOB_HISTORY_DEFAULT`].
     pub history: Option<u32>,
     /// What happens if a run is due while another run is still active.
     pub concurrency: ConcurrencyPolicy,
-    /// The times at which runs start. `None`: each change of the spec starts a run.
+    /// The times at which a run starts. `None`: each change of the spec starts a run.
     pub schedule: Option<Schedule>,
 }
 
@@ -39,7 +41,7 @@ pub enum ConcurrencyPolicy {
     Forbid,
     /// The old run stops.
     Replace,
-    /// Both continue.
+    /// The new run starts, and the old run continues.
     Allow,
 }
 
@@ -53,7 +55,7 @@ pub struct JobStatus {
     /// Number of scheduled runs that were skipped. All runs that were missed during one outage
     /// count as one.
     pub skipped: u64,
-    /// Scheduled time and reason of the last run that did not start.
+    /// The last run that was skipped: its scheduled time, and why it was skipped.
     pub last_skip: Option<(Moment, String)>,
 }
 
@@ -121,7 +123,7 @@ impl Mode {
         matches!(self, Self::Global | Self::GlobalJob)
     }
 
-    /// Returns the name of the mode on Docker's command line.
+    /// Returns the name that Docker's command line uses for the mode.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -160,7 +162,7 @@ impl JobRun {
 }
 
 impl JobStatus {
-    /// Returns the status of a new service, or `None` if it is not a job.
+    /// Returns the job status of a new service, or `None` if the service is not a job.
     #[must_use]
     pub fn of_new_service(spec: &ServiceSpec, now: Moment) -> Option<Self> {
         let mut status = spec.mode.is_job().then(Self::default)?;
@@ -190,7 +192,7 @@ impl JobStatus {
         self.runs.binary_search_by_key(&iteration, |run| run.iteration).ok().map(|index| &self.runs[index])
     }
 
-    /// Returns why no further run may start now, or `None` if one may start.
+    /// Returns the reason why a new run cannot start now, or `None` if a new run may start.
     #[must_use]
     pub fn obstacle(&self, policy: ConcurrencyPolicy) -> Option<String> {
         let active: Vec<&JobRun> = self.runs.iter().filter(|run| run.is_active()).collect();
@@ -228,8 +230,8 @@ impl JobStatus {
         self.forget_old_runs(&spec.job);
     }
 
-    /// Removes the oldest ended runs above the history limit. The newest run always stays, because
-    /// the number of the next run is derived from it.
+    /// Removes the oldest ended runs if the history is longer than its limit. The newest run always
+    /// stays, because the number of the next run is derived from it.
     fn forget_old_runs(&mut self, settings: &JobSettings) {
         let limit = usize::try_from(settings.history.unwrap_or(JOB_HISTORY_DEFAULT)).unwrap_or(usize::MAX);
         let (mut surplus, newest) = (self.runs.len().saturating_sub(limit), self.runs.last().map(|run| run.iteration));

@@ -18,11 +18,12 @@ pub const UNLOCK_PREFIX: &str = "SWMKEY-1-";
 pub const UNLOCK_KEY_LEN: usize = 32;
 
 /// Maximum number of previous unlock keys that the swarm stores. A manager that was offline during
-/// a key rotation needs the previous key. If that key is no longer stored, the operator must
-/// remember it or let the manager join again.
+/// a key rotation needs the previous key. If that key is no longer stored, the operator needs an
+/// own copy of the key, or the manager must join again.
 const PREVIOUS_KEYS_MAX: usize = 8;
 
-/// The key that unlocks managers. Its memory is wiped on drop. `Debug` prints only its id.
+/// The key that unlocks managers. The key is erased from memory on drop. `Debug` prints only the
+/// key's id.
 #[derive(Clone, PartialEq, Eq)]
 pub struct UnlockKey([u8; UNLOCK_KEY_LEN]);
 
@@ -33,8 +34,8 @@ pub struct KeyId([u8; 4]);
 /// The autolock setting of a cluster and its unlock keys.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Autolock {
-    /// Number that grows with every change of the key. A manager that replays old log entries uses
-    /// this number to ignore stale settings.
+    /// A counter that grows with every change of the key. When a manager replays old Raft log
+    /// entries, it uses this counter to ignore stale settings.
     pub version: u64,
     /// The current key. `None` if autolock is off.
     pub key: Option<UnlockKey>,
@@ -42,8 +43,8 @@ pub struct Autolock {
     pub previous_keys: Vec<UnlockKey>,
 }
 
-/// The reason why a text is not an unlock key. The error does not contain the text, because it may
-/// be a mistyped key.
+/// The reason why a string is not an unlock key. The error does not contain the string, because the
+/// string may be a real key with a typing error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnlockKeyError {
     /// The prefix is wrong.
@@ -150,16 +151,16 @@ impl fmt::Debug for Autolock {
 }
 
 impl Autolock {
-    /// Returns the setting with a new key. `None` switches autolock off. The version grows, so all
-    /// managers apply the change.
+    /// Returns a copy of the setting that has a new key. `None` turns autolock off. The version
+    /// grows, so all managers apply the change.
     #[must_use]
     pub fn with_key(&self, key: Option<UnlockKey>) -> Self {
         let previous_keys = self.key.iter().chain(&self.previous_keys).take(PREVIOUS_KEYS_MAX).cloned().collect();
         Self { version: self.version + 1, key, previous_keys }
     }
 
-    /// Returns the setting with autolock on or off. `new_key` is used only if this call switches
-    /// autolock on. If nothing changes, the version stays the same.
+    /// Returns a copy of the setting in which autolock is on or off. `new_key` is used only if this
+    /// call turns autolock on. If nothing changes, the version stays the same.
     #[must_use]
     pub fn with_enabled(&self, on: bool, new_key: UnlockKey) -> Self {
         match (on, self.key.is_some()) {
@@ -169,20 +170,21 @@ impl Autolock {
         }
     }
 
-    /// Returns the setting for a new epoch of the cluster. Its version is higher than any version
-    /// that the managers of the former epoch can have reached.
+    /// Returns the setting for a new epoch of the cluster. The new version is higher than any
+    /// version that is possible in the former epoch.
     #[must_use]
     pub fn in_epoch(&self, epoch: ClusterEpoch) -> Self {
         Self { version: epoch.0.max(self.version + 1), ..self.clone() }
     }
 
-    /// Returns the key with this id, if it is the current key or a stored previous one.
+    /// Searches the current key and the stored previous keys for the key that has this id.
     #[must_use]
     pub fn find(&self, id: KeyId) -> Option<&UnlockKey> {
         self.key.iter().chain(&self.previous_keys).find(|key| key.id() == id)
     }
 
-    /// Returns the setting without the previous keys, because a manager does not need them.
+    /// Returns a copy of the setting that has no previous keys, because a manager does not need
+    /// them.
     #[must_use]
     pub fn without_previous_keys(&self) -> Self {
         Self { previous_keys: Vec::new(), ..self.clone() }

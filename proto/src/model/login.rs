@@ -1,4 +1,4 @@
-//! The logins with which nodes pull the images of a service.
+//! The registry logins that nodes use to pull the images of a service.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ const REGISTRIES_MAX: usize = 4;
 /// A user name with a password, or an identity token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RegistryLogin {
-    /// The registry, as in an image reference. Nodes send the login to no other registry.
+    /// The registry, as in an image reference. Nodes send the login only to this registry.
     pub registry: String,
     /// The user name.
     pub username: String,

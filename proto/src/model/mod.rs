@@ -8,10 +8,10 @@
 //! - [`rollout`]: failed updates, rollbacks and earlier specs. [`autoscale`]: replicas that follow
 //!   the load.
 //! - [`task`]: one run of one container on one node. [`disconnect`]: what happens to a task when
-//!   its node loses contact to the managers.
-//! - [`container`]: the container of a task. [`mount`]: its mounts. [`mod@file`]: its secrets and
-//!   configs. [`file_template`]: templates in them. [`danger`]: options that a cluster can deny.
-//!   [`login`]: the logins for its image.
+//!   its node loses contact with the managers.
+//! - [`container`]: the container of a task. [`mount`]: the container's mounts. [`mod@file`]: the
+//!   container's secrets and configs. [`file_template`]: templates in secrets and configs.
+//!   [`danger`]: options that a cluster can deny. [`login`]: registry logins.
 //! - [`template`]: placeholders in container settings, which have a different value for each task.
 //! - [`node`], [`cluster`]: the machines, and their common settings. [`constraint`]: which nodes a
 //!   task may run on. [`placement`]: all rules for the choice of nodes.
@@ -19,7 +19,7 @@
 //! - [`object`]: configs and secrets, which differ only in their content.
 //! - [`network`]: overlay networks. [`subnet`]: their addresses, and the pools of the cluster.
 //! - [`stack`]: groups of services that are deployed together.
-//! - [`text`]: length limits for the texts of agents.
+//! - [`text`]: length limits for the strings that agents send.
 //! - [`token`]: join tokens. [`grant`]: limits of join tokens. [`attempt`]: identifies a join that
 //!   was not completed yet.
 //! - [`lock`]: the keys that unlock managers after a restart.
@@ -94,10 +94,10 @@ pub use token::{JoinToken, RootDigest, TokenError, TokenSecret, TokenText};
 /// The metadata that all stored objects have, in addition to their id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
-    /// Raft index of the last write. An update names the version on which it is based, and is
-    /// refused if the object has changed since then.
+    /// Raft index of the last write. An update contains the version that it is based on. The update
+    /// is refused if the object has changed since that version.
     pub version: u64,
-    /// Time when the object was created, by the clock of the leader that proposed it.
+    /// Time when the object was created, by the clock of the leader at that time.
     pub created_at: Moment,
     /// Time of the last write, by the clock of the leader that proposed the write.
     pub updated_at: Moment,

@@ -1,5 +1,5 @@
-//! Times and random numbers as values. Only code that does I/O reads a clock or a random generator.
-//! It passes the result to the code that makes decisions.
+//! Times and random numbers as values. Only I/O code reads a clock or a random generator. The I/O
+//! code passes the result to the code that makes decisions.
 
 use std::fmt;
 use std::ops::{Add, Sub};

@@ -1,5 +1,4 @@
-//! Volumes, paths of the node, filesystems in memory and images that are mounted into the container
-//! of a task.
+//! The mounts of a task's container: volumes, paths of the node, filesystems in memory, and images.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +12,7 @@ pub struct Mount {
     pub source: String,
     /// Absolute path in the container. It can contain placeholders.
     pub target: String,
-    /// Whether the container cannot write to the mount.
+    /// Whether the mount is read-only.
     pub read_only: bool,
     /// The part of a volume or image that is mounted. Empty for the whole source.
     pub subpath: String,
@@ -64,14 +63,15 @@ pub struct VolumeOptions {
     pub driver_options: BTreeMap<String, String>,
 }
 
-/// Options of a mount of a path of the node.
+/// Options of a bind mount, which mounts a path of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BindOptions {
     /// One of [`PROPAGATIONS`]. Empty for `rprivate`.
     pub propagation: String,
     /// Whether the mounts below the source are left out.
     pub non_recursive: bool,
-    /// Whether the node creates a missing source directory. Otherwise, it rejects the task.
+    /// Whether the node creates a missing source directory. If `false`, a missing source causes the
+    /// node to reject the task.
     pub create_source: bool,
     /// Whether the mounts below a read-only source stay writable.
     pub read_only_non_recursive: bool,

@@ -11,15 +11,16 @@ use super::subnet::{Subnet, overlap};
 
 /// Name of the built-in network that stands for the ingress ports.
 pub const INGRESS_NAME: &str = "ingress";
-/// VXLAN network identifier of the ingress traffic. All other networks have larger ones.
+/// VXLAN network identifier of the ingress traffic. All other networks have larger identifiers.
 pub const INGRESS_VNI: u32 = 4096;
 /// Option that encrypts the traffic between nodes.
 pub const OPTION_ENCRYPTED: &str = "encrypted";
 /// Option that sets the MTU of the containers' interfaces.
 pub const OPTION_MTU: &str = "com.docker.network.driver.mtu";
-/// Maximum number of reserved addresses in a subnet. A network with more is refused.
+/// Maximum number of reserved addresses in a subnet. A network with more reserved addresses is
+/// refused.
 const RESERVED_MAX: usize = 256;
-/// Names that Docker's clients use for networks that every node has.
+/// Docker's names for the built-in networks that exist on every node.
 const BUILT_IN_NAMES: [&str; 5] = ["host", "none", "bridge", "default", INGRESS_NAME];
 /// Addresses with a special meaning for the kernel.
 const SPECIAL_RANGES: [&str; 7] =
@@ -36,7 +37,7 @@ pub struct NetworkContent {
     pub is_ingress: bool,
     /// Whether tasks get an IPv6 address in addition to their IPv4 address.
     pub has_ipv6: bool,
-    /// At most one subnet of each family. The managers add the missing ones.
+    /// At most one IPv4 subnet and one IPv6 subnet. The managers add missing subnets.
     pub subnets: Vec<Subnet>,
     /// Options of Docker's overlay driver.
     pub options: BTreeMap<String, String>,
@@ -136,13 +137,13 @@ pub enum NetworkProblem {
     /// The name belongs to a built-in network.
     #[error("a built-in network has this name; use another name")]
     BuiltInName,
-    /// The network has two subnets of one family.
+    /// The network has two subnets of the same address family.
     #[error("an overlay network has at most one IPv4 subnet and one IPv6 subnet; use one larger subnet")]
     SeveralSubnets,
     /// The network has an IPv6 subnet, but IPv6 is off.
     #[error("it has an IPv6 subnet, but IPv6 is off; add --ipv6")]
     Ipv6Off,
-    /// The subnet does not begin with its first address.
+    /// The address of the subnet has host bits that are not zero.
     #[error("{cidr} is not the beginning of a subnet; use {}", cidr.trunc())]
     HostBits {
         /// The given subnet.
@@ -167,13 +168,13 @@ pub enum NetworkProblem {
     /// The subnet has too many reserved addresses.
     #[error("a subnet has at most {RESERVED_MAX} auxiliary addresses; use --ip-range to keep more addresses free")]
     Reserved,
-    /// No task could get an address.
+    /// The subnet has no address that a task could use.
     #[error("subnet {cidr} leaves no address for tasks; use a larger subnet or IP range")]
     NoAddresses {
         /// The subnet.
         cidr: IpNet,
     },
-    /// The MTU cannot work.
+    /// The MTU is not valid.
     #[error("the MTU {value:?} cannot work; use a number from {min} to 65000")]
     Mtu {
         /// The given value.
@@ -193,7 +194,7 @@ pub enum NetworkProblem {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkAttachment {
     /// Id of an overlay network as text, or `host`, `none` or `bridge`. A request may also contain
-    /// a name, which the API replaces by the id.
+    /// the name of a network. The API replaces the name with the id.
     pub network: String,
     /// Further DNS names of the service on this network.
     pub aliases: Vec<String>,
@@ -202,13 +203,14 @@ pub struct NetworkAttachment {
 }
 
 impl NetworkAttachment {
-    /// Returns the id of the overlay network, or `None` for a network of one node.
+    /// Returns the id of the overlay network, or `None` if the network is local to a node.
     #[must_use]
     pub fn overlay(&self) -> Option<ObjectId> {
         self.network.parse().ok()
     }
 
-    /// Returns whether the network is one that each node has for itself.
+    /// Returns whether the network is local, which means that each node has its own network with
+    /// this name.
     #[must_use]
     pub fn is_local(&self) -> bool {
         ["host", "none", "bridge"].contains(&self.network.as_str())
@@ -253,8 +255,8 @@ pub struct AttachedContainer {
 }
 
 impl AttachedContainer {
-    /// Returns the key that identifies the container in places where a task would use its task id.
-    /// The key is a digest, so a node cannot make it collide with a real task id.
+    /// Returns a key that identifies the container. The key is used in place of a task id. The key
+    /// is a digest, so a node cannot make it equal to a real task id.
     #[must_use]
     pub fn key(&self, node: NodeId) -> u128 {
         let digest = Sha256::new().chain_update(node.to_bytes()).chain_update(&self.id).finalize();

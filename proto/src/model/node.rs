@@ -33,8 +33,8 @@ pub struct Node {
     pub manager: Option<ManagerStatus>,
     /// PEM of the certificate that was issued last.
     pub certificate: String,
-    /// Fingerprint of the key that the node used when it requested the last certificate. If that
-    /// certificate was lost on the way, the node still uses this key.
+    /// Fingerprint of the key that the node used when it requested the last certificate. If the
+    /// node never received that certificate, the node still uses this key.
     pub proven_key: Option<KeyFingerprint>,
 }
 
@@ -157,11 +157,11 @@ pub enum NodeState {
     /// The node is not connected. Its tasks are started on other nodes.
     Down,
     /// The daemon was stopped a moment ago, for example for an upgrade. The node gets no new tasks.
-    /// It keeps its existing tasks if it returns soon.
+    /// The node keeps its existing tasks if it reconnects soon.
     Disconnected,
 }
 
-/// Connection state of a node, with the reason.
+/// Connection state of a node, and the reason for this state.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodeStatus {
     /// The state.
@@ -182,7 +182,8 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Returns a status without a time. The store sets the time when the status is written.
+    /// Creates a status whose time is not set yet. The store sets the time when the status is
+    /// written.
     #[must_use]
     pub fn new(state: NodeState, message: &str, address: &str) -> Self {
         Self {
@@ -205,8 +206,8 @@ pub struct ManagerStatus {
     pub address: String,
 }
 
-/// Status message of a node that has left. It is stored with the node, so that every leader knows
-/// the reason.
+/// Status message of a node that has left the swarm. The message is stored with the node, so that
+/// every leader knows that the node has left.
 pub const NODE_LEFT: &str = "the node has left the swarm";
 
 impl Node {
@@ -217,15 +218,15 @@ impl Node {
         self.status.state == NodeState::Down && self.status.message == NODE_LEFT
     }
 
-    /// Returns whether the node has joined but never connected. The first connection stores an
-    /// address, which is kept. So a node without an address has never connected.
+    /// Returns whether the node has joined but never connected. The node's address is stored at the
+    /// first connection and is never deleted. So a node without an address has never connected.
     #[must_use]
     pub fn has_never_connected(&self) -> bool {
         self.manager.is_none() && self.status.state != NodeState::Ready && self.status.address.is_empty()
     }
 
-    /// Returns the address to which other nodes send the traffic of containers, or `None` if the
-    /// node has never connected.
+    /// Returns the address to which other nodes send container traffic for this node. Returns
+    /// `None` if this node has never connected.
     #[must_use]
     pub fn data_path_address(&self) -> Option<IpAddr> {
         self.description.data_path_address.or_else(|| self.status.address.parse().ok()).map(|it| it.to_canonical())
@@ -238,8 +239,8 @@ impl Node {
         is_able && self.spec.availability == Availability::Active
     }
 
-    /// Returns whether the managers know what runs on the node. This is false if the node is down,
-    /// or if it has not connected since the cluster was recreated.
+    /// Returns whether the managers know which tasks are running on the node. Returns `false` if
+    /// the node is down, or if the node has not connected since the cluster was recreated.
     #[must_use]
     pub fn has_contact(&self) -> bool {
         !matches!(self.status.state, NodeState::Down | NodeState::Unknown)

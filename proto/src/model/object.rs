@@ -1,6 +1,6 @@
-//! Named objects that users store in the cluster: configs, secrets and networks. All kinds share
-//! their id, version, times, name and labels. So the managers need only one table, one name index
-//! and one set of calls for all of them.
+//! Named objects that users store in the cluster: configs, secrets and networks. Objects of every
+//! kind have an id, a version, times, a name and labels. So the managers need only one table, one
+//! name index and one set of calls for all kinds.
 //!
 //! To add a kind, add a variant to [`ObjectKind`] and [`ObjectContent`], its message in
 //! `objects.proto`, and its rules in [`ObjectContent::check`].
@@ -24,7 +24,8 @@ pub const CONFIG_BYTES_MAX: usize = 1_000 << 10;
 /// Limit for the size of a secret in bytes, as in Docker. A secret must be smaller than this limit.
 pub const SECRET_BYTES_MAX: usize = 500 << 10;
 
-/// Maximum size of all labels of an object in bytes. Lists return the labels of all objects.
+/// Maximum size of all labels of an object in bytes. The limit exists because the reply to a list
+/// request contains the labels of all objects.
 pub const OBJECT_LABELS_BYTES_MAX: usize = 32 << 10;
 
 /// Name of the only supported template driver, as in Docker. It replaces the placeholders in a
@@ -48,7 +49,7 @@ impl ObjectKind {
     /// All kinds.
     pub const ALL: [Self; 4] = [Self::Config, Self::Secret, Self::Network, Self::Stack];
 
-    /// Returns the word for the kind in commands and messages.
+    /// Returns the name of the kind, as used in commands and messages.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -104,8 +105,8 @@ impl fmt::Debug for ContentVersions {
 }
 
 impl Object {
-    /// Returns the data of a version if it is still kept. If `version` is `None`, returns the
-    /// newest data.
+    /// Returns the data of a version, if this version is still stored. If `version` is `None`,
+    /// returns the newest data.
     #[must_use]
     pub fn data_of(&self, version: Option<u32>) -> Option<&[u8]> {
         match version.filter(|version| *version != self.versions.newest()) {
@@ -180,8 +181,8 @@ fn labels_bytes(labels: &BTreeMap<String, String>) -> usize {
     labels.iter().map(|(key, value)| key.len() + value.len()).sum()
 }
 
-/// Returns whether the text is a valid name: letters, digits, `-`, `_` and `.`, with a letter or
-/// digit at both ends.
+/// Returns whether the text is a valid name. A name consists of letters, digits, `-`, `_` and `.`,
+/// and begins and ends with a letter or digit.
 fn is_name(text: &str) -> bool {
     let bytes = text.as_bytes();
     let is_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
@@ -231,7 +232,7 @@ impl ObjectContent {
         }
     }
 
-    /// Returns the bytes of a config or secret. Other kinds have none.
+    /// Returns the bytes of a config or secret. The result is empty for other kinds of objects.
     #[must_use]
     pub fn data(&self) -> &[u8] {
         match self {
@@ -316,7 +317,7 @@ pub enum ObjectError {
     Network {
         /// Name of the network.
         name: String,
-        /// The reason.
+        /// What is wrong with the settings.
         problem: NetworkProblem,
     },
     /// The template driver does not exist.

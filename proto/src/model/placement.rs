@@ -1,4 +1,5 @@
-//! The rules for the choice of nodes, and the countable resources of nodes, such as GPUs.
+//! Defines the rules for choosing the node of a task. Also defines the countable resources of
+//! nodes, such as GPUs.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +14,7 @@ use super::node::{Node, NodeDescription, Platform};
 use super::spec::TaskSpec;
 use super::template::{Piece, Placeholder, pieces};
 
-/// The types of filesystems whose data is not on the node.
+/// The filesystem types that store their data outside the node.
 const REMOTE_FILESYSTEMS: [&str; 5] = ["nfs", "nfs4", "cifs", "smb3", "ceph"];
 
 /// Rules for the choice of nodes.
@@ -21,9 +22,9 @@ const REMOTE_FILESYSTEMS: [&str; 5] = ["nfs", "nfs4", "cifs", "smb3", "ceph"];
 pub struct Placement {
     /// Constraints that a node must satisfy.
     pub constraints: Vec<Constraint>,
-    /// Node labels over whose values the tasks are spread, such as `node.labels.zone`. Tasks are
-    /// first spread over the values of the first label, and then within each value over the next
-    /// label.
+    /// Node labels that are used to spread the tasks, such as `node.labels.zone`. Tasks are first
+    /// spread over the values of the first label. Within each value, they are then spread over the
+    /// values of the next label.
     pub spread: Vec<String>,
     /// Maximum number of tasks of the service on one node. `None`: no limit.
     pub max_replicas_per_node: Option<u32>,
@@ -33,25 +34,27 @@ pub struct Placement {
     pub preferred: Vec<Constraint>,
     /// Services whose tasks must or must not run on the same node.
     pub affinities: Vec<Affinity>,
-    /// Whether the tasks go to empty nodes or to full nodes.
+    /// Whether the scheduler prefers empty nodes or full nodes.
     pub strategy: Strategy,
-    /// If a task fits on no node, it can preempt tasks with a lower priority.
+    /// Priority of the tasks. If a task fits on no node, it can preempt tasks with a lower
+    /// priority.
     pub priority: u32,
-    /// How long a slot waits for the unavailable node that has its volumes. After this time, the
-    /// slot starts on another node with empty volumes. `None`: the slot waits forever.
+    /// How long a slot waits if the node with the slot's volumes is unavailable. After this time,
+    /// the slot's task starts on another node, with empty volumes. `None`: the slot waits forever.
     pub volume_move_after: Option<Duration>,
     /// Minimum time between two automatic rebalancing moves. `None`: tasks are not moved
     /// automatically.
     pub rebalance_every: Option<Duration>,
 }
 
-/// A relation between the tasks of two services. The scheduler checks it when it places a task.
-/// It does not move running tasks.
+/// A relation between the tasks of two services. The scheduler checks the relation only when it
+/// places a task. Running tasks are never moved because of an affinity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Affinity {
     /// Name of the other service.
     pub service: String,
-    /// `false`: the node must have a task of the other service. `true`: it must have none.
+    /// If `false`, the node must have a task of the other service. If `true`, the node must have no
+    /// such task.
     pub is_anti: bool,
     /// Whether the rule is only a preference.
     pub is_soft: bool,
@@ -63,18 +66,19 @@ pub enum Strategy {
     /// The emptiest node comes first.
     #[default]
     Spread,
-    /// The fullest node with room comes first.
+    /// The fullest node on which the task still fits comes first.
     Binpack,
 }
 
-/// A countable resource other than CPU and memory. A node has it, and a task reserves it.
+/// A countable resource other than CPU and memory. Nodes offer such resources, and tasks reserve
+/// them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GenericResource {
     /// Kind of the resource, such as `gpu`. Comparisons ignore case.
     pub kind: String,
     /// Number of units.
     pub count: u64,
-    /// The name of each unit, if the node knows them. Empty in a reservation.
+    /// The name of each unit, if the node knows the names. Empty in a reservation.
     pub names: Vec<String>,
 }
 
@@ -97,7 +101,7 @@ pub struct VolumeNode {
     pub first_task: TaskId,
 }
 
-/// A move of a task that should spread the tasks of a service more evenly.
+/// A move of a task to another node, made to spread the tasks of a service more evenly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveStatus {
     /// Time when the move began or failed.
@@ -144,8 +148,8 @@ impl TaskSpec {
     }
 }
 
-/// Returns whether all tasks of one slot use the same volume, and no other slot uses it. A volume
-/// on a file server does not count, because every node can mount it.
+/// Returns whether the mount is a volume that belongs to exactly one slot. All tasks of this slot
+/// use the same volume. A volume on a file server does not count, because every node can mount it.
 fn is_slot_volume(mount: &Mount) -> bool {
     let MountKind::Volume(options) = &mount.kind else { return false };
     let is_remote = options.driver_options.get("type").is_some_and(|kind| REMOTE_FILESYSTEMS.contains(&kind.as_str()));
@@ -158,7 +162,8 @@ fn is_slot_volume(mount: &Mount) -> bool {
 }
 
 impl Platform {
-    /// Returns whether `other` is this platform. An empty part of this platform matches everything.
+    /// Returns whether `other` matches this platform. An empty field of this platform matches
+    /// everything.
     fn includes(&self, other: &Self) -> bool {
         let same = |wanted: &str, is: &str| wanted.is_empty() || wanted.eq_ignore_ascii_case(is);
         same(&self.os, &other.os) && same(architecture(&self.architecture), architecture(&other.architecture))
@@ -168,8 +173,8 @@ impl Platform {
 impl FromStr for Platform {
     type Err = PlatformError;
 
-    /// Reads `OS`, `OS/ARCHITECTURE` or `OS/ARCHITECTURE/VARIANT`. Nodes do not report a variant,
-    /// so it is dropped.
+    /// Reads `OS`, `OS/ARCHITECTURE` or `OS/ARCHITECTURE/VARIANT`. The variant is dropped, because
+    /// nodes do not report a variant.
     fn from_str(text: &str) -> Result<Self, PlatformError> {
         let parts: Vec<&str> = text.split('/').collect();
         let is_word = |part: &&str| !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
@@ -193,7 +198,7 @@ impl fmt::Display for Platform {
 }
 
 impl GenericResource {
-    /// Returns a number of units without names.
+    /// Creates a resource with `count` unnamed units.
     #[must_use]
     pub fn counted(kind: &str, count: u64) -> Self {
         Self { kind: kind.to_owned(), count, names: Vec::new() }

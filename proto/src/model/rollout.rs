@@ -1,4 +1,5 @@
-//! How an update reacts to failed tasks, and the earlier specs to which a service can roll back.
+//! Defines how an update reacts to failed tasks. Also defines the history of specs that is used for
+//! rollbacks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,14 +11,16 @@ use super::spec::{RestartPolicy, ServiceSpec, UpdateConfig};
 /// Default time in which a new task must start to run. It is long enough to pull a large image.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(600);
 
-/// Default limit of the restart delay. So a program that crashes while its database is down
-/// restarts at most one minute after the database is back.
+/// Default limit of the restart delay. Example: a program keeps crashing while its database is
+/// down. With this limit, the program restarts at most one minute after the database is available
+/// again.
 pub const RESTART_MAX_DELAY_DEFAULT: Duration = Duration::from_secs(60);
 
-/// A task that has run for this time resets the restart delay of its slot.
+/// When a task has run for this time, the restart delay of its slot is reset.
 pub const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
 
-/// Minimum base for the exponential backoff. Without it, a restart delay of zero would never grow.
+/// Minimum base for the exponential backoff. Without this minimum, a restart delay of zero would
+/// never grow.
 const BACKOFF_BASE_MIN: Duration = Duration::from_millis(50);
 
 /// The reaction of an update when too many of its new tasks fail.
@@ -32,8 +35,8 @@ pub enum FailureAction {
     Rollback,
 }
 
-/// The share of a service's slots in which new tasks may fail. It is stored in millionths to avoid
-/// rounding errors: 7 of 10 slots are exactly 0.7.
+/// The fraction of a service's slots in which new tasks may fail. The fraction is stored in
+/// millionths to avoid rounding errors: 7 of 10 slots are exactly 0.7.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FailureRatio(u32);
 
@@ -53,7 +56,7 @@ impl FailureRatio {
         f64::from(self.0) / f64::from(Self::ONE)
     }
 
-    /// Returns whether `failed` of `slots` slots are more than this ratio allows.
+    /// Returns whether the fraction `failed / slots` is larger than this ratio.
     #[must_use]
     pub fn is_exceeded(self, failed: usize, slots: usize) -> bool {
         failed as u128 * u128::from(Self::ONE) > slots as u128 * u128::from(self.0)
@@ -67,7 +70,7 @@ pub struct Rollback {
     pub from: u64,
     /// The spec version that was copied.
     pub to: u64,
-    /// The failure that caused the rollback. `None` if a user asked for it.
+    /// The failure that caused the rollback. `None` if a user requested the rollback.
     pub cause: Option<TaskFailure>,
 }
 
@@ -77,8 +80,8 @@ pub struct Rollback {
 pub struct SlotFailures {
     /// Number of tasks that failed one after the other, each after a short run.
     pub in_a_row: u32,
-    /// Start time of the update in which a task of the slot failed. It only identifies the update.
-    /// Zero: no task has failed in an update.
+    /// Start time of the update in which a task of the slot failed. The time is only used to
+    /// identify the update. Zero: no task has failed in an update.
     pub in_update: Moment,
 }
 
@@ -90,7 +93,7 @@ pub struct SpecHistory {
     /// Time at which the current spec was stored. `None` if this is unknown, or if the spec has
     /// never changed.
     pub changed_at: Option<Moment>,
-    /// The version that a rollback has copied to the current spec.
+    /// If the current spec is the result of a rollback: the spec version that was copied.
     pub restores: Option<u64>,
 }
 
@@ -103,7 +106,7 @@ pub struct SpecRecord {
     pub spec: ServiceSpec,
     /// Time at which the spec was stored. `None` if an older version of Skep has stored it.
     pub created_at: Option<Moment>,
-    /// The version that a rollback has copied to this spec.
+    /// If this spec is the result of a rollback: the spec version that was copied.
     pub restores: Option<u64>,
     /// The result of the update to this spec.
     pub outcome: SpecOutcome,
@@ -142,8 +145,8 @@ impl Service {
         self.update_status.as_ref()?.rollback.as_ref()
     }
 
-    /// Returns the settings with which tasks are replaced now. These are the rollback settings if
-    /// the current spec is the result of a rollback.
+    /// Returns the settings that currently apply to the replacement of tasks. These are the
+    /// rollback settings if the current spec is the result of a rollback.
     #[must_use]
     pub fn rollout(&self) -> &UpdateConfig {
         if self.rollback().is_some() { &self.spec.rollback } else { &self.spec.update }
@@ -175,10 +178,10 @@ impl Service {
         record.map(|record| &record.spec).or(previous)
     }
 
-    /// Returns the version to which a failed update rolls back. This is the newest spec that has
-    /// the same tasks as the last completed spec. So a rollback skips earlier failed updates, but
-    /// keeps a recent change of the replica count. If no spec was completed, returns the previous
-    /// version.
+    /// Returns the spec version that is restored if an update fails. This is the newest spec that
+    /// has the same tasks as the last completed spec. So a rollback skips earlier failed updates,
+    /// but keeps a recent change of the replica count. If no spec was completed, returns the
+    /// previous version.
     #[must_use]
     pub fn last_good_version(&self) -> Option<u64> {
         let newest_first = || self.history.past.iter().rev();

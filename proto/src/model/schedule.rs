@@ -1,8 +1,8 @@
 //! Schedules of jobs: cron expressions and time zones.
 //!
-//! A spec contains the rule of its time zone, and not only the name. So all managers compute the
-//! same times, and they need no time zone database. The client looks up the rule
-//! ([`crate::sys::time_zone`]).
+//! A spec contains not only the name of a time zone, but also the zone's rule for UTC offsets. So
+//! all managers compute the same times, and they need no time zone database. The client looks up
+//! the rule ([`crate::sys::time_zone`]).
 //!
 //! *Source*: crontab(5) of Vixie cron for the expressions, POSIX.1-2024 section 8.3 for the rules.
 
@@ -23,8 +23,8 @@ const SEARCHED_DAYS: usize = 41 * 366;
 /// Upper bound for the number of hours by which a time zone changes its clocks.
 const SHIFT_HOURS_MAX: i8 = 3;
 
-/// Maximum length of an expression or a rule in bytes. It is enough even for a list of all 60
-/// minutes.
+/// Maximum length of a cron expression or a time zone rule in bytes. The limit is large enough even
+/// for a list of all 60 minutes.
 const TEXT_BYTES_MAX: usize = 512;
 
 const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
@@ -45,10 +45,10 @@ pub struct Schedule {
 /// What happens to runs that were missed because the cluster had no leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MissedRuns {
-    /// One run starts for all missed times together.
+    /// A single run starts in place of all missed runs.
     #[default]
     RunOnce,
-    /// The job waits for the next time.
+    /// The job waits for the next scheduled time.
     Skip,
 }
 
@@ -61,7 +61,7 @@ pub struct Cron {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Times {
-    /// Each multiple of this number of milliseconds since the Unix epoch.
+    /// Fires at a fixed interval in milliseconds, counted from the Unix epoch.
     Every(u64),
     Calendar(Calendar),
 }
@@ -102,10 +102,12 @@ impl ScheduleError {
 }
 
 impl Schedule {
-    /// Returns the first scheduled time after `after`, or `None` if the calendar ends before it.
+    /// Returns the first scheduled time after `after`, or `None` if that time is beyond the
+    /// supported range of dates.
     ///
-    /// Daylight saving time: a run in a skipped hour is delayed by the length of the gap. A run in
-    /// a repeated hour starts only the first time, unless the job runs every hour.
+    /// Daylight saving time: if the clocks skip an hour, a run in that hour is delayed by the
+    /// skipped time. If the clocks repeat an hour, a run in that hour starts only the first time,
+    /// unless the job runs every hour.
     #[must_use]
     pub fn next_after(&self, after: Moment) -> Option<Moment> {
         match self.cron.times {
@@ -141,7 +143,7 @@ impl Calendar {
         })
     }
 
-    /// Returns the instants at which the job runs for one local time.
+    /// Converts one local time into the instants at which the job runs.
     fn instants(&self, local: DateTime, zone: &TimeZone) -> [Option<Timestamp>; 2] {
         let found = zone.to_ambiguous_timestamp(local);
         let is_repeated = matches!(found.offset(), AmbiguousOffset::Fold { .. }) && self.hours == ALL_HOURS;
@@ -214,7 +216,8 @@ fn read_calendar([minutes, hours, days, months, weekdays]: [&str; 5]) -> Result<
     })
 }
 
-/// Reads a list of numbers, ranges and steps. The first of the `names` has the number `min`.
+/// Reads one field of a cron expression: a list of numbers, ranges and step values. The first entry
+/// of `names` stands for the number `min`.
 fn read_field(text: &str, field: &str, (min, max): (usize, usize), names: &[&str]) -> Result<u64, String> {
     let number = |word: &str| {
         let named = names.iter().position(|name| *name == word).map(|index| index + min);
@@ -251,8 +254,8 @@ impl FromStr for MissedRuns {
 }
 
 impl Zone {
-    /// Returns the zone with this name and this rule, such as `CET-1CEST,M3.5.0,M10.5.0/3`. Two
-    /// empty texts mean UTC.
+    /// Creates a time zone from a name and a rule, such as `CET-1CEST,M3.5.0,M10.5.0/3`. If both
+    /// strings are empty, the zone is UTC.
     ///
     /// # Errors
     /// If the rule is missing or malformed.
@@ -312,7 +315,7 @@ mod tests {
         Schedule { cron: cron.parse().unwrap(), zone: Zone::new(rule, rule).unwrap(), missed: MissedRuns::RunOnce }
     }
 
-    /// Returns the next three times after a time, all in UTC and without the year.
+    /// Returns the next three scheduled times after `after`, all in UTC and without the year.
     fn next_times(schedule: &Schedule, after: &str) -> String {
         let after = Moment(u64::try_from(format!("{after}Z").parse::<Timestamp>().unwrap().as_millisecond()).unwrap());
         let times = std::iter::successors(Some(after), |at| schedule.next_after(*at)).skip(1).take(3);

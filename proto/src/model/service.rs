@@ -33,21 +33,21 @@ pub struct Service {
     pub history: SpecHistory,
     /// The last change of the replicas by the autoscaler.
     pub last_scale: Option<ScaleEvent>,
-    /// The logins with which nodes pull the images of the service.
+    /// The registry logins that nodes use to pull the images of the service.
     pub logins: RegistryLogins,
-    /// The ports of the spec with the port numbers that the allocator has chosen. Empty until the
-    /// allocator has chosen all port numbers.
+    /// The ports of the spec, including the port numbers that the allocator has chosen. Empty until
+    /// the allocator has chosen all port numbers.
     pub ports: Vec<PortConfig>,
     /// The virtual addresses on the overlay networks of the spec.
     pub virtual_addresses: Vec<NetworkAddress>,
-    /// The revisions that existing tasks run, by spec version. They always include the newest
-    /// revision, which consists of `spec.task` and `ports`.
+    /// The revisions that are used by existing tasks, by spec version. The map always includes the
+    /// newest revision, which consists of `spec.task` and `ports`.
     pub revisions: BTreeMap<u64, Arc<Revision>>,
     /// Whether the user has deleted the service. The object stays until its last task is gone.
     pub removing: bool,
     /// The runs of a job. `None` for other services.
     pub job_status: Option<JobStatus>,
-    /// The nodes that have the volumes of the slots, and the last move.
+    /// The node that has the volumes of each slot, and the last move of a task for rebalancing.
     pub placement_status: PlacementStatus,
     /// Progress of the update to the newest spec. `None` until the orchestrator has checked this
     /// spec.
@@ -93,7 +93,7 @@ pub struct UpdateStatus {
     pub replaces: bool,
     /// Time when the first slot was changed.
     pub started_at: Moment,
-    /// Time at which the last new task had run for the whole monitor time.
+    /// Time when the last new task completed its monitor time.
     pub completed_at: Option<Moment>,
     /// Description of the state in one sentence.
     pub message: String,
@@ -101,8 +101,8 @@ pub struct UpdateStatus {
     pub running: u32,
     /// The first task of the newest spec that did not keep running.
     pub failure: Option<TaskFailure>,
-    /// Whether the update stopped an old task before it started the new one, although the spec says
-    /// `start-first`. This happens if the new task cannot start while the old one runs.
+    /// Whether the update stopped an old task before it started the new task, although the spec
+    /// says `start-first`. This happens if the new task cannot start while the old task is running.
     pub stopped_first: bool,
     /// Set if the update is a rollback.
     pub rollback: Option<Rollback>,
@@ -162,7 +162,7 @@ impl Service {
         self.revisions.get(&self.spec_version).expect("the newest revision is always kept")
     }
 
-    /// Returns the revision that the task runs, or `None` if the service no longer keeps it.
+    /// Returns the revision of the task, or `None` if the service no longer keeps this revision.
     #[must_use]
     pub fn revision_of(&self, task: &Task) -> Option<&Arc<Revision>> {
         self.revisions.get(&task.spec_version)
@@ -182,7 +182,7 @@ impl Service {
         Freshness { newest, by_spec_version: by_spec_version.collect() }
     }
 
-    /// Returns the ports that answer on every node. While the allocator chooses a new port, the
+    /// Returns the ports that are open on every node. While the allocator chooses a new port, the
     /// ports of the previous revision stay open.
     #[must_use]
     pub fn ingress_ports(&self) -> Vec<PortConfig> {
@@ -212,7 +212,7 @@ impl Freshness<'_> {
     }
 }
 
-/// Compares two revisions. Most tasks run the newest revision, so the pointers are compared first.
+/// Compares two revisions. Most tasks use the newest revision, so the pointers are compared first.
 fn compare(revision: &Arc<Revision>, newest: &Arc<Revision>) -> Difference {
     if Arc::ptr_eq(revision, newest) || revision == newest {
         return Difference::Same;

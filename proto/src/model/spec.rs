@@ -23,7 +23,8 @@ pub struct ServiceSpec {
     pub labels: BTreeMap<String, String>,
     /// Specification of the service's tasks.
     pub task: TaskSpec,
-    /// Number of tasks of the service. An update can change the numbers, but not the kind of mode.
+    /// The mode, which decides the number of tasks. An update can change the numbers in the mode,
+    /// but not the kind of mode.
     pub mode: Mode,
     /// Limits and schedule of a job. Other services have the default.
     pub job: JobSettings,
@@ -35,14 +36,14 @@ pub struct ServiceSpec {
     pub update: UpdateConfig,
     /// Settings for the replacement of tasks when the service returns to this spec.
     pub rollback: UpdateConfig,
-    /// Settings with which the managers choose the number of replicas.
+    /// Settings of the autoscaler, which chooses the number of replicas.
     pub autoscale: Option<Autoscale>,
     /// Minimum number of running tasks while tasks are moved on purpose.
     pub min_available: MinAvailable,
 }
 
 /// Minimum number of running tasks while tasks of a replicated service are moved on purpose, for
-/// example by a drain. It has no effect when a node fails.
+/// example by a drain. The minimum has no effect when a node fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MinAvailable {
     /// Number of tasks. Zero: no minimum.
@@ -58,8 +59,8 @@ impl Default for MinAvailable {
 }
 
 impl MinAvailable {
-    /// Returns the minimum number of tasks for this number of replicas. It is never more than
-    /// `replicas`.
+    /// Returns the minimum number of tasks for this number of replicas. The result is never more
+    /// than `replicas`.
     #[must_use]
     pub fn of(self, replicas: u32) -> u32 {
         match self {
@@ -84,12 +85,13 @@ pub enum Mode {
     Global,
     /// A fixed number of tasks, each of which runs until it succeeds.
     ReplicatedJob {
-        /// Maximum number of tasks of one run at the same time. Zero: no limit.
+        /// Maximum number of tasks that are active at the same time in one run of the job. Zero: no
+        /// limit.
         max_concurrent: u32,
         /// Number of tasks that must succeed.
         total_completions: u32,
     },
-    /// One task on each suitable node, which runs until it succeeds.
+    /// One task on each suitable node. Each task runs until it succeeds.
     GlobalJob,
 }
 
@@ -111,10 +113,10 @@ pub struct TaskSpec {
     pub restart: RestartPolicy,
     /// Nodes on which the task may run.
     pub placement: Placement,
-    /// Number that a user changes to force an update. A new number replaces all tasks, even if
-    /// nothing else has changed.
+    /// A counter that a user changes to force an update. If the value changes, all tasks are
+    /// replaced, even if nothing else has changed.
     pub force_update: u64,
-    /// What happens to the task when its node loses contact to the managers.
+    /// What happens to the task when its node loses contact with the managers.
     pub on_disconnect: OnDisconnect,
 }
 
@@ -126,16 +128,16 @@ impl TaskSpec {
         self.on_disconnect != OnDisconnect::Keep
     }
 
-    /// Returns the time after the last contact with a node at which its task has certainly stopped.
-    /// Returns `None` if the task keeps running on a disconnected node.
+    /// Returns how long the managers must wait after the last contact with a node until the task
+    /// has certainly stopped. Returns `None` if the task keeps running on a disconnected node.
     #[must_use]
     pub fn fence(&self) -> Option<Duration> {
         self.on_disconnect.fence(self.container.stop_grace)
     }
 }
 
-/// Amounts of CPU, memory and processes. They are a limit, a reservation, or the resources of a
-/// node. Zero: no limit or no reservation.
+/// Amounts of CPU, memory and processes. This type is used for limits, for reservations, and for
+/// the resources of a node. Zero: no limit or no reservation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Resources {
     /// CPU time, in billionths of one CPU.
@@ -151,7 +153,7 @@ pub struct Resources {
 pub struct RestartPolicy {
     /// Decides which kinds of exit cause a restart.
     pub condition: RestartCondition,
-    /// Delay before the replacement starts. It doubles with each failure in a row.
+    /// Delay before the replacement starts. The delay doubles with each consecutive failure.
     pub delay: Duration,
     /// Limit for the doubled delay.
     pub max_delay: Duration,
@@ -200,7 +202,7 @@ pub struct PortConfig {
     pub published: u16,
     /// Nodes that accept connections to the port.
     pub mode: PublishMode,
-    /// The only address of a node on which the port answers. `None`: all addresses.
+    /// If set, the port is open only on this address of a node. `None`: all addresses.
     pub bind_address: Option<IpAddr>,
     /// Whether a node without a ready task refuses connections to an ingress port, instead of
     /// forwarding them.
@@ -208,7 +210,7 @@ pub struct PortConfig {
 }
 
 impl PortConfig {
-    /// Returns a port that answers on all addresses.
+    /// Returns a port that is open on all addresses.
     #[must_use]
     pub const fn new(protocol: Protocol, target: u16, published: u16, mode: PublishMode) -> Self {
         Self { protocol, target, published, mode, bind_address: None, local_only: false }
@@ -259,9 +261,9 @@ pub struct UpdateConfig {
     pub start_first: bool,
     /// The reaction when new tasks fail in more slots than `max_failure_ratio` allows.
     pub failure_action: FailureAction,
-    /// The share of the slots in which new tasks may fail.
+    /// The fraction of the slots in which new tasks may fail.
     pub max_failure_ratio: FailureRatio,
-    /// Time after which a new task that does not run counts as failed.
+    /// A new task counts as failed if it is not running after this time.
     pub deadline: Duration,
 }
 

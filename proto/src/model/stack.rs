@@ -7,7 +7,7 @@ use prost::Message;
 use super::id::ServiceId;
 use crate::pb;
 
-/// The label that names the stack of a service or object. *Source:* Docker.
+/// The label that contains the stack name of a service or object. *Source:* Docker.
 pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 
 /// The service label that contains the image name as written in the Compose file. *Source:* Docker.
@@ -17,7 +17,7 @@ pub const IMAGE_LABEL: &str = "com.docker.stack.image";
 pub const REVISIONS_MAX: usize = 10;
 
 /// Maximum size of the history of a stack in bytes. Older revisions are dropped, but the newest
-/// completed one stays, because a rollback needs it.
+/// completed revision stays, because a rollback needs it.
 pub const HISTORY_BYTES_MAX: usize = 2 << 20;
 
 /// Returns the stack name from the label [`NAMESPACE_LABEL`].
@@ -58,7 +58,7 @@ impl StackContent {
         self.revisions.iter().rev().skip(1).find(|revision| revision.state() == pb::StackState::Completed)
     }
 
-    /// Returns the dependencies of a service that still waits for them.
+    /// Returns the dependencies of a service, if the service is still waiting for them.
     #[must_use]
     pub fn dependencies_of(&self, service: ServiceId) -> Option<&[pb::Dependency]> {
         let id = service.to_bytes();
@@ -75,7 +75,7 @@ impl StackContent {
         }
     }
 
-    /// Returns the content for a client: without the specs of the revisions.
+    /// Returns the content that is sent to clients. It omits the specs of the revisions.
     #[must_use]
     pub fn without_snapshots(&self) -> pb::StackContent {
         let mut content = pb::StackContent::from(self);
@@ -103,7 +103,7 @@ impl pb::StackRevision {
         self.outcome.as_ref().map(pb::StackOutcome::state).unwrap_or_default()
     }
 
-    /// Returns the reason why the revision has failed, or an empty text.
+    /// Returns the reason why the revision has failed, or an empty string.
     #[must_use]
     pub fn message(&self) -> &str {
         self.outcome.as_ref().map_or("", |outcome| &outcome.message)

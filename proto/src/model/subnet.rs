@@ -1,4 +1,4 @@
-//! The subnets of overlay networks, and the pools from which the managers take them.
+//! The subnets of overlay networks, and the address pools from which the managers allocate subnets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -16,19 +16,19 @@ pub const SUBNET_BITS_DEFAULT: u8 = 24;
 /// Default address pool, as in Docker.
 const POOL_DEFAULT: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8);
 
-/// The addresses of one family on an overlay network.
+/// The IPv4 or IPv6 addresses of an overlay network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subnet {
     /// All addresses of the subnet.
     pub cidr: IpNet,
     /// An address that no task gets. Docker's clients expect that each subnet has a gateway.
     pub gateway: IpAddr,
-    /// The part of the subnet from which addresses are given out. `None`: the whole subnet.
+    /// The part of the subnet from which addresses are allocated. `None`: the whole subnet.
     pub range: Option<IpNet>,
-    /// Addresses that are never given out, by name.
+    /// Addresses that are never allocated. The key is a name for the address.
     pub reserved: BTreeMap<String, IpAddr>,
-    /// The address that was allocated last. The next search begins after it, so a released address
-    /// is reused only after all other free addresses.
+    /// The address that was allocated last. The next search begins after this address, so a
+    /// released address is reused only after all other free addresses.
     pub last_given: Option<IpAddr>,
 }
 
@@ -49,8 +49,8 @@ impl Subnet {
         size - reserved.len() as u128
     }
 
-    /// Returns how many addresses can still be allocated. `taken` may contain addresses that a user
-    /// has chosen outside the range. These do not reduce the result.
+    /// Returns how many addresses can still be allocated. `taken` may contain addresses outside
+    /// `range`, which a user has chosen. Such addresses do not reduce the result.
     #[must_use]
     pub fn free(&self, taken: &BTreeSet<IpAddr>) -> u128 {
         let (first, size) = self.span();
@@ -80,8 +80,8 @@ impl Subnet {
         addresses.find(|address| !taken.contains(address) && !is_reserved(address))
     }
 
-    /// Returns the first address that can be given out, and the number of addresses from there. The
-    /// first and the last address of the subnet are never given out.
+    /// Returns the start and the size of the address range that can be allocated. The first and the
+    /// last address of the subnet are never allocated.
     fn span(&self) -> (u128, u128) {
         let range = self.range.unwrap_or(self.cidr);
         let first = number(range.network()).max(number(self.cidr.network()).saturating_add(1));
@@ -97,7 +97,7 @@ fn number(address: IpAddr) -> u128 {
     }
 }
 
-/// Returns the address with this number in the family of `net`.
+/// Converts a number into an IP address of the same address family as `net`.
 fn with_number(net: IpNet, number: u128) -> IpAddr {
     match net {
         IpNet::V4(_) => Ipv4Addr::from_bits(u32::try_from(number).unwrap_or(u32::MAX)).into(),
@@ -114,7 +114,7 @@ pub fn overlap(a: IpNet, b: IpNet) -> bool {
 /// The settings that all overlay networks share. They are constant after the cluster was created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OverlaySettings {
-    /// The pools that the user has chosen. Without any, the pool is 10.0.0.0/8.
+    /// The pools that the user has chosen. If there are none, the pool is 10.0.0.0/8.
     pub pools: [Option<Ipv4Net>; POOLS_MAX],
     /// Prefix length of the subnets from the pools.
     pub subnet_bits: u8,
@@ -143,7 +143,8 @@ impl OverlaySettings {
 }
 
 /// Returns the first /64 of the cluster's IPv6 pool that overlaps none of `taken`. The pool is a
-/// /48 of unique local addresses, and the cluster's id provides its random part. *Source*: RFC 4193.
+/// /48 of unique local addresses. The random part of the pool's prefix comes from the cluster's id.
+/// *Source*: RFC 4193.
 #[must_use]
 pub fn free_ipv6(cluster: ClusterId, taken: &[IpNet]) -> Option<IpNet> {
     let prefix = (0xfd << 120) | ((cluster.bits() & 0xff_ffff_ffff) << 80);

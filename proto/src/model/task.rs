@@ -39,7 +39,7 @@ pub enum TaskState {
     Failed = 704,
     /// The agent could not start the task, or the task may not run on this node.
     Rejected = 768,
-    /// The managers have recorded the end of the task, because its node was removed or is not
+    /// The managers have marked the task as ended, because the task's node was removed or is not
     /// connected.
     Orphaned = 832,
 }
@@ -81,8 +81,8 @@ impl TaskState {
         matches!(self, Self::Failed | Self::Rejected | Self::Orphaned)
     }
 
-    /// Returns whether the task ended although the managers did not request it: its program has
-    /// ended, or its node could not start it.
+    /// Returns whether the task ended without a request from the managers. Either the program has
+    /// ended, or the node could not start the task.
     #[must_use]
     pub fn has_ended_by_itself(self) -> bool {
         matches!(self, Self::Complete | Self::Failed | Self::Rejected)
@@ -109,17 +109,17 @@ impl TaskState {
     }
 }
 
-/// The state that the managers want for a task. It never returns to an earlier value, so an agent
-/// ignores an earlier value if it receives one.
+/// The state that the managers want for a task. The desired state never returns to an earlier
+/// value, so an agent ignores such a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DesiredState {
     /// The task is prepared but not started.
     Ready,
     /// The task runs.
     Running,
-    /// The task stops. Its object stays as history.
+    /// The task must stop. The task object stays as history.
     Shutdown,
-    /// The task stops. Then its object is deleted.
+    /// The task must stop. Then the task object is deleted.
     Remove,
 }
 
@@ -152,7 +152,7 @@ pub enum Slot {
     Node(NodeId),
 }
 
-/// A task with the status of its run.
+/// A task and its status.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Task {
     /// Id of the task.
@@ -164,20 +164,21 @@ pub struct Task {
     pub service: ServiceId,
     /// The slot of the task.
     pub slot: Slot,
-    /// The revision of the service that the task runs.
+    /// The spec version of the task's revision.
     pub spec_version: u64,
     /// The run of the job to which the task belongs. Zero for other services.
     pub job_iteration: u64,
     /// Whether the task replaces a running task in order to rebalance the service. Such a task is
     /// created for a specific node.
     pub is_move: bool,
-    /// Whether the scheduler has stopped the task to make room for a task with a higher priority.
+    /// Whether the scheduler has stopped the task to free resources for a task with a higher
+    /// priority.
     pub is_preempted: bool,
     /// The node of the task. `None` until the task is assigned. A task of a global service always
     /// has a node.
     pub node: Option<NodeId>,
-    /// The addresses on overlay networks, from the time when the task was assigned. They are free
-    /// again as soon as the task has ended.
+    /// The addresses on overlay networks. They are allocated when the task is assigned, and
+    /// released as soon as the task has ended.
     pub addresses: Box<[NetworkAddress]>,
     /// The state that the managers want.
     pub desired: DesiredState,
@@ -195,16 +196,16 @@ pub struct Task {
     pub failures: SlotFailures,
 }
 
-/// Status of a task's run.
+/// Status of a task.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TaskStatus {
     /// The state.
     pub state: TaskState,
-    /// Time of the last change, by the clock of the machine that reported it.
+    /// Time of the last change, by the clock of the machine that reported the change.
     pub at: Moment,
     /// One or two words, such as `started`.
     pub message: Box<str>,
-    /// The reason why the task does not run. Empty if there is none.
+    /// The reason why the task is not running. Empty if there is no error.
     pub error: Box<str>,
     /// Exit code of the program.
     pub exit_code: Option<i32>,
@@ -216,8 +217,8 @@ pub struct TaskStatus {
     pub applied_at: Moment,
     /// Host-mode ports that the node has assigned.
     pub ports: Vec<PortConfig>,
-    /// Time when a manager stored that the task runs, by the manager's clock. `None` if the task
-    /// never ran.
+    /// Time when a manager stored the `Running` state of the task, by the manager's clock. `None`
+    /// if the task never ran.
     pub running_since: Option<Moment>,
 }
 
@@ -253,8 +254,8 @@ impl Task {
         self.desired.is_live() && !self.status.state.is_terminal()
     }
 
-    /// Returns whether the task uses resources of its node: it was assigned, and its end was not
-    /// reported yet.
+    /// Returns whether the task uses resources of its node. This is true from the assignment until
+    /// the end of the task is reported.
     #[must_use]
     pub fn holds_resources(&self) -> bool {
         self.node.is_some() && self.status.state >= TaskState::Assigned && !self.status.state.is_terminal()

@@ -1,11 +1,11 @@
 //! Reads Docker's placeholders in environment variables and hostnames, such as `{{.Task.Slot}}`.
-//! Managers check the placeholders, and agents replace them by values.
+//! Managers check the placeholders, and agents replace them with values.
 
 use std::collections::BTreeMap;
 
 use super::id::{NodeId, ServiceId, TaskId};
 
-/// A piece of a text with placeholders.
+/// One piece of a template: literal text or a placeholder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Piece {
     /// Literal text.
@@ -104,8 +104,8 @@ pub struct TemplateError {
     pub text: String,
 }
 
-/// Splits a text at its placeholders. A quoted text in double braces is not a placeholder, but
-/// literal text, as in Docker: `{{"{{"}}` is `{{`.
+/// Splits a template into literal text and placeholders. As in Docker, a quoted string in double
+/// braces is literal text: `{{"{{"}}` becomes `{{`.
 ///
 /// # Errors
 /// If a placeholder is unknown or not closed.
@@ -142,7 +142,8 @@ pub(super) fn action_end(text: &str) -> Option<usize> {
     None
 }
 
-/// Reads a quoted Go string: backquotes keep the text as it is, double quotes allow escapes.
+/// Reads a quoted Go string. Text in backquotes is taken literally. Text in double quotes can
+/// contain escapes.
 pub(super) fn quoted(text: &str) -> Option<String> {
     if let Some(inner) = text.strip_prefix('`').and_then(|rest| rest.strip_suffix('`')) {
         return (!inner.contains('`')).then(|| inner.to_owned());

@@ -1,13 +1,14 @@
-//! Limits the length of texts that an agent sends to the managers.
+//! Limits the length of strings that an agent sends to the managers.
 //!
-//! The agent shortens its own texts, and the managers check each text on arrival. The managers
-//! store these texts in the cluster's state, send them to each other, and show them in lists.
+//! The agent shortens its own strings, and the managers check each string on arrival. The limits
+//! matter because the managers store these strings in the cluster's state, send them to each other,
+//! and show them in lists.
 
 use std::borrow::Cow;
 
-/// Maximum length of a reason in bytes, for example of the error of a task or the problem of a
-/// node. The longest runtime errors contain two or three paths. A report with 1,000 failed tasks
-/// still fits into one gRPC message of 4 MiB.
+/// Maximum length in bytes of an explanation, such as the error of a task or the problem of a node.
+/// The longest runtime errors contain two or three paths. With this limit, a report with 1,000
+/// failed tasks still fits into one gRPC message of 4 MiB.
 pub const REASON_BYTES_MAX: usize = 2 * 1024;
 
 /// Maximum length of a name in bytes: hostname, address, container id or version. A DNS name has up
@@ -18,11 +19,11 @@ pub const NAME_BYTES_MAX: usize = 255;
 /// and every join request contains these labels.
 pub const ENGINE_LABELS_BYTES_MAX: usize = 16 * 1024;
 
-/// Replaces the part that was removed from a text.
+/// The marker that is inserted where a part of a string was removed.
 const GAP: &str = " […] ";
 
-/// Returns the text. If it has more than `max` bytes, its middle is removed. The beginning of an
-/// error says what failed, and the end says why.
+/// Shortens `text` to at most `max` bytes by removing its middle. Both ends are kept, because the
+/// beginning of an error says what failed, and the end says why.
 #[must_use]
 pub fn shorten(text: &str, max: usize) -> Cow<'_, str> {
     if text.len() <= max {

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use super::moment::Moment;
 
-/// Minimum difference at which [`SteadyTime`] jumps forward to the wall clock. Smaller differences
-/// are ignored. A jump is needed because the wall clock can move by years when it is first
-/// synchronized after the boot.
+/// [`SteadyTime`] jumps forward if the wall clock is ahead by at least this time. Smaller
+/// differences are ignored. A jump is needed because the wall clock can move by years when it is
+/// first synchronized after the boot.
 const STEP_MIN: Duration = Duration::from_secs(1);
 
 /// A clock that follows the machine's wall clock forward, but not back. If the wall clock is set
-/// back, this clock continues at the normal speed. So timers stay correct and events stay in order.
+/// back, `SteadyTime` continues at the normal speed. So timers stay correct and events stay in
+/// order.
 #[derive(Clone, Copy, Debug)]
 pub struct SteadyTime {
     zero: Duration,
@@ -46,11 +47,12 @@ pub struct ClockOffset {
     pub delay: Duration,
 }
 
-/// Compares our clock with that of a peer, from one request and its answer. Returns `None` if the
+/// Compares our clock with a peer's clock, using one request and its answer. Returns `None` if the
 /// peer does not know the time.
 ///
-/// By our clock, the request left at `sent`, and the answer arrived `round` later. By the peer's
-/// clock, the request arrived at `received` and the answer left at `answered`.
+/// By our clock, the request was sent at the time `sent`, and the answer arrived after the duration
+/// `round`. By the peer's clock, the request arrived at the time `received`, and the answer was
+/// sent at the time `answered`.
 ///
 /// *Source*: RFC 5905, section 8.
 #[must_use]

@@ -1,6 +1,6 @@
-//! Join tokens, `SWMTKN-1-DIGEST-SECRET`, in Docker's format. With the digest, a new node checks
-//! the identity of the cluster before it sends the secret. The secret determines the role of the
-//! new node.
+//! Join tokens in Docker's format, `SWMTKN-1-DIGEST-SECRET`. A new node uses the digest to check
+//! the identity of the cluster before the node sends the secret. The secret determines the role of
+//! the new node.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,8 +18,8 @@ pub const DIGEST_TEXT_LEN: usize = 50;
 
 const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
-/// SHA-256 of the DER form of a root certificate. The PEM text is not suitable, because one
-/// certificate can have several PEM texts.
+/// SHA-256 of the DER form of a root certificate. The PEM form is not suitable, because one
+/// certificate can be written in PEM in several ways.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RootDigest([u8; 32]);
 
@@ -36,12 +36,12 @@ pub struct JoinToken {
     pub secret: TokenSecret,
 }
 
-/// A token as text, for comparison and transfer. `Debug` does not print it.
+/// A token as text, for comparison and transfer. `Debug` does not print the token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct TokenText(pub String);
 
-/// The reason why a text is not a join token. The error does not contain the text, because it may
-/// contain a secret.
+/// The reason why a string is not a join token. The error does not contain the string, because the
+/// string may contain a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The text does not have the four parts of a token.
@@ -62,7 +62,8 @@ impl RootDigest {
         Self::of_ders([der])
     }
 
-    /// Returns the common digest of several root certificates. It depends on their order.
+    /// Returns one digest for several root certificates. The digest depends on the order of the
+    /// certificates.
     #[must_use]
     pub fn of_ders<'a>(ders: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let whole = ders.into_iter().fold(Sha256::new(), |sha, der| sha.chain_update(der));

@@ -18,7 +18,8 @@ use crate::executor::container::runtime_protocol;
 use crate::network::NetworkView;
 use crate::network::settings::{GivenSettings, LocalTasks, TrafficSetting};
 
-/// Delay between a change and the write of the view. All changes in this time share one write.
+/// After a change, the view is written to its file with this delay. One write then covers all
+/// changes made during the delay.
 const STORE_DELAY: Duration = Duration::from_millis(200);
 
 /// The networks of this node's tasks. Clones share their state.
@@ -31,7 +32,7 @@ pub(super) struct SharedNetworks {
     /// The file with the stored view.
     path: PathBuf,
     pub(super) wanted: Mutex<WantedTraffic>,
-    /// Held during all I/O. Lock order: this mutex first, then `wanted`.
+    /// This lock is held during all I/O. Lock order: this mutex first, then `wanted`.
     applied: Mutex<AppliedTraffic>,
     pub(super) attachments: ContainerAttachments,
 }
@@ -141,8 +142,8 @@ impl NodeNetworks {
         }
     }
 
-    /// Removes all networks and ports from the kernel, and the stored view. Call this when the node
-    /// has left the swarm and its agent has ended.
+    /// Removes all networks and ports from the kernel, and deletes the stored view. Call this when
+    /// the node has left the swarm and the agent has ended.
     ///
     /// # Errors
     /// If the kernel refuses a change, or if the file cannot be removed.
@@ -198,8 +199,8 @@ impl SharedNetworks {
         Ok(())
     }
 
-    /// Sets the MTU of a network to what the path between the nodes allows, unless the user has set
-    /// an MTU.
+    /// Sets the MTU of a network to the largest value that the path between the nodes allows. Keeps
+    /// an MTU that the user has set.
     pub(super) fn with_mtu(&self, spec: NetworkSpec, is_encrypted: bool) -> NetworkSpec {
         NetworkSpec { mtu: spec.mtu.or_else(|| Some(self.runtime.mesh().overlay_mtu(is_encrypted))), ..spec }
     }

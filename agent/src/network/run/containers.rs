@@ -1,7 +1,7 @@
-//! Connects containers of users to attachable overlay networks.
+//! Connects the standalone containers of users to attachable overlay networks.
 //!
-//! The managers store the attachments of each node. This node releases every attachment that none
-//! of its containers uses. So a crash of the daemon leaks no address.
+//! The managers store the attachments of each node. This node releases an attachment if no local
+//! container uses it. So no address is leaked if the daemon crashes.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -24,29 +24,30 @@ use tonic::{Code, Status};
 use super::apply::NodeNetworks;
 use crate::executor::container::task_id;
 
-/// Timeout for an attachment, long enough for a leader election. If it expires, the container does
-/// not start.
+/// Timeout for attaching a container to a network. The timeout is long enough for a leader
+/// election. After a timeout, the container does not start.
 const ATTACH_TIME_MAX: Duration = Duration::from_secs(15);
 /// Delay before a call is repeated after the leader was lost.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Interval between two searches for attachments without a container. A search also follows each
+/// Interval at which the node searches for unused attachments. The node also searches after each
 /// exit of a container, so this interval matters only after a failed call.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Length of the short form of a container's id, which is a DNS name of the container.
+/// Length of a short container id. The short id is one of the DNS names of the container.
 const SHORT_ID_LEN: usize = 12;
 
 /// The attachments of this node's containers.
 #[derive(Debug, Default)]
 pub(super) struct ContainerAttachments {
-    /// The attachments that containers use, by container id and network. `None` while the node is
-    /// not part of a swarm.
+    /// The attachments that are in use, as pairs of container id and network. `None` while the node
+    /// is not part of a swarm.
     held: parking_lot::Mutex<Option<BTreeSet<(String, ObjectId)>>>,
-    /// Locked during each call, so that a release cannot overtake the next attachment.
+    /// This lock is held during each call to the manager. So the request to release an attachment
+    /// cannot arrive after a later request to attach.
     calls: Mutex<()>,
     /// The connection of the newest session.
     session: watch::Sender<Option<Channel>>,
     released: Notify,
-    /// Changes with each update of the view.
+    /// Notifies its receivers of each update of the network view.
     pub(super) updates: watch::Sender<()>,
 }
 
@@ -113,7 +114,8 @@ impl NodeNetworks {
         }
     }
 
-    /// Gets the addresses of a container, and waits until this node knows its network.
+    /// Requests the addresses for a container, and waits until the network view contains the
+    /// container's network.
     async fn attach_container(&self, request: &pb::AttachmentRequest) -> Result<Option<EndpointSpec>, String> {
         let attachments = &self.0.attachments;
         let _call = attachments.calls.lock().await;

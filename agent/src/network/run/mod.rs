@@ -1,4 +1,5 @@
-//! Gives the view to the runtime, stores it, connects containers and tasks, and drains tasks.
+//! Applies the network view to the runtime, stores the view, connects containers and tasks, and
+//! drains tasks.
 
 mod apply;
 mod containers;

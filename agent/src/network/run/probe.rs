@@ -1,4 +1,4 @@
-//! Looks at the sockets of a running container.
+//! Inspects the sockets of a running container.
 #![expect(clippy::disallowed_methods, reason = "driver: reads /proc and enters a network namespace")]
 
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! The steps in the life of a task that concern its networks and ingress ports.
+//! Connects a task to its networks and ingress ports, and drains the task before it stops.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use crate::network::drain::OpenRequests;
 use crate::network::routes::LocalTask;
 use crate::order::TaskOrder;
 
-/// The container label that lists a task's ingress ports, such as `8080:80/tcp,53:53/udp`. With
+/// The container label that contains a task's ingress ports, such as `8080:80/tcp,53:53/udp`. With
 /// this label, an old task keeps its target ports during an update, even if the daemon restarts.
 const PORTS_LABEL: &str = "skep.ingress-ports";
-/// Maximum time to wait until a new task listens on a published port. After this time, the task
-/// counts as running anyway. A program that needs longer should have a health check.
+/// Maximum time to wait until a new task listens on a published port. After this time, the task is
+/// considered to be running anyway. A program that needs longer should have a health check.
 const LISTEN_TIME_MAX: Duration = Duration::from_secs(5);
-/// If no connection has arrived for this time, the agent assumes that all nodes know that the task
-/// is stopping.
+/// If no connection has arrived for this time, the agent assumes that all nodes have stopped
+/// sending connections to the task.
 const QUIET_TIME: Duration = Duration::from_millis(500);
 /// Maximum time to wait until no more connections arrive, as in Docker. A limit is needed, because
 /// health checks and clients that use the task's own address never stop connecting.
@@ -38,13 +38,15 @@ pub enum ConnectTaskError {
     /// The managers have not described the network yet.
     #[error("find the task's address on network {0}: the managers have not sent it to this node")]
     NoAddress(ObjectId),
-    /// A network or an ingress port does not work on this node. The text is the runtime's reason.
+    /// A network or an ingress port does not work on this node. The string is the error message of
+    /// the runtime.
     #[error("{0}")]
     Node(String),
 }
 
 impl NodeNetworks {
-    /// Adds the networks of a task to its container, and removes the ports that the mesh serves.
+    /// Adds the networks of a task to its container. Removes the ingress ports from the container,
+    /// because the mesh serves them.
     pub(crate) async fn connect(&self, order: &TaskOrder, spec: &mut ContainerSpec) -> Result<(), ConnectTaskError> {
         let (networks, ports) = (&order.template.spec.networks, &order.template.ports);
         match networks.first().map(|attachment| attachment.network.as_str()) {
@@ -127,8 +129,8 @@ impl NodeNetworks {
         has_ports
     }
 
-    /// Removes a task from the targets of the ingress ports, and waits at most `grace` for its
-    /// in-flight requests. Does not wait if the task's service was removed.
+    /// Removes a task from the targets of the ingress ports, and waits at most `grace` until the
+    /// task has answered its open requests. Does not wait if the task's service was removed.
     pub(crate) async fn drain(&self, task: TaskId, grace: Duration) {
         let Ok(info) = self.0.runtime.inspect(&container_id(task)) else { return };
         let Some((service, pid)) = service_id(&info).zip(info.pid).filter(|_| info.exit.is_none()) else { return };
@@ -164,9 +166,9 @@ impl SharedNetworks {
         Ok(EndpointSpec { network: self.with_mtu(spec.network, is_encrypted), ..spec })
     }
 
-    /// Refuses a task if another program uses its ingress port. The exception is a task from an
-    /// older version of Skep: it binds the port itself, and the new task must be able to replace
-    /// it.
+    /// Refuses a task if another program uses the task's ingress port. The exception is a port that
+    /// is bound by a task from an older version of Skep, because the new task must be able to
+    /// replace the old task.
     fn check_port(&self, port: &PortConfig) -> Result<(), ConnectTaskError> {
         let Some(problem) = self.runtime.mesh().port_problem(runtime_protocol(port.protocol), port.published) else {
             return Ok(());

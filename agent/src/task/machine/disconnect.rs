@@ -1,5 +1,5 @@
-//! Handles tasks that stop when their node was disconnected for too long. Such a task starts only
-//! after the worker has allowed the start.
+//! Handles tasks that must stop when their node was disconnected for too long. Such a task starts
+//! only after the `Worker` has allowed the start.
 
 use skep_proto::model::TaskState;
 
@@ -27,14 +27,15 @@ impl TaskMachine {
         (TaskState::Starting..=TaskState::Running).contains(&self.state)
     }
 
-    /// Returns whether the program may be running and is not being stopped because of a
-    /// disconnection.
+    /// Returns `true` if the program may be running, unless it is already being stopped because the
+    /// node was disconnected.
     #[must_use]
     pub fn needs_stop_timer(&self) -> bool {
         self.may_run() && self.disconnected.is_none()
     }
 
-    /// Returns the error text of a stopped task. It is empty if the managers stopped the task.
+    /// Returns the error text of a stopped task. The text is empty if the managers stopped the
+    /// task.
     pub(super) fn stop_reason(&self) -> String {
         self.disconnected.as_deref().filter(|_| self.desired.is_live()).unwrap_or_default().to_owned()
     }

@@ -1,4 +1,5 @@
-//! Handles the start of a program, and the container that a restarted daemon finds.
+//! Handles the start of a program. Also handles the state of the container after a restart of the
+//! daemon.
 
 use skep_proto::model::{Moment, TaskState};
 
@@ -50,7 +51,7 @@ impl TaskMachine {
     }
 
     /// Handles a missing container. If the task was not started yet, the container is created
-    /// again. Otherwise the task ends as SHUTDOWN, not FAILED, so that its replacement does not
+    /// again. Otherwise the task ends as SHUTDOWN, not FAILED, so that replacing the task does not
     /// count as a restart.
     fn lost(&mut self, now: Moment) {
         if (TaskState::Starting..=TaskState::Running).contains(&self.state) {

@@ -14,10 +14,11 @@ use super::{Vault, VaultGuard, random};
 use crate::disk::{read_bounded, replace_and_wipe};
 use crate::vault::VaultError;
 
-/// Purpose of the encryption with the node key. Decryption needs the same text.
+/// The purpose string that is passed to the encryption with the node key. Decryption needs the same
+/// string.
 const PURPOSE: &str = "skep task list key";
 
-/// The key of the task list. Its memory is wiped on drop.
+/// The key of the task list. The key is erased from memory on drop.
 pub(crate) type ListKey = Zeroizing<[u8; KEY_LEN]>;
 
 fn path(vault: &Vault) -> PathBuf {
