@@ -98,7 +98,7 @@ impl NetworkView {
     pub(super) fn own_containers(&self) -> Vec<(String, ObjectId)> {
         let own = self.data_path.as_ref().map(|own| own.number);
         let endpoints = self.networks.iter().flat_map(|(&id, network)| {
-            // The owner of a standalone container's endpoint has no other endpoint.
+            // A standalone container is stored like a service with only one task.
             network.endpoints.values().filter_map(|tasks| tasks.values().next()).map(move |endpoint| (endpoint, id))
         });
         let containers = endpoints.filter(|(it, _)| Some(it.peer) == own && !it.container_id.is_empty());
