@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use skep_proto::model::{Cluster, Node, NodeId, Service, ServiceId, Task};
+use skep_proto::model::{Cluster, Node, NodeId, Service, ServiceId, Slot, Task};
 
 use super::index::{Footprint, NodeEntry, ServiceEntry, count_down};
 use super::network_index::TaskTraffic;
@@ -109,6 +109,7 @@ impl State {
         *entry.tasks_by_version.entry(version).or_default() += 1;
         entry.link(&mut self.tasks, handle);
         self.update_indexes(handle, Footprint::NONE, after);
+        self.update_job_index(job_slot(self.tasks.get(handle)));
         handle
     }
 
@@ -123,7 +124,9 @@ impl State {
         let entry = self.services.get_mut(&service).expect("a service exists while it has tasks");
         count_down(&mut entry.tasks_by_version, version);
         entry.unlink(&mut self.tasks, handle);
-        self.tasks.remove(handle)
+        let removed = self.tasks.remove(handle);
+        self.update_job_index(job_slot(&removed));
+        removed
     }
 
     /// Changes a task and returns its old and new `Footprint`. `edit` must not change the id,
@@ -136,9 +139,16 @@ impl State {
         let traffic = TaskTraffic::of(task);
         edit(task);
         self.networks.update_task(traffic.as_ref(), TaskTraffic::of(task).as_ref());
-        let after = Footprint::of(task);
+        let (after, slot) = (Footprint::of(task), job_slot(task));
         self.update_indexes(handle, before, after);
+        self.update_job_index(slot);
         (before, after)
+    }
+
+    fn update_job_index(&mut self, changed: Option<(ServiceId, Slot)>) {
+        let Some((service, slot)) = changed else { return };
+        let entry = self.services.get_mut(&service).expect("a service exists while it has tasks");
+        entry.update_job(&self.tasks, slot);
     }
 
     /// Updates the indexes after the footprint of a task has changed.
@@ -203,6 +213,11 @@ impl State {
             self.nodes.remove(&id);
         }
     }
+}
+
+/// Returns the service and the slot of a task that belongs to a job.
+fn job_slot(task: &Task) -> Option<(ServiceId, Slot)> {
+    (task.job_iteration != 0).then_some((task.service, task.slot))
 }
 
 /// Returns whether the resources or ports of an existing revision change. This happens only when

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use skep_proto::model::{Node, NodeId, PortConfig, Protocol, PublishMode, Revision, Service, ServiceId, Slot, Task};
 
+use super::job_index::JobIndex;
 use super::task_table::{Handle, TaskTable};
 
 /// The resources that tasks use on one node. These numbers are updated whenever a task changes, so
@@ -64,6 +65,8 @@ pub(super) struct ServiceEntry {
     pub(super) on_nodes: BTreeMap<NodeId, Handle>,
     /// Number of tasks by spec version. A version without tasks has no entry.
     pub(super) tasks_by_version: BTreeMap<u64, u32>,
+    /// Empty unless the service is a replicated job.
+    pub(super) job: JobIndex,
 }
 
 /// The properties of a task that affect the node indexes and the list of waiting tasks. When a task
@@ -160,7 +163,8 @@ pub(super) fn count_down<K: Ord + Copy>(counts: &mut BTreeMap<K, u32>, key: K) {
 impl ServiceEntry {
     /// Creates the entry for a service that has no tasks.
     pub(super) fn new(service: Arc<Service>) -> Self {
-        Self { service, replicas: BTreeMap::new(), on_nodes: BTreeMap::new(), tasks_by_version: BTreeMap::new() }
+        let (replicas, on_nodes, tasks_by_version, job) = Default::default();
+        Self { service, replicas, on_nodes, tasks_by_version, job }
     }
 
     /// Returns the revision that belongs to this spec version.
@@ -190,6 +194,13 @@ impl ServiceEntry {
             (Slot::Node(node), false) => self.on_nodes.insert(node, handle),
             (Slot::Node(node), true) => self.on_nodes.remove(&node),
         };
+    }
+
+    /// Updates the index of a job after a task of this slot was added, changed or removed.
+    pub(super) fn update_job(&mut self, tasks: &TaskTable, slot: Slot) {
+        let Slot::Replica(number) = slot else { return };
+        let all: Vec<&Task> = tasks.linked_from(self.oldest(slot)).collect();
+        self.job.update(number, &all);
     }
 
     /// Inserts a task into the linked list of its slot, ordered by age. Tasks of the same age are

@@ -11,6 +11,7 @@ use skep_proto::model::{
 
 use super::freeze::FrozenState;
 use super::index::{self, IDLE, NodeEntry, NodeUsage, ServiceEntry};
+use super::job_index::JobIndex;
 use super::network_index::NetworkIndex;
 use super::object_table::ObjectTable;
 use super::task_table::{Handle, TaskTable};
@@ -164,18 +165,24 @@ impl State {
     /// Returns the slots of a service and the tasks of each slot, the oldest task first.
     pub fn slots(&self, service: ServiceId) -> impl Iterator<Item = (Slot, Vec<&Task>)> {
         let slots = self.services.get(&service).into_iter().flat_map(ServiceEntry::slots);
-        slots.map(|(slot, oldest)| (slot, self.linked_tasks(oldest).collect()))
+        slots.map(|(slot, oldest)| (slot, self.tasks.linked_from(oldest).collect()))
     }
 
     /// Returns the tasks of one slot, the oldest first.
     pub fn slot(&self, service: ServiceId, slot: Slot) -> impl Iterator<Item = &Task> {
-        self.linked_tasks(self.services.get(&service).map_or(Handle::NONE, |entry| entry.oldest(slot)))
+        self.tasks.linked_from(self.services.get(&service).map_or(Handle::NONE, |entry| entry.oldest(slot)))
+    }
+
+    /// Returns the index of the slots of a replicated job. It is empty for other services.
+    #[must_use]
+    pub fn job_index(&self, service: ServiceId) -> Option<&JobIndex> {
+        self.services.get(&service).map(|entry| &entry.job)
     }
 
     /// Returns the tasks of a service, ordered by slot.
     pub fn tasks_of(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
         let slots = self.services.get(&service).into_iter().flat_map(ServiceEntry::slots);
-        slots.flat_map(|(_, oldest)| self.linked_tasks(oldest))
+        slots.flat_map(|(_, oldest)| self.tasks.linked_from(oldest))
     }
 
     /// Returns the tasks of a node in no particular order. The result is empty if the node was
@@ -220,11 +227,5 @@ impl State {
     #[must_use]
     pub fn host_ports(ports: &[PortConfig]) -> Vec<(Protocol, u16)> {
         index::host_ports(ports).collect()
-    }
-
-    fn linked_tasks(&self, oldest: Handle) -> impl Iterator<Item = &Task> {
-        let some = |handle: Handle| (handle != Handle::NONE).then_some(handle);
-        let handles = std::iter::successors(some(oldest), move |&handle| some(self.tasks.younger(handle)));
-        handles.map(|handle| self.tasks.get(handle))
     }
 }

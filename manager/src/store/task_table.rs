@@ -88,6 +88,13 @@ impl TaskTable {
         self.record(handle).younger
     }
 
+    /// Returns the task of a handle, and all younger tasks of the same slot.
+    pub(super) fn linked_from(&self, oldest: Handle) -> impl Iterator<Item = &Task> {
+        let some = |handle: Handle| (handle != Handle::NONE).then_some(handle);
+        let handles = std::iter::successors(some(oldest), move |&handle| some(self.younger(handle)));
+        handles.map(|handle| self.get(handle))
+    }
+
     /// Sets the next younger task of the same slot.
     pub(super) fn set_younger(&mut self, handle: Handle, younger: Handle) {
         self.record_mut(handle).younger = younger;

@@ -15,6 +15,10 @@
 //!   failed task as stopped. A task that had to leave its node is not a failure.
 //! - A scheduled time starts at most one run: one change adds the run and stores the next time.
 //!
+//! **Cost.** During a large run, a plan skips the slots that have succeeded
+//! ([`crate::store::JobIndex`]). So the end of a task costs the same with any number of
+//! completions. If a skipped slot exceeds the task history limit, it is cleaned up after the run.
+//!
 //! **Lost nodes.** The managers cannot know whether a task on a lost node has finished its work. So
 //! the slot gets another task, and its program can run twice.
 //!
@@ -31,3 +35,5 @@ mod runs;
 mod schedule;
 
 pub(super) use runs::plan;
+#[cfg(test)]
+pub(super) use runs::read_slots;

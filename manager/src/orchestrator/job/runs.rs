@@ -8,11 +8,14 @@ use super::super::slot;
 use super::super::view::{PlannerView, SlotTasks};
 use super::run_slot::{RunSlot, RunSlotState, in_run};
 use super::{history, schedule};
-use crate::store::Change;
+use crate::store::{Change, JobIndex};
 
 /// Maximum number of failures that are counted in one plan. These failures are written in one
 /// transaction, which must fit into a proposal. The next plan counts the remaining failures.
 const FAILURES_MAX: usize = 128;
+
+/// A plan reads all slots of a job whose runs have at most this number of slots.
+const SMALL_RUN_MAX: u32 = 64;
 
 /// Plans a job.
 pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: &mut PlanDraft) {
@@ -22,8 +25,9 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
         return draft.add_atomic(vec![set_status(view, status)], || "the schedule has advanced".to_owned());
     }
     status.next_run_at.into_iter().for_each(|at| draft.wake_at(at));
-    let slots: Vec<SlotTasks<'_>> =
-        view.state.slots(view.service.id).map(|(slot, all)| SlotTasks { slot, all }).collect();
+    let (slots, skipped) = read_slots(view, stored);
+    let nothing = JobIndex::default();
+    let skipped = skipped.unwrap_or(&nothing);
     history::clean_up(view, stored, &slots, draft);
     // First stop the tasks of job runs that have ended, because a new task waits only for tasks
     // that are already stopping.
@@ -38,7 +42,7 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
         }
         // A plan changes the status only once, because a second change would be based on a stale
         // version.
-        if let Some((run, mut changes)) = RunPlanner::new(view, run, &slots).plan(draft) {
+        if let Some((run, mut changes)) = RunPlanner::new(view, run, &slots, skipped).plan(draft) {
             let reason = format!("run {} is {:?} with {} failures", run.iteration, run.state, run.failures);
             status.runs[index] = run;
             changes.insert(0, set_status(view, status));
@@ -46,6 +50,29 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
         }
     }
     history::remove_when_due(view, stored, draft);
+}
+
+/// Returns the slots that a plan must read, in order. During a large run, these are only the open
+/// slots, and the returned index describes the others. The tasks of a run that has left the history
+/// must be deleted, so the plan then reads all slots.
+pub(in super::super) fn read_slots<'a>(
+    view: &PlannerView<'a>,
+    status: &JobStatus,
+) -> (Vec<SlotTasks<'a>>, Option<&'a JobIndex>) {
+    let (state, service) = (view.state, view.service);
+    let is_large =
+        !service.spec.mode.is_global() && status.runs.iter().any(|run| run.is_active() && run.total > SMALL_RUN_MAX);
+    let index = state.job_index(service.id);
+    let index = index.filter(|index| is_large && index.runs().all(|run| status.run(run).is_some()));
+    let slots = match index {
+        Some(index) => index.open_slots().map(|number| read_slot(view, Slot::Replica(number))).collect(),
+        None => state.slots(service.id).map(|(slot, all)| SlotTasks { slot, all }).collect(),
+    };
+    (slots, index)
+}
+
+fn read_slot<'a>(view: &PlannerView<'a>, slot: Slot) -> SlotTasks<'a> {
+    SlotTasks { slot, all: view.state.slot(view.service.id, slot).collect() }
 }
 
 /// Returns whether a complete run is reopened when another node becomes suitable. As in Docker, a
@@ -68,13 +95,16 @@ fn set_status(view: &PlannerView<'_>, status: JobStatus) -> Change {
 struct RunPlanner<'a> {
     view: &'a PlannerView<'a>,
     run: &'a JobRun,
-    /// The slots that have tasks from any run of the job, in order.
+    /// The slots that the plan has read, in order.
     slots: Vec<RunSlot<'a>>,
+    /// Describes the other slots that have tasks.
+    skipped: &'a JobIndex,
 }
 
 impl<'a> RunPlanner<'a> {
-    fn new(view: &'a PlannerView<'a>, run: &'a JobRun, slots: &'a [SlotTasks<'a>]) -> Self {
-        Self { view, run, slots: slots.iter().map(|tasks| RunSlot::new(view, tasks, run.iteration)).collect() }
+    fn new(view: &'a PlannerView<'a>, run: &'a JobRun, slots: &'a [SlotTasks<'a>], skipped: &'a JobIndex) -> Self {
+        let slots = slots.iter().map(|tasks| RunSlot::new(view, tasks, run.iteration)).collect();
+        Self { view, run, slots, skipped }
     }
 
     /// Returns the updated job run, and the changes that must be in the same transaction. If the
@@ -161,7 +191,8 @@ impl<'a> RunPlanner<'a> {
     }
 
     fn completed(&self) -> u32 {
-        to_u32(self.slots.iter().filter(|slot| matches!(slot.state, RunSlotState::Done)).count())
+        let done = self.slots.iter().filter(|slot| matches!(slot.state, RunSlotState::Done));
+        to_u32(done.count()) + self.skipped.successes(self.run.iteration)
     }
 
     /// Returns a message if a global job ends although it has not finished on some nodes that
@@ -220,7 +251,8 @@ impl<'a> RunPlanner<'a> {
     /// Returns the slots that need a task, in order.
     fn vacant(&self) -> impl Iterator<Item = Slot> {
         let is_global = self.view.service.spec.mode.is_global();
-        let numbers = (1..=if is_global { 0 } else { self.run.total }).map(Slot::Replica);
+        let total = if is_global { 0 } else { self.run.total };
+        let numbers = self.skipped.remaining_slots(self.run.iteration, total).map(Slot::Replica);
         let nodes = self.view.state.nodes().take_while(move |_| is_global);
         let nodes = nodes.filter(|node| eligibility(self.view, node) == Eligibility::Eligible);
         let all = numbers.chain(nodes.map(|node| Slot::Node(node.id)));
@@ -254,7 +286,7 @@ impl<'a> RunPlanner<'a> {
         // Take one more change than the plan can hold. The draft then notices the overflow and
         // schedules another plan.
         let count = free.min(draft.changes_left() + 1);
-        let new = |vacant| slot::fill(self.view, vacant, self.find(vacant).map(|known| known.tasks), draft);
+        let new = |vacant| slot::fill(self.view, vacant, Some(&read_slot(self.view, vacant)), draft);
         let changes = self.vacant().take(count).map(new).map(|change| in_run(change, self.run.iteration)).collect();
         draft.add_independent(changes, || format!("run {} needs more tasks", self.run.iteration));
     }

@@ -9,6 +9,8 @@ use skep_proto::model::{
     RestartCondition, RunState, Schedule, ServiceId, ServiceSpec, Slot, Task, TaskId, TaskState, Zone,
 };
 
+use super::super::job::read_slots;
+use super::super::view::PlannerView;
 use crate::api::service_progress::JobCount;
 use crate::fixture::{World, node_id, spec};
 
@@ -82,6 +84,29 @@ fn job_runs_each_slot_once_within_its_concurrency_limit() {
     assert_eq!((run.state, run.completed, run.total, run.failures), (RunState::Complete, 5, 5, 0));
     world.pass_time(service, 60 * MINUTE);
     assert_eq!((world.live_slots(service).len(), world.state.task_count()), (0, 5));
+}
+
+#[test]
+fn large_job_reads_only_its_open_slots_and_completes_each_slot_once_in_each_run() {
+    let mut spec = job(10, 100);
+    (spec.job.history, spec.task.restart.delay) = (Some(2), Duration::ZERO);
+    let (mut world, service) = start(2, spec);
+    for run in 1..=4 {
+        for first in (1..=100).step_by(10) {
+            world.end_running(service, TaskState::Failed);
+            assert_eq!(world.live_slots(service), (first..first + 10).collect::<Vec<_>>(), "run {run}");
+            let view = PlannerView::new(&world.state, world.service(service), world.now, world.led_since);
+            assert_eq!(read_slots(&view, world.job(service)).0.len(), 10, "run {run}");
+            world.end_running(service, TaskState::Complete);
+        }
+        let last = world.last_run(service);
+        assert_eq!((last.iteration, last.state, last.completed, last.failures), (run, RunState::Complete, 100, 100));
+        assert_eq!(world.state.task_count(), 100 * world.job(service).runs.len());
+        world.update(service, |spec| spec.task.force_update += 1);
+        world.settle(service);
+    }
+    assert!(world.state.tasks().all(|task| world.job(service).run(task.job_iteration).is_some()));
+    assert!(world.job(service).run(1).is_none());
 }
 
 /// Swarm rule 54.
