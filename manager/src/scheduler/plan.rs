@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::model::{Moment, PlacementStatus, Seed, Service, ServiceId, Task, TaskId};
+use skep_proto::model::{Moment, Seed, Service, ServiceId, Task, TaskId};
 
 use super::addresses::AddressBudget;
 use super::explain::explain;
@@ -119,14 +119,15 @@ impl<'a> PassBuilder<'a> {
     /// Places the tasks of one group. Tasks that can run on one node only come first.
     fn place_group(&mut self, service: &Service, need: &TaskRequirements<'_>, tasks: &BTreeSet<TaskId>) -> Unplaced {
         let (state, mut left, mut free) = (self.state, Unplaced::default(), Vec::new());
-        let may_be_bound = service.spec.mode.is_global() || service.placement_status != PlacementStatus::default();
-        let checked = if may_be_bound { usize::MAX } else { self.remaining() };
-        for task in tasks.iter().take(checked).filter_map(|id| state.task(*id)) {
-            if self.remaining() == 0 {
+        // Only one node has the volumes of a slot, so every such task must come before the free
+        // tasks. The API limits the number of slots with volumes.
+        let has_volumes = !service.placement_status.volume_nodes.is_empty() && need.revision.task.has_slot_volumes();
+        for task in tasks.iter().filter_map(|id| state.task(*id)) {
+            if self.remaining() == 0 || (!has_volumes && free.len() >= self.remaining()) {
                 break;
             }
             let binding =
-                may_be_bound.then(|| state.volume_binding(service, task)).flatten().filter(|it| it.holds(self.now));
+                has_volumes.then(|| state.volume_binding(service, task)).flatten().filter(|it| it.holds(self.now));
             if let Some(end) = binding.and_then(|binding| binding.ends_at) {
                 self.wake_at(end);
             }

@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use skep_proto::model::{
-    Affinity, DesiredState, GenericResource, MinAvailable, PublishMode, ServiceId, ServiceName, ServiceSpec, TaskState,
+    Affinity, DesiredState, GenericResource, MinAvailable, Mode, MoveStatus, PublishMode, ServiceId, ServiceName,
+    ServiceSpec, Slot, Task, TaskState,
 };
 
-use crate::fixture::{World, node_id, port, replicated};
+use crate::fixture::{World, node_id, pending, port, replicated};
+use crate::scheduler::PLACED_MAX;
+use crate::store::Change;
 
 const CPU: u64 = 1_000_000_000;
 
@@ -199,6 +202,18 @@ fn preemption_respects_equal_priorities_and_the_availability_minimum() {
         world.schedule();
         assert_eq!(world.preempted(other), stopped, "{priority} {minimum}");
     }
+}
+
+#[test]
+fn pass_reads_only_as_many_tasks_as_it_can_place_even_after_a_move() {
+    let mut world = cluster(1);
+    let count = u32::try_from(PLACED_MAX).unwrap();
+    let service = world.add("web", count, |_| {});
+    let last = Task { is_move: true, node: Some(node_id(1)), ..pending(u128::MAX, service, Slot::Replica(count + 1)) };
+    let (id, status) = (last.id, MoveStatus { at: world.now, error: String::new() });
+    world.apply(vec![Change::SetMoveStatus { service, if_version: 0, status }, Change::CreateTask(Box::new(last))]);
+    assert!(world.schedule().placed.iter().all(|placed| placed.task != id));
+    assert_eq!(world.schedule().placed.iter().map(|placed| placed.task).collect::<Vec<_>>(), [id]);
 }
 
 /// Swarm weakness S6.
