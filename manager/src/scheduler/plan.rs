@@ -180,13 +180,22 @@ impl<'a> PassBuilder<'a> {
         if need.priority == 0 {
             return Some(reason);
         }
+        self.preemption.begin_group();
+        if !left.bound.is_empty() {
+            let first = self.random_index(left.bound.len());
+            left.bound.rotate_left(first);
+        }
         left.bound.retain(|index| self.preemption.make_room(&mut self.nodes, need, 1, std::iter::once(*index)) == 0);
         if left.free > 0 {
-            let first = usize::try_from(self.seed.draw() >> 96).unwrap_or(0).checked_rem(all).unwrap_or(0);
+            let first = self.random_index(all);
             left.free -= self.preemption.make_room(&mut self.nodes, need, left.free, (first..all).chain(0..first));
         }
         let has_room_soon = left.free == 0 && left.bound.is_empty();
         Some(if has_room_soon { "waits for other tasks to stop and free their resources".to_owned() } else { reason })
+    }
+
+    fn random_index(&mut self, length: usize) -> usize {
+        usize::try_from(self.seed.draw() >> 96).unwrap_or(0).checked_rem(length).unwrap_or(0)
     }
 
     fn wake_at(&mut self, at: Moment) {

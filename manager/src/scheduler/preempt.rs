@@ -26,7 +26,11 @@ const VICTIMS_MAX: usize = 1_024;
 
 /// Maximum number of tasks that are examined when searching for victims for one group. The search
 /// begins at a random node, so later passes examine other nodes.
-const SEARCHED_TASKS_MAX: u32 = 20_000;
+pub(super) const SEARCHED_TASKS_MAX: u32 = 20_000;
+
+/// Maximum number of tasks that one group reads in total. The scheduler reads a node again when it
+/// chooses victims there. Their change starts the next pass, which continues.
+const READ_TASKS_MAX: u32 = 3 * SEARCHED_TASKS_MAX;
 
 type Amounts = BTreeMap<Resource, u64>;
 
@@ -46,11 +50,18 @@ pub(super) struct Preemption<'a> {
     /// For each service that has a minimum number of running tasks: how many more of its tasks may
     /// stop.
     spare: BTreeMap<ServiceId, u32>,
+    /// Number of tasks that were read for the current group.
+    read: u32,
 }
 
 impl<'a> Preemption<'a> {
     pub(super) fn new(state: &'a State) -> Self {
-        Self { state, released: BTreeMap::new(), victims: BTreeSet::new(), spare: BTreeMap::new() }
+        Self { state, released: BTreeMap::new(), victims: BTreeSet::new(), spare: BTreeMap::new(), read: 0 }
+    }
+
+    /// Begins the search for another group. All calls for one group share the limits of the search.
+    pub(super) fn begin_group(&mut self) {
+        self.read = 0;
     }
 
     /// Returns the changes that stop the victims.
@@ -68,52 +79,61 @@ impl<'a> Preemption<'a> {
         count: usize,
         among: impl Iterator<Item = usize>,
     ) -> usize {
-        // Always examine the nodes that have stopping tasks. Otherwise, a pass could stop more
-        // tasks although an earlier pass has already freed enough resources.
-        let (freeing, others): (Vec<usize>, Vec<usize>) =
-            among.partition(|index| nodes.get(*index).has_stopping_tasks());
-        let mut searched = 0;
-        let others = others.into_iter().filter(|index| need.lacks_only_resources(nodes, *index)).take_while(|index| {
-            let is_within = searched < SEARCHED_TASKS_MAX;
-            searched += nodes.get(*index).active;
-            is_within
-        });
         let mut offers: BinaryHeap<Offer> =
-            freeing.into_iter().chain(others).filter_map(|index| self.offer(nodes, need, index)).collect();
+            among.filter_map(|index| self.offer(nodes, need, index, SEARCHED_TASKS_MAX)).collect();
         let mut found = 0;
         while found < count && self.victims.len() < VICTIMS_MAX {
             let Some(Reverse((.., index))) = offers.pop() else { break };
             // Choose the victims again, because victims on other nodes may have brought a service
             // down to its minimum.
-            let Some(victims) = self.victims_on(nodes, need, index) else { continue };
+            let Some(victims) = self.victims_on(nodes, need, index, READ_TASKS_MAX) else { continue };
             self.reserve(nodes, need, index, &victims);
             found += 1;
-            offers.extend(self.offer(nodes, need, index));
+            if found < count {
+                offers.extend(self.offer(nodes, need, index, READ_TASKS_MAX));
+            }
         }
         found
     }
 
-    fn offer(&mut self, nodes: &NodeSet<'_>, need: &TaskRequirements<'_>, index: usize) -> Option<Offer> {
-        let victims = self.victims_on(nodes, need, index)?;
+    fn offer(&mut self, nodes: &NodeSet<'_>, need: &TaskRequirements<'_>, index: usize, limit: u32) -> Option<Offer> {
+        let victims = self.victims_on(nodes, need, index, limit)?;
         let highest = victims.iter().map(|task| self.priority(task)).max();
         Some(Reverse((highest, victims.len(), nodes.service_tasks(index), index)))
     }
 
     /// Returns the tasks that must stop on a node so that the waiting task fits. Returns `None` if
     /// stopping tasks cannot free enough resources there.
-    fn victims_on(&mut self, nodes: &NodeSet<'_>, need: &TaskRequirements<'_>, index: usize) -> Option<Vec<&'a Task>> {
-        if !need.lacks_only_resources(nodes, index) {
+    /// After the group has read `limit` tasks, only a node that needs no victims is accepted.
+    fn victims_on(
+        &mut self,
+        nodes: &NodeSet<'_>,
+        need: &TaskRequirements<'_>,
+        index: usize,
+        limit: u32,
+    ) -> Option<Vec<&'a Task>> {
+        let (state, candidate, may_read) = (self.state, nodes.get(index), self.read < limit);
+        // Stopping tasks are always read. Otherwise, a pass could stop more tasks although an
+        // earlier pass has already made room.
+        if !(may_read || candidate.has_stopping_tasks()) || !need.lacks_only_resources(nodes, index) {
             return None;
         }
-        let state = self.state;
-        let tasks = || state.tasks_on(nodes.get(index).node.id).filter(|task| task.holds_resources());
-        let stopping = || total(state, tasks().filter(|task| !task.desired.is_live()));
+        let stopping = || total(state, state.stopping_on(candidate.node.id));
         let released = self.released.entry(index).or_insert_with(stopping);
         let coming = |resource: &Resource| nodes.free(index, resource).saturating_add(amount(released, resource));
         let lack: Amounts =
             demand(need.revision).map(|(it, wanted)| (it.clone(), wanted.saturating_sub(coming(&it)))).collect();
         let covers = |freed: &Amounts| lack.iter().all(|(resource, lack)| amount(freed, resource) >= *lack);
-        let mut others: Vec<&Task> = tasks().filter(|task| self.may_stop(task, need)).collect();
+        if covers(&Amounts::new()) {
+            return Some(Vec::new());
+        }
+        if !may_read {
+            return None;
+        }
+        // One very large node must not use up the limit before its victims are chosen.
+        self.read += candidate.active.min(SEARCHED_TASKS_MAX);
+        let tasks = state.tasks_on(candidate.node.id).filter(|task| task.holds_resources());
+        let mut others: Vec<&Task> = tasks.filter(|task| self.may_stop(task, need)).collect();
         others.sort_by_cached_key(|task| (self.priority(task), Reverse(task.meta.created_at), task.id));
         let (mut victims, mut freed) = (Vec::<&Task>::new(), Amounts::new());
         for task in others {

@@ -184,6 +184,11 @@ impl State {
             }
             _ => {}
         }
+        if after.holds && !after.active {
+            entry.stopping.insert(handle);
+        } else if before.holds && !before.active {
+            entry.stopping.remove(&handle);
+        }
         if before.holds || after.holds {
             let task = self.tasks.get(handle);
             let service = self.services.get(&task.service).expect("a service exists while it has tasks");

@@ -51,6 +51,8 @@ pub(super) struct NodeEntry {
     /// placement.
     pub(super) accepts_tasks: bool,
     pub(super) tasks: BTreeSet<Handle>,
+    /// The tasks that still use resources of the node, but should stop.
+    pub(super) stopping: BTreeSet<Handle>,
     pub(super) usage: NodeUsage,
 }
 

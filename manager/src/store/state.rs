@@ -193,6 +193,11 @@ impl State {
         entry.into_iter().flat_map(|entry| &entry.tasks).map(|&handle| self.tasks.get(handle))
     }
 
+    /// Returns the tasks that still use resources of a node but should stop, in no particular order.
+    pub fn stopping_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
+        self.nodes.get(&node).into_iter().flat_map(|entry| &entry.stopping).map(|&handle| self.tasks.get(handle))
+    }
+
     /// Returns the tasks that wait for the scheduler (PENDING, desired <= RUNNING), grouped by
     /// service and spec version. This includes tasks that were created for one node and wait for
     /// free resources there.

@@ -8,6 +8,7 @@ use skep_proto::model::{
     ServiceSpec, Slot, Task, TaskState,
 };
 
+use super::super::preempt::SEARCHED_TASKS_MAX;
 use crate::fixture::{World, node_id, pending, port, replicated};
 use crate::scheduler::PLACED_MAX;
 use crate::store::Change;
@@ -202,6 +203,20 @@ fn preemption_respects_equal_priorities_and_the_availability_minimum() {
         world.schedule();
         assert_eq!(world.preempted(other), stopped, "{priority} {minimum}");
     }
+}
+
+#[test]
+fn tasks_of_a_global_service_share_the_limit_of_the_search_and_stop_no_needless_task() {
+    let (mut world, count) = (cluster(2), SEARCHED_TASKS_MAX / 2);
+    let tiny = |spec: &mut ServiceSpec| spec.task.reservations.nano_cpus = 4 * CPU / u64::from(count);
+    world.add_on(1, "first", count, tiny);
+    world.add_on(2, "second", count, tiny);
+    let high = world.add("high", 0, |spec| {
+        tiny(spec);
+        (spec.mode, spec.task.placement.priority) = (Mode::Global, 1);
+    });
+    world.add_global_tasks(high, 2);
+    assert_eq!([(); 3].map(|()| world.schedule().preempted.len()), [1, 1, 0]);
 }
 
 #[test]

@@ -27,6 +27,7 @@ struct StateContents {
     objects: (Vec<String>, Vec<String>, Vec<Task>),
     slots: BTreeMap<(ServiceId, Slot), Vec<TaskId>>,
     on: BTreeMap<NodeId, BTreeSet<TaskId>>,
+    stopping: BTreeSet<TaskId>,
     waiting: BTreeMap<(ServiceId, u64), BTreeSet<TaskId>>,
     usage: BTreeMap<NodeId, NodeUsage>,
     names: BTreeMap<String, ServiceId>,
@@ -51,6 +52,7 @@ fn contents(state: &State) -> StateContents {
         objects: objects(state),
         slots: state.services().flat_map(|service| slots(service.id)).collect(),
         on: nodes().map(|id| (id, state.tasks_on(id).map(|task| task.id).collect())).collect(),
+        stopping: nodes().flat_map(|id| state.stopping_on(id)).map(|task| task.id).collect(),
         waiting: state.unassigned().map(|(group, tasks)| (group, tasks.clone())).collect(),
         usage: nodes().map(|id| (id, state.usage(id).clone())).collect(),
         names: state.names.clone().into_iter().collect(),
@@ -73,6 +75,7 @@ fn recounted(state: &State) -> StateContents {
     slots.values_mut().for_each(|tasks| tasks.sort_by_key(|task| (task.meta.created_at, task.id)));
     let ids = |tasks: Vec<&Task>| tasks.into_iter().map(|task| task.id).collect();
     let on = |id: NodeId| state.tasks().filter(move |task| task.node == Some(id));
+    let is_stopping = |task: &&Task| task.holds_resources() && !task.desired.is_live();
     let listed = || state.services().filter(|service| !service.removing);
     let published = |service: &skep_proto::model::Service| {
         let ports = service.spec.ports.iter().chain(&service.ports).copied();
@@ -88,6 +91,7 @@ fn recounted(state: &State) -> StateContents {
         objects: objects(state),
         slots: slots.into_iter().map(|(key, tasks)| (key, ids(tasks))).collect(),
         on: state.nodes().map(|node| (node.id, on(node.id).map(|task| task.id).collect())).collect(),
+        stopping: state.nodes().flat_map(|node| on(node.id)).filter(is_stopping).map(|task| task.id).collect(),
         waiting,
         usage: state.nodes().map(|node| (node.id, used(state, on(node.id)))).collect(),
         names: listed().map(|service| (service.spec.name.folded(), service.id)).collect(),
