@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use skep_proto::model::{Cluster, Node, NodeId, Service, ServiceId, Slot, Task};
 
+use super::files::referenced_files;
 use super::index::{Footprint, NodeEntry, ServiceEntry, count_down};
 use super::network_index::TaskTraffic;
 use super::port::{fixed_host_ports, ingress_ports};
@@ -56,6 +57,9 @@ impl State {
         for (protocol, port) in fixed_host_ports(service) {
             self.host_ports.remove(&(protocol, port, service.id));
         }
+        for file in referenced_files(service) {
+            self.files.remove(&(file, service.id));
+        }
         self.globals.remove(&service.id);
         for name in service.spec.task.placement.avoided_services() {
             self.avoided.remove(&(name.to_ascii_lowercase(), service.id));
@@ -70,6 +74,7 @@ impl State {
         self.ports.extend(ingress_ports(&service).into_iter().map(|port| (port, id)));
         self.host_ports.extend(fixed_host_ports(&service).into_iter().map(|(protocol, port)| (protocol, port, id)));
         self.avoided.extend(service.spec.task.placement.avoided_services().map(|name| (name.to_ascii_lowercase(), id)));
+        self.files.extend(referenced_files(&service).map(|file| (file, id)));
         if service.spec.mode.is_global() {
             self.globals.insert(id);
         }

@@ -135,6 +135,13 @@ fn is_template(object: &Object) -> bool {
     matches!(&object.spec.content, ObjectContent::Config(file) | ObjectContent::Secret(file) if file.is_template)
 }
 
+/// Returns the secrets and configs that a revision or the previous spec of a service refers to.
+pub(super) fn referenced_files(service: &Service) -> impl Iterator<Item = ObjectId> {
+    let previous = service.previous_spec.as_deref().map(|spec| &spec.task);
+    let tasks = service.revisions.values().map(|revision| &revision.task).chain(previous);
+    tasks.flat_map(|task| task.container.files()).filter_map(|(_, file)| file.id)
+}
+
 impl State {
     /// Completes a spec's references to secrets and configs, in the same way as `apply`. Each
     /// reference gets the id of its object. A reference that has `OnChange::Roll` but no version
@@ -200,7 +207,8 @@ impl State {
     pub fn file_users(&self, id: ObjectId) -> Vec<(&Arc<Service>, &FileReference)> {
         let is_wanted = |(_, file): &(ObjectKind, &FileReference)| file.id == Some(id);
         let mut users = Vec::new();
-        for service in self.services().filter(|service| !service.removing) {
+        let referring = self.files.range((id, ServiceId::new(0))..=(id, ServiceId::new(u128::MAX)));
+        for service in referring.filter_map(|(_, service)| self.service(*service)).filter(|service| !service.removing) {
             let has_live_task = |version: u64| {
                 let mut tasks = self.tasks_of(service.id).filter(|task| task.spec_version == version);
                 tasks.any(|task| task.desired.is_live() && !task.status.state.is_terminal())

@@ -77,6 +77,20 @@ fn secret_in_use_cannot_be_removed() {
 }
 
 #[test]
+fn index_of_a_secret_lists_only_the_services_that_refer_to_it() {
+    let mut state = with_key();
+    let user = |id, name| new_service(id, using(name, FileReference::named("key")));
+    let listed = |state: &State| state.files.iter().map(|(_, service)| service.bits()).collect::<Vec<_>>();
+    apply(&mut state, vec![user(1, "web"), new_service(2, spec("db", Mode::Global))]).unwrap();
+    apply(&mut state, vec![user(3, "undone"), user(4, "web")]).unwrap_err();
+    assert_eq!(listed(&state), [1]);
+    update(&mut state, 1, |spec| spec.task.container.secrets.clear()).unwrap();
+    assert_eq!(listed(&state), [1], "the previous spec has the secret");
+    update(&mut state, 1, |spec| spec.task.force_update += 1).unwrap();
+    assert!(state.files.is_empty());
+}
+
+#[test]
 fn new_secret_version_updates_only_services_that_opted_in() {
     let mut state = with_key();
     let named = || FileReference::named("key");
