@@ -5,6 +5,7 @@
 //! The last change of a transaction needs no copies, because no later change can be refused. Nearly
 //! all transactions have only one change, so a batch of 100,000 placements copies nothing.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_proto::model::{
@@ -46,6 +47,9 @@ pub(super) struct ApplyContext<'a> {
     /// Whether resources of a node became free. This matters only if a task is still waiting for
     /// the scheduler after the transaction.
     pub(super) freed: bool,
+    /// The services that a later change of this deploy of a stack updates. Another service may take
+    /// their ports now, because their own update is refused if they keep these ports.
+    pub(super) updated_later: BTreeSet<ServiceId>,
     /// The last service that was marked as changed. A batch often has many tasks of one service in
     /// a row. This field avoids marking that service again for each task.
     last_service: Option<ServiceId>,
@@ -96,12 +100,13 @@ impl State {
 
 impl<'a> ApplyContext<'a> {
     fn new(state: &'a mut State, at: Moment) -> Self {
-        let (effects, undo_log) = (Effects::default(), Vec::new());
-        Self { state, at, effects, freed: false, last_service: None, undo_log, needs_undo: false }
+        let (effects, updated_later, undo_log) = (Effects::default(), BTreeSet::new(), Vec::new());
+        Self { state, at, effects, freed: false, updated_later, last_service: None, undo_log, needs_undo: false }
     }
 
     fn run(mut self, changes: Vec<Change>) -> Result<Effects, Refusal> {
         let count = changes.len();
+        self.updated_later = updated_by_stack(&changes);
         for (position, change) in changes.into_iter().enumerate() {
             self.needs_undo = position + 1 < count;
             if let Err(refusal) = self.apply_change(change) {
@@ -275,4 +280,14 @@ impl<'a> ApplyContext<'a> {
             self.undo_log.push(before);
         }
     }
+}
+
+/// Returns the services that these changes update, if they are a deploy or a rollback of a stack.
+fn updated_by_stack(changes: &[Change]) -> BTreeSet<ServiceId> {
+    let Some((Change::ChangeStack { .. }, others)) = changes.split_last() else { return BTreeSet::new() };
+    let updated = |change: &Change| match change {
+        Change::UpdateService { service, .. } | Change::RollbackService { service, cause: None, .. } => Some(*service),
+        _ => None,
+    };
+    others.iter().filter_map(updated).collect()
 }

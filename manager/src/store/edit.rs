@@ -51,8 +51,8 @@ impl State {
 
     /// Removes the name and ports of a service from the indexes.
     fn remove_from_indexes(&mut self, service: &Service) {
-        for port in ingress_ports(service) {
-            self.ports.remove(&port);
+        for (protocol, port) in ingress_ports(service) {
+            self.ports.remove(&(protocol, port, service.id));
         }
         for (protocol, port) in fixed_host_ports(service) {
             self.host_ports.remove(&(protocol, port, service.id));
@@ -71,7 +71,7 @@ impl State {
 
     fn add_to_indexes(&mut self, service: Arc<Service>, before: Option<&Service>) {
         let id = service.id;
-        self.ports.extend(ingress_ports(&service).into_iter().map(|port| (port, id)));
+        self.ports.extend(ingress_ports(&service).into_iter().map(|(protocol, port)| (protocol, port, id)));
         self.host_ports.extend(fixed_host_ports(&service).into_iter().map(|(protocol, port)| (protocol, port, id)));
         self.avoided.extend(service.spec.task.placement.avoided_services().map(|name| (name.to_ascii_lowercase(), id)));
         self.files.extend(referenced_files(&service).map(|file| (file, id)));

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::model::{
-    Cluster, FeatureLevel, Node, NodeId, Object, ObjectId, ObjectKind, PortConfig, Protocol, Service, ServiceId, Slot,
-    Task, TaskId,
+    Cluster, FeatureLevel, Node, NodeId, Object, ObjectId, ObjectKind, PortConfig, Protocol, PublishMode, Service,
+    ServiceId, Slot, Task, TaskId,
 };
 
 use super::freeze::FrozenState;
@@ -35,8 +35,9 @@ pub struct State {
     pub(super) networks: NetworkIndex,
     /// Lower-case names of services that are not being removed.
     pub(super) names: Names,
-    /// Ingress ports of services that are not being removed.
-    pub(super) ports: BTreeMap<(Protocol, u16), ServiceId>,
+    /// Ingress ports of services that are not being removed. Two services have the same port only
+    /// within a transaction in which they swap their ports.
+    pub(super) ports: BTreeSet<(Protocol, u16, ServiceId)>,
     /// Host-mode ports that have a fixed number. Services that are being removed are not included.
     pub(super) host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
     /// Global services. They are marked as changed whenever a node is added or changes.
@@ -216,17 +217,26 @@ impl State {
     /// Returns the service that has this ingress port. Ignores services that are being removed.
     #[must_use]
     pub fn published_by(&self, protocol: Protocol, port: u16) -> Option<ServiceId> {
-        self.ports.get(&(protocol, port)).copied()
+        users_of(&self.ports, protocol, port).next()
     }
 
     /// Returns a service, other than `except`, that prevents the use of this ingress port. That
     /// service uses the same number as an ingress port or as a host-mode port.
     #[must_use]
     pub fn port_taken_by(&self, protocol: Protocol, port: u16, except: ServiceId) -> Option<ServiceId> {
-        let ingress = self.published_by(protocol, port).filter(|by| *by != except);
-        let all = (protocol, port, ServiceId::new(0))..=(protocol, port, ServiceId::new(u128::MAX));
-        let mut hosts = self.host_ports.range(all).map(|(.., by)| *by);
-        ingress.or_else(|| hosts.find(|by| *by != except))
+        self.port_rivals(protocol, port, PublishMode::Ingress).find(|by| *by != except)
+    }
+
+    /// Returns the services whose ports conflict with a port in this mode. Several services may
+    /// have the same host-mode port.
+    pub(super) fn port_rivals(
+        &self,
+        protocol: Protocol,
+        port: u16,
+        mode: PublishMode,
+    ) -> impl Iterator<Item = ServiceId> {
+        let hosts = users_of(&self.host_ports, protocol, port).take_while(move |_| mode == PublishMode::Ingress);
+        users_of(&self.ports, protocol, port).chain(hosts)
     }
 
     /// Returns the host-mode ports that a task uses on its node. `ports` are all published ports of
@@ -235,4 +245,13 @@ impl State {
     pub fn host_ports(ports: &[PortConfig]) -> Vec<(Protocol, u16)> {
         index::host_ports(ports).collect()
     }
+}
+
+fn users_of(
+    ports: &BTreeSet<(Protocol, u16, ServiceId)>,
+    protocol: Protocol,
+    port: u16,
+) -> impl Iterator<Item = ServiceId> {
+    let all = (protocol, port, ServiceId::new(0))..=(protocol, port, ServiceId::new(u128::MAX));
+    ports.range(all).map(|(.., by)| *by)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use prost::Message;
 use skep_proto::model::stack::{NAMESPACE_LABEL, REVISIONS_MAX};
-use skep_proto::model::{DesiredState, ObjectKind, PublishMode, Service, ServiceName, TaskState};
+use skep_proto::model::{DesiredState, ObjectKind, Protocol, PublishMode, Service, ServiceName, TaskState};
 use skep_proto::pb::object_spec::Content;
 use skep_proto::pb::{self, StackState};
 
@@ -15,7 +15,7 @@ use super::deploy::{deploy, remove};
 use super::rollback::rollback;
 use crate::fixture::{World, port, replicated};
 use crate::orchestrator;
-use crate::store::{Change, Transaction};
+use crate::store::{Change, Refusal, Transaction};
 
 fn world() -> World {
     let mut world = World::new(2);
@@ -179,6 +179,27 @@ fn one_deploy_can_move_a_port_between_services() {
     world.deploy(&request(vec![service("a", "v1"), with_port(service("b", "v1"), 8080)]));
     world.deploy(&request(vec![with_port(service("a", "v1"), 8080), service("b", "v1")]));
     assert_eq!([world.named("a").ports.len(), world.named("b").ports.len()], [1, 0]);
+}
+
+#[test]
+fn two_services_swap_their_ports_in_a_deploy_and_in_its_rollback() {
+    let mut world = world();
+    let with_ports = |a, b| request(vec![with_port(service("a", "v1"), a), with_port(service("b", "v1"), b)]);
+    let owners = |world: &World| [81, 82].map(|port| world.state.published_by(Protocol::Tcp, port).unwrap());
+    world.deploy(&with_ports(81, 82));
+    let [a, b] = owners(&world);
+    world.deploy(&with_ports(82, 81));
+    assert_eq!(owners(&world), [b, a]);
+    world.roll_stack_back(0);
+    assert_eq!(owners(&world), [a, b]);
+
+    let mut changes = world.stack_plan(&with_ports(82, 81)).changes;
+    let Change::UpdateService { spec, .. } = &mut changes[1] else { panic!("{changes:?}") };
+    spec.ports[0].published = 82;
+    let transaction = Transaction { changes, at: world.now };
+    let results = world.state.apply(world.state.index() + 1, vec![transaction], &mut world.changed);
+    assert!(matches!(results[..], [Err(Refusal::PortTaken { port: 82, .. })]), "{results:?}");
+    assert_eq!(owners(&world), [a, b]);
 }
 
 #[test]

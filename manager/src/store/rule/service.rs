@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
-    JobStatus, Mode, PlacementStatus, PortConfig, Protocol, Revision, Service, ServiceId, ServiceSpec, UpdateState,
-    UpdateStatus,
+    JobStatus, PlacementStatus, PortConfig, Protocol, PublishMode, Revision, Service, ServiceId, ServiceSpec,
+    UpdateState, UpdateStatus,
 };
 
 use super::super::apply::ApplyContext;
@@ -67,6 +67,7 @@ impl ApplyContext<'_> {
         was: u64,
         mut spec: ServiceSpec,
     ) -> Result<(), Refusal> {
+        self.updated_later.remove(&id);
         let before = self.service(id, was)?;
         check_immutable_fields(&before.spec, &spec)?;
         self.admit_container(&mut spec, Some(&before))?;
@@ -190,12 +191,13 @@ impl ApplyContext<'_> {
     }
 
     fn check_ports_are_free(&self, service: &Service) -> Result<(), Refusal> {
-        let id = service.id;
-        let ingress =
-            ingress_ports(service).into_iter().map(|(p, port)| (p, port, self.state.port_taken_by(p, port, id)));
-        let shared = |(p, port)| (p, port, self.state.published_by(p, port).filter(|by| *by != id));
-        let host = fixed_host_ports(service).into_iter().map(shared);
-        ingress.chain(host).try_for_each(|(protocol, port, by)| self.check_port_is_free(protocol, port, by))
+        let ingress = ingress_ports(service).into_iter().map(|port| (port, PublishMode::Ingress));
+        let host = fixed_host_ports(service).into_iter().map(|port| (port, PublishMode::Host));
+        ingress.chain(host).try_for_each(|((protocol, port), mode)| {
+            let mut rivals = self.state.port_rivals(protocol, port, mode);
+            let by = rivals.find(|by| *by != service.id && !self.updated_later.contains(by));
+            self.check_port_is_free(protocol, port, by)
+        })
     }
 
     fn check_port_is_free(&self, protocol: Protocol, port: u16, by: Option<ServiceId>) -> Result<(), Refusal> {

@@ -31,7 +31,7 @@ struct StateContents {
     waiting: BTreeMap<(ServiceId, u64), BTreeSet<TaskId>>,
     usage: BTreeMap<NodeId, NodeUsage>,
     names: BTreeMap<String, ServiceId>,
-    ports: BTreeMap<(Protocol, u16), ServiceId>,
+    ports: BTreeSet<(Protocol, u16, ServiceId)>,
     host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
 }
 
@@ -81,7 +81,7 @@ fn recounted(state: &State) -> StateContents {
         let ports = service.spec.ports.iter().chain(&service.ports).copied();
         let ports: Vec<_> = ports.filter(|port| port.mode == PublishMode::Ingress && port.published != 0).collect();
         let id = service.id;
-        ports.into_iter().map(move |port| ((port.protocol, port.published), id))
+        ports.into_iter().map(move |port| (port.protocol, port.published, id))
     };
     let on_nodes = |service: &skep_proto::model::Service| {
         let (ports, id) = (State::host_ports(&service.spec.ports), service.id);
