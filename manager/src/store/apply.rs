@@ -99,7 +99,7 @@ impl State {
 }
 
 impl<'a> ApplyContext<'a> {
-    fn new(state: &'a mut State, at: Moment) -> Self {
+    pub(super) fn new(state: &'a mut State, at: Moment) -> Self {
         let (effects, updated_later, undo_log) = (Effects::default(), BTreeSet::new(), Vec::new());
         Self { state, at, effects, freed: false, updated_later, last_service: None, undo_log, needs_undo: false }
     }
@@ -116,6 +116,14 @@ impl<'a> ApplyContext<'a> {
         }
         self.effects.changed.scheduling |= self.freed && !self.state.waiting.is_empty();
         Ok(self.effects)
+    }
+
+    /// Applies each change that the rules accept. Returns the refusals of the others, each with the
+    /// position of its change.
+    pub(super) fn refusals(mut self, changes: &[Change]) -> Vec<(usize, Refusal)> {
+        self.updated_later = updated_by_stack(changes);
+        let results = changes.iter().map(|change| self.apply_change(change.clone()));
+        results.enumerate().filter_map(|(position, result)| Some((position, result.err()?))).collect()
     }
 
     fn apply_change(&mut self, change: Change) -> Result<(), Refusal> {

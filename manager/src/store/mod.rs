@@ -60,6 +60,7 @@ pub mod change;
 pub mod changed_objects;
 mod chunk;
 pub mod codec;
+mod dry_run;
 mod edit;
 pub mod error;
 mod files;

@@ -123,6 +123,13 @@ impl NetworkIndex {
         self.networks.get(&network).map_or(&NONE, |entry| &entry.taken[usize::from(like.is_ipv6())])
     }
 
+    /// Takes over the taken addresses of a network from another index.
+    pub(super) fn copy_taken(&mut self, from: &Self, network: ObjectId) {
+        if let Some(entry) = from.networks.get(&network) {
+            self.networks.entry(network).or_default().taken.clone_from(&entry.taken);
+        }
+    }
+
     /// Returns the services of a network, then its live tasks, then its attached containers.
     pub fn members(&self, network: ObjectId) -> impl Iterator<Item = NetworkMember> {
         self.networks.get(&network).into_iter().flat_map(|entry| &entry.members).copied()

@@ -10,7 +10,7 @@ use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{Mode, Moment, Object, ObjectId, Protocol, PublishMode, Seed, Service, ServiceId, ServiceSpec};
 use skep_proto::pb::{self, StackAction, StackOrigin, StackState};
 
-use crate::store::{Change, Refusal, State};
+use crate::store::{Change, FileError, NetworkRefusal, Refusal, State};
 
 /// Maximum number of changes that are listed in the summary of a revision.
 const SUMMARY_STEPS_MAX: usize = 8;
@@ -170,8 +170,30 @@ impl<'a> StackDraft<'a> {
         }
     }
 
-    /// Reports the ports that the store would refuse, so that the user already sees these problems
-    /// in the plan.
+    /// Reports the changes that the store would refuse, so that a plan shows them too.
+    fn check_changes(&mut self, changes: &[Change], now: Moment) {
+        for (position, refusal) in self.state.dry_run(changes, now) {
+            let subject = match &changes[position] {
+                Change::CreateService { spec, .. } | Change::UpdateService { spec, .. } => spec.name.as_str(),
+                Change::CreateObject { spec, .. } => spec.name.as_str(),
+                _ => self.name,
+            };
+            let is_missing = matches!(
+                refusal,
+                Refusal::NoService(_)
+                    | Refusal::File(FileError::Missing { .. })
+                    | Refusal::Network(NetworkRefusal::Missing(_))
+            );
+            // A missing object is only the result of a problem that the plan already has.
+            let is_known = |problem: &pb::StackProblem| is_missing || (problem.subject == subject && !problem.missing);
+            if !self.plan.problems.iter().any(is_known) {
+                self.refuse(subject, &refusal);
+            }
+        }
+    }
+
+    /// Reports the taken ports. The store's rules would not reach the ports of a service whose
+    /// secret is missing.
     fn check_ports(&mut self) {
         let (mut refusals, mut published) = (Vec::<(String, Refusal)>::new(), BTreeMap::new());
         for (id, spec) in self.wanted.values() {
@@ -197,12 +219,14 @@ impl<'a> StackDraft<'a> {
         let is_noted = |(stage, _): &(Stage, Change)| *stage != Stage::Logins;
         let waiting = history.map_or(&[][..], |stack| &stack.rollout.waiting);
         self.plan.changes = self.changes.iter().any(is_noted) || waiting != self.rollout.waiting || ended.is_some();
+        let now = Moment(revision.created_at);
         let record = self.plan.changes.then(|| self.record(revision, ended));
         self.changes.sort_by_key(|(stage, _)| *stage);
-        StackTransaction {
-            changes: self.changes.into_iter().map(|(_, change)| change).chain(record).collect(),
-            plan: self.plan,
+        let changes: Vec<Change> = self.changes.drain(..).map(|(_, change)| change).chain(record).collect();
+        if self.plan.changes {
+            self.check_changes(&changes, now);
         }
+        StackTransaction { changes, plan: self.plan }
     }
 
     fn record(&mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> Change {

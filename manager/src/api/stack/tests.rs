@@ -13,6 +13,7 @@ use skep_proto::pb::{self, StackState};
 use super::advance::{abandoned, advance};
 use super::deploy::{deploy, remove};
 use super::rollback::rollback;
+use crate::fixture::network::create_network;
 use crate::fixture::{World, port, replicated};
 use crate::orchestrator;
 use crate::store::{Change, Refusal, Transaction};
@@ -171,6 +172,34 @@ fn each_problem_in_a_plan_contains_the_service_name() {
     let problems = world.stack_plan(&request).plan.problems;
     let subjects: Vec<_> = problems.iter().map(|problem| (problem.subject.as_str(), problem.missing)).collect();
     assert_eq!(subjects, [("web", true), ("a", false), ("other", false), ("c", false)], "{problems:?}");
+}
+
+#[test]
+fn plan_reports_the_refusals_of_the_store() {
+    let mut world = world();
+    let tiny = world.network("tiny", &["10.9.0.0/29"]);
+    for number in 0..world.state.free_addresses(tiny, 0).unwrap() {
+        world.service_on(&format!("user{number}"), &[tiny]);
+    }
+    let mut problem = |request: &pb::DeployStackRequest| {
+        let problems = world.stack_plan(request).plan.problems;
+        assert_eq!(problems.len(), 1, "{problems:?}");
+        format!("{}: {}", problems[0].subject, problems[0].message)
+    };
+    let mut overlapping = with_secret("one", "v1");
+    let Change::CreateObject { spec, .. } = create_network(tiny, "net", &["10.9.0.0/24"]) else { unreachable!() };
+    overlapping.spec.as_mut().unwrap().objects[1] = (&*spec).into();
+    assert!(problem(&overlapping).starts_with("net: create network net: its subnet 10.9.0.0/24 overlaps"));
+
+    let on_host = edited(service("b", "v1"), |spec| spec.ports = vec![(&port(80, 81, PublishMode::Host)).into()]);
+    let same_port = request(vec![with_port(service("a", "v1"), 81), on_host]);
+    assert!(problem(&same_port).starts_with("b: publish port 81/tcp: service a already"));
+
+    let on_full_network = edited(service("a", "v1"), |spec| {
+        let attachment = pb::NetworkAttachment { network: "tiny".to_owned(), ..Default::default() };
+        spec.task.as_mut().unwrap().networks = vec![attachment];
+    });
+    assert!(problem(&request(vec![on_full_network])).starts_with("a: get an address on network tiny"));
 }
 
 #[test]

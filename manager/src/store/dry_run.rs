@@ -1,0 +1,54 @@
+//! Finds the changes of a stack that `apply` would refuse, without a write.
+//!
+//! The real rules run on a small copy of the state, so a plan needs no second set of rules. The
+//! copy has no tasks, and only the services that the changes touch or conflict with.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use skep_proto::model::network::overlays;
+use skep_proto::model::{Moment, ObjectId, ServiceId};
+
+use super::apply::ApplyContext;
+use super::index::NodeEntry;
+use super::{Change, Refusal, State};
+
+impl State {
+    /// Returns the refusals for the changes of a stack, each with the position of its change. The
+    /// changes after a refused one are checked without it.
+    #[must_use]
+    pub fn dry_run(&self, changes: &[Change], at: Moment) -> Vec<(usize, Refusal)> {
+        ApplyContext::new(&mut self.copy_for(changes), at).refusals(changes)
+    }
+
+    fn copy_for(&self, changes: &[Change]) -> Self {
+        let (mut services, mut networks) = (BTreeSet::<ServiceId>::new(), BTreeSet::<ObjectId>::new());
+        for change in changes {
+            match change {
+                Change::CreateService { service, spec } | Change::UpdateService { service, spec, .. } => {
+                    services.insert(*service);
+                    services.extend(self.service_by_name(spec.name.as_str()).map(|other| other.id));
+                    services.extend(spec.ports.iter().flat_map(|it| self.port_rivals(it.protocol, it.published, it.mode)));
+                    networks.extend(overlays(&spec.task.networks));
+                }
+                Change::RemoveService { service, .. } | Change::SetRegistryLogin { service, .. } => {
+                    services.insert(*service);
+                }
+                _ => {}
+            }
+        }
+        let nodes = self.nodes().map(|node| (node.id, NodeEntry { node: Some(Arc::clone(node)), ..NodeEntry::default() }));
+        let mut copy = Self {
+            index: self.index + 1,
+            cluster: self.cluster.clone(),
+            nodes: nodes.collect(),
+            objects: self.objects.clone(),
+            ..Self::default()
+        };
+        for id in services {
+            copy.set_service(id, self.service(id).cloned());
+        }
+        networks.into_iter().for_each(|network| copy.networks.copy_taken(&self.networks, network));
+        copy
+    }
+}
