@@ -52,6 +52,13 @@ impl StackContent {
         self.revisions.last().map(pb::StackRevision::state)
     }
 
+    /// Returns the first deploy of the stack if it has failed and was rolled back. The stack then
+    /// has no services. Every other rollback adds a revision.
+    #[must_use]
+    pub fn undone_deploy(&self) -> Option<&pb::StackRevision> {
+        self.revisions.last().filter(|newest| newest.state() == pb::StackState::RolledBack)
+    }
+
     /// Returns the newest completed revision before the current one.
     #[must_use]
     pub fn rollback_target(&self) -> Option<&pb::StackRevision> {

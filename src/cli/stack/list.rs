@@ -119,9 +119,13 @@ pub(super) async fn services(daemon: &Daemon, flags: &StackServicesFlags) -> any
 pub(super) async fn history(daemon: &Daemon, flags: &StackHistoryFlags) -> anyhow::Result<Exit> {
     flags.list.filters(&[])?;
     let name = &flags.stack;
-    existing_specs(daemon, name).await?;
     let mut reports = daemon.control().watch_stack(pb::RefRequest { r#ref: name.clone() }).await?.into_inner();
     let stack = reports.message().await?.and_then(|progress| progress.stack);
+    // After the rollback of its first deploy, a stack has a history but no services.
+    let newest = stack.as_ref().and_then(|stack| stack.revisions.last());
+    if newest.is_none_or(|newest| newest.state() != StackState::RolledBack) {
+        existing_specs(daemon, name).await?;
+    }
     let stack =
         stack.with_context(|| format!("show the history of stack {name}: only `skep stack deploy` records one"))?;
     let rows = stack.revisions.iter().map(|revision| revision_row(revision, now())).collect();

@@ -23,12 +23,21 @@ pub(super) fn verdict(progress: &pb::StackProgress, number: u64) -> Verdict {
     let revisions = progress.stack.as_ref().map_or(&[][..], |stack| &stack.revisions);
     let is_removed =
         progress.stack.as_ref().and_then(|stack| stack.rollout.as_ref()).is_some_and(|rollout| rollout.removing);
-    if is_removed || progress.services.is_empty() {
-        return Verdict::Failed("it was removed in the meantime".to_owned());
-    }
     let find = |number| revisions.iter().find(|revision| revision.number == number);
     let (own, next) = (find(number), find(number + 1));
     let message = own.map_or("", pb::StackRevision::message).to_owned();
+    if own.is_some_and(|own| own.state() == StackState::RolledBack) && next.is_none() {
+        if !progress.services.is_empty() {
+            return Verdict::Waiting;
+        }
+        return Verdict::RolledBack(format!(
+            "{message}; the new stack was removed again, except for its volumes; with --no-rollback, its services \
+             and their logs stay"
+        ));
+    }
+    if is_removed || progress.services.is_empty() {
+        return Verdict::Failed("it was removed in the meantime".to_owned());
+    }
     match own.map_or(if number == 0 { StackState::Completed } else { StackState::Replaced }, pb::StackRevision::state) {
         StackState::Deploying => Verdict::Waiting,
         StackState::Completed if own.is_some() && next.is_some() => Verdict::Done,
@@ -139,6 +148,14 @@ mod tests {
             assert_eq!(verdict(&progress(states, converged), 1), wanted, "{states:?}");
         }
         assert_eq!(verdict(&pb::StackProgress::default(), 1), failed("it was removed in the meantime"));
+    }
+
+    #[test]
+    fn failed_first_deploy_is_rolled_back_when_its_services_are_gone() {
+        let mut progress = progress(&[StackState::RolledBack], false);
+        assert_eq!(verdict(&progress, 1), Verdict::Waiting);
+        progress.services.clear();
+        assert!(matches!(verdict(&progress, 1), Verdict::RolledBack(why) if why.starts_with("cause 1; the new stack")));
     }
 
     #[test]

@@ -1,16 +1,21 @@
 //! Decides the next step of a stack after a deploy, a rollback or a removal.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{FailureAction, Moment, Object, ObjectKind, Seed, Service, ServiceId};
 use skep_proto::pb::{self, StackOrigin, StackState};
 
-use super::draft::{StackDraft, belongs_to, change_of, outcome, services_of};
+use super::draft::{StackDraft, belongs_to, change_of, outcome, removal, services_of};
 use super::objects::{KINDS, NAME_LABEL};
 use super::progress::{failure, is_satisfied, stored_progress};
 use super::rollback::restore;
 use crate::store::{Change, State};
+
+/// The object of a stack whose first deploy was rolled back stays for this time, so that users can
+/// read the reason in its history.
+const UNDONE_KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 
 /// The next step of a stack.
 #[derive(Debug, Default)]
@@ -36,6 +41,10 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     let Some((object, stack)) = state.stack(name) else { return StackAdvance::default() };
     if stack.rollout.removing {
         return finish_removal(state, object);
+    }
+    if let Some(undone) = stack.undone_deploy() {
+        let is_new = |part: &Object| part.spec.labels.contains_key(NAME_LABEL) && part.meta.created_at.0 >= undone.created_at;
+        return StackAdvance { cleanup: removals(state, name, is_new), ..StackAdvance::default() };
     }
     let is_open = matches!(stack.state(), Some(StackState::Deploying | StackState::Failed));
     if !is_open {
@@ -85,6 +94,12 @@ fn handle_failure(
     message: String,
     now: Moment,
 ) -> StackAdvance {
+    if stack.rollout.rolls_back && is_first_deploy(&draft, stack) {
+        let outcome = outcome(StackState::RolledBack, &message);
+        let record = change_of(object, pb::StackChange { outcome, ..Default::default() });
+        let changes = draft.live.values().map(|service| removal(service)).chain([record]).collect();
+        return StackAdvance { cleanup: Vec::new(), changes, failure: Some(message) };
+    }
     let Some(target) = stack.rollback_target().filter(|_| stack.rollout.rolls_back) else {
         return StackAdvance::of(fail(object, stack, message));
     };
@@ -93,6 +108,13 @@ fn handle_failure(
         Some(problem) => StackAdvance::of(fail(object, stack, without_rollback(&message, &problem.message))),
         None => StackAdvance { cleanup: Vec::new(), changes: rollback.changes, failure: Some(message) },
     }
+}
+
+/// Returns whether the stack had no services before its newest revision. The services of an earlier
+/// deploy may be in use even if that deploy was never completed, so no rollback removes them.
+fn is_first_deploy(draft: &StackDraft<'_>, stack: &StackContent) -> bool {
+    let [only] = &stack.revisions[..] else { return false };
+    draft.live.values().all(|service| service.meta.created_at.0 >= only.created_at)
 }
 
 /// Returns the change that marks a deploy as failed, after the store has refused to roll the deploy
@@ -133,12 +155,16 @@ fn finish_removal(state: &State, object: &Object) -> StackAdvance {
 /// Finds the stacks that have no services, and returns the changes that remove their stack objects.
 /// `docker stack rm` does not know about stack objects, so it does not remove them.
 #[must_use]
-pub fn abandoned(state: &State) -> Vec<Change> {
+pub fn abandoned(state: &State, now: Moment) -> Vec<Change> {
     let used: BTreeSet<String> =
         state.services().filter_map(|service| stack_of(&service.spec.labels).map(str::to_ascii_lowercase)).collect();
     let stacks = state.objects(ObjectKind::Stack).filter_map(|object| state.stack(&object.spec.name));
-    let unused = stacks
-        .filter(|(object, stack)| !stack.rollout.removing && !used.contains(&object.spec.name.to_ascii_lowercase()));
+    let is_kept = |stack: &StackContent| {
+        let is_recent = |undone: &pb::StackRevision| Moment(undone.created_at) + UNDONE_KEPT_FOR > now;
+        stack.rollout.removing || stack.undone_deploy().is_some_and(is_recent)
+    };
+    let unused =
+        stacks.filter(|(object, stack)| !is_kept(stack) && !used.contains(&object.spec.name.to_ascii_lowercase()));
     unused.map(|(object, _)| object_removal(object)).collect()
 }
 

@@ -85,7 +85,8 @@ impl<'a> StackDraft<'a> {
     /// Returns the stack's history. If the stack has no services, the history is ignored, because
     /// it only remains from an earlier `docker stack rm`.
     pub(super) fn history(&self) -> Option<&'a StackContent> {
-        self.state.stack(self.name).map(|(_, stack)| stack).filter(|_| !self.live.is_empty())
+        let stack = self.state.stack(self.name).map(|(_, stack)| stack);
+        stack.filter(|stack| !self.live.is_empty() && stack.undone_deploy().is_none())
     }
 
     pub(super) fn add(&mut self, stage: Stage, change: Change) {
@@ -215,10 +216,16 @@ impl<'a> StackDraft<'a> {
     pub(super) fn finish(mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> StackTransaction {
         self.check_ports();
         let history = self.history();
-        self.plan.revision = history.and_then(|stack| stack.revisions.last()).map_or(0, |newest| newest.number);
+        // A client may still wait for the undone deploy, so its number is not used again.
+        let undone = self.state.stack(self.name).and_then(|(_, stack)| stack.undone_deploy());
+        let newest = history.and_then(|stack| stack.revisions.last()).or(undone);
+        self.plan.revision = newest.map_or(0, |newest| newest.number);
         let is_noted = |(stage, _): &(Stage, Change)| *stage != Stage::Logins;
         let waiting = history.map_or(&[][..], |stack| &stack.rollout.waiting);
         self.plan.changes = self.changes.iter().any(is_noted) || waiting != self.rollout.waiting || ended.is_some();
+        if undone.is_some() && !self.plan.changes {
+            self.plan.revision = 0;
+        }
         let now = Moment(revision.created_at);
         let record = self.plan.changes.then(|| self.record(revision, ended));
         self.changes.sort_by_key(|(stage, _)| *stage);

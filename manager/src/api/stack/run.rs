@@ -73,7 +73,7 @@ async fn run_round(store: &Store, changed: &ChangedObjects) -> Result<(), Propos
         }
     }
     if changed.all {
-        let removals = abandoned(&store.read());
+        let removals = abandoned(&store.read(), sys::now());
         propose_each(store, removals).await?;
     }
     if cost >= Duration::from_millis(1) {

@@ -6,12 +6,13 @@ use std::time::Duration;
 use proptest::prelude::*;
 use prost::Message;
 use skep_proto::model::stack::{NAMESPACE_LABEL, REVISIONS_MAX};
-use skep_proto::model::{DesiredState, ObjectKind, Protocol, PublishMode, Service, ServiceName, TaskState};
+use skep_proto::model::{DesiredState, ObjectId, ObjectKind, Protocol, PublishMode, Service, ServiceName, TaskState};
 use skep_proto::pb::object_spec::Content;
 use skep_proto::pb::{self, StackState};
 
 use super::advance::{abandoned, advance};
 use super::deploy::{deploy, remove};
+use super::objects::NAME_LABEL;
 use super::rollback::rollback;
 use crate::fixture::network::create_network;
 use crate::fixture::{World, port, replicated};
@@ -263,7 +264,8 @@ fn deploy_fails_if_a_dependency_fails_after_its_monitor_time() {
         });
         let condition = pb::DependencyCondition::Completed.into();
         let dependencies = vec![pb::Dependency { service: "migration".to_owned(), condition, optional: false }];
-        world.deploy(&request(vec![migration, pb::StackService { dependencies, ..service("web", "v1") }]));
+        let request = request(vec![migration, pb::StackService { dependencies, ..service("web", "v1") }]);
+        world.deploy(&pb::DeployStackRequest { no_rollback: true, ..request });
         assert_eq!(world.running_images(), ["migration=v1"]);
         world.report(world.running(world.named("migration").id)[0].id, end);
         world.run_stack(20);
@@ -282,16 +284,38 @@ fn all_services_are_rolled_back_if_one_service_fails() {
 }
 
 #[test]
-fn deploy_stays_failed_if_rollback_is_impossible_or_disabled() {
+fn failed_first_deploy_removes_only_what_it_has_created() {
     let mut world = world();
-    world.deploy(&request(vec![service("a", "v1"), service("b", "bad")]));
-    assert_eq!((world.stack_states(), world.running_images()), (vec![StackState::Failed], vec!["a=v1".to_owned()]));
+    let mut older = with_secret("older", "v1").spec.unwrap().objects.remove(0);
+    older.name = "older".to_owned();
+    older.labels = [(NAMESPACE_LABEL, "shop"), (NAME_LABEL, "older")].map(|(k, v)| (k.into(), v.into())).into();
+    world.apply(vec![Change::CreateObject { id: ObjectId::new(7), spec: Box::new(older.try_into().unwrap()) }]);
+    world.wait(Duration::from_secs(1));
+    let mut failing = with_secret("one", "bad");
+    failing.spec.as_mut().unwrap().services.push(service("db", "v1"));
+    world.deploy(&failing);
+    assert_eq!((world.stack_states(), world.state.services().count()), (vec![StackState::RolledBack], 0));
+    let secrets: Vec<&str> = world.state.objects(ObjectKind::Secret).map(|secret| secret.spec.name.as_str()).collect();
+    assert_eq!((secrets, world.state.object_by_name(ObjectKind::Network, "net").is_none()), (vec!["older"], true));
+    let removed_after = |hours: u64| abandoned(&world.state, world.now + Duration::from_secs(hours * 3600)).len();
+    assert_eq!([1, 25].map(removed_after), [0, 1]);
+    assert_eq!(world.deploy(&with_secret("one", "v1")).revision, 2);
+    assert_eq!((world.stack_states(), world.running_images()), (vec![StackState::Completed], vec!["web=v1".to_owned()]));
+}
+
+#[test]
+fn failure_stays_if_no_earlier_revision_was_completed_or_the_user_wants_no_rollback() {
+    let mut world = world();
+    let failing = request(vec![service("a", "v1"), service("b", "bad")]);
+    world.deploy(&pb::DeployStackRequest { no_rollback: true, ..failing });
+    world.deploy(&request(vec![service("a", "v1"), service("c", "bad")]));
+    assert_eq!((world.stack_states(), world.running_images()), (vec![StackState::Failed; 2], vec!["a=v1".to_owned()]));
     world.deploy(&request(vec![service("a", "v1"), service("b", "v1")]));
     world.deploy(&pb::DeployStackRequest {
         no_rollback: true,
         ..request(vec![service("a", "v2"), service("b", "bad")])
     });
-    assert_eq!(world.stack_states(), [StackState::Failed, StackState::Completed, StackState::Failed]);
+    assert_eq!(world.stack_states()[2..], [StackState::Completed, StackState::Failed]);
     assert_eq!(world.running_images()[0], "a=v2");
 }
 
@@ -353,10 +377,10 @@ fn nothing_remains_after_the_removal_of_a_stack() {
 fn stack_is_deleted_after_docker_removes_its_services() {
     let mut world = world();
     world.deploy(&request(vec![service("web", "v1")]));
-    assert_eq!(abandoned(&world.state), []);
+    assert_eq!(abandoned(&world.state, world.now), []);
     world.remove(world.named("web").id);
     world.run_stack(10);
-    assert!(matches!(abandoned(&world.state)[..], [Change::RemoveObject { .. }]));
+    assert!(matches!(abandoned(&world.state, world.now)[..], [Change::RemoveObject { .. }]));
 }
 
 proptest! {
