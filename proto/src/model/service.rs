@@ -114,7 +114,7 @@ pub enum UpdateState {
     /// New tasks are starting, or have not run for the monitor time yet.
     Updating,
     /// New tasks have failed, or a user has paused the update. No further task is replaced until a
-    /// user resumes the update or changes the spec.
+    /// user resumes the update or changes the tasks. After a failure, any new spec ends the pause.
     Paused,
     /// Every slot has a task with the newest spec. If the status has no failure, each of these
     /// tasks has also run for the monitor time.

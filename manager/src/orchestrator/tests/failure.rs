@@ -205,6 +205,22 @@ fn paused_update_replaces_no_task_until_resumed() {
     assert_eq!((world.serving_image(service, "new"), world.update_status(service).state), (3, UpdateState::Completed));
 }
 
+#[test]
+fn pause_of_a_user_ends_only_with_a_change_of_the_tasks() {
+    let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Pause));
+    world.update(service, image("new"));
+    world.settle(service);
+    world.apply(vec![rollout::pause(&world.state, world.service(service), world.now).unwrap()]);
+    world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 4 });
+    world.update(service, |spec| spec.labels = [("team".to_owned(), "a".to_owned())].into());
+    world.run_for(service, 30, is_bad);
+    assert_eq!((world.serving_image(service, "new"), world.serving_image(service, "good")), (2, 2));
+    assert_eq!(world.update_status(service).state, UpdateState::Paused);
+    world.update(service, image("newer"));
+    world.run_for(service, 30, is_bad);
+    assert_eq!(world.serving_image(service, "newer"), 4);
+}
+
 /// Weakness O3.
 #[test]
 fn resumed_update_tries_the_failed_slot_again() {

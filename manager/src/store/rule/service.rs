@@ -77,6 +77,7 @@ impl ApplyContext<'_> {
         let ports = resolve_ports(&spec.ports, &before.ports);
         let spec_version = before.spec_version + 1;
         let revision = Revision { task: spec.task.clone(), ports: ports.clone() };
+        let update_status = self.replaced_update(&before, &spec);
         let mut after = Service {
             meta: self.new_meta(Some(&before.meta)),
             job_status: before
@@ -88,7 +89,7 @@ impl ApplyContext<'_> {
             previous_spec: Some(Box::new(before.spec.clone())),
             history: self.history_after(&before),
             ports,
-            update_status: before.update_status.as_ref().and_then(|status| self.replaced_update(status)),
+            update_status,
             ..Service::clone(&before)
         };
         // If the revision has not changed, share it. So a service that was only scaled has one task
@@ -105,9 +106,16 @@ impl ApplyContext<'_> {
     /// Returns the status for an update that replaces an unfinished update. The status keeps the
     /// number of slots that had a running task before the first of these updates. Otherwise, each
     /// of several quick updates could stop one more running task.
-    fn replaced_update(&self, before: &UpdateStatus) -> Option<UpdateStatus> {
-        let is_unfinished = before.replaces && before.state != UpdateState::Completed;
-        is_unfinished.then(|| UpdateStatus::begun(true, before.running, self.at))
+    ///
+    /// The pause of a user stays, unless the new spec asks for other tasks.
+    fn replaced_update(&self, service: &Service, spec: &ServiceSpec) -> Option<UpdateStatus> {
+        let before = service.update_status.as_ref().filter(|it| it.replaces && it.state != UpdateState::Completed)?;
+        let begun = UpdateStatus::begun(true, before.running, self.at);
+        let stays_paused = before.state == UpdateState::Paused
+            && before.failure.is_none()
+            && (&service.spec.task, &service.spec.ports) == (&spec.task, &spec.ports)
+            && self.state.feature_level() >= crate::feature::WORKLOADS;
+        Some(if stays_paused { UpdateStatus { state: before.state, message: before.message.clone(), ..begun } } else { begun })
     }
 
     pub(in super::super) fn remove_service(&mut self, id: ServiceId, was: u64) -> Result<(), Refusal> {
