@@ -28,7 +28,8 @@ pub(crate) struct PortRemoval {
 
 impl PortRemoval {
     /// Reads the same notation as [`ports()`]. If the text contains only a target port, it selects
-    /// every published port that leads to this target port.
+    /// every published port that leads to this target port. An address, a mode or a scope in the
+    /// text must match, too.
     ///
     /// # Errors
     /// If the text is not a port.
@@ -42,9 +43,13 @@ impl PortRemoval {
 
     /// Returns whether this published port must be removed.
     pub(crate) fn covers(&self, port: &PortConfig) -> bool {
+        let is_given = |key| self.text.split(',').any(|field| field.split('=').next().map(str::trim) == Some(key));
         self.ports.iter().any(|gone| {
             (gone.target, gone.protocol) == (port.target, port.protocol)
                 && [0, port.published].contains(&gone.published)
+                && [None, port.bind_address].contains(&gone.bind_address)
+                && (gone.mode == port.mode || !is_given("mode"))
+                && (gone.local_only == port.local_only || !is_given("scope"))
         })
     }
 
@@ -53,6 +58,7 @@ impl PortRemoval {
     pub(crate) fn not_found_message(&self, there: &[PortConfig]) -> String {
         let meant = there
             .iter()
+            .filter(|port| port.published != port.target)
             .find(|port| self.ports.iter().any(|gone| gone.published == 0 && gone.target == port.published));
         let hint = meant.map_or_else(String::new, |port| {
             let (published, target) = (port.published, port.target);
@@ -190,6 +196,24 @@ mod tests {
             ["", "0", "65536", "80/icmp", "1.2.3:80:80", "8000-8001:80", "81-80", "published=80", "target=x", "a=b"];
         for text in bad {
             assert!(ports(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn removal_with_an_address_a_mode_or_a_scope_selects_only_matching_ports() {
+        let there = ["1:80", "127.0.0.1:2:80", "published=3,target=80,mode=host", "published=4,target=80,scope=local"];
+        let there = there.map(|text| ports(text).unwrap()[0]);
+        for (text, wanted) in [
+            ("80", &[1, 2, 3, 4][..]),
+            ("127.0.0.1::80", &[2]),
+            ("10.0.0.1:2:80", &[]),
+            ("target=80,mode=host", &[3]),
+            ("target=80,mode=ingress,scope=cluster", &[1, 2]),
+            ("target=80, scope=local", &[4]),
+        ] {
+            let gone = PortRemoval::read(text).unwrap();
+            let covered: Vec<u16> = there.iter().filter(|port| gone.covers(port)).map(|port| port.published).collect();
+            assert_eq!(covered, wanted, "{text}");
         }
     }
 
