@@ -40,13 +40,11 @@ impl Loader<'_> {
             return Ok(());
         }
         for service in document.get_mut("services").map(Node::children_mut).unwrap_or_default() {
-            if let Some(environment) = service.get_mut("environment").and_then(Node::map_mut) {
-                environment.retain(|name, node| {
-                    if let (Value::Null, Some(value)) = (&node.value, variables.get(name)) {
-                        *node = Node::from_text(&node.place, value);
-                    }
-                    !matches!(node.value, Value::Null)
-                });
+            inherit_variables(service, variables);
+            for key in ["post_start", "pre_stop"] {
+                for hook in service.get_mut(key).map(Node::children_mut).unwrap_or_default() {
+                    inherit_variables(hook, variables);
+                }
             }
             for (files_key, key) in [("env_file", "environment"), ("label_file", "labels")] {
                 let Some(files) = service.remove(files_key) else { continue };
@@ -90,4 +88,16 @@ impl Loader<'_> {
         }
         Ok(())
     }
+}
+
+/// Gives each variable without a value in the `environment` of a service or hook the value that it
+/// has for the project. Removes the variable if it has none.
+fn inherit_variables(owner: &mut Node, variables: &Variables) {
+    let Some(environment) = owner.get_mut("environment").and_then(Node::map_mut) else { return };
+    environment.retain(|name, node| {
+        if let (Value::Null, Some(value)) = (&node.value, variables.get(name)) {
+            *node = Node::from_text(&node.place, value);
+        }
+        !matches!(node.value, Value::Null)
+    });
 }
