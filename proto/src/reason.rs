@@ -13,14 +13,17 @@ const REASON_HEADER: &str = "skep-reason";
 pub enum Reason {
     /// The call needs a manager, but the called node is not a manager, or not any more.
     NotAManager,
+    /// The call needs a node outside a swarm, but the called node is an active member of one.
+    AlreadyAMember,
 }
 
 impl Reason {
-    const ALL: [Self; 1] = [Self::NotAManager];
+    const ALL: [Self; 2] = [Self::NotAManager, Self::AlreadyAMember];
 
     fn name(self) -> &'static str {
         match self {
             Self::NotAManager => "not-a-manager",
+            Self::AlreadyAMember => "already-a-member",
         }
     }
 

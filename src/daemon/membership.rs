@@ -313,9 +313,7 @@ impl Membership {
     fn require_inactive(&self, state: &State) -> anyhow::Result<()> {
         match state {
             State::Inactive => Ok(()),
-            State::Active(_) => Err(anyhow!(
-                "become part of a swarm: this node is part of one already; use `skep swarm leave` to leave it first"
-            )),
+            State::Active(_) => Err(AlreadyAMember.into()),
             State::Locked(locked) => {
                 Err(anyhow!("become part of a swarm: {}, or leave with --force first", locked.refusal()))
             }
@@ -323,6 +321,11 @@ impl Membership {
         }
     }
 }
+
+/// The node cannot create or join a swarm, because it is an active member of one.
+#[derive(Debug, thiserror::Error)]
+#[error("become part of a swarm: this node is part of one already; use `skep swarm leave` to leave it first")]
+pub(crate) struct AlreadyAMember;
 
 /// Timeout for a clean stop of the daemon. After it, the process exits anyway. No data is lost,
 /// because the next start recovers as after a crash.

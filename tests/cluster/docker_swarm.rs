@@ -65,6 +65,8 @@ fn docker_command_creates_and_changes_a_swarm() {
     let join = |token: &str| docker(&worker, &format!("swarm join --token {token} {}:2377", manager.address));
     join(&old_token).refused(1);
     join(&token).ok();
+    assert!(join("other").refused(1).contains("already part of a swarm"));
+    assert!(join(&format!("{token} --advertise-addr nowhere0")).refused(1).contains("nowhere0"));
     assert!(docker(&worker, "node ls").refused(1).contains("Worker nodes can't be used"));
 
     docker_update(&manager, "node update --label-add zone=a m2");

@@ -10,6 +10,8 @@ use skep_runtime::image::ImageError;
 use skep_runtime::network::mesh::MeshError;
 use tonic::{Code, Status};
 
+use crate::daemon::membership::AlreadyAMember;
+
 /// Maximum length of an error message in characters. An error message can contain long text from an
 /// archive or an image, but the transport accepts at most 16 KiB in total.
 const MESSAGE_LEN_MAX: usize = 1_000;
@@ -67,7 +69,8 @@ pub(crate) fn membership_status(error: &anyhow::Error) -> Status {
     if !error.chain().any(|part| part.is::<Status>()) {
         sentence.insert_str(0, "failed to ");
     }
-    Status::failed_precondition(sentence)
+    let status = Status::failed_precondition(sentence);
+    if error.is::<AlreadyAMember>() { Reason::AlreadyAMember.add_to(status) } else { status }
 }
 
 fn message(error: &(dyn Error + 'static)) -> String {
@@ -77,6 +80,13 @@ fn message(error: &(dyn Error + 'static)) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_refusal_of_a_member_has_the_reason_for_it() {
+        let reason = |error: anyhow::Error| Reason::of(&membership_status(&error));
+        assert_eq!(reason(AlreadyAMember.into()), Some(Reason::AlreadyAMember));
+        assert_eq!(reason(anyhow::anyhow!("find the swarm again")), None);
+    }
 
     #[test]
     fn long_message_is_shortened_without_breaking_a_character() {

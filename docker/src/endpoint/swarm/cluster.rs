@@ -3,6 +3,7 @@
 use http::StatusCode;
 use serde_json::json;
 use skep_proto::pb;
+use skep_proto::reason::Reason;
 
 use super::daemon::{DaemonConnection, refusal, requested_version};
 use crate::endpoint::Answer;
@@ -63,16 +64,18 @@ async fn init(mut call: Call) -> Answer {
 /// the address of a manager.
 async fn join(mut call: Call) -> Answer {
     let requests = call.json::<JoinBody>().await?.into_requests()?;
-    let was_member = state(&call) != SwarmState::Inactive;
     let daemon = DaemonConnection::open(&call).await?;
     let mut error = ApiError::invalid("at least 1 RemoteAddr is required to join");
     for request in requests {
         match daemon.local().swarm_join(request).await {
             Ok(_) => return Ok(Reply::status(StatusCode::OK)),
+            Err(status) if Reason::of(&status) == Some(Reason::AlreadyAMember) => {
+                return Err(ApiError::unavailable(ALREADY_A_MEMBER));
+            }
             Err(status) => error = status.into(),
         }
     }
-    Err(if was_member { ApiError::unavailable(ALREADY_A_MEMBER) } else { error })
+    Err(error)
 }
 
 async fn leave(call: Call) -> Answer {
