@@ -60,6 +60,10 @@ fn docker_command_creates_and_changes_a_swarm() {
     docker(&manager, &format!("swarm init --default-addr-pool 10.20.0.0/16 --advertise-addr {}", manager.address)).ok();
     docker(&manager, "network create -d overlay back").ok();
     assert!(docker(&manager, "network inspect back").ok().contains("\"Subnet\": \"10.20."));
+    let like_an_id = &docker(&manager, "network inspect -f {{.Id}} host").ok()[..4];
+    docker(&manager, &format!("network create -d overlay {like_an_id}")).ok();
+    assert_eq!(docker(&manager, &format!("network inspect -f {{{{.Driver}}}} {like_an_id}")).ok(), "overlay");
+    docker(&manager, &format!("network rm {like_an_id}")).ok();
     let old_token = docker(&manager, "swarm join-token -q worker").ok();
     let token = docker_update(&manager, "swarm join-token -q --rotate worker");
     let join = |token: &str| docker(&worker, &format!("swarm join --token {token} {}:2377", manager.address));

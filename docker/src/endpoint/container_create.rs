@@ -24,9 +24,10 @@ routes! {
 async fn create(mut call: Call) -> Answer {
     let body: Option<ContainerBody> = call.json().await?;
     let missing = || ApiError::invalid("config cannot be empty in order to create a container");
-    let body = body.filter(|body| !body.image.is_empty()).ok_or_else(missing)?;
+    let mut body = body.filter(|body| !body.image.is_empty()).ok_or_else(missing)?;
     let name = call.query.text("name").to_owned();
     check_name(&name)?;
+    name_networks(&mut body, &call).await;
     let (api, platform) = (call.api.config.clone(), call.query.text("platform").to_owned());
     let config = blocking(move || translate(&api, body, &platform)).await?;
     let name = name.trim_start_matches('/').to_owned();
@@ -50,7 +51,6 @@ fn port_warning(api: &ApiConfig, config: &ContainerConfig) -> Option<String> {
 
 /// Translates a request to create a container into the engine's configuration.
 fn translate(api: &ApiConfig, mut body: ContainerBody, platform: &str) -> Result<ContainerConfig, ApiError> {
-    name_networks(&mut body, api);
     let image = api.images.get(&body.image)?.image;
     check_platform(&body.image, &image, platform)?;
     if body.host_config.network_mode == "host" && body.hostname.is_empty() && body.host_config.uts_mode != "host" {
@@ -78,14 +78,20 @@ fn translate(api: &ApiConfig, mut body: ContainerBody, platform: &str) -> Result
 
 /// Replaces the network ids in a request with network names. An unknown network is left unchanged,
 /// and makes the start of the container fail later.
-fn name_networks(body: &mut ContainerBody, api: &ApiConfig) {
-    let name = |text: String| match text.as_str() {
-        "" | "default" => Predefined::Bridge.name().to_owned(),
-        _ => FoundNetwork::find(api, &text).map_or(text, |found| found.name().to_owned()),
-    };
-    let endpoints = &mut body.networking_config.endpoints_config;
-    *endpoints = std::mem::take(endpoints).into_iter().map(|(network, config)| (name(network), config)).collect();
-    body.host_config.network_mode = name(std::mem::take(&mut body.host_config.network_mode));
+async fn name_networks(body: &mut ContainerBody, call: &Call) {
+    for (network, config) in std::mem::take(&mut body.networking_config.endpoints_config) {
+        let name = network_name(call, network).await;
+        body.networking_config.endpoints_config.insert(name, config);
+    }
+    body.host_config.network_mode = network_name(call, std::mem::take(&mut body.host_config.network_mode)).await;
+}
+
+async fn network_name(call: &Call, text: String) -> String {
+    if matches!(text.as_str(), "" | "default") {
+        return Predefined::Bridge.name().to_owned();
+    }
+    let found = FoundNetwork::find(call, &text).await;
+    found.map_or(text, |network| network.name().to_owned())
 }
 
 /// Checks that an image has the platform that the client wants, for example `linux/arm64`. If this

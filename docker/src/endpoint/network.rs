@@ -26,6 +26,9 @@ routes! {
     POST "/networks/{}/disconnect" => disconnect,
 }
 
+/// Length of the ids that clients show. A shorter beginning of an id can be a word such as `db`.
+const SHORT_ID_LEN: usize = 12;
+
 /// A network of this machine.
 pub(super) enum FoundNetwork {
     Predefined(Predefined),
@@ -33,8 +36,21 @@ pub(super) enum FoundNetwork {
 }
 
 impl FoundNetwork {
-    /// Finds a network by its name, its id, or an id prefix. A name has priority over an id.
-    pub(super) fn find(api: &ApiConfig, text: &str) -> Result<Self, ApiError> {
+    /// Finds a network by its name, its id, or the beginning of its id. Names come first, also the
+    /// names of the swarm's networks. For such a name, the error is "not found".
+    pub(super) async fn find(call: &Call, text: &str) -> Result<Self, ApiError> {
+        let found = Self::find_local(&call.api.config, text);
+        let is_prefix = match &found {
+            Ok(network) => network.name() != text,
+            Err(error) => error.status != StatusCode::NOT_FOUND,
+        };
+        if is_prefix && text.len() < SHORT_ID_LEN && swarm::network::exists(call, text).await? {
+            return Err(ApiError::not_found(format!("network {text} not found")));
+        }
+        found
+    }
+
+    fn find_local(api: &ApiConfig, text: &str) -> Result<Self, ApiError> {
         let predefined = Predefined::find(text, &api.settings);
         match (predefined, api.containers.networks().get(text)) {
             (Some(network), Err(_)) => Ok(Self::Predefined(network)),
@@ -73,7 +89,11 @@ async fn list(call: Call) -> Answer {
 }
 
 async fn inspect(call: Call) -> Answer {
-    let network = match FoundNetwork::find(&call.api.config, &call.name) {
+    let found = match call.query.text("scope") {
+        "" => FoundNetwork::find(&call, &call.name).await,
+        _ => FoundNetwork::find_local(&call.api.config, &call.name),
+    };
+    let network = match found {
         Ok(network) if matches!(call.query.text("scope"), "" | "local") => network.body(&call),
         Err(error) if error.status != StatusCode::NOT_FOUND => return Err(error),
         _ => return swarm::network::inspect(&call).await,
@@ -116,7 +136,7 @@ async fn create(mut call: Call) -> Answer {
 
 async fn remove(call: Call) -> Answer {
     let containers = call.api.config.containers.clone();
-    let id = match FoundNetwork::find(&call.api.config, &call.name) {
+    let id = match FoundNetwork::find(&call, &call.name).await {
         Err(error) if error.status == StatusCode::NOT_FOUND => return swarm::network::remove(&call).await,
         Err(error) => return Err(error),
         Ok(FoundNetwork::Created(network)) => network.spec.id,
@@ -140,7 +160,7 @@ async fn connect(mut call: Call) -> Answer {
     let member: NetworkMember = call.json().await?;
     let containers = &call.api.config.containers;
     let container = containers.get(&member.container)?;
-    let name = match FoundNetwork::find(&call.api.config, &call.name) {
+    let name = match FoundNetwork::find(&call, &call.name).await {
         Ok(FoundNetwork::Predefined(Predefined::Host)) => {
             let message = "cannot connect container to host network - container must be created in host network mode";
             return Err(ApiError::invalid(message));
@@ -163,7 +183,7 @@ async fn disconnect(mut call: Call) -> Answer {
     let own = requests.into_iter().find(|request| request.network == call.name || request.network_id == call.name);
     let name = match own {
         Some(request) => request.network,
-        None => FoundNetwork::find(&call.api.config, &call.name)?.name().to_owned(),
+        None => FoundNetwork::find(&call, &call.name).await?.name().to_owned(),
     };
     containers.disconnect(&container.id, &name).await?;
     Ok(Reply::status(StatusCode::OK))

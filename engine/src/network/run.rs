@@ -147,7 +147,9 @@ impl Networks {
             return Ok(default);
         }
         let mut by_name = self.0.by_name.lock();
-        let network = find(&mut by_name, reference)?;
+        // The beginning of an id does not count, because it can be the name of an overlay network.
+        let network = by_name.values_mut().find(|it| it.spec.name == reference || it.spec.id == reference);
+        let network = network.ok_or_else(|| NetworksError::NotFound { reference: reference.to_owned() })?;
         network.users.extend(user.map(str::to_owned));
         Ok(network.spec.clone())
     }
@@ -256,6 +258,15 @@ pub(super) mod tests {
         networks.release("c1", None);
         networks.remove("net-a").unwrap();
         assert!(host.0.lock().is_empty() && networks.get("net-a").is_err());
+    }
+
+    #[test]
+    fn container_does_not_get_a_network_by_the_beginning_of_its_id() {
+        let dir = tempfile::tempdir().unwrap();
+        let (networks, _) = open(dir.path());
+        let id = networks.create(named("net-a")).unwrap().spec.id;
+        assert_eq!(networks.resolve(&id, None).unwrap().name, "net-a");
+        assert!(matches!(networks.resolve(&id[..2], None), Err(NetworksError::NotFound { .. })));
     }
 
     #[test]

@@ -61,6 +61,15 @@ pub(in crate::endpoint) async fn list(call: &Call, filters: &Filters) -> Result<
     }
 }
 
+/// Returns whether this node is a manager and the swarm has a network with this name.
+pub(in crate::endpoint) async fn exists(call: &Call, name: &str) -> Result<bool, ApiError> {
+    if !is_manager(call) {
+        return Ok(false);
+    }
+    let networks = all(&DaemonConnection::open(call).await?).await?;
+    Ok(networks.into_values().filter_map(|network| network.spec).any(|spec| spec.name == name))
+}
+
 async fn selected(call: &Call, filters: &Filters) -> Result<Vec<Value>, ApiError> {
     let daemon = DaemonConnection::open(call).await?;
     let mut networks: Vec<_> = all(&daemon).await?.into_values().filter(|it| wants_overlay(filters, it)).collect();
