@@ -170,13 +170,15 @@ impl fmt::Display for Constraint {
 
 /// Returns the node's value for a key such as `node.labels.zone`, or an empty string if there is no
 /// value.
+/// A key without a known prefix is the name of a node's label.
 #[must_use]
 pub fn label_of<'a>(key: &str, node: &'a Node) -> &'a str {
     let labels = match attribute(key) {
         Some(Attribute::Label(name)) => node.spec.labels.get(name),
         Some(Attribute::EngineLabel(name)) => node.description.engine_labels.get(name),
         Some(Attribute::Hostname) => Some(&node.description.hostname),
-        _ => None,
+        Some(_) => None,
+        None => node.spec.labels.get(key),
     };
     labels.map_or("", String::as_str)
 }

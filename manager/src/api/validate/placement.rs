@@ -47,7 +47,9 @@ fn constraint(part: &Constraint) -> Result<(), Invalid> {
 
 fn spread(key: &str) -> Result<(), Invalid> {
     let label = key.strip_prefix("node.labels.").or_else(|| key.strip_prefix("engine.labels."));
-    if label.is_some_and(|name| !name.is_empty()) {
+    // Any other key with these words is probably a typing error, and not the name of a label.
+    let is_bare = !["node.", "engine."].iter().any(|prefix| key.to_ascii_lowercase().starts_with(prefix));
+    if label.or(is_bare.then_some(key)).is_some_and(|name| !name.is_empty()) {
         return Ok(());
     }
     let rule = "tasks are spread over node.labels.<name> or engine.labels.<name>";

@@ -90,7 +90,8 @@ fn constraints_that_no_node_can_satisfy_are_refused() {
         assert!(check(key, value).is_err(), "{key}=={value}");
     }
     assert!(check("node.hostname", " ").is_err());
-    assert!(with(|spec| spec.task.placement.spread = vec!["zone".into()]).is_err());
+    assert!(with(|spec| spec.task.placement.spread = vec![String::new()]).is_err());
+    assert!(with(|spec| spec.task.placement.spread = vec!["com.example.zone".into()]).is_ok());
     assert!(with(|spec| spec.task.placement.spread = vec!["node.labels.zone".into()]).is_ok());
 }
 
@@ -219,6 +220,6 @@ fn hostname_template_must_fit_on_every_suitable_node() {
 
 #[test]
 fn error_message_contains_the_invalid_placement_preference() {
-    let error = with(|spec| spec.task.placement.spread = vec!["zone".into()]).unwrap_err();
-    assert!(error.to_string().starts_with("use the placement preference \"spread=zone\""), "{error}");
+    let error = with(|spec| spec.task.placement.spread = vec!["node.zone".into()]).unwrap_err();
+    assert!(error.to_string().starts_with("use the placement preference \"spread=node.zone\""), "{error}");
 }

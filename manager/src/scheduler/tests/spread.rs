@@ -69,11 +69,14 @@ fn scheduler_chooses_randomly_between_equal_nodes() {
 /// Swarm rule 44.
 #[test]
 fn spread_preference_distributes_tasks_evenly_over_label_values() {
-    let mut world = zones();
-    let service = world.create(by_zone());
-    world.add_tasks(service, 6);
-    world.schedule();
-    assert_eq!(world.tasks_per_node(service), BTreeMap::from([(1, 1), (2, 1), (3, 2), (4, 2)]));
+    for key in ["node.labels.zone", "zone"] {
+        let (mut world, mut spec) = (zones(), by_zone());
+        spec.task.placement.spread = vec![key.to_owned()];
+        let service = world.create(spec);
+        world.add_tasks(service, 12);
+        world.schedule();
+        assert_eq!(world.tasks_per_node(service), BTreeMap::from([(1, 2), (2, 2), (3, 4), (4, 4)]), "{key}");
+    }
 }
 
 #[test]
