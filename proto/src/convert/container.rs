@@ -171,6 +171,7 @@ impl From<pb::Privileges> for Privileges {
             host_ipc: part.host_ipc,
             host_uts: part.host_uts,
             host_cgroup: part.host_cgroup,
+            selinux_disabled: part.selinux_disabled,
         }
     }
 }
@@ -189,6 +190,7 @@ impl From<Privileges> for pb::Privileges {
             host_ipc: part.host_ipc,
             host_uts: part.host_uts,
             host_cgroup: part.host_cgroup,
+            selinux_disabled: part.selinux_disabled,
         }
     }
 }

@@ -217,6 +217,8 @@ pub struct Privileges {
     pub host_uts: bool,
     /// Whether the container uses the cgroup namespace of the node.
     pub host_cgroup: bool,
+    /// Whether the user has asked for no SELinux label. Skep sets none in any case.
+    pub selinux_disabled: bool,
 }
 
 /// A device of the node that a container can use.

@@ -165,6 +165,7 @@ fn privileges(part: &pb::Privileges) -> Value {
     let host = |is_shared: bool| is_shared.then_some("host");
     object_or_null(json!({
         "NoNewPrivileges": true_or_null(part.no_new_privileges),
+        "SELinuxContext": part.selinux_disabled.then(|| json!({"Disable": true})),
         "Seccomp": seccomp,
         "AppArmor": if part.apparmor == UNCONFINED { json!({"Mode": "disabled"}) } else { Value::Null },
         "Privileged": true_or_null(part.privileged),

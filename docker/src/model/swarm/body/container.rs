@@ -81,10 +81,10 @@ struct PrivilegesBody {
     no_new_privileges: bool,
 }
 
-/// The field `Disable` is omitted, because Skep never gives containers a security label.
-#[derive(Debug, Default, Deserialize, PartialEq)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct SelinuxBody {
+    disable: bool,
     user: String,
     role: String,
     r#type: String,
@@ -158,7 +158,10 @@ impl PrivilegesBody {
     fn apply(self, privileges: &mut pb::Privileges) -> Result<(), ApiError> {
         let has_credentials = self.credential_spec.values().any(|value| !value.is_empty());
         refuse_if(has_credentials, "CredentialSpec", "only Windows uses it")?;
-        refuse_if(self.selinux_context != SelinuxBody::default(), "SELinuxContext", "Skep sets no SELinux labels")?;
+        let SelinuxBody { disable, user, role, r#type, level } = self.selinux_context;
+        let has_label = [user, role, r#type, level].iter().any(|part| !part.is_empty());
+        refuse_if(has_label, "SELinuxContext", "Skep sets no SELinux labels")?;
+        privileges.selinux_disabled = disable;
         let modes = [("default", Some("")), (UNCONFINED, Some(UNCONFINED)), ("custom", None)];
         privileges.seccomp = match choice("seccomp mode", &self.seccomp.mode, &modes)? {
             Some(name) => name.to_owned(),

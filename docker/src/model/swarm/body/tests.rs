@@ -101,6 +101,13 @@ fn every_field_of_a_spec_survives_a_round_trip() {
 }
 
 #[test]
+fn request_for_no_selinux_label_is_stored() {
+    let privileges = json!({"SELinuxContext": {"Disable": true}});
+    let body = json!({"TaskTemplate": {"ContainerSpec": {"Image": "web", "Privileges": privileges}}});
+    assert_eq!(shown(&created(&body))["TaskTemplate"]["ContainerSpec"]["Privileges"], privileges);
+}
+
+#[test]
 fn missing_fields_have_the_defaults_of_docker() {
     let shown = shown(&created(&json!({"TaskTemplate": {"ContainerSpec": {"Image": "web", "Privileges": {}}}})));
     let task = &shown["TaskTemplate"];
