@@ -184,6 +184,7 @@ impl InitFlags {
             address_pools: self.default_addr_pool.clone(),
             subnet_bits: self.default_addr_pool_mask_length.unwrap_or(0),
             data_path_port: self.data_path_port.unwrap_or(0),
+            force_rotate: 0,
             data_path_addr: self.data_path_addr.clone(),
         }
     }

@@ -68,6 +68,7 @@ impl TryFrom<pb::ClusterSpec> for ClusterSpec {
             denied: spec.denied_options.iter().map(denied).collect::<Result<_, _>>()?,
             raft: raft_timing(spec.raft_heartbeat_ms, spec.raft_election_ms)?,
             overlay: overlay_settings(&spec)?,
+            force_rotate: spec.force_rotate,
         })
     }
 }
@@ -86,6 +87,7 @@ impl From<&ClusterSpec> for pb::ClusterSpec {
             address_pools,
             subnet_bits,
             data_path_port,
+            force_rotate: spec.force_rotate,
         }
     }
 }

@@ -151,6 +151,8 @@ pub struct ClusterSpec {
     pub raft: RaftTiming,
     /// Settings of the overlay networks.
     pub overlay: OverlaySettings,
+    /// A client of Docker's API changes this number to ask for a new root certificate.
+    pub force_rotate: u64,
 }
 
 /// Heartbeat interval and election timeout of Raft. All managers must use the same values, so the
@@ -183,6 +185,7 @@ impl Default for ClusterSpec {
             denied: DeniedOptions::default(),
             raft: RaftTiming::default(),
             overlay: OverlaySettings::default(),
+            force_rotate: 0,
         }
     }
 }

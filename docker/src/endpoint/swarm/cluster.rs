@@ -104,6 +104,7 @@ async fn update(mut call: Call) -> Answer {
         return Err(out_of_sequence());
     }
     let mut spec = cluster.spec.unwrap_or_default();
+    let force_rotate = spec.force_rotate;
     body.apply(&mut spec)?;
     let has_key = spec.autolock;
     daemon.control().update_cluster(pb::UpdateClusterRequest { version, spec: Some(spec) }).await?;
@@ -115,7 +116,7 @@ async fn update(mut call: Call) -> Answer {
     if has_key && call.query.flag("rotateManagerUnlockKey") {
         daemon.control().rotate_unlock_key(pb::Empty {}).await?;
     }
-    if let Some(request) = body.into_rotation() {
+    if let Some(request) = body.into_rotation(force_rotate) {
         daemon.authority().rotate_root(request).await?;
     }
     Ok(Reply::status(StatusCode::OK))

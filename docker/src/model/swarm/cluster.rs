@@ -91,13 +91,17 @@ fn cluster_info(cluster: &pb::Cluster) -> Value {
 }
 
 fn cluster_spec(spec: &pb::ClusterSpec) -> Value {
+    let mut authority = json!({"NodeCertExpiry": nanos(spec.certificate_life_ms)});
+    if spec.force_rotate != 0 {
+        authority["ForceRotate"] = spec.force_rotate.into();
+    }
     json!({
         "Name": "default",
         "Labels": {},
         "Orchestration": {"TaskHistoryRetentionLimit": spec.task_history_limit},
         "Raft": {"ElectionTick": election_ticks(spec), "HeartbeatTick": 1},
         "Dispatcher": {"HeartbeatPeriod": nanos(spec.heartbeat_ms)},
-        "CAConfig": {"NodeCertExpiry": nanos(spec.certificate_life_ms)},
+        "CAConfig": authority,
         "TaskDefaults": {},
         "DeniedOptions": (!spec.denied_options.is_empty()).then_some(&spec.denied_options),
         "EncryptionConfig": {"AutoLockManagers": spec.autolock},

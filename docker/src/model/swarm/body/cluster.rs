@@ -146,6 +146,7 @@ impl InitBody {
             certificate_life_ms: spec.certificate_life_ms,
             autolock: self.auto_lock_managers || spec.autolock,
             force_new_cluster: self.force_new_cluster,
+            force_rotate: spec.force_rotate,
             address_pools: self.default_addr_pool,
             subnet_bits: self.subnet_size,
             data_path_port: self.data_path_port,
@@ -185,6 +186,9 @@ impl ClusterSpecBody {
         if self.dispatcher.heartbeat_period != 0 {
             spec.heartbeat_ms = ms(self.dispatcher.heartbeat_period);
         }
+        if self.ca_config.force_rotate != 0 {
+            spec.force_rotate = self.ca_config.force_rotate;
+        }
         if self.ca_config.node_cert_expiry != 0 {
             spec.certificate_life_ms = ms(self.ca_config.node_cert_expiry);
         }
@@ -207,11 +211,11 @@ impl ClusterSpecBody {
         refuse_if(has_driver, "TaskDefaults.LogDriver", "each service has its own log driver")
     }
 
-    /// Returns the request for a new root certificate, if the client wants one. Skep always reports
-    /// `ForceRotate` as 0, and the client increments it to request a rotation.
-    pub(crate) fn into_rotation(self) -> Option<pb::RotateRootRequest> {
+    /// Returns the request for a new root certificate, if the client wants one. A client raises
+    /// `ForceRotate` for this. `stored` is its value before the request.
+    pub(crate) fn into_rotation(self, stored: u64) -> Option<pb::RotateRootRequest> {
         let AuthorityBody { signing_ca_cert: certificate, signing_ca_key: key, force_rotate, .. } = self.ca_config;
-        let is_wanted = force_rotate != 0 || !certificate.is_empty() || !key.is_empty();
+        let is_wanted = ![0, stored].contains(&force_rotate) || !certificate.is_empty() || !key.is_empty();
         is_wanted.then_some(pb::RotateRootRequest { certificate, key, certificate_life_ms: 0 })
     }
 }

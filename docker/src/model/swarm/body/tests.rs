@@ -178,3 +178,13 @@ fn omitted_swarm_settings_keep_their_values() {
     let refused = parse::<ClusterSpecBody>(&json!({"CAConfig": {"ExternalCAs": [{}]}})).apply(&mut spec);
     assert!(refused.unwrap_err().message.starts_with("ExternalCAs is not supported"));
 }
+
+#[test]
+fn only_a_new_value_of_force_rotate_replaces_the_root() {
+    for (sent, stored, rotates) in [(0, 3, false), (3, 3, false), (4, 4, true)] {
+        let mut spec = pb::ClusterSpec { force_rotate: 3, ..Default::default() };
+        let body = parse::<ClusterSpecBody>(&json!({"CAConfig": {"ForceRotate": sent}}));
+        body.apply(&mut spec).unwrap();
+        assert_eq!((spec.force_rotate, body.into_rotation(3).is_some()), (stored, rotates), "{sent}");
+    }
+}
