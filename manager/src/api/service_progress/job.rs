@@ -29,8 +29,10 @@ impl JobCount {
             let iteration = run.iteration;
             let has_succeeded =
                 |task: &Task| task.job_iteration == iteration && task.status.state == TaskState::Complete;
-            let done = state.slots(service.id).filter(|(_, tasks)| tasks.iter().copied().any(has_succeeded));
-            run.completed = to_u32(done.count());
+            let slots = open_slots(state, service);
+            let done = slots.iter().filter(|(_, tasks)| tasks.iter().copied().any(has_succeeded));
+            let closed = state.job_index(service.id).map_or(0, |index| index.successes(iteration));
+            run.completed = closed + to_u32(done.count());
             if service.spec.mode.is_global() {
                 let nodes =
                     state.nodes().filter(|node| node.accepts_tasks() && service.spec.task.placement.allows(node));
@@ -41,9 +43,8 @@ impl JobCount {
                 let runs = |task: &&Task| {
                     task.is_live() && task.status.state == TaskState::Running && has_contact(state, task)
                 };
-                running += to_u32(
-                    state.tasks_of(service.id).filter(|task| task.job_iteration == iteration).filter(runs).count(),
-                );
+                let tasks = slots.iter().flat_map(|(_, tasks)| tasks).copied();
+                running += to_u32(tasks.filter(|task| task.job_iteration == iteration).filter(runs).count());
                 desired += concurrent_tasks(service.spec.mode, run);
             }
         }
@@ -55,6 +56,14 @@ impl JobCount {
     pub fn completed(&self) -> u32 {
         self.status.runs.last().map_or(0, |run| run.completed)
     }
+}
+
+/// Returns the slots of a job with their tasks, without the closed slots of its index.
+fn open_slots<'a>(state: &'a State, service: &Service) -> Vec<(Slot, Vec<&'a Task>)> {
+    let Some(index) = state.job_index(service.id).filter(|_| !service.spec.mode.is_global()) else {
+        return state.slots(service.id).collect();
+    };
+    index.open_slots().map(Slot::Replica).map(|slot| (slot, state.slot(service.id, slot).collect())).collect()
 }
 
 fn concurrent_tasks(mode: Mode, run: &JobRun) -> u32 {
@@ -100,5 +109,6 @@ fn slots(state: &State, leader_state: &LeaderState, service: &Service, run: &Job
         let shown = successful.or(tasks.last()).filter(|_| !is_large || successful.is_none())?;
         Some(builder.slot_progress(slot, shown, &tasks))
     };
-    state.slots(service.id).filter_map(line).take(SLOTS_SHOWN_MAX).collect()
+    let slots = if is_large { open_slots(state, service) } else { state.slots(service.id).collect() };
+    slots.into_iter().filter_map(line).take(SLOTS_SHOWN_MAX).collect()
 }

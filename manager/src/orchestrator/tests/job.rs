@@ -97,6 +97,8 @@ fn large_job_reads_only_its_open_slots_and_completes_each_slot_once_in_each_run(
             assert_eq!(world.live_slots(service), (first..first + 10).collect::<Vec<_>>(), "run {run}");
             let view = PlannerView::new(&world.state, world.service(service), world.now, world.led_since);
             assert_eq!(read_slots(&view, world.job(service)).0.len(), 10, "run {run}");
+            let count = JobCount::of(&world.state, world.service(service)).unwrap();
+            assert_eq!((count.running, count.completed()), (10, first - 1), "run {run}");
             world.end_running(service, TaskState::Complete);
         }
         let last = world.last_run(service);
