@@ -101,6 +101,9 @@ fn service_line(service: &pb::StackServiceProgress) -> String {
         _ if progress.converged && done > 0 => "completed".to_owned(),
         _ if progress.converged && progress.job.is_some() => "ready".to_owned(),
         _ if progress.converged => format!("{running}/{desired} running"),
+        _ if progress.update() == pb::UpdateState::Paused && progress.failure.is_none() => {
+            format!("a user has paused its update; continue with `skep service update --resume {}`", service.name)
+        }
         Some(slot) => format!("{running}/{desired} running: {}", slot.error),
         None if leftover > 0 => format!("{running}/{desired} running, {leftover} to stop"),
         None if running == desired && progress.job.is_none() => format!("{running}/{desired} running, verifying"),
@@ -156,6 +159,13 @@ mod tests {
         assert_eq!(verdict(&progress, 1), Verdict::Waiting);
         progress.services.clear();
         assert!(matches!(verdict(&progress, 1), Verdict::RolledBack(why) if why.starts_with("cause 1; the new stack")));
+    }
+
+    #[test]
+    fn display_names_the_pause_of_a_user() {
+        let mut progress = progress(&[StackState::Deploying], false);
+        progress.services[0].progress.as_mut().unwrap().set_update(pb::UpdateState::Paused);
+        assert!(lines(&progress, 1)[0].starts_with("web: a user has paused its update"));
     }
 
     #[test]

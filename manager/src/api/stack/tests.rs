@@ -288,7 +288,7 @@ fn failed_first_deploy_removes_only_what_it_has_created() {
     let mut world = world();
     let mut older = with_secret("older", "v1").spec.unwrap().objects.remove(0);
     older.name = "older".to_owned();
-    older.labels = [(NAMESPACE_LABEL, "shop"), (NAME_LABEL, "older")].map(|(k, v)| (k.into(), v.into())).into();
+    older.labels = [(NAMESPACE_LABEL, "shop"), (NAME_LABEL, "older")].map(|(k, v)| (k.to_owned(), v.to_owned())).into();
     world.apply(vec![Change::CreateObject { id: ObjectId::new(7), spec: Box::new(older.try_into().unwrap()) }]);
     world.wait(Duration::from_secs(1));
     let mut failing = with_secret("one", "bad");
