@@ -28,7 +28,8 @@ impl State {
                 Change::CreateService { service, spec } | Change::UpdateService { service, spec, .. } => {
                     services.insert(*service);
                     services.extend(self.service_by_name(spec.name.as_str()).map(|other| other.id));
-                    services.extend(spec.ports.iter().flat_map(|it| self.port_rivals(it.protocol, it.published, it.mode)));
+                    services
+                        .extend(spec.ports.iter().flat_map(|it| self.port_rivals(it.protocol, it.published, it.mode)));
                     networks.extend(overlays(&spec.task.networks));
                 }
                 Change::RemoveService { service, .. } | Change::SetRegistryLogin { service, .. } => {
@@ -37,7 +38,8 @@ impl State {
                 _ => {}
             }
         }
-        let nodes = self.nodes().map(|node| (node.id, NodeEntry { node: Some(Arc::clone(node)), ..NodeEntry::default() }));
+        let nodes =
+            self.nodes().map(|node| (node.id, NodeEntry { node: Some(Arc::clone(node)), ..NodeEntry::default() }));
         let mut copy = Self {
             index: self.index + 1,
             cluster: self.cluster.clone(),

@@ -43,7 +43,8 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
         return finish_removal(state, object);
     }
     if let Some(undone) = stack.undone_deploy() {
-        let is_new = |part: &Object| part.spec.labels.contains_key(NAME_LABEL) && part.meta.created_at.0 >= undone.created_at;
+        let is_new =
+            |part: &Object| part.spec.labels.contains_key(NAME_LABEL) && part.meta.created_at.0 >= undone.created_at;
         return StackAdvance { cleanup: removals(state, name, is_new), ..StackAdvance::default() };
     }
     let is_open = matches!(stack.state(), Some(StackState::Deploying | StackState::Failed));

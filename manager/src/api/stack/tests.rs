@@ -300,7 +300,10 @@ fn failed_first_deploy_removes_only_what_it_has_created() {
     let removed_after = |hours: u64| abandoned(&world.state, world.now + Duration::from_secs(hours * 3600)).len();
     assert_eq!([1, 25].map(removed_after), [0, 1]);
     assert_eq!(world.deploy(&with_secret("one", "v1")).revision, 2);
-    assert_eq!((world.stack_states(), world.running_images()), (vec![StackState::Completed], vec!["web=v1".to_owned()]));
+    assert_eq!(
+        (world.stack_states(), world.running_images()),
+        (vec![StackState::Completed], vec!["web=v1".to_owned()])
+    );
 }
 
 #[test]

@@ -115,7 +115,11 @@ impl ApplyContext<'_> {
             && before.failure.is_none()
             && (&service.spec.task, &service.spec.ports) == (&spec.task, &spec.ports)
             && self.state.feature_level() >= crate::feature::WORKLOADS;
-        Some(if stays_paused { UpdateStatus { state: before.state, message: before.message.clone(), ..begun } } else { begun })
+        Some(if stays_paused {
+            UpdateStatus { state: before.state, message: before.message.clone(), ..begun }
+        } else {
+            begun
+        })
     }
 
     pub(in super::super) fn remove_service(&mut self, id: ServiceId, was: u64) -> Result<(), Refusal> {
