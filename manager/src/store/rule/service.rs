@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
-    JobStatus, PlacementStatus, PortConfig, Protocol, PublishMode, Revision, Service, ServiceId, ServiceSpec,
+    JobStatus, Mode, PlacementStatus, PortConfig, Protocol, PublishMode, Revision, Service, ServiceId, ServiceSpec,
     UpdateState, UpdateStatus,
 };
 
