@@ -20,7 +20,7 @@ pub enum Exit {
 }
 
 impl Exit {
-    /// `run` could not create or start the container. Docker has the same code.
+    /// The `run` command could not create or start the container. Docker uses the same code.
     pub const NOT_STARTED: Self = Self::Program(125);
     /// The program of a container exists but cannot be executed.
     pub const NOT_EXECUTABLE: Self = Self::Program(126);

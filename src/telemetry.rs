@@ -12,7 +12,7 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-/// Installs the log for the whole process. The environment variable `SKEP_LOG` sets the filter, for
+/// Sets up logging for the whole process. The environment variable `SKEP_LOG` sets the filter, for
 /// example `skep_manager=debug`. The default is `info`.
 pub(crate) fn install(format: LogFormat) {
     let filter = EnvFilter::try_from_env("SKEP_LOG").unwrap_or_else(|_| EnvFilter::new("info"));

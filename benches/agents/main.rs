@@ -20,7 +20,7 @@ mod process;
 
 use std::process::ExitCode;
 
-/// The allocator of the product, so that the measurements also apply to the product.
+/// The same allocator as in `skep`, so that the measurements also apply to `skep`.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -25,13 +25,12 @@ use crate::{NODES_WORD, Size};
 /// in a real cluster.
 const REPLICAS_MAX: usize = 10_000;
 
-/// The measurement fails if no new node or task appears for this time. The value is generous even
-/// for a busy machine, and is longer than the interval at which the manager's loops check all
-/// objects.
+/// The measurement fails if no new node or task appears for this time. The time is long enough for
+/// a busy machine. It is also longer than the interval at which the manager checks all objects.
 const PROGRESS_TIME_MAX: Duration = Duration::from_secs(90);
 
-/// Minimum pause after each count of the nodes or tasks, as a multiple of the time that the count
-/// took. So counting uses at most a twentieth of the manager's time.
+/// The program counts nodes or tasks, and then pauses at least this many times as long as the
+/// counting took. So counting uses at most 5% of the manager's time.
 const PAUSE_FACTOR: u32 = 20;
 
 /// Resource usage of both processes at one time.
@@ -48,7 +47,8 @@ struct Bench {
     nodes: Child,
 }
 
-/// Measures the joins, the time until all tasks run, the memory, and the idle cluster.
+/// Measures how long the nodes need to join and the tasks need to start. Also measures the memory
+/// use, and the load of an idle cluster.
 pub(crate) async fn measure(size: Size) -> anyhow::Result<()> {
     // Use a real disk, because the default temporary directory may be in memory.
     let dir = tempfile::tempdir_in("/var/tmp").context("make a directory for the state")?;

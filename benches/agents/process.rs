@@ -8,7 +8,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 /// CPU time and memory of a process since its start.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Usage {
-    /// User and system time of all its threads.
+    /// User and system time of all threads of the process.
     pub(crate) cpu: Duration,
     /// Resident memory, in bytes.
     pub(crate) rss: u64,
@@ -38,8 +38,8 @@ impl Usage {
 }
 
 /// Raises the limit on open files as far as possible. Each agent needs a connection, and the
-/// manager needs one for each agent. If this is not enough, further connections fail with a clear
-/// error.
+/// manager needs one for each agent. If the limit is still too low, further connections fail with a
+/// clear error.
 pub(crate) fn raise_file_limit() {
     if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);

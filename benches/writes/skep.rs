@@ -1,4 +1,4 @@
-//! Creates services without replicas through the daemon's local socket.
+//! Creates services that have no replicas. Uses the local socket of the daemon.
 
 use std::path::PathBuf;
 

@@ -3,15 +3,16 @@
 //! - **Input and output.** [`load()`] reads the files through a [`Machine`] and returns one merged
 //!   [`Project`]. [`Project::stack`] converts it to the messages of the cluster's API. The crate
 //!   does no I/O and knows nothing about the state of a cluster.
-//! - **Every value knows its origin.** Each node of the tree keeps its file and line, even after
-//!   aliases, `extends`, `include` and merging. So each error and notice names the line to change.
+//! - **Every value knows its origin.** Each node of the YAML tree keeps its file and line, even
+//!   after aliases, `extends`, `include` and merging. So each error or notice can tell the user
+//!   which line to change.
 //! - **No key is ignored silently.** The conversion records which keys it has read, and refuses all
 //!   other keys except extensions (`x-`). A key that has no effect in a swarm causes a notice.
 //! - **Missing input is not an error here.** A missing env file, secret file or required variable
 //!   is listed in [`Remarks::missing`]. So a user can see a plan before everything is prepared. The
 //!   caller must not deploy a stack with missing input.
 //! - **Limits.** Aliases, variables, `extends` and `include` can expand a small file to a huge
-//!   tree. They all share one budget, so no input can exhaust the memory or the stack.
+//!   tree. They all share one memory limit, so no input can exhaust the heap or the call stack.
 //! - **Why not serde?** Derived types lose the line numbers and the tags `!reset` and `!override`.
 //!   Also, the specification requires that files are merged before their values get a type.
 //!

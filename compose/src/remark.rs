@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-/// The result of a step that can refuse a file.
+/// The result of an operation that fails if a Compose file is invalid.
 pub(crate) type Result<T> = std::result::Result<T, ComposeError>;
 
 /// A line of a file.
@@ -11,7 +11,7 @@ pub(crate) type Result<T> = std::result::Result<T, ComposeError>;
 pub struct Place {
     /// The path of the file, relative to the working directory if the file is below it.
     pub file: Arc<str>,
-    /// The number of the line, from 1. 0 means the whole file.
+    /// The line number, starting at 1. The value 0 stands for the whole file.
     pub line: usize,
 }
 
@@ -41,12 +41,12 @@ pub struct ComposeError {
     pub message: String,
 }
 
-/// A fact about a line that the user should know.
+/// A message for the user about one line of a file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Remark {
-    /// The line.
+    /// The line that the message is about.
     pub place: Place,
-    /// The fact.
+    /// The text for the user.
     pub message: String,
 }
 
@@ -59,11 +59,11 @@ impl fmt::Display for Remark {
 /// All remarks about a project.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remarks {
-    /// Keys that have no effect in a swarm, or another effect than on a single machine.
+    /// Keys that have no effect in a swarm, or that work differently than on a single machine.
     pub notices: Vec<Remark>,
     /// Files and variables that must exist before the stack can be deployed.
     pub missing: Vec<Remark>,
-    /// Whether `missing` contains a variable that `${NAME:?error}` requires.
+    /// Whether `missing` contains a required variable (`${NAME:?error}`).
     pub lacks_variable: bool,
 }
 

@@ -1,19 +1,20 @@
 //! Image references: `[registry/][path/]name[:tag][@digest]`, parsed and displayed as in Docker.
 //!
 //! The managers check the references in service specs, and the image store of each node uses
-//! references to find images. Both must accept the same texts, but their crates do not depend on
-//! each other. So the grammar has its own crate, which depends on no other crate of Skep.
+//! references to find images. Both must accept the same references, but their crates do not depend
+//! on each other. So the grammar has its own crate, which depends on no other crate of Skep.
 //!
 //! *Source*: the grammar in `reference.go` of github.com/distribution/reference, which Docker uses.
 
 use std::fmt;
 
-/// Registry of a reference that does not name a registry. The short form omits this registry.
+/// The registry that is used if a reference contains none. The short form of a reference omits this
+/// registry.
 const DEFAULT_REGISTRY: &str = "docker.io";
 /// Prefix that Docker's registry adds to an image name without a slash: `web` means `library/web`.
 /// The short form omits this prefix.
 const DEFAULT_PATH: &str = "library/";
-/// Tag of a reference that does not name a tag.
+/// The tag that is used if a reference contains none.
 const DEFAULT_TAG: &str = "latest";
 /// Maximum length of registry and path together, in bytes. Registries have the same limit.
 const NAME_BYTES_MAX: usize = 255;
@@ -70,7 +71,7 @@ impl ImageReference {
         self.digest.as_deref()
     }
 
-    /// Returns name and tag in short form, such as `web:latest`.
+    /// Returns the name and the tag in short form, such as `web:latest`.
     #[must_use]
     pub fn familiar(&self) -> String {
         format!("{}:{}", self.repository(), self.tag)
@@ -135,8 +136,8 @@ pub fn is_hex(text: &str) -> bool {
     text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-/// Separates the tag from the rest of a reference. A colon after the last slash starts a tag; a
-/// colon before it starts the port of a registry.
+/// Separates the tag from the rest of a reference. A colon after the last slash starts a tag. An
+/// earlier colon starts the port of a registry.
 fn split_tag(text: &str) -> (&str, &str) {
     match text.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => (name, tag),

@@ -1,4 +1,5 @@
-//! Defines the tree of all commands, and runs them. Also creates the async runtime of the client.
+//! Defines all commands and subcommands, and runs them. Also creates the async runtime of the
+//! client.
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};

@@ -26,8 +26,8 @@ use super::output::print;
 use super::{network, object, service, volume};
 use crate::exit::Exit;
 
-/// Time limit for the daemon to return the names of objects. It is short, because the shell shows
-/// nothing during this time.
+/// Time limit for the daemon to return the names of objects. The limit is short, because the shell
+/// shows nothing while it waits.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Bash splits words at these characters, so `web:1.0` arrives as three pieces.
@@ -77,8 +77,8 @@ fn script(shell: ShellArg) -> io::Result<Vec<u8>> {
     Ok(script)
 }
 
-/// Prints the possible words at the cursor, one on each line. Exits with code 1 if a file name is
-/// possible there, so that the shell completes file names.
+/// Prints the completions for the word at the cursor, one on each line. If the word can be a file
+/// name, exits with code 1. This code tells the shell to complete file names.
 ///
 /// # Errors
 /// If the output cannot be written. It is not an error if the daemon does not answer.
@@ -99,7 +99,7 @@ pub(crate) async fn complete(flags: &CompleteFlags) -> anyhow::Result<Exit> {
     Ok(if completions.is_file { Exit::Failed } else { Exit::Done })
 }
 
-/// Joins the pieces of words that bash has split. Also returns the byte offset of the last piece
+/// Joins the words that bash has split into pieces. Also returns the byte offset of the last piece
 /// within the last word, because bash replaces only this piece.
 fn joined(pieces: &[String]) -> (Vec<String>, usize) {
     let (mut words, mut goes_on, mut shown_from) = (Vec::<String>::new(), false, 0);

@@ -1,4 +1,4 @@
-//! Connects to the daemon through its unix socket, which `-H`, `--host` or `SKEP_HOST` names.
+//! Connects to the unix socket of the daemon. The path comes from `-H`, `--host` or `SKEP_HOST`.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -31,7 +31,7 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// Connects to the socket that `host` names.
+    /// Connects to the socket at the address `host`.
     ///
     /// # Errors
     /// If `host` is not the path of a unix socket, or if no daemon answers there.
@@ -47,8 +47,8 @@ impl Daemon {
         // tonic requires a well-formed address, but the connector ignores it and opens the unix
         // socket.
         let channel = Endpoint::from_static("http://skep").connect_with_connector(connector).await;
-        // Only the innermost error names the cause. The errors around it just repeat that
-        // connecting failed.
+        // Only the innermost error contains the cause. The outer errors only repeat that the
+        // connection failed.
         let channel = channel.map_err(|error| innermost(&error)).with_context(|| {
             format!("reach the skep daemon at {}; is it running? (skep daemon, or skep up)", path.display())
         })?;
@@ -89,7 +89,7 @@ fn innermost(error: &(dyn Error + 'static)) -> anyhow::Error {
     anyhow!("{cause}")
 }
 
-/// Returns a client of the Docker API of the daemon that `host` names. This does not connect yet.
+/// Returns a Docker API client for the daemon at the address `host`. Does not connect yet.
 ///
 /// # Errors
 /// If `host` is not the path of a unix socket.

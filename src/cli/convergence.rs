@@ -1,5 +1,5 @@
-//! Interprets the progress of a service: whether the service has converged, what the command shows,
-//! and why the service is stuck. This file does no I/O.
+//! Interprets the progress of a service. Decides whether the service has converged, what to
+//! display, and why the service is stuck. This file does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,22 +12,22 @@ use super::json::id_text;
 use super::json::task::state_word;
 use super::{outcome, service};
 
-/// Maximum number of slots in a snapshot. More slots are not needed, because the display shows only
-/// totals for such a large service.
+/// Maximum number of slots in a progress snapshot. For a larger service, the display shows only
+/// totals.
 const SLOTS_MAX: u32 = 64;
-/// Maximum number of reasons in one message. Usually all stuck tasks have the same reason, and a
-/// long list does not help.
+/// Maximum number of failure reasons in one message. Usually all stuck tasks have the same reason,
+/// and a long list does not help.
 const REASONS_MAX: usize = 3;
 
-/// The version of a service that a command waits for.
+/// The service version for which a command waits.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct ConvergenceTarget {
     /// Id of the service.
     pub(crate) id: String,
     /// Name of the service.
     pub(crate) name: String,
-    /// The spec version that this command created. The convergence of an older version does not end
-    /// the wait.
+    /// The spec version that this command created. The command keeps waiting if only an older
+    /// version has converged.
     spec_version: u64,
     global: bool,
     /// How long a new task must run before it counts as updated.
@@ -35,7 +35,7 @@ pub(crate) struct ConvergenceTarget {
 }
 
 impl ConvergenceTarget {
-    /// Returns a target that is met when the service has converged to this version.
+    /// Creates a target for the current version of `service`.
     pub(crate) fn new(service: &pb::Service) -> Self {
         let spec = service.spec.as_ref();
         let global = spec.is_some_and(|spec| {
@@ -50,7 +50,8 @@ impl ConvergenceTarget {
         Self { id: service::id(service), name, spec_version: service.spec_version, global, monitor }
     }
 
-    /// Returns whether the target version or a newer one has converged, or the service was removed.
+    /// Returns whether the wait is over: the target version or a newer version has converged, or
+    /// the service was removed.
     pub(crate) fn is_met(&self, progress: &pb::ServiceProgress) -> bool {
         progress.converged && (progress.removed || progress.spec_version >= self.spec_version)
     }
@@ -72,14 +73,14 @@ pub(crate) fn phase(progress: &pb::ServiceProgress, target: &ConvergenceTarget) 
 }
 
 /// Returns whether each slot has a running or completed task of the target version, and all old
-/// tasks have stopped. Does not check for how long the tasks have run.
+/// tasks have stopped. Ignores how long the tasks have been running.
 pub(crate) fn all_run(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> bool {
     let served = progress.running + progress.done;
     progress.spec_version >= target.spec_version && served == progress.desired && progress.leftover == 0
 }
 
-/// Returns why a task of the target version did not keep running, or `None` if no task has failed.
-/// The text continues the words "failed to".
+/// Returns why a task of the target version failed, or `None` if no task has failed. The text is
+/// written to follow "failed to".
 pub(crate) fn failure_message(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> Option<String> {
     let failure = progress.failure.as_ref().filter(|_| progress.spec_version >= target.spec_version)?;
     let (name, what) = (&target.name, outcome::failed_task(&target.name, failure));
@@ -93,8 +94,8 @@ pub(crate) fn failure_message(progress: &pb::ServiceProgress, target: &Convergen
     })
 }
 
-/// Returns a warning if the spec says start-first, but the update had to stop an old task before it
-/// could start the new one.
+/// Returns a warning if the update order is `start-first`, but an old task had to stop before its
+/// replacement could start.
 pub(crate) fn warning(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> Option<String> {
     let name = &target.name;
     progress.stopped_first.then(|| {
@@ -105,8 +106,8 @@ pub(crate) fn warning(progress: &pb::ServiceProgress, target: &ConvergenceTarget
     })
 }
 
-/// Returns whether the service can no longer converge. Two conditions must hold: every task either
-/// runs or has ended without a restart, and at least one task has failed.
+/// Returns whether the service can no longer converge. This is the case if at least one task has
+/// failed, and every task is either running or has ended and will not be restarted.
 pub(crate) fn cannot_converge(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> bool {
     let (current, ended) = (progress.spec_version >= target.spec_version, progress.ended);
     let is_rolling_back = progress.update() == pb::UpdateState::RollbackStarted;
@@ -117,7 +118,7 @@ pub(crate) fn cannot_converge(progress: &pb::ServiceProgress, target: &Convergen
         && progress.running + ended == progress.desired
 }
 
-/// Returns why the service cannot converge. The text continues the words "failed to".
+/// Returns why the service cannot converge. The text is written to follow "failed to".
 pub(crate) fn cannot_converge_message(name: &str, progress: &pb::ServiceProgress) -> String {
     let mut parts = vec![format!("{} of {} tasks are running", progress.running, progress.desired)];
     parts.extend(reasons(progress));
@@ -156,8 +157,8 @@ pub(crate) fn snapshot(
     ProgressSnapshot { overall: tasks, slots: (1..=shown).map(slot).collect(), phase }
 }
 
-/// Assigns each slot to the line with the same number. After the service was scaled down, the
-/// number of a remaining slot can be higher than the number of lines. Such a slot gets a free line.
+/// Assigns each slot to the display line that has the same number. After the service was scaled
+/// down, a slot number can be higher than the number of lines. Such a slot gets a free line.
 fn slots_by_line(progress: &pb::ServiceProgress, shown: u32) -> BTreeMap<u32, &pb::SlotProgress> {
     let (own, beyond): (Vec<_>, Vec<_>) = progress.slots.iter().partition(|slot| slot.slot <= shown);
     let mut lines: BTreeMap<u32, &pb::SlotProgress> = own.into_iter().map(|slot| (slot.slot, slot)).collect();
@@ -175,7 +176,7 @@ fn state(slot: &pb::SlotProgress) -> SlotState {
     }
 }
 
-/// Returns the error message for a service that has not converged in time, as one sentence.
+/// Returns a one-sentence error message for a service that has not converged in time.
 pub(crate) fn timeout_message(name: &str, waited: &str, progress: Option<&pb::ServiceProgress>) -> String {
     let begin = format!("failed to bring service {name} to its desired state within {waited}");
     let more = format!("skep continues in the background: see `skep service ps {name}`");
@@ -190,8 +191,7 @@ pub(crate) fn timeout_message(name: &str, waited: &str, progress: Option<&pb::Se
     format!("{begin}: {}; {more}", parts.join("; "))
 }
 
-/// Returns the error message for a removed service whose tasks did not stop in time, as one
-/// sentence.
+/// Returns a one-sentence error message for a removed service whose tasks did not stop in time.
 pub(crate) fn removal_timeout_message(name: &str, waited: &str, progress: &pb::ServiceProgress) -> String {
     format!(
         "failed to stop the tasks of service {name} within {waited}: {}; skep continues in the background",

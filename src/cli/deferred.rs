@@ -1,4 +1,4 @@
-//! Builds the definition of a command only if the command line uses it.
+//! Builds the definition of a command only if the user runs that command.
 //!
 //! All commands together have more than a thousand flags. Building their definitions takes longer
 //! than most calls to the daemon.
@@ -10,8 +10,8 @@ use clap::{ArgMatches, Args, Command, Error, FromArgMatches, Subcommand};
 
 use super::misuse::allow_hyphen_values;
 
-/// The flags or the subcommands of a command. The parser defines them when it reaches the command.
-/// Code that inspects the tree of commands must call [`Command::build`] first.
+/// The flags or the subcommands of a command. They are defined only when the parser reaches that
+/// command. Code that inspects all commands must call [`Command::build`] first.
 #[derive(Debug)]
 pub(crate) struct Deferred<T>(Box<T>);
 
@@ -30,8 +30,8 @@ impl<T> Deref for Deferred<T> {
     }
 }
 
-/// Completes a command with `define`, but keeps its description. Otherwise the doc comment of the
-/// Rust type would replace the description.
+/// Applies `define` to a command, but keeps the description of the command. Otherwise the doc
+/// comment of the Rust type would replace the description.
 fn complete(command: Command, define: fn(Command) -> Command) -> Command {
     let about = Resettable::from(command.get_about().cloned());
     let long_about = Resettable::from(command.get_long_about().cloned());

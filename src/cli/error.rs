@@ -53,7 +53,7 @@ pub(crate) fn split_results<T>(results: Vec<anyhow::Result<T>>) -> (Vec<T>, Vec<
 }
 
 /// Joins the errors of a command that handles several arguments. If all errors have the same exit
-/// code, the joined error keeps it. Otherwise, the code is [`Exit::Failed`].
+/// code, the result has that code. Otherwise, the result has [`Exit::Failed`].
 ///
 /// # Errors
 /// If `errors` is not empty.
@@ -67,8 +67,7 @@ pub(crate) fn all(mut errors: Vec<anyhow::Error>) -> anyhow::Result<()> {
     Err(CommandError { exit, message: messages.join("\n") }.into())
 }
 
-/// Returns the exit code for an error. If the program could not parse the value of a flag, this is
-/// the code for wrong usage.
+/// Returns the exit code for an error. An invalid flag value counts as a usage error.
 pub(crate) fn exit(error: &anyhow::Error) -> Exit {
     let usage = if error.is::<FormatError>() { Exit::Usage } else { Exit::Failed };
     error.downcast_ref::<CommandError>().map_or(usage, |ended| ended.exit)

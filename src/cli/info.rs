@@ -1,4 +1,4 @@
-//! The `info` command: shows the daemon, its machine and its swarm.
+//! The `info` command: shows information about the daemon, its machine and its swarm.
 
 use std::time::Duration;
 
@@ -189,8 +189,8 @@ fn swarm_lines(lines: &mut Vec<String>, info: &pb::InfoReply) {
     lines.extend(info.managers.iter().map(|address| format!("   {address}")));
 }
 
-/// Returns the feature level as text. If the daemon knows a newer level, the text also says when
-/// the swarm will use it.
+/// Returns the feature level of the swarm as text. If the daemon supports a newer level, the text
+/// also says when the swarm will switch to that level.
 fn feature_level(info: &pb::InfoReply) -> String {
     let (level, newest) = (info.feature_level, info.newest_feature_level);
     let next = if newest > level { " (the next one follows when all managers run the new version)" } else { "" };

@@ -60,7 +60,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &InspectArguments) -> anyhow::Re
     Ok(Exit::Done)
 }
 
-/// The reason why the search for objects of one kind returned no object.
+/// The reason why a search among the objects of one kind found nothing.
 #[derive(Debug)]
 enum Miss {
     /// No object of this kind has this name or id.
@@ -85,8 +85,8 @@ async fn find(daemon: &Daemon, name: &str, flags: &InspectArguments) -> anyhow::
     Err(not_found_error(name, unavailable.as_ref()))
 }
 
-/// Decides whether the search continues with the next kind after an error. Returns a [`Miss`] if it
-/// continues, and the error itself if it must end. For example, the search skips swarm objects if
+/// Decides whether an error ends the search. Returns a [`Miss`] if the search can continue with the
+/// next kind of object. Otherwise returns the error. For example, the search skips swarm objects if
 /// this machine is not a manager, is locked, or finds no leader.
 fn miss(error: anyhow::Error) -> Result<Miss, anyhow::Error> {
     let unavailable = [Code::FailedPrecondition, Code::Unavailable, Code::PermissionDenied, Code::Unimplemented];
@@ -94,14 +94,14 @@ fn miss(error: anyhow::Error) -> Result<Miss, anyhow::Error> {
         (Some(Code::NotFound | Code::InvalidArgument), _) => Ok(Miss::NotFound),
         (_, Some(StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST)) => Ok(Miss::NotFound),
         (Some(code), _) if !unavailable.contains(&code) => Err(error),
-        // An error without a status means that the Docker API does not answer. The operator can
-        // switch off this API.
+        // An error without a status means that the Docker API does not answer. The operator may
+        // have disabled this API.
         _ => Ok(Miss::Unavailable(error)),
     }
 }
 
-/// Returns the error for a name that was not found. If the objects of some kinds could not be
-/// searched, the message also says why.
+/// Returns the error for a name that was not found. If some kinds of objects could not be searched,
+/// the message also says why.
 fn not_found_error(name: &str, unavailable: Option<&anyhow::Error>) -> anyhow::Error {
     match unavailable {
         None => anyhow!(

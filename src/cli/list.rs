@@ -1,4 +1,4 @@
-//! Flags that all listings have, and flags that all `inspect` commands have.
+//! The common flags of all listings, and the common flags of all `inspect` commands.
 
 use clap::Args;
 use serde_json::Value;
@@ -28,10 +28,10 @@ pub(crate) struct ListFlags {
 
 impl ListFlags {
     /// Parses the values of `--filter`. `known` contains the names of all filters that the command
-    /// has.
+    /// supports.
     ///
     /// # Errors
-    /// If a filter is invalid, or if the command does not have this filter.
+    /// If a filter is invalid, or if the command does not support it.
     pub(crate) fn filters(&self, known: &[&str]) -> Result<Filters, FormatError> {
         Filters::parse(&self.filters, known)
     }
@@ -68,8 +68,8 @@ impl ListFlags {
 pub(crate) enum NullFields {
     /// Prints null fields, because the daemon's Docker API decides which fields are null.
     Keep,
-    /// Omits null fields, as Docker does. This is used for swarm objects, whose JSON the client
-    /// builds. That JSON contains null for each empty field, so that templates can use every field.
+    /// Omits null fields, as Docker does. This is used for swarm objects. The client builds their
+    /// JSON with null for each empty field, so that templates can use every field.
     Drop,
 }
 
@@ -82,7 +82,8 @@ pub(crate) struct InspectFlags {
 }
 
 impl InspectFlags {
-    /// Prints the objects that were found, then returns the errors for the other objects.
+    /// Prints the objects that were found. Then returns the errors for the objects that were not
+    /// found.
     ///
     /// # Errors
     /// If an object was not found, or if the template is invalid or uses a field that an object
@@ -108,7 +109,7 @@ impl InspectFlags {
     }
 }
 
-/// Flags of an `inspect` command that can also print text for people.
+/// Flags of an `inspect` command that also supports `--pretty`.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct PrettyFlags {
     #[command(flatten)]
@@ -119,8 +120,8 @@ pub(crate) struct PrettyFlags {
 }
 
 impl PrettyFlags {
-    /// Checks that `--format` and `--pretty` are not used together. Must be called before the
-    /// objects are requested, because wrong usage must not cause a request.
+    /// Checks that `--format` and `--pretty` are not used together. Call this before any request,
+    /// because wrong usage must not cause a request.
     ///
     /// # Errors
     /// If both `--format` and `--pretty` are set.
@@ -131,8 +132,8 @@ impl PrettyFlags {
         Ok(())
     }
 
-    /// Prints the objects that were found, then returns the errors for the other objects. With
-    /// `--pretty`, `page` converts an object to text for people. Otherwise `json` converts it.
+    /// Prints the objects that were found. Then returns the errors for the objects that were not
+    /// found. Each object is formatted by `page` if `--pretty` is set, and otherwise by `json`.
     ///
     /// # Errors
     /// Same as [`InspectFlags::show`].
@@ -152,7 +153,7 @@ impl PrettyFlags {
     }
 }
 
-/// Reads a stream of entries to its end.
+/// Reads all entries of a stream.
 ///
 /// # Errors
 /// If the daemon ends the stream with an error.

@@ -1,5 +1,5 @@
-//! Code that `logs` and `service logs` share: their flags, the assembly of lines from pieces, and
-//! the selection of the last lines. This file does no I/O.
+//! Common code of the commands `logs` and `service logs`. It defines their flags, assembles lines
+//! from pieces, and selects the last lines. This file does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -62,8 +62,8 @@ fn tail(text: &str) -> anyhow::Result<i64> {
     }
 }
 
-/// Assembles log lines from pieces. Stores the incomplete lines of each task and output stream,
-/// with the time of their last piece.
+/// Assembles log lines from pieces. For each task and output stream, stores the incomplete line and
+/// the time of its last piece.
 #[derive(Debug, Default)]
 pub(crate) struct LineAssembler {
     held: BTreeMap<(Vec<u8>, bool), (u64, Vec<u8>)>,
@@ -102,24 +102,26 @@ impl LineAssembler {
     }
 }
 
-/// Keeps the last lines of a log, as requested with `--tail`. Lines from the time `new_from` or
-/// later are always kept.
+/// Keeps the last lines of a container log, as requested with `--tail`. Lines that were written at
+/// or after `new_from` are always kept.
 #[derive(Debug)]
 pub(crate) struct Tail<T> {
     most: usize,
-    /// Lines with this time or a later time are new. New lines are never dropped, even if there are
-    /// more than `most` lines.
+    /// Lines that were written at or after this time count as new. New lines are never dropped,
+    /// even if the limit `most` is exceeded.
     new_from: u64,
     held: VecDeque<(u64, T)>,
 }
 
 impl<T> Tail<T> {
-    /// Creates an empty tail that keeps `most` lines, and all lines since the time `new_from`.
+    /// Creates an empty tail. `most` is the number of lines to keep. Lines that were written at or
+    /// after `new_from` are always kept.
     pub(crate) fn new(most: usize, new_from: u64) -> Self {
         Self { most, new_from, held: VecDeque::new() }
     }
 
-    /// Adds the next line. If there are now too many lines, drops the oldest one, unless it is new.
+    /// Adds the next line. If there are now too many lines, drops the oldest line, unless it was
+    /// written at or after `new_from`.
     pub(crate) fn push(&mut self, at: u64, line: T) {
         self.held.push_back((at, line));
         while self.held.len() > self.most && self.held.front().is_some_and(|(at, _)| *at < self.new_from) {
@@ -138,13 +140,13 @@ pub(crate) fn sink(stderr: bool) -> Sink {
     if stderr { Sink::Err } else { Sink::Out }
 }
 
-/// Returns a line as it is printed: time, prefix, original bytes, line break.
+/// Formats a log line for output: time, prefix, original bytes, line break.
 pub(crate) fn formatted_line(stamp: Option<u64>, prefix: &str, data: &[u8]) -> Vec<u8> {
     let stamp = stamp.map(|at| stamp_text(at) + " ").unwrap_or_default();
     [stamp.as_bytes(), prefix.as_bytes(), data, b"\n"].concat()
 }
 
-/// Returns a time with nine digits after the point like Docker, so that the lines are aligned.
+/// Formats a timestamp with nine digits after the point, as Docker does. So the lines are aligned.
 fn stamp_text(ms: u64) -> String {
     let whole = i64::try_from(ms / 1000).ok().and_then(|seconds| Timestamp::from_second(seconds).ok());
     let whole = whole.unwrap_or_default().strftime("%Y-%m-%dT%H:%M:%S").to_string();

@@ -40,8 +40,9 @@ pub(crate) struct LogoutFlags {
     server: String,
 }
 
-/// Checks the credentials with the registry and stores them. The daemon does the check, because the
-/// daemon also pulls the images and can have other network settings than the client.
+/// Verifies the credentials at the registry, and then stores them. The daemon contacts the
+/// registry, because the daemon also pulls the images and can have other network settings than the
+/// client.
 ///
 /// # Errors
 /// If the registry refuses the credentials, or if they cannot be stored.

@@ -1,5 +1,5 @@
-//! Turns an error of clap about a wrong command line into one sentence, so that it looks like all
-//! other errors of this program.
+//! Converts a command line error from clap to one sentence, so that it looks like all other errors
+//! of this program.
 
 use std::error::Error;
 use std::ffi::OsString;
@@ -10,8 +10,8 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::exit::Exit;
 
-/// Lets flags accept a value that begins with `-`, like in Docker. So `--replicas -1` is reported
-/// as a wrong number and not as an unknown flag, and `--args "-c x"` works.
+/// Allows flag values that begin with `-`, as Docker does. So `--replicas -1` is reported as a
+/// wrong number and not as an unknown flag, and `--args "-c x"` works.
 pub(crate) fn allow_hyphen_values(command: Command) -> Command {
     let command = command.mut_args(|flag| {
         let takes_a_word = !flag.is_positional() && flag.get_action().takes_values();
@@ -83,8 +83,7 @@ fn path(tree: &Command, words: &[OsString]) -> String {
     names.join(" ")
 }
 
-/// Returns the name of a flag. Removes the placeholder for the flag's value, such as `<NAME>`,
-/// which clap adds to the name.
+/// Returns the name of a flag. Removes the value placeholder that clap appends, such as `<NAME>`.
 fn flag(arg: &str) -> &str {
     arg.split([' ', '=', '[']).next().unwrap_or(arg)
 }
@@ -93,8 +92,8 @@ fn meant(suggestion: &str) -> String {
     if suggestion.is_empty() { String::new() } else { format!(" did you mean {suggestion}?") }
 }
 
-/// Returns why the value of a flag is wrong. If a parser of this program rejected the value,
-/// returns the message of the parser.
+/// Returns why the value of a flag is wrong. If one of Skep's own parsers rejected the value,
+/// returns the message of that parser.
 fn reason(error: &clap::Error) -> String {
     let given = error.get(ContextKind::InvalidValue).map(plain).unwrap_or_default();
     let Some(source) = error.source() else { return format!("{given:?} cannot be read") };

@@ -11,10 +11,10 @@
 //! error.
 //!
 //! *Shared code*: [`flags`] parses the values of flags. [`json`] converts objects to the JSON of
-//! Docker's API. [`list`] contains the flags that all listings share, and [`log`] the flags of all
-//! commands that print logs. [`misuse`] describes errors in the command line. [`wait`] waits until
-//! a service has converged, and [`convergence`] interprets its progress. Only [`output`] uses the
-//! terminal and the clock.
+//! Docker's API. [`list`] contains the common flags of all listings. [`log`] contains the flags of
+//! all commands that print logs. [`misuse`] describes errors in the command line. [`wait`] waits
+//! until a service has converged, and [`convergence`] interprets its progress. Only [`output`] uses
+//! the terminal and the clock.
 //!
 //! *Code without I/O*: [`flags`], [`json`], [`mod@format`], [`names`], [`misuse`] and
 //! [`convergence`] do no I/O, and have unit tests. In the other files, only `run` and the async
@@ -65,7 +65,7 @@ pub(crate) use skep_docker::json;
 
 use crate::exit::Exit;
 
-/// Parses the command line, runs the command, and prints its error. Returns the exit code.
+/// Parses the command line, runs the command, and prints any error. Returns the exit code.
 pub(crate) fn main() -> ExitCode {
     let matches = misuse::allow_hyphen_values(args::Arguments::command()).try_get_matches();
     let arguments = match matches.and_then(|mut found| args::Arguments::from_arg_matches_mut(&mut found)) {

@@ -79,8 +79,8 @@ const NOUNS: [&str; 64] = [
     "yarrow",
 ];
 
-/// Returns a name that the random bits select. The words make the name easy to remember, and the
-/// number makes it nearly unique.
+/// Builds a name from random bits. The words make the name easy to remember, and the number makes
+/// it nearly unique.
 pub(crate) fn name(bits: u128) -> String {
     let pick = |words: &[&'static str; 64], shift: u32| {
         let index = usize::try_from((bits >> shift) % 64).expect("below the number of words");

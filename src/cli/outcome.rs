@@ -1,5 +1,5 @@
-//! Decides whether the service version that a command requested can still run. If it cannot,
-//! explains why. This file does no I/O.
+//! Decides whether the requested version of a service can still run. If it cannot, explains why.
+//! This file does no I/O.
 
 use anyhow::anyhow;
 use skep_proto::model::ServiceSpec;
@@ -14,7 +14,7 @@ pub(crate) fn is_undone(progress: &pb::ServiceProgress, spec_version: u64) -> bo
     progress.rollback.as_ref().is_some_and(|rollback| rollback.to < spec_version && spec_version <= rollback.from)
 }
 
-/// Returns the reason for the rollback in this progress message.
+/// Extracts the reason for a rollback from a progress message.
 pub(crate) fn rollback_reason(progress: &pb::ServiceProgress, name: &str) -> String {
     progress
         .rollback_cause
@@ -29,8 +29,8 @@ pub(crate) fn failed_task(name: &str, failure: &pb::SlotProgress) -> String {
     format!("task {task}{at}{} did not keep running: {}", failure.node_name, failure.error)
 }
 
-/// Returns an error if the wait for this service version must end. The reasons are: the update was
-/// rolled back, was paused or ended with failures, or the service was removed.
+/// Returns an error if waiting for this service version is pointless. This is the case if the
+/// service was removed, or if the update was rolled back, was paused, or ended with failures.
 pub(crate) fn error(progress: &pb::ServiceProgress, asked: &pb::Service) -> Option<anyhow::Error> {
     let name = service::name(asked);
     if progress.removed {
@@ -73,7 +73,8 @@ fn rolls_back(service: &pb::Service) -> bool {
     config.is_some_and(|config| config.failure_action() == pb::FailureAction::Rollback)
 }
 
-/// Checks that a newer version of the service still contains the change that `asked` introduced.
+/// Checks that a newer version of the service still contains the requested change. `asked` is the
+/// version that introduced the change.
 ///
 /// # Errors
 /// If another user has overwritten this change.
@@ -112,7 +113,6 @@ mod tests {
         }
     }
 
-    /// Weakness O22.
     #[test]
     fn exit_code_3_is_returned_only_for_rolled_back_versions() {
         let done = rolled_back(pb::UpdateState::RollbackCompleted);

@@ -66,13 +66,13 @@ fn put(to: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
     to.flush()
 }
 
-/// Returns how to show progress on standard output. On a terminal, new lines replace the old ones.
-/// In a file or pipe, new lines are added at the end.
+/// Returns the style of the progress display for standard output. On a terminal, new lines replace
+/// the old lines. In a file or pipe, new lines are appended.
 pub(crate) fn progress_output() -> ProgressOutput {
     progress_output_on(Sink::Out)
 }
 
-/// Returns how to show progress on an output stream.
+/// Returns the style of the progress display for an output stream.
 pub(crate) fn progress_output_on(sink: Sink) -> ProgressOutput {
     let width = match sink {
         Sink::Out => width(),

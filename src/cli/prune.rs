@@ -51,8 +51,8 @@ pub(crate) struct SystemPruneFlags {
     flags: PruneFlags,
 }
 
-/// The daemon's report about removed objects. Each call removes objects of one kind, so only one of
-/// the lists is filled.
+/// The daemon's report about the removed objects. Each call removes objects of one kind, so only
+/// one of the lists is filled.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Pruned {
@@ -78,7 +78,7 @@ struct RemovedImage {
 }
 
 impl Pruned {
-    /// Returns the text of all lists that are not empty. Each list has a title.
+    /// Formats each non-empty list of removed objects, with a title.
     fn lists(&self) -> String {
         let image = |image: &RemovedImage| match image {
             RemovedImage { untagged, .. } if !untagged.is_empty() => format!("untagged: {untagged}"),
@@ -115,7 +115,7 @@ fn volumes(all: bool) -> PruneCall {
     PruneCall { path: "/volumes/prune", filter: all.then_some(("all", "true")) }
 }
 
-/// Removes all containers that do not run.
+/// Removes all containers that are not running.
 ///
 /// # Errors
 /// If the user does not confirm, or if a filter is invalid.
@@ -123,7 +123,7 @@ pub(crate) async fn prune_containers(client: &DockerClient, flags: &PruneFlags) 
     prune(client, flags, &["all stopped containers"], &[CONTAINERS]).await
 }
 
-/// Removes unused images. Without `--all`, removes only images without a name.
+/// Removes unused images. Unless `--all` is set, removes only unnamed images.
 ///
 /// # Errors
 /// Same as [`prune_containers`].
@@ -133,7 +133,7 @@ pub(crate) async fn prune_images(client: &DockerClient, flags: &PruneAllFlags) -
     prune(client, &flags.flags, &[what], &[images(flags.all)]).await
 }
 
-/// Removes the networks on which no container runs.
+/// Removes the networks that no running container uses.
 ///
 /// # Errors
 /// Same as [`prune_containers`].
@@ -141,7 +141,7 @@ pub(crate) async fn prune_networks(client: &DockerClient, flags: &PruneFlags) ->
     prune(client, flags, &["all custom networks not used by at least one container"], &[NETWORKS]).await
 }
 
-/// Removes unused volumes. Without `--all`, removes only volumes without a name.
+/// Removes unused volumes. Unless `--all` is set, removes only anonymous volumes.
 ///
 /// # Errors
 /// Same as [`prune_containers`].
@@ -151,7 +151,8 @@ pub(crate) async fn prune_volumes(client: &DockerClient, flags: &PruneAllFlags) 
     prune(client, &flags.flags, &[&what], &[volumes(flags.all)]).await
 }
 
-/// Removes unused containers, networks, images, build cache and, with `--volumes`, volumes.
+/// Removes unused containers, networks, images and build cache. With `--volumes`, also removes
+/// unused volumes.
 ///
 /// # Errors
 /// Same as [`prune_containers`].

@@ -1,5 +1,5 @@
 //! Reads a key or passphrase from a pipe or a terminal. The terminal does not show the typed text.
-//! The command `skep secret` is not here but in [`object`](super::object).
+//! For the command `skep secret`, see [`object`](super::object).
 
 use std::io::{self, IsTerminal, Read};
 
@@ -39,7 +39,7 @@ pub(crate) async fn ask(question: &str, what: &'static str) -> anyhow::Result<St
     Ok(text)
 }
 
-/// Reads one line if a person types it. Reads everything up to the limit from a pipe.
+/// Reads one line from a terminal. From a pipe, reads everything up to [`INPUT_LEN_MAX`].
 fn read(what: &str, from_person: bool) -> anyhow::Result<String> {
     let mut text = String::new();
     let read = match from_person {

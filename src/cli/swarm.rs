@@ -1,7 +1,7 @@
 //! `skep swarm`: creates, joins and leaves a swarm.
 //!
-//! [`token`] manages the join tokens, [`ca`] the root certificate, [`lock`] the unlock key of
-//! managers, and [`update`] the settings of the swarm.
+//! [`token`] manages the join tokens. [`ca`] manages the root certificate. [`lock`] manages the
+//! unlock key. [`update`] changes the settings of the swarm.
 
 mod ca;
 mod lock;
@@ -21,7 +21,7 @@ use super::node::{AvailabilityArg, warn_about_two_managers};
 use super::output::{print, print_to_stderr};
 use crate::exit::Exit;
 
-/// Error message for a reply of the daemon that does not contain the cluster.
+/// The error message if the daemon's reply does not contain the cluster.
 const NO_CLUSTER: &str =
     "read the daemon's answer: it contains no cluster; check that the client and the daemon have the same version";
 
@@ -46,7 +46,7 @@ pub(crate) enum SwarmCommand {
     Update(update::SwarmUpdateFlags),
 }
 
-/// Flags for the addresses and the availability of the node on this machine.
+/// Flags for the addresses and the availability of the local node.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct AddressFlags {
     /// Advertised address: an IP or an interface, optionally with a port

@@ -87,7 +87,7 @@ struct VolumeBody {
     labels: BTreeMap<String, String>,
 }
 
-/// A volume in the daemon's list.
+/// A volume, as reported by the daemon.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Volume {
@@ -178,7 +178,7 @@ pub(crate) async fn inspect(client: &DockerClient, name: &str) -> anyhow::Result
     client.json(ApiRequest::get("/volumes/{}", name)).await
 }
 
-/// Returns the volumes that match the filters, in the order of their names.
+/// Returns the volumes that match the filters, sorted by name.
 ///
 /// # Errors
 /// If the daemon returns an error.

@@ -1,10 +1,10 @@
-//! Waits until a service has converged: its tasks run as its spec says.
+//! Waits until a service has converged, which means that its running tasks match its spec.
 //!
-//! The wait succeeds when the daemon reports that the service version of this command has
-//! converged. The managers watch each new task for the monitor time of the service. If a task does
-//! not keep running during this time, the command exits with code 1. If no node is suitable for a
-//! task, the command shows this and waits, until the deadline of the task, `--timeout` or Ctrl-C. If
-//! the update is rolled back, the command waits for the end of the rollback and exits with code 3.
+//! The wait succeeds when the daemon reports that the requested service version has converged. The
+//! managers watch each new task for the monitor time of the service. If a task fails during this
+//! time, the command exits with code 1. If no node is suitable for a task, the command says so and
+//! keeps waiting. The deadline of the task, `--timeout` or Ctrl-C ends this wait. If the update is
+//! rolled back, the command waits for the end of the rollback and exits with code 3.
 //!
 //! After Ctrl-C, the command prints the same text as Docker, but exits with code 1. Docker exits
 //! with code 0, although the service has not converged.
@@ -30,10 +30,10 @@ use crate::exit::Exit;
 /// [`RETRY_DELAY`] between them, the attempts take 15 seconds. The election of a new leader is much
 /// faster. After the last attempt, the user gets the daemon's error.
 const RETRIES_MAX: u32 = 60;
-/// Delay between two of these attempts.
+/// Delay between two attempts to reach the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Timeout of a wait without `--timeout`. It stands for "forever", which an [`Instant`] cannot
-/// represent.
+/// The timeout that is used if `--timeout` is not given. It stands for "forever", which an
+/// [`Instant`] cannot represent.
 const ENDLESS: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
 /// Flags of a command that waits.
@@ -51,7 +51,7 @@ pub(crate) struct WaitFlags {
 }
 
 impl WaitFlags {
-    /// Returns the time when a wait that begins now must end.
+    /// Returns the deadline for a wait that begins now.
     pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.timeout.unwrap_or(ENDLESS).min(ENDLESS)
     }
@@ -97,8 +97,7 @@ pub(crate) async fn converge_until(
     Ok(Exit::Done)
 }
 
-/// Waits until every task of the service runs. Does not wait until the tasks have run for the
-/// monitor time.
+/// Waits until all tasks of the service are running. Does not wait for the monitor time.
 ///
 /// # Errors
 /// If a task does not keep running, or if the daemon stops answering.
@@ -135,18 +134,18 @@ pub(crate) async fn wait_for_removal(
     }
 }
 
-/// Tells the user that the operation continues, and returns the exit code after Ctrl-C.
+/// Handles Ctrl-C: tells the user that the operation continues, and returns the exit code.
 pub(crate) fn interrupted(id: &str) -> anyhow::Result<Exit> {
     print(&format!("Operation continuing in background.\nUse `skep service ps {id}` to check progress.\n"))?;
     Ok(Exit::Failed)
 }
 
-/// State of a wait for one service.
+/// The state of the command while it waits for one service.
 struct ServiceWait {
     quiet: bool,
     screen: Screen,
     target: ConvergenceTarget,
-    /// The service as the command has stored it.
+    /// The version of the service that this command has stored.
     asked: pb::Service,
     last: Option<pb::ServiceProgress>,
     /// Whether to wait until the tasks have run for the monitor time.
@@ -194,7 +193,8 @@ async fn follow(daemon: &Daemon, id: &str, wait: &mut ServiceWait) -> anyhow::Re
     let mut tries = 0;
     loop {
         let mut take = |progress| {
-            // The limit is for consecutive failures, so a message resets the counter.
+            // The retry limit applies to consecutive failures, so each received message resets the
+            // counter.
             tries = 0;
             wait.update(progress)
         };
@@ -244,8 +244,8 @@ impl From<Status> for WatchError {
     }
 }
 
-/// Passes each message of one watch to the function `take`. Returns whether `take` has ended the
-/// wait.
+/// Watches a service and passes each message to the callback `take`. Returns true if the callback
+/// has ended the wait.
 pub(crate) async fn watch_once(
     daemon: &Daemon,
     id: &str,

@@ -1,4 +1,4 @@
-//! Chooses the addresses on which a node listens and at which the other nodes reach it.
+//! Chooses the listen address of a node, and the address that it advertises to the other nodes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
@@ -28,8 +28,8 @@ pub(crate) struct NodeAddresses {
     pub data_path: Option<IpAddr>,
 }
 
-/// Returns the address to listen on, from `IP[:PORT]`. An empty text means every address of the
-/// machine, IPv4 and IPv6.
+/// Parses a listen address of the form `IP[:PORT]`. An empty string means all IPv4 and IPv6
+/// addresses of the machine.
 ///
 /// # Errors
 /// If the text is not an address.
@@ -160,8 +160,8 @@ pub(crate) fn local_agent_address(listen: SocketAddr) -> SocketAddr {
     if listen.ip().is_unspecified() { SocketAddr::from(([127, 0, 0, 1], listen.port())) } else { listen }
 }
 
-/// Returns the source address that this machine would use to connect to `remote` (`HOST:PORT`).
-/// Only asks the kernel, and sends no packet.
+/// Returns the source address that this machine would use to connect to `remote` (`HOST:PORT`). The
+/// function only asks the kernel, and sends no packet.
 ///
 /// # Errors
 /// If the host is unknown, or there is no route to it.
@@ -179,8 +179,8 @@ pub(crate) fn route_source(remote: &str) -> std::io::Result<IpAddr> {
     Err(last)
 }
 
-/// Returns the address of a manager to join, from `HOST[:PORT]`. Adds the default port if the text
-/// has no port.
+/// Parses the address of the manager to join, in the form `HOST[:PORT]`. Adds the default port if
+/// the port is missing.
 ///
 /// # Errors
 /// If the text contains no valid host, or an invalid port.

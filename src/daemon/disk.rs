@@ -1,5 +1,5 @@
-//! The daemon's own files in the data directory: the lock, and `swarm.json`, which says whether the
-//! machine is part of a swarm.
+//! The daemon's own files in the data directory: the lock file and `swarm.json`. `swarm.json` says
+//! whether the machine is part of a swarm.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -101,7 +101,8 @@ fn lock_dir(dir: &Path, what: &str) -> anyhow::Result<Lock> {
     }
 }
 
-/// Returns the process id of the daemon that has locked the data directory, if there is one.
+/// Returns the process id of the daemon that holds the lock on the data directory. Returns `None`
+/// if the directory is not locked.
 #[must_use]
 pub(crate) fn lock_holder(data_dir: &Path) -> Option<i32> {
     let path = data_dir.join("lock");
@@ -160,7 +161,7 @@ pub(crate) fn remove_swarm(data_dir: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Returns the id of the daemon. It is created at the first start and never changes.
+/// Returns the id of the daemon. The id is created at the first start and never changes.
 ///
 /// # Errors
 /// If the file with the id cannot be read or written.

@@ -67,8 +67,8 @@ pub(crate) struct DockerServer {
 }
 
 /// Returns the Docker API for users who connect to a task through a tunnel. The agent starts before
-/// the real API exists. So these connections wait until the caller passes the real API to the
-/// returned sender.
+/// the real Docker API exists. So tunnel connections wait until the caller sends the real API
+/// through the returned sender.
 pub(super) fn guest_api() -> (watch::Sender<Option<DockerApi>>, GuestApi) {
     let (sender, receiver) = watch::channel(None::<DockerApi>);
     let api = GuestApi(Arc::new(move |stream, task, user| {
@@ -84,7 +84,7 @@ pub(super) fn guest_api() -> (watch::Sender<Option<DockerApi>>, GuestApi) {
 }
 
 impl DockerOptions {
-    /// Returns the path of the unix socket, or `None` if the options switch it off.
+    /// Returns the path of the unix socket, or `None` if the socket is disabled.
     pub(crate) fn socket(&self, run_dir: &Path) -> Option<PathBuf> {
         match &self.docker_socket {
             None => Some(run_dir.join("docker.sock")),
@@ -158,8 +158,7 @@ async fn listen_on_tcp(host: &str) -> anyhow::Result<TcpListener> {
 /// Checks that a socket file can be replaced.
 ///
 /// # Errors
-/// If another program listens on the socket, for example the daemon of Docker, or if the file is not
-/// a socket.
+/// If the file is not a socket, or if another program listens on it, for example the Docker daemon.
 fn check_is_unused(path: &Path) -> anyhow::Result<()> {
     match fs::metadata(path) {
         Ok(file) if !file.file_type().is_socket() => {
@@ -187,7 +186,7 @@ fn listen_on_socket(path: &Path) -> anyhow::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Returns the id of a group from the text of `/etc/group`.
+/// Looks up the id of a group in the content of `/etc/group`.
 fn group_id(groups: &str, name: &str) -> Option<u32> {
     let mut lines = groups.lines().map(|line| line.split(':').collect::<Vec<_>>());
     lines.find(|fields| fields.first() == Some(&name))?.get(2)?.parse().ok()

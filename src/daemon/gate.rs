@@ -1,5 +1,5 @@
 //! The cluster API on the local socket. It is available only while this node is a manager.
-//! Otherwise each call fails with the reason.
+//! Otherwise each call fails with an explanation.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -68,7 +68,7 @@ impl NamedService for Gate {
     const NAME: &'static str = SERVICE_NAME;
 }
 
-/// The same gate for the calls about the root certificate, which belong to a separate gRPC service.
+/// Wraps the [`Gate`] for the gRPC service that manages the root certificate.
 #[derive(Clone, Debug)]
 pub(crate) struct AuthorityGate(pub Gate);
 
@@ -90,7 +90,7 @@ impl Service<http::Request<Body>> for AuthorityGate {
     }
 }
 
-/// The same gate for tunnels to tasks, which belong to a separate gRPC service.
+/// Wraps the [`Gate`] for the gRPC service that opens tunnels to tasks.
 #[derive(Clone, Debug)]
 pub(crate) struct TunnelGate(pub Gate);
 

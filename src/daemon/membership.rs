@@ -2,10 +2,11 @@
 //! unlock and restore.
 //!
 //! Two things on disk show that the machine is part of a swarm: an identity under `certificates/`,
-//! and `swarm.json`. A join writes `swarm.json` last, and a leave removes it last. If a crash
-//! interrupts a join, the next start finishes it ([`pending_join`]). After a crash in any other
-//! operation, the machine is either outside the swarm or can leave it again. Only one operation
-//! runs at a time. The next operation waits until the current one has ended.
+//! and `swarm.json`. Joining writes `swarm.json` as its last step. Leaving removes the file as its
+//! last step. If a crash interrupts a join, the daemon finishes the join at its next start
+//! ([`pending_join`]). After a crash in any other operation, the machine is either outside the
+//! swarm or can leave it again. Only one operation runs at a time. The next operation waits until
+//! the current one has ended.
 
 mod agent_watch;
 mod autolock;
@@ -60,7 +61,7 @@ const NOT_IN_A_SWARM: &str = "this node is not a swarm manager: it is not part o
 const NOT_A_MANAGER: &str = "this node is not a swarm manager: worker nodes can't be used to view or modify cluster state; \
                              run this command on a manager node";
 
-/// Initial backoff before the daemon retries to start the node in its swarm. The backoff doubles
+/// Initial backoff after the daemon has failed to start the node in its swarm. The backoff doubles
 /// with each retry. It can be short, because a failed retry only reads a few files and logs one
 /// line.
 const RETRY_MIN: Duration = Duration::from_secs(1);
@@ -107,8 +108,8 @@ pub(crate) struct Membership {
     config: MembershipConfig,
     vault: Vault,
     state: Mutex<State>,
-    /// This lock is held while the node becomes a manager in the background, and while it leaves
-    /// the swarm. It must be locked before `state`.
+    /// This lock is held while the node becomes a manager in the background, and while the node
+    /// leaves the swarm. Take this lock before the lock of `state`.
     role_lock: Mutex<()>,
 }
 
@@ -118,7 +119,8 @@ enum State {
     Active(Box<Active>),
     /// The machine is a manager that waits for the unlock key.
     Locked(Box<LockedManager>),
-    /// The machine should be part of a swarm, but could not start in it. Contains the reason.
+    /// The machine is a member of a swarm, but the node could not be started. Contains the error
+    /// message.
     Failed(String),
 }
 
@@ -141,8 +143,8 @@ struct Active {
 }
 
 impl Membership {
-    /// Starts the node as `swarm.json` describes it. If that fails, the daemon still runs, so that
-    /// the user can ask for the reason.
+    /// Starts the node with the settings in `swarm.json`. If that fails, the daemon keeps running,
+    /// so that the user can query the error.
     pub(crate) async fn resume(config: MembershipConfig) -> Arc<Self> {
         let membership = Arc::new(Self {
             vault: Vault::at(&config.data_dir),
@@ -158,8 +160,8 @@ impl Membership {
         membership
     }
 
-    /// Tries to start the node as `swarm.json` describes it. Returns true if the start failed.
-    /// `state` then contains the reason.
+    /// Tries to start the node with the settings in `swarm.json`. Returns true if the start failed.
+    /// `state` then contains the error message.
     async fn try_start(self: &Arc<Self>, state: &mut State) -> bool {
         *state = self.start_node().await.unwrap_or_else(|error| {
             tracing::error!(error = %format!("{error:#}"), "this node could not start in its swarm");
@@ -327,6 +329,6 @@ impl Membership {
 #[error("become part of a swarm: this node is part of one already; use `skep swarm leave` to leave it first")]
 pub(crate) struct AlreadyAMember;
 
-/// Timeout for a clean stop of the daemon. After it, the process exits anyway. No data is lost,
-/// because the next start recovers as after a crash.
+/// Timeout for a clean stop of the daemon. After the timeout, the process exits anyway. No data is
+/// lost, because the next start recovers as after a crash.
 pub(crate) const STOP_TIME_MAX: Duration = Duration::from_secs(15);

@@ -1,5 +1,5 @@
-//! The daemon: one process for each node. It contains the container runtime. If the node is part of
-//! a swarm, it also contains an agent, and on a manager node a manager.
+//! The daemon: one process for each node. It contains the container runtime. In a swarm, the daemon
+//! also runs an agent. On a manager node, it also runs a manager.
 //!
 //! - **Owns** the data directory, the run directory with the local socket, and `swarm.json`. Both
 //!   directories are locked, so a second daemon cannot use them. `swarm.json` says whether this

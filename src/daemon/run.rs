@@ -59,9 +59,8 @@ const SOCKET_PATH_MAX: usize = 107;
 /// message, and an object can be large.
 const MESSAGE_LEN_MAX: usize = 72 << 20;
 
-/// The bridge for the containers of this node, and the address and size of its network. The name
-/// and the addresses can be constant, because several daemons on one machine run in separate
-/// network namespaces.
+/// Name, address and prefix length of the bridge for the containers of this node. These values can
+/// be constant, because several daemons on one machine run in separate network namespaces.
 const BRIDGE_NAME: &str = "skep0";
 const BRIDGE_ADDRESS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 30, 0, 1), 16);
 
@@ -93,16 +92,16 @@ pub(crate) fn main(options: &DaemonOptions) -> anyhow::Result<Exit> {
     runtime.context("start the async runtime")?.block_on(run(options))
 }
 
-/// Returns the first file descriptor that this process does not need. The file descriptors before
-/// it are the standard streams and the sockets from systemd. *Source*: `sd_listen_fds(3)`.
+/// Returns the first file descriptor that this process does not need. The lower descriptors are the
+/// standard streams and the sockets from systemd. *Source*: `sd_listen_fds(3)`.
 fn first_unneeded_descriptor() -> u32 {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u32>().ok());
     let sockets = number("LISTEN_FDS").filter(|_| number("LISTEN_PID") == Some(std::process::id()));
     sockets.unwrap_or(0).saturating_add(3)
 }
 
-/// Mounts cgroup hierarchies that are missing on this machine. If they cannot be mounted, this node
-/// runs no containers and reports the reason.
+/// Mounts the cgroup hierarchies that are missing on this machine. If mounting fails, this node
+/// runs no containers and reports the error.
 fn mount_hidden_cgroups() {
     match skep_runtime::cgroup::ensure_mounted() {
         Ok(true) => tracing::info!("the machine shows no complete cgroup hierarchy; the daemon mounted its own"),
@@ -255,8 +254,8 @@ async fn stop_all(membership: &Membership, stop: &CancellationToken) {
 
 /// Returns the configuration of the runtime for these directories.
 fn runtime_config(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -> anyhow::Result<RuntimeConfig> {
-    // Use the running file itself, not its path. After an upgrade, the path may lead to another
-    // version.
+    // Use `/proc/self/exe` instead of the path of the program. After an upgrade, the path may refer
+    // to another version.
     let executable = Path::new("/proc/self/exe");
     Ok(RuntimeConfig {
         data_dir: data_dir.to_owned(),
@@ -270,8 +269,8 @@ fn runtime_config(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -> anyho
     })
 }
 
-/// Removes everything that a node with these directories has left on this machine and in this
-/// network namespace, except the directories themselves.
+/// Removes everything that a node has left on this machine and in this network namespace. Keeps the
+/// data directory and the run directory themselves.
 ///
 /// # Errors
 /// If something cannot be removed, or if a daemon uses one of the directories.
@@ -289,7 +288,7 @@ pub(crate) fn purge_node(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -
     })
 }
 
-/// Opens a unix socket that only root may use. First removes a stale socket file from a crash. This
+/// Opens a unix socket that only root may use, and replaces a stale socket file from a crash. This
 /// is safe in the run directory, because this daemon has locked that directory.
 pub(super) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
     if path.as_os_str().len() > SOCKET_PATH_MAX {
@@ -314,8 +313,8 @@ fn remove_socket(path: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Returns the result of an `accept` call. After an error such as "too many open files", sleeps
-/// briefly first, because an immediate retry would fail too.
+/// Sleeps briefly if `accept` has failed, then returns the result unchanged. After an error such as
+/// "too many open files", an immediate retry would fail too.
 pub(super) async fn delay_after_error<T>(accepted: std::io::Result<T>) -> std::io::Result<T> {
     if let Err(error) = &accepted {
         tracing::warn!(%error, "accept failed; trying again");

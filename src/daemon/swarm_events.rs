@@ -1,7 +1,7 @@
 //! Publishes the changes of services, nodes, configs, secrets and networks as events, for
 //! `skep events` and `docker events`.
 //!
-//! Each manager compares its own copy of the state with a summary of what it has seen before. So an
+//! Each manager compares its own copy of the state with a summary of the previous state. So an
 //! election does not interrupt the events. But several quick changes of one object can be merged
 //! into one event.
 
@@ -34,7 +34,7 @@ pub(crate) struct SwarmEvents {
     task: parking_lot::Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
-/// The facts about an object that its events contain.
+/// The properties of an object that appear in its events.
 #[derive(Debug, PartialEq)]
 struct ObjectSummary {
     name: String,
@@ -45,12 +45,12 @@ struct ObjectSummary {
 }
 
 impl SwarmEvents {
-    /// Creates a publisher that does not follow a store yet.
+    /// Creates a publisher that is not yet connected to a store.
     pub(crate) fn new(events: Events) -> Self {
         Self { events, task: parking_lot::Mutex::default() }
     }
 
-    /// Publishes all further changes of this store. `None` ends the events.
+    /// Publishes all further changes of this store. With `None`, stops publishing.
     pub(crate) fn follow(&self, store: Option<&Store>) {
         *self.task.lock() = store.map(|store| {
             let subscription =

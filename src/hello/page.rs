@@ -9,7 +9,7 @@ pub(super) struct PageValues {
     pub slot: String,
     /// Hostname of the node.
     pub node: String,
-    /// Number of requests that this task has answered, including this one.
+    /// Number of requests that this task has answered, including the current request.
     pub requests: u64,
 }
 

@@ -32,11 +32,11 @@ const PORT: u16 = 80;
 /// kernel's queue. The wait is short, because a page takes microseconds.
 const CONNECTIONS_MAX: u32 = 256;
 
-/// Time limit for open connections after the stop signal. An answer takes microseconds. This limit
-/// is for clients that have connected and send nothing.
+/// Time limit for open connections after SIGTERM or SIGINT. An answer takes microseconds, so the
+/// limit matters only for clients that connect but send nothing.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Idle timeout of a connection. Closing idle connections makes room for waiting clients.
+/// Idle timeout of a connection. Closing an idle connection allows a waiting client to connect.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Serves on port 80 until SIGTERM or SIGINT.

@@ -1,4 +1,4 @@
-//! Starts and stops the daemons of `up`.
+//! Starts and stops the daemons for `skep up` and `skep down`.
 
 use std::env;
 use std::fs::{self, File, OpenOptions};
@@ -31,7 +31,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Returns a connection to the daemon of `node`. Starts the daemon if it does not answer.
 ///
 /// # Errors
-/// If the daemon cannot be started or ends at once. The error contains the last line of its log.
+/// If the daemon cannot be started or exits immediately. The error contains the last line of the
+/// daemon's log.
 pub(crate) async fn ensure(node: &UpNode) -> anyhow::Result<Daemon> {
     if let Ok(daemon) = Daemon::connect(&node.host()).await {
         return Ok(daemon);

@@ -1,5 +1,5 @@
-//! Finds the daemon and the files that existed on this machine before `up`. They belong to the
-//! user, so `up` and `down` change them only if the user asks for it.
+//! Finds the daemon and the files that existed on this machine before `skep up`. They belong to the
+//! user, so the commands `up` and `down` change them only if the user asks for it.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::daemon::disk;
 
-/// State of the directories before `up`.
+/// State of the directories before `skep up` ran.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ExistingNode {
     /// Whether a daemon was running. This daemon was not part of a swarm.
@@ -43,8 +43,8 @@ impl ExistingNode {
     }
 }
 
-/// If the machine has a node that `up` did not create, returns the message with which `down`
-/// refuses to remove it. Returns `None` if there is no node.
+/// Returns the error message for `skep down` if the machine has a node that `skep up` did not
+/// create. Returns `None` if there is no node.
 pub(super) fn refusal(data_dir: &Path, run_dir: &Path) -> Option<anyhow::Error> {
     if !has_files(data_dir) && !has_files(run_dir) {
         return None;

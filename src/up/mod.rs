@@ -7,9 +7,9 @@
 //!
 //! - **Input and output**: The user gives the number of nodes. `up` starts the daemons in the
 //!   background, creates a swarm from them, and deploys the service `hello`.
-//! - **Owns** `up.json` in the data directory. `up` writes this file before it creates anything
-//!   that the file lists. So `down` finds everything, even if `up` was killed. `up` checks for each
-//!   part whether it exists, so a second `up` completes an interrupted one.
+//! - **Owns** `up.json` in the data directory. `up` records each part in this file before it
+//!   creates the part. So `down` finds everything, even if `up` was killed. `up` skips parts that
+//!   already exist, so running it again completes an interrupted run.
 //! - `down` asks each daemon to leave the swarm and to stop. Then it removes the rest itself, so it
 //!   works without a running daemon. It keeps everything that existed before `up` ([`existing`]).
 //!

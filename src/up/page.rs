@@ -1,5 +1,5 @@
-//! Requests the web page of the service that `up` deploys, to check that each node answers. Also
-//! prints the addresses of the service.
+//! Checks that each node serves the web page of the example service. Also prints the addresses of
+//! the service.
 
 use std::time::Duration;
 
@@ -17,14 +17,14 @@ use crate::cli::list::collect;
 /// Number of replicas: enough to show load balancing.
 const REPLICAS: u32 = 3;
 
-/// The first port that `up` tries to publish for the service.
+/// The first port number that `skep up` tries when it publishes the service.
 pub(super) const PORT_FIRST: u16 = 8080;
 
 /// Time limit for one request. A successful request takes a millisecond.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Returns the nodes with a running task of the service. Other nodes do not answer on the port of
-/// the service.
+/// Returns the nodes on which a task of the service is running. Other nodes do not answer on the
+/// port of the service.
 ///
 /// # Errors
 /// If the manager does not answer.

@@ -1,4 +1,4 @@
-//! Chooses names, directories and addresses for the nodes that `up` creates.
+//! Chooses names, directories and addresses for the nodes of `skep up`.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -34,15 +34,15 @@ pub(crate) struct UpPlan {
 }
 
 impl UpPlan {
-    /// Returns the number of managers. A swarm of two nodes has one manager, because two managers
-    /// would not tolerate the loss of one.
+    /// Returns the number of managers. A swarm of two nodes gets only one manager, because two
+    /// managers would lose their quorum if either of them failed.
     #[must_use]
     pub(crate) fn managers(&self) -> usize {
         if self.nodes.len() < MANAGERS { 1 } else { MANAGERS }
     }
 }
 
-/// A node that `up` creates.
+/// A node that is created by `skep up`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UpNode {
     /// Hostname of the node. Empty means the hostname of the machine.

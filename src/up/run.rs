@@ -26,10 +26,10 @@ use crate::daemon::disk;
 use crate::daemon::run::purge_node;
 use crate::exit::Exit;
 
-/// Name of the service that `up` deploys.
+/// Name of the example service.
 pub(super) const SERVICE: &str = "hello";
 
-/// Maximum number of ports that `up` tries to publish for the service.
+/// Maximum number of port numbers that `skep up` tries when it publishes the service.
 const PORTS_MAX: u16 = 20;
 
 /// Time limit until all nodes are ready. They need a few milliseconds, but the machine can be busy.
@@ -88,7 +88,8 @@ impl NodeLocation {
         plan::make_plan(nodes, &self.data_dir, &self.run_dir, &self.cgroup_parent)
     }
 
-    /// Removes the directories, or only the files that `up` created in them. Prints what remains.
+    /// Removes the directories. If they existed before `skep up`, removes only the files that this
+    /// command created. Prints which files remain.
     fn clear(&self, existing: ExistingNode) -> anyhow::Result<()> {
         if !existing.daemon {
             remove_dir(&self.run_dir)?;
@@ -105,7 +106,7 @@ impl NodeLocation {
         Ok(())
     }
 
-    /// Reads the plan of an earlier `up`, if there is one.
+    /// Reads the plan that an earlier `skep up` has stored, if there is one.
     fn read_plan(&self) -> anyhow::Result<Option<UpPlan>> {
         let path = self.plan_file();
         match fs::read(&path) {
@@ -186,8 +187,8 @@ fn require_root(verb: &str) -> anyhow::Result<()> {
     )
 }
 
-/// Returns the plan for this `up`. Stores the plan before `up` creates anything, so that `down`
-/// knows what to remove.
+/// Creates and stores the plan for `skep up`. The plan is stored before anything else is created,
+/// so that `skep down` knows what to remove.
 fn prepare_plan(options: &UpOptions) -> anyhow::Result<UpPlan> {
     let location = &options.location;
     let earlier = location.read_plan()?;
@@ -246,8 +247,8 @@ fn has_address() -> bool {
     fs::read_to_string("/proc/thread-self/net/dev").is_ok_and(|text| text.contains("eth0:"))
 }
 
-/// Creates the swarm on the first node and joins the others to it. Nodes that are already in the
-/// swarm do not change.
+/// Creates the swarm on the first node, and lets the other nodes join it. Nodes that are already in
+/// the swarm do not change.
 async fn make_swarm(plan: &UpPlan, daemons: &[Daemon]) -> anyhow::Result<()> {
     let (first, others) = plan.nodes.split_first().context("bring up a swarm without nodes")?;
     let manager = &daemons[0];
@@ -296,8 +297,8 @@ async fn join(manager: &Daemon, node: &UpNode, daemon: &Daemon, role: pb::NodeRo
     Ok(())
 }
 
-/// Waits until every node accepts tasks. Only then does the scheduler spread the tasks over all
-/// nodes, so that the service answers at each node's address.
+/// Waits until every node accepts tasks. Otherwise, the scheduler would not spread the tasks over
+/// all nodes, and the service would not answer at each node's address.
 async fn wait_for_nodes(plan: &UpPlan, manager: &Daemon) -> anyhow::Result<()> {
     let deadline = Instant::now() + READY_TIME_MAX;
     loop {
@@ -345,8 +346,8 @@ async fn remove_node(node: &UpNode, existing: ExistingNode) -> anyhow::Result<()
     if let Ok(daemon) = Daemon::connect(&node.host()).await {
         let is_member = is_member(&daemon).await;
         let left = daemon.local().swarm_leave(pb::SwarmLeaveRequest { force: true }).await;
-        // A failed leave is an error only if the daemon belongs to the user. Otherwise, the code
-        // below stops the daemon and removes its files anyway.
+        // A failure to leave the swarm matters only if the daemon belongs to the user. Otherwise,
+        // the code below stops the daemon and removes its files anyway.
         if existing.daemon {
             return if is_member? { left.map(drop).map_err(Into::into) } else { Ok(()) };
         }

@@ -32,7 +32,7 @@ pub(crate) struct DaemonState {
     pub(crate) stale_updates: u32,
     /// Number of watches that fail before a watch succeeds.
     pub(crate) broken_watches: u32,
-    /// Messages of each watch. After the last one, the watch stays open without messages.
+    /// The messages that each watch sends. After the last message, the watch stays open.
     pub(crate) progress: Vec<pb::ServiceProgress>,
     /// Replies of `service logs`.
     pub(crate) logs: Vec<pb::ServiceLogsReply>,
@@ -44,8 +44,8 @@ pub(crate) struct DaemonState {
     pub(crate) uploaded: (pb::ImageUploadHeader, Vec<u8>),
     /// Answers that the Docker API will give.
     pub(crate) docker: Vec<DockerAnswer>,
-    /// Calls that the Docker API has received. The first text is the method, the path and the
-    /// query. The second text is the body.
+    /// Calls that the Docker API has received. The first string contains the method, the path and
+    /// the query. The second string is the body.
     pub(crate) docker_calls: Vec<(String, String)>,
 }
 
@@ -187,7 +187,7 @@ fn object_kind(object: &pb::Object) -> pb::ObjectKind {
     }
 }
 
-/// Returns the reply for a config or secret. Like a manager, it leaves out the data of a secret.
+/// Returns the reply for a config or secret. The data of a secret is omitted, as on a real manager.
 fn object_reply(mut object: pb::Object) -> pb::ObjectReply {
     if let Some(Content::Secret(file)) = object.spec.as_mut().and_then(|spec| spec.content.as_mut()) {
         file.data.clear();

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::support::swarm::{Swarm, statuses};
 use crate::support::{Machine, SKEP, SOON, TestNetwork, can_run, wait_for};
 
-/// Duration of an attack after it has reached its full strength.
+/// How long an attack continues after it has reached its full strength.
 const ATTACK: Duration = Duration::from_secs(8);
 
 /// Maximum additional memory that a manager may use during an attack. Partly read requests need at
@@ -147,7 +147,7 @@ impl AttackTest {
     }
 }
 
-/// Makes the machine run a `ulimit` command with these arguments before it starts its daemon.
+/// Makes the machine run `ulimit` with these arguments before the daemon starts.
 fn limit_files(machine: &mut Machine, arguments: &str) {
     let script = machine.scratch("skep");
     fs::write(&script, format!("#!/bin/sh\nulimit {arguments}; exec {SKEP} \"$@\"\n")).unwrap();
@@ -174,7 +174,7 @@ fn memory(machine: &Machine) -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
 }
 
-/// Returns the index of the last log entry that the manager has applied.
+/// Returns the index of the last Raft entry that the manager has applied.
 fn log_index(manager: &Machine) -> u64 {
     let page = manager.run(&["busybox", "wget", "-qO-", &format!("http://{METRICS}/metrics")]).stdout;
     let page = String::from_utf8(page).unwrap();

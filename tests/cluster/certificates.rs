@@ -65,8 +65,8 @@ fn expired_certificate(key: &str, ou: &str, issuer: &Issuer<'_, KeyPair>, (node,
     params.signed_by(&KeyPair::from_pem(key).unwrap(), issuer).unwrap().pem()
 }
 
-/// Replaces the swarm's root certificate with one whose key the test knows. So the test can sign
-/// certificates.
+/// Replaces the swarm's root certificate with a certificate that the test has created. So the test
+/// has the root key and can sign certificates.
 fn with_own_root(manager: &Machine) -> Issuer<'static, KeyPair> {
     let (params, key) = own_root();
     let certificate = params.self_signed(&key).unwrap().pem();
@@ -173,8 +173,8 @@ fn manager_with_an_old_root_certificate_cannot_force_a_new_cluster() {
     };
     all[2].start();
     assert_left_behind(&all[2]);
-    // The third manager misses two root replacements. After that, no certificate chain leads from
-    // the current root to the root that it trusts.
+    // The root certificate is replaced twice while the third manager is down. After that, this
+    // manager cannot verify the current root with its old root.
     all[2].kill();
     all[0].skep(&["swarm", "ca", "--rotate"]).ok();
     all[2].start();

@@ -1,4 +1,4 @@
-//! The unmodified `docker` command manages a swarm.
+//! Tests that the unmodified `docker` command can manage a swarm.
 
 use std::fs;
 use std::path::Path;

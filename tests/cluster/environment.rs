@@ -34,7 +34,7 @@ fn printed(machine: &Machine, script: &str) -> String {
     text
 }
 
-/// Runs a service that cannot start, and returns the reason.
+/// Creates a service that cannot start, and returns the error message.
 fn refusal(machine: &Machine, flags: &[&str]) -> String {
     let create = ["service", "create", "-d", "--restart-condition", "none", "--name", "t"];
     machine.skep(&[&create[..], flags, &["busybox", "true"]].concat()).ok();

@@ -1,4 +1,4 @@
-//! Tests that every command works on managers that do not lead, also while the leader changes.
+//! Tests that every command works on followers, even while the leader changes.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -154,8 +154,8 @@ fn tasks_and_log_streams_survive_a_kill_of_the_leader() {
     let killed = Instant::now();
     swarm.machines[leader].kill();
     let at = &swarm.machines[follower];
-    // Without a leader, a change waits for the next leader. But an in-flight change to the old
-    // leader may fail.
+    // If there is no leader, a write waits for the next leader. But a write that was already sent
+    // to the old leader may fail.
     let mut tries = 0;
     wait_for("a change to be made", SOON, || {
         tries += 1;

@@ -22,7 +22,8 @@ enum KillTime {
     After(Duration),
 }
 
-/// Waits until the given time. Checks without a pause, because each step takes only milliseconds.
+/// Waits until the moment at which the daemon must be killed. Polls without a pause, because each
+/// step of a join takes only milliseconds.
 fn wait_for_kill_time(time: KillTime, data_dir: &Path) {
     let there = |file: &str| {
         let deadline = Instant::now() + SOON;
@@ -84,7 +85,8 @@ fn worker_finishes_an_interrupted_join_after_a_restart() {
     let manager = network.machine();
     manager.init();
     for (number, time) in STEPS.into_iter().enumerate() {
-        // Each token is valid for one join. So the repeated join must not need a second token.
+        // Each token is valid for one join. So this checks that the retry after the crash does not
+        // use the token a second time.
         let token = manager.skep(&["swarm", "join-token", "-q", "--uses", "1", "worker"]).ok();
         let mut joiner = network.machine();
         kill_during_join(&mut joiner, &manager, token.trim(), time);

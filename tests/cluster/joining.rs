@@ -115,8 +115,8 @@ fn printed_join_command_works_over_ipv6() {
     let words: Vec<&str> = printed.split_whitespace().skip(1).collect();
     second.skep(&words).ok();
     wait_for_status(&first, "m2 Ready");
-    // The same port answers on IPv4, too. The other nodes reach a manager at the address from which
-    // it joined.
+    // The same port also accepts IPv4. The other nodes reach a manager at the source address of its
+    // join request.
     let token = first.skep(&["swarm", "join-token", "-q", "manager"]).ok();
     third.skep(&["swarm", "join", "--token", token.trim(), &format!("{}:2377", first.address)]).ok();
     wait_for_status(&first, "m3 Ready Reachable");

@@ -76,8 +76,8 @@ fn restore_needs_force_while_the_old_managers_are_running() {
         assert!(refused.contains(words), "{refused}");
     }
     assert_eq!(spare.skep(&["info", "--format", "{{.Swarm.LocalNodeState}}"]).ok().trim(), "inactive");
-    // After a replacement of the root certificate, the old managers and the new machine reject each
-    // other's certificates. The command must still notice that the old managers run.
+    // After the root certificate is replaced, the old managers and the new machine reject each
+    // other's certificates. The command must still notice that the old managers are running.
     all[0].skep(&["swarm", "ca", "--rotate"]).ok();
     assert!(spare.skep(&["restore", "--key-file", &key, &file]).refused(1).contains("2 of the 2 managers"));
     assert_eq!(all[0].column(&["service", "ls"], "{{.Name}}"), ["newer"]);

@@ -236,7 +236,7 @@ fn enabling_autolock_resumes_after_a_crash() {
     let mut machine = network.machine();
     machine.init();
     // In the first round, the daemon is killed before it has encrypted a key file. In the second
-    // round, it has encrypted the certificate's key, but not the key of the log.
+    // round, it has encrypted the TLS key, but not the key of the Raft log.
     for (round, obstacle) in ["certificates/node.new", "manager/key.tmp"].into_iter().enumerate() {
         let obstacle = machine.data_dir().join(obstacle);
         let clear = key_files(&machine).map(|path| fs::read(path).unwrap_or_default());
@@ -373,7 +373,7 @@ fn forced_new_cluster_keeps_autolock() {
     unlock(&first, &new).ok();
 }
 
-/// Returns whether this unlock key encrypts the machine's keys.
+/// Returns whether the machine's keys are encrypted with this unlock key.
 fn is_locked_with(machine: &Machine, key: &str) -> bool {
     let id = unlock_key_id(machine);
     machine.skep(&["swarm", "unlock-key", "-q", "--id", &id]).out.trim() == key

@@ -4,7 +4,7 @@
 use crate::support::swarm::{change, join_as_manager, statuses};
 use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 
-/// Creates a swarm with `count` managers. The first one leads.
+/// Creates a swarm with `count` managers. The first manager is the leader.
 pub(crate) fn managers(network: &TestNetwork, count: usize) -> Vec<Machine> {
     let first = network.machine();
     first.init();
@@ -61,7 +61,7 @@ fn all_managers_use_the_raft_timing_of_the_swarm() {
     first.skep(&["swarm", "update", "--task-history-limit", "3"]).ok();
 }
 
-/// Returns the service and slot from a container name, which ends with the id of the task.
+/// Extracts the service and the slot from a container name. The name ends with the id of the task.
 fn slot(name: &str) -> String {
     name.rsplit_once('.').unwrap().0.to_owned()
 }

@@ -1,5 +1,5 @@
 //! Tests nodes that are drained, stopped, removed or lost. Their tasks must move or stay as
-//! required, and the manager must not report states that it does not know.
+//! required. The manager must not report a task state that it cannot know.
 
 use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 

@@ -1,6 +1,6 @@
 //! Tests outages that users of other orchestrators have reported. Each test reproduces one outage
-//! and shows that Skep survives it. `docs/outages.md` lists all outages, including those that other
-//! tests cover.
+//! and shows that Skep survives it. `docs/outages.md` lists all outages, including those that are
+//! tested elsewhere.
 
 mod disks;
 mod joins;

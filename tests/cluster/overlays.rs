@@ -21,7 +21,7 @@ fn in_task(machine: &Machine, service: &str, script: &str) -> String {
     machine.skep(&["exec", container.trim(), "sh", "-c", script]).out
 }
 
-/// Connects from `client` to a name repeatedly, until exactly these nodes have answered.
+/// Connects from `client` to a DNS name repeatedly, until exactly the expected nodes have answered.
 fn expect_answers(client: &Machine, name: &str, nodes: &[&str]) {
     let script = format!("for i in $(seq 12); do nc -w 1 {name} 80 </dev/null | head -n 1; done");
     wait_for(&format!("{name} to lead to {nodes:?}"), SOON, || {
@@ -31,7 +31,7 @@ fn expect_answers(client: &Machine, name: &str, nodes: &[&str]) {
     });
 }
 
-/// Returns the addresses on the network `back` to which a name resolves.
+/// Resolves a DNS name, and returns its addresses on the network `back`.
 fn resolve(machine: &Machine, service: &str, name: &str) -> BTreeSet<String> {
     let output = in_task(machine, service, &format!("busybox nslookup -type=a {name}."));
     output.split_whitespace().filter(|word| word.starts_with("10.1.0.")).map(str::to_owned).collect()

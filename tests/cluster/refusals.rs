@@ -1,4 +1,5 @@
-//! Tests invalid input. Each command must print one sentence with the reason and change nothing.
+//! Tests invalid input. Each command must explain the error in one sentence, and must change
+//! nothing.
 
 use crate::support::{TestNetwork, can_run};
 

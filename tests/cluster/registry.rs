@@ -1,4 +1,5 @@
-//! Tests pulls from a real registry: Debian's `docker-registry`, with images from `skopeo`.
+//! Tests pulling images from a real registry. The registry is Debian's `docker-registry`, and
+//! `skopeo` uploads the images.
 
 use std::fs;
 use std::path::Path;

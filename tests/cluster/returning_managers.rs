@@ -45,7 +45,7 @@ fn manager_rejoins_after_missing_its_demotion_and_promotion() {
     wait_until_back(&all[1], &all[0], 3);
     let after = [member(&all[1]), member(&all[2])];
     assert!(before[0] != after[0] && before[1] != after[1], "{before:?} {after:?}");
-    // All three votes must count, so the swarm must still work after one manager stops.
+    // All three managers must be voters. So the swarm must still work after one manager stops.
     all[0].kill();
     wait_for("the two others to decide", SOON, || (change(&all[1], "without-m1").code == 0).then_some(()));
 }
@@ -115,8 +115,8 @@ fn manager_with_an_empty_log_finishes_its_join_after_a_restart() {
     joiner.start();
     wait_until_back(&joiner, &all[0], 3);
     assert_eq!(statuses(&all[0]).len(), 3, "the node must keep its id");
-    // Restore the files as they were before the first message from the leader: an id, a key, and an
-    // empty log.
+    // Restore the files to their state before the first message from the leader: an id, a key, and
+    // an empty Raft log.
     joiner.kill();
     let before = member(&joiner);
     for dir in ["wal", "snap"] {

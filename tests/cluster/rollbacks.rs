@@ -2,7 +2,7 @@
 
 use crate::support::{CommandResult, Machine, SOON, TestNetwork, can_run, wait_for};
 
-/// Short times for all updates and rollbacks of a test.
+/// Flags that make all updates and rollbacks of a test fast.
 const QUICK: &str = "--update-monitor 100ms --rollback-monitor 100ms --stop-grace-period 100ms";
 
 fn machine(network: &TestNetwork) -> Machine {
@@ -16,7 +16,6 @@ fn service(machine: &Machine, line: &str) -> CommandResult {
     machine.skep(&["service"].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
 }
 
-/// Weaknesses O3, O7 and O22.
 #[test]
 fn failed_update_is_rolled_back_with_exit_code_3() {
     if !can_run() {
@@ -68,7 +67,6 @@ fn twelve_simultaneous_updates_are_all_applied() {
     assert_eq!(env, ["12"]);
 }
 
-/// Weakness O18.
 #[test]
 fn service_scales_up_if_a_custom_metric_exceeds_its_target() {
     if !can_run() {

@@ -139,9 +139,9 @@ fn tasks_of_a_dead_worker_move_to_another_node() {
     assert_eq!(running(&manager, "web"), 4);
 }
 
-/// Installs a version of the binary at `path`, like a package manager: a new file replaces the old
-/// one. The versions differ in the bytes after the end of the program, so a test can tell them
-/// apart.
+/// Installs a version of the binary at `path`. Like a package manager, replaces the old file with a
+/// new file. Each version has different bytes appended to the program, so a test can distinguish
+/// the versions.
 fn install(path: &Path, version: &str) {
     let new = path.with_extension("new");
     fs::copy(SKEP, &new).unwrap();

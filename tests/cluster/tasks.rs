@@ -85,7 +85,7 @@ fn health_check_keeps_working_after_a_daemon_restart() {
     machine.kill();
     fs::remove_file(shared.join("healthy")).unwrap();
     machine.start();
-    // The list command fails until the restarted manager is the leader again.
+    // `service ls` fails until the restarted manager is the leader again.
     wait_for("a leader", SOON, || (machine.skep(&["service", "ls"]).code == 0).then_some(()));
     let failed = wait_for_state(&machine, "db", "Failed");
     assert!(failed.contains("unhealthy container") && failed.contains("/shared/healthy"), "{failed}");

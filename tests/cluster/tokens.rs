@@ -1,5 +1,5 @@
-//! Tests join tokens that are limited, rotated or from another swarm. Each invalid token must be
-//! refused with its own reason, and nothing may change.
+//! Tests join tokens that are limited, rotated or from another swarm. Each kind of invalid token
+//! must be refused with its own error message, and nothing may change.
 
 use crate::support::{Machine, TestNetwork, can_run};
 

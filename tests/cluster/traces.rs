@@ -1,5 +1,5 @@
-//! Tests that a removed swarm or service leaves no process, mount, cgroup, network device, firewall
-//! rule or file.
+//! Tests that no process, mount, cgroup, network device, firewall rule or file remains after a
+//! swarm or service is removed.
 
 use std::fs;
 use std::path::Path;

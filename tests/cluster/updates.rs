@@ -1,5 +1,5 @@
-//! Tests that commands report whether a new program keeps running, and that no update stops a whole
-//! service.
+//! Tests updates of services. Commands must report whether the new program keeps running. No update
+//! may stop all tasks of a service.
 
 use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 

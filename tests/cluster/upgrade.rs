@@ -110,7 +110,7 @@ fn acknowledged_changes_survive_a_rolling_upgrade() {
     assert!(lost.is_empty(), "acknowledged writes are gone: {lost:?}");
     assert_eq!(containers(&swarm), before, "the upgrade must not restart containers");
 
-    // A manager with the old version can no longer take part. Its error message must say why.
+    // A manager with the old version can no longer be a member. Its error message must say why.
     replace(&mut swarm.machines[2], true);
     let reason = swarm.machines[2].skep(&["node", "ls"]).refused(1);
     assert!(reason.contains("feature level 3") && reason.contains("install the newer version"), "{reason}");

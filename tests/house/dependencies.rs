@@ -13,7 +13,7 @@ const SOURCE: &str = "registry+https://github.com/rust-lang/crates.io-index";
 const IGNORED_ADVISORIES: [(&str, &str, &str); 2] =
     [("RUSTSEC-2024-0437", "protobuf", "2."), ("RUSTSEC-2025-0057", "fxhash", "")];
 
-/// A package of `Cargo.lock`. The source of our own packages is empty.
+/// A package in `Cargo.lock`. For our own packages, `source` is empty.
 #[derive(Debug, Default)]
 struct Package {
     name: String,

@@ -72,8 +72,8 @@ fn is_driver(path: &Path, crate_root: &Path) -> bool {
     inside.with_extension("").components().any(|part| DRIVERS.iter().any(|name| part.as_os_str() == *name))
 }
 
-/// Returns the numbers and texts of all lines except comments, because comments may contain
-/// forbidden words.
+/// Returns each line that is not a comment, with its line number. Comments may contain forbidden
+/// words.
 fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     text.lines().enumerate().map(|(i, line)| (i + 1, line)).filter(|(_, line)| !line.trim_start().starts_with("//"))
 }

@@ -1,5 +1,5 @@
-//! A simulated node: the product's agent, and the data and containers that survive a restart of the
-//! agent.
+//! A simulated node. It consists of the real agent, and of the data and containers that survive a
+//! restart of the agent.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ use super::net::Packet;
 use super::queue::{ConnId, Side, SimEvent};
 use super::time::{MS, Micros, SECOND, WallClock, monotonic, timer_time};
 
-/// Maximum number of reports in flight. Further reports wait in the agent's state machine.
+/// Maximum number of status reports in flight. Further reports wait in the agent's state machine.
 const REPORTS_MAX: usize = 16;
 
 /// Key that encrypts the task lists of all agents.
@@ -46,7 +46,7 @@ pub(crate) struct AgentDaemon {
     is_stream_finished: bool,
     list_in_write: Option<Vec<u8>>,
     timer_at: Micros,
-    /// Tasks in each unacknowledged report of this session, by the number of the report.
+    /// The tasks in each unacknowledged report of this session. The key is the report number.
     sent_reports: BTreeMap<u64, Vec<(TaskId, TaskState)>>,
     is_removed: bool,
 }
@@ -160,8 +160,8 @@ impl SimAgent {
         })
     }
 
-    /// Passes an input to the agent's state machine and carries out the effects. Then does the work
-    /// that can follow from any input: writes, reports and timers.
+    /// Passes an input to the agent's state machine and executes the effects. Then writes the task
+    /// list, sends reports and sets timers, if necessary.
     fn run_machine(
         &mut self,
         ctx: &mut SimContext,
@@ -350,7 +350,7 @@ impl SimAgent {
         self.run_machine(ctx, NodeMachine::stop)
     }
 
-    /// Lets the node leave the cluster for good.
+    /// Makes the node leave the cluster permanently.
     pub(crate) fn leave(&mut self, ctx: &mut SimContext) -> Vec<Observation> {
         ctx.log(format_args!("agent {} was asked to leave", self.index));
         self.run_machine(ctx, NodeMachine::leave)
@@ -393,7 +393,7 @@ fn send_message(ctx: &mut SimContext, daemon: &AgentDaemon, message: ToManager) 
     }
 }
 
-/// Returns the RUNNING and final task states in a report. The managers store only these.
+/// Extracts the RUNNING and final task states from a report. The managers store only these states.
 fn reported_states(report: &pb::StatusReport) -> Vec<(TaskId, TaskState)> {
     let read = |task: &pb::TaskReport| {
         let status = required(task.status.clone(), "report", "status").ok()?;

@@ -1,6 +1,6 @@
-//! The path of an API call. The user sends it to a random manager, which passes it on to the
-//! leader. The leader confirms with a read barrier that it still leads, writes the change into the
-//! log, and answers. The product's modules `forward` and `api` do the same.
+//! Simulates an API call. The user sends the call to a random manager, which forwards it to the
+//! leader. The leader uses a read barrier to confirm that it is still the leader. Then it writes
+//! the change to the Raft log, and answers. The real modules `forward` and `api` do the same.
 
 use skep_manager::store::{Change, ProposeError, Transaction};
 use skep_proto::model::NodeRole;
@@ -39,8 +39,8 @@ impl Simulation {
         }
     }
 
-    /// Returns whether the request is safe now. A manager must not be demoted while another one is
-    /// being replaced.
+    /// Returns whether the request is safe now. A manager must not be demoted while another manager
+    /// is being replaced.
     fn is_allowed(&self, request: &ApiRequest) -> bool {
         !matches!(request, ApiRequest::Role(_, NodeRole::Worker)) || !self.is_replacing_voter()
     }
@@ -66,7 +66,8 @@ impl Simulation {
         self.managers[manager].propose(&mut self.ctx, ProposalOwner::UserRead(number), Vec::new());
     }
 
-    /// Answers a read, or proposes a change, after the leader has made a read barrier.
+    /// Answers a read request or proposes a change. Runs after the leader's read barrier has
+    /// completed.
     pub(super) fn handle_confirmed_read(&mut self, manager: usize, number: u64) {
         let Some(request) = self.user.calls.get(&number).map(|call| call.request.clone()) else { return };
         let Some(daemon) = &self.managers[manager].daemon else { return };

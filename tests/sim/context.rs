@@ -12,8 +12,8 @@ use super::time::Micros;
 /// violation.
 const LINES_MAX: usize = 400;
 
-/// The log of all events in a run. Two runs are equal if their logs have the same hash. The log
-/// contains text only if `is_enabled` is set.
+/// The log of all events in a simulation. Two simulations are equal if their logs have the same
+/// hash. The log contains text only if `is_enabled` is set.
 #[derive(Debug, Default)]
 pub(crate) struct EventLog {
     pub(crate) is_enabled: bool,
@@ -34,7 +34,7 @@ pub(crate) struct FaultSettings {
     pub(crate) write_failures: u64,
     /// Maximum delay of a message.
     pub(crate) latency_max: Micros,
-    /// Maximum duration of a sync of a manager's log.
+    /// Maximum time that a manager needs to sync its Raft log.
     pub(crate) sync_max: Micros,
     /// How many of 1000 messages between managers are lost.
     pub(crate) losses: u64,

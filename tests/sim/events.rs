@@ -8,8 +8,7 @@ use super::simulation::Simulation;
 use super::time::Micros;
 
 impl Simulation {
-    /// Handles an event. If the event belongs to a frozen process, it waits until the end of the
-    /// freeze.
+    /// Handles an event. An event for a frozen process is delayed until the process continues.
     pub(super) fn handle_event(&mut self, event: SimEvent) {
         if let Some(until) = self.frozen_until(&event) {
             return self.ctx.schedule_at(until, event);
@@ -80,8 +79,8 @@ impl Simulation {
         }
     }
 
-    /// Returns the end of a freeze if the event belongs to a frozen process. The event must wait
-    /// until then.
+    /// If the event belongs to a frozen process, returns the time when the process continues. The
+    /// event must wait until then.
     fn frozen_until(&self, event: &SimEvent) -> Option<Micros> {
         let until = match event {
             SimEvent::AgentTimer(agent, _)

@@ -1,7 +1,8 @@
 //! The simulated containers of a machine. They survive a restart of the agent, but not a power cut.
 //!
-//! The simulated executor shows every behaviour that the real executor may show. A step can fail or
-//! take long. If the agent dies during a step, the step may or may not be carried out.
+//! The simulated executor can do everything that the real executor may do. An executor step, such
+//! as starting a container, can fail or be slow. If the agent dies during a step, the step may or
+//! may not take effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -153,8 +154,8 @@ impl FakeExecutor {
         }
     }
 
-    /// Finishes a step and returns its result for the task. Returns `None` if the agent that began
-    /// the step is gone.
+    /// Finishes an executor step and returns its result. Returns `None` if the agent that began the
+    /// step has ended.
     pub(crate) fn finish_step(&mut self, ctx: &mut SimContext, step: u64) -> Option<(TaskId, TaskInput, StepOutcome)> {
         let (task, step) = self.steps.remove(&step)?;
         let failed = ctx.rng.chance(ctx.faults.step_failures);
@@ -260,8 +261,8 @@ impl FakeExecutor {
         self.report_exit(ctx, task);
     }
 
-    /// Handles the end of the agent. Each step in progress may or may not be carried out. Returns
-    /// the tasks that these steps have started.
+    /// Handles the end of the agent. Each executor step in progress may or may not take effect.
+    /// Returns the tasks that these steps have started.
     pub(crate) fn stop_daemon(&mut self, ctx: &mut SimContext) -> Vec<TaskId> {
         self.awaited.clear();
         let steps: Vec<u64> = self.steps.keys().copied().collect();
@@ -291,7 +292,7 @@ impl FakeExecutor {
         });
     }
 
-    /// Returns the containers that a new agent finds.
+    /// Returns the containers that the agent finds after a restart.
     pub(crate) fn recover(&self) -> Vec<(TaskId, Recovered)> {
         let found = |(id, container): (&TaskId, &FakeContainer)| {
             let found = match &container.phase {

@@ -7,7 +7,7 @@ use skep_proto::model::{ConcurrencyPolicy, MinAvailable, MissedRuns, Mode, Sched
 use super::executor::{CRASHING, ENDING, MISSING};
 use super::rng::SimRng;
 
-/// Makes the spec a job with random limits, and sometimes with a schedule.
+/// Turns the spec into a job with random limits, and sometimes with a schedule.
 pub(crate) fn make_job(rng: &mut SimRng, spec: &mut ServiceSpec) {
     let number = |rng: &mut SimRng, low, high| u32::try_from(rng.between(low, high)).unwrap_or(1);
     spec.mode = match spec.mode {
@@ -24,9 +24,9 @@ pub(crate) fn make_job(rng: &mut SimRng, spec: &mut ServiceSpec) {
         spec.job.time_limit = rng.chance(400).then(|| Duration::from_secs(rng.between(2, 20)));
         return;
     }
-    // The cluster must stay converged for some time at the end, so runs must not replace each other
-    // often. The periods are not whole seconds, so that they do not stay in step with the final
-    // checks, which run once a second.
+    // The cluster must stay converged for some time at the end, so job runs must not replace each
+    // other often. The periods are not whole seconds. So the runs are not synchronized with the
+    // final checks, which happen once a second.
     let (concurrency, cron) = match rng.below(3) {
         0 => (ConcurrencyPolicy::Replace, "@every 28700ms"),
         1 if !spec.task.is_single_writer() && spec.mode != Mode::GlobalJob => {

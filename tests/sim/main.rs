@@ -1,5 +1,5 @@
 //! The simulator: tests a whole cluster in one thread, with fake time, network, disks and
-//! containers. The seed of a run decides everything that happens in it.
+//! containers. A seed determines everything that happens in a simulation.
 //!
 //! - **Real code:** all decisions. This includes the Raft members, the store, the leader's loops,
 //!   the dispatcher's sessions, and the state machines of the agents.

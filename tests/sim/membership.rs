@@ -1,6 +1,5 @@
-//! Promotes, demotes and replaces managers, like the product's daemon. A node with the role manager
-//! starts a manager process, which asks to join the Raft group. A node with the role worker ends
-//! its manager process.
+//! Promotes, demotes and replaces managers, like the product's daemon. A promoted node starts a
+//! manager process, which asks to join the Raft group. A demoted node ends its manager process.
 
 use skep_manager::feature::check_peer;
 use skep_manager::membership::record::raft_membership;
@@ -23,7 +22,7 @@ const AGENTS_MIN: usize = 4;
 /// Delay before a node tries again to adopt its role or to join.
 const RETRY: Micros = 2 * SECOND;
 
-/// Time without a leader after which a manager asks whether it was removed from the group.
+/// If a manager has had no leader for this time, it asks whether it was removed from the group.
 pub(super) const LEADERLESS_MAX: Micros = 3 * SECOND;
 
 /// Maximum time that a request to demote a manager may need.
@@ -34,7 +33,8 @@ impl Simulation {
     /// role of the node decides whether it has a manager.
     pub(super) fn apply_role(&mut self, agent: usize) {
         let node = self.agents[agent].node;
-        // A node that leaves the cluster must have no manager, even if its stored role is manager.
+        // A node that leaves the cluster must not run a manager, even if its stored role is
+        // "manager".
         let leaves = self.agents[agent].daemon.as_ref().is_some_and(AgentDaemon::is_leaving);
         let has_left = leaves || self.agents[agent].has_left;
         let role = self.newest_store().map(|store| store.read().node(node).map(|node| node.role));
@@ -61,7 +61,7 @@ impl Simulation {
         self.start_manager(manager);
     }
 
-    /// Ends a manager for good and deletes its data.
+    /// Ends a manager permanently and deletes its data.
     pub(super) fn retire_manager(&mut self, manager: usize) {
         self.ctx.log(format_args!("manager {manager} is removed"));
         self.stop_manager(manager);
@@ -127,7 +127,7 @@ impl Simulation {
         groups.into_iter().any(|group| group.voters().any(|voter| is_gone(voter.id)))
     }
 
-    /// Lets a worker leave the cluster for good, if enough agents remain.
+    /// Makes a worker leave the cluster permanently, if enough agents remain.
     pub(crate) fn leave_cluster(&mut self, agent: usize) {
         let node = self.agents[agent].node;
         let remaining = self.agents.iter().filter(|agent| !agent.has_left).count();
@@ -138,9 +138,9 @@ impl Simulation {
         }
     }
 
-    /// Gives current manager addresses to agents that know none of the current managers. This
-    /// happens to a node that was cut off while all managers were replaced. In reality, an operator
-    /// does this.
+    /// Gives the current manager addresses to agents that know none of the current managers. This
+    /// is needed if all managers were replaced while a node was disconnected. In a real cluster, an
+    /// operator does this.
     pub(super) fn update_manager_addresses(&mut self) {
         let address = |manager: &SimManager| format!("m{}", manager.index);
         let addresses: Vec<String> = self.managers.iter().filter(|manager| !manager.is_retired).map(address).collect();
@@ -154,8 +154,8 @@ impl Simulation {
         }
     }
 
-    /// Lets a manager without a leader ask another manager whether it was removed from the group. A
-    /// removed manager deletes its log, and its node adopts its current role.
+    /// Makes a manager that has no leader ask another manager whether it was removed from the
+    /// group. A removed manager deletes its Raft log, and its node switches to its current role.
     pub(super) fn check_membership(&mut self, manager: usize, incarnation: u32) {
         let own = &self.managers[manager];
         if own.is_retired || own.incarnation != incarnation || own.daemon.is_none() {
@@ -189,8 +189,8 @@ impl Simulation {
         }
     }
 
-    /// Answers from the leader's state whether a manager was removed from the group. A removed
-    /// manager ends, and its node adopts its current role.
+    /// Tells a manager whether it was removed from the group, according to the leader's state. A
+    /// removed manager ends, and its node switches to its current role.
     pub(super) fn answer_membership_query(&mut self, leader: usize, manager: usize, incarnation: u32) {
         let Some(daemon) = &self.managers[leader].daemon else { return };
         let (node, own) = (self.managers[manager].node, &self.managers[manager]);
@@ -213,8 +213,8 @@ impl Simulation {
         self.ctx.schedule_in(delay, SimEvent::JoinRequest(receiver, manager, 0));
     }
 
-    /// Handles a join request. A follower passes it on to the leader. The leader adds the manager
-    /// only if both can reach each other and their versions can work together.
+    /// Handles a join request. A follower forwards the request to the leader. The leader adds the
+    /// new manager only if the two can reach each other and their versions are compatible.
     pub(super) fn handle_join_request(&mut self, receiver: usize, joining: usize, hops: u32) {
         let Some(daemon) = &self.managers[receiver].daemon else { return };
         if daemon.term.is_none() {
@@ -233,16 +233,16 @@ impl Simulation {
         }
     }
 
-    /// After convergence, the Raft group must consist of exactly the nodes with the role manager.
-    /// Each of them must run a manager, and no other node may run one.
+    /// After convergence, the Raft group must consist of exactly the nodes whose role is "manager".
+    /// Each of these nodes must run a manager, and no other node may run a manager.
     pub(super) fn invariant_raft_group_matches_node_roles(&self, leader: usize) -> Verdict {
         const NAME: &str = "raft_group_matches_node_roles";
         let Some(daemon) = &self.managers[leader].daemon else { return Ok(()) };
         let (group, state) = (daemon.raft.group(), daemon.store.read());
         let mut wanted = Vec::new();
         for node in state.nodes().filter(|node| node.spec.role == NodeRole::Manager) {
-            // Two kinds of nodes have the role manager but no manager process: nodes that have left
-            // and are not removed yet, and nodes that were added but never joined.
+            // Two kinds of nodes have the role "manager" but no manager process: nodes that have
+            // left and are not removed yet, and nodes that were added but never joined.
             let machine = self.agents.iter().find(|agent| agent.node == node.id);
             let has_no_machine = machine.is_none() && self.manager_of(node.id).is_none() && node.manager.is_none();
             if machine.is_some_and(|agent| agent.has_left) || has_no_machine {

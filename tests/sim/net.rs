@@ -1,9 +1,9 @@
 //! The simulated network: streams between agents and managers. The packets of one stream stay in
 //! order. Packets of different streams can overtake each other.
 //!
-//! A cut link between an agent and a manager delays packets in the affected direction, as TCP does.
-//! The packets arrive after the cut, unless one side has closed the connection. If a connection is
-//! reset, all its packets in flight are lost.
+//! If the link between an agent and a manager is cut, packets in the affected direction are
+//! delayed, as in TCP. They arrive when the link is restored, unless one side has closed the
+//! connection. If a connection is reset, all its packets in flight are lost.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,10 +13,11 @@ use super::context::SimContext;
 use super::queue::{ConnId, Side, SimEvent};
 use super::time::{MS, Micros, SECOND};
 
-/// Time without a packet after which an agent closes a connection: its ping interval and a margin.
+/// An agent closes a connection if no packet arrives for this time. The value is the ping interval
+/// plus a margin.
 const AGENT_TIMEOUT: Micros = 5 * SECOND;
 
-/// Time without a packet after which a manager closes a connection.
+/// A manager closes a connection if no packet arrives for this time.
 const MANAGER_TIMEOUT: Micros = 20 * SECOND;
 
 /// A packet of a stream.
@@ -52,22 +53,22 @@ pub(crate) struct Conn {
     queues: [PacketQueue; 2],
 }
 
-/// A cut link between two managers, in one direction. Messages on it are lost.
+/// A one-way interruption of the link between two managers. Messages in this direction are lost.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LinkCut {
-    /// When the cut ends.
+    /// The time when the link is restored.
     pub(crate) until: Micros,
     /// If set, the link is alternately cut and restored, each time for this duration.
     pub(crate) flap_interval: Option<Micros>,
 }
 
-/// All connections and all cut links.
+/// All connections, and all links that are currently cut.
 #[derive(Debug, Default)]
 pub(crate) struct Net {
     conns: BTreeMap<ConnId, Conn>,
     last_id: ConnId,
     agent_cuts: BTreeMap<(usize, usize), [Micros; 2]>,
-    /// Cut links between managers. The key is the sender and the receiver.
+    /// The interrupted links between managers. The key is the sender and the receiver.
     manager_cuts: BTreeMap<(usize, usize), LinkCut>,
 }
 
@@ -174,8 +175,8 @@ impl SimContext {
         None
     }
 
-    /// Closes one side of a connection. If `notify` is set, the other side learns this after it has
-    /// received the packets in flight.
+    /// Closes one side of a connection. If `notify` is set, the other side first receives the
+    /// packets in flight, and then learns that the connection is closed.
     pub(crate) fn close_conn(&mut self, id: ConnId, side: Side, notify: bool) {
         let Some(conn) = self.net.conns.get_mut(&id) else { return };
         conn.is_open[side_index(side)] = false;
@@ -203,8 +204,8 @@ impl SimContext {
         self.disconnect_within(id, Side::Manager, 50 * MS);
     }
 
-    /// Closes all connections of a process that has ended. If its host is up, the kernel informs
-    /// the other sides at once. Otherwise they notice it only after a timeout.
+    /// Closes all connections of a process that has ended. If its machine is up, the kernel informs
+    /// the peers immediately. Otherwise the peers notice the loss only after a timeout.
     pub(crate) fn close_all_conns(&mut self, side: Side, process: usize, is_host_up: bool) {
         let (agent, manager) = if side == Side::Agent { (Some(process), None) } else { (None, Some(process)) };
         for id in self.net.conns_between(agent, manager) {

@@ -12,7 +12,7 @@ impl Simulation {
         self.managers.iter().filter(|manager| !manager.is_retired).map(|manager| manager.index).collect()
     }
 
-    /// Returns a random cut of a network link. It lasts at most 20 seconds, and some cuts are
+    /// Returns a random interruption of a network link. It lasts at most 20 seconds, and can be
     /// intermittent.
     fn random_cut(&mut self) -> LinkCut {
         let max = self.ctx.rng.pick(&[2 * SECOND, 8 * SECOND, 20 * SECOND]).unwrap_or(SECOND);
@@ -61,8 +61,9 @@ impl Simulation {
         }
     }
 
-    /// Connects the managers in a ring, so that each one reaches only its two neighbours. With five
-    /// managers, each one still reaches a majority, but no two of them reach the same majority.
+    /// Connects the managers in a ring, so that each manager reaches only its two neighbours. With
+    /// five managers, each manager still reaches a majority, but all these majorities are
+    /// different.
     pub(crate) fn ring(&mut self) {
         let (cut, mut managers) = (self.random_cut(), self.active_managers());
         for index in (1..managers.len()).rev() {

@@ -27,7 +27,7 @@ pub(crate) enum ProposalOwner {
     Scheduler,
     Allocator,
     Autoscaler,
-    /// The dispatcher's loop that commits reports and node states.
+    /// The dispatcher's loop that commits task reports and node states.
     BatchWriter,
     /// A change that the user has requested, with the number of the API call.
     UserChange(u64),
@@ -43,14 +43,14 @@ pub(crate) enum ProposalOwner {
     FeatureLevel,
     /// A manager that joins the group.
     Join,
-    /// The read barrier before a manager learns whether it was removed, with the index and the
-    /// incarnation of that manager.
+    /// The read barrier before the leader tells a manager whether it was removed. Contains the
+    /// index and the incarnation of that manager.
     MembershipQuery(usize, u32),
 }
 
 impl ProposalOwner {
     /// Returns whether the owner is a loop of the leader. The proposals of such a loop are valid
-    /// only in the term in which it runs.
+    /// only in the term in which the loop runs.
     pub(crate) fn is_loop(self) -> bool {
         !matches!(
             self,
@@ -67,7 +67,7 @@ pub(crate) enum LeaderLoop {
     Allocator,
     Autoscaler,
     NodeMonitor,
-    /// The dispatcher's loop that commits reports and node states.
+    /// The dispatcher's loop that commits task reports and node states.
     BatchWriter,
     Membership,
     FeatureLevel,
@@ -114,7 +114,7 @@ pub(crate) enum SimEvent {
     StreamEnded(usize, usize, u32),
     /// The disk of a manager accepts writes again. Fields: manager, incarnation.
     DiskRecovered(usize, u32),
-    /// A manager learns from its Raft thread which manager leads. Fields: manager, incarnation.
+    /// A manager learns from its Raft thread who the leader is. Fields: manager, incarnation.
     LeadershipChanged(usize, u32),
     /// A node starts or ends its manager, as its stored role requires. Field: agent.
     ApplyRole(usize),
@@ -143,8 +143,8 @@ pub(crate) enum SimEvent {
     NextUpgrade,
     /// The operator installs the new version on a manager.
     InstallNewVersion(usize),
-    /// The stream of an agent has waited for the election of a leader until its time limit. The
-    /// first field is the manager.
+    /// The stream of an agent has timed out while waiting for the election of a leader. The first
+    /// field is the manager.
     ElectionWaitOver(usize, ConnId),
     /// The simulation checks whether the cluster has converged.
     CheckConvergence,

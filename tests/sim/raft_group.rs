@@ -192,8 +192,8 @@ impl Simulation {
         }
     }
 
-    /// Lets all managers lose the leader at the same moment. Most of them then start an election,
-    /// as if their timeouts expired together.
+    /// Makes all managers lose contact with the leader at the same moment. Most of them then start
+    /// an election, as if their timeouts expired together.
     pub(crate) fn force_elections(&mut self) {
         let leaders: Vec<usize> = (0..self.managers.len()).filter(|index| self.is_leader(*index)).collect();
         for index in 0..self.managers.len() {
@@ -206,8 +206,8 @@ impl Simulation {
         }
     }
 
-    /// Hands over leadership `times` times in a row. The pauses are so short that a manager may
-    /// lead again before its loops notice the change.
+    /// Transfers the leadership repeatedly; `times` is the number of transfers. The pauses are so
+    /// short that a manager may be the leader again before its loops notice the change.
     pub(super) fn transfer_leadership(&mut self, times: u32) {
         for index in (0..self.managers.len()).filter(|_| times > 0) {
             self.managers[index].send_to_raft(&mut self.ctx, RaftInput::Transfer, false);
@@ -239,8 +239,8 @@ impl Simulation {
         }
     }
 
-    /// Lets the manager's next write or the one after it fail. The manager then crashes, or it
-    /// becomes read-only for a while and restarts from its durable log.
+    /// Makes one of the manager's next two writes fail. The manager then crashes, or it becomes
+    /// read-only for a while and restarts from its Raft log on disk.
     pub(crate) fn plan_write_failure(&mut self, manager: usize, torn_write: TornWrite, survives_write_failure: bool) {
         let at_save = usize::try_from(self.ctx.rng.below(2)).unwrap_or(0);
         self.managers[manager].write_failure = Some(CrashPoint { at_save, torn_write });
@@ -284,7 +284,7 @@ impl Simulation {
             }
             self.deliver_all_packets();
         }
-        // The first transaction sets the feature level, which the second one needs.
+        // The first transaction sets the feature level that the second transaction needs.
         for transaction in first.into_iter().filter(|transaction| !transaction.changes.is_empty()) {
             let (reply, _) = tokio::sync::oneshot::channel();
             let proposal = Proposal { transactions: vec![transaction], awaits_writes: false, term: None, reply };

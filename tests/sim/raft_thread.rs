@@ -1,6 +1,6 @@
-//! The simulated Raft thread of a manager. It runs the product's Raft member with messages and a
-//! disk in memory. In each round, it takes all waiting inputs, drives the member once, and returns
-//! messages and results.
+//! The simulated Raft thread of a manager. It runs the real Raft member, but messages and disk
+//! exist only in memory. In each round, the thread passes all waiting inputs to the member, and
+//! returns the messages and results.
 //!
 //! The disk latency is simulated as a delay before the round. So inputs that arrive during this
 //! delay join the same round. A crash can interrupt any write of a round.
@@ -32,7 +32,8 @@ pub(crate) enum RaftInput {
     Campaign,
     /// Messages to this member were dropped.
     Unreachable(u64),
-    /// Change the members of the group. The request comes from the membership loop of this term.
+    /// Change the members of the group. Contains the term in which the membership loop requested
+    /// the change.
     Change(MemberChange, TermId),
 }
 
@@ -82,8 +83,8 @@ impl SimRaftThread {
         self.member.into_disk()
     }
 
-    /// Adds an input to the next round. Several waiting ticks count as one, as on a thread that is
-    /// too slow.
+    /// Adds an input to the next round. Several waiting ticks are merged into one tick, as on a
+    /// real thread that is too slow.
     pub(crate) fn add_input(&mut self, input: RaftInput) {
         let is_tick = matches!(input, RaftInput::Tick);
         if !is_tick || !self.inputs.iter().any(|input| matches!(input, RaftInput::Tick)) {
@@ -106,8 +107,8 @@ impl SimRaftThread {
         self.add_input(RaftInput::Propose(Box::new(proposal)));
     }
 
-    /// Makes the member read-only after a failed write. The only member of a group stays the
-    /// leader, so that it can still answer reads.
+    /// Makes the member read-only after a failed write. If the group has no other member, this
+    /// member stays the leader, so that it can still answer reads.
     pub(crate) fn enter_read_only(&mut self, seed: Seed, before: Leadership) {
         let alone = self.member.group().members.len() < 2;
         self.read_only = Some(if alone { before } else { Leadership { is_leader: false, leader: None, ..before } });

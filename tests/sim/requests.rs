@@ -1,5 +1,5 @@
-//! The requests of the user, their effect on a spec, and the change that the API proposes for each
-//! request.
+//! The requests of the user. For each request, this file defines its effect on a spec, and the
+//! change that the API proposes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ pub(crate) enum ApiRequest {
     Edit(ServiceId, SpecEdit),
     /// A request about the update of a service.
     Steer(ServiceId, Steering),
-    /// Not a request of the user: a rollback or the autoscaler has given the service this spec.
+    /// A rollback or the autoscaler has changed the spec of the service. This variant is not a real
+    /// request.
     SpecChanged(ServiceId, Box<ServiceSpec>),
     Remove(ServiceId),
     Availability(NodeId, Availability),
@@ -100,7 +101,7 @@ pub(crate) struct ApiCall {
     pub(crate) ended: Option<(Micros, ApiAnswer)>,
 }
 
-/// Returns all specs in the stored state, except of services that are being removed.
+/// Returns all specs in the stored state. Services that are being removed are omitted.
 pub(crate) fn specs_of(state: &State) -> ClusterSpecs {
     let services = state.services().filter(|service| !service.removing);
     let services = services.map(|it| (StoredId::Service(it.id), StoredSpec::Service(Box::new(it.spec.clone()))));
@@ -221,8 +222,8 @@ pub(crate) fn change(request: &ApiRequest, state: &State, group: &Group, now: Mo
             let service = state.service(*id).filter(|service| !service.removing).ok_or(refused)?;
             let is_paused = service.update_status.as_ref().is_some_and(|it| it.state == UpdateState::Paused);
             let change = match steering {
-                // A second pause writes nothing, so there is no new version that later reads could
-                // be checked against.
+                // Pausing an already paused update writes nothing. So there is no new version that
+                // later reads must return.
                 Steering::Pause if is_paused => return Err(ApiAnswer::Failed),
                 Steering::Pause => rollout::pause(state, service, now),
                 Steering::Resume => rollout::resume(service, now),

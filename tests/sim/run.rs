@@ -21,8 +21,8 @@ const SHOWN_LINES_MAX: usize = 120;
 /// How many of 1000 clusters have 100 nodes.
 const LARGE_PERMILLE: u64 = 10;
 
-/// How many of 1000 clusters have several manager faults a second. In these clusters, elections
-/// often overlap. In the others, they almost never do.
+/// How many of 1000 clusters have several manager faults per second. In these clusters, elections
+/// often overlap. In other clusters, elections almost never overlap.
 const FREQUENT_FAULTS_PERMILLE: u64 = 200;
 
 /// How many of 1000 clusters start with managers of the old version.
@@ -126,7 +126,7 @@ fn run_all(seeds: Range<u64>) -> SeedTotals {
     totals.into_inner().expect("no thread panicked while it held the lock")
 }
 
-/// Runs `count` seeds, even if some of them fail. At the end, it describes the first failure in
+/// Runs `count` seeds, and continues after failures. At the end, describes the first failure in
 /// full and lists all failures.
 pub(super) fn run_seeds(first: u64, count: u64) {
     let SeedTotals { counts, mut failures } = run_all(first..first + count);

@@ -20,9 +20,9 @@ use super::time::{MS, Micros, SECOND};
 use super::user::User;
 use super::{CLUSTER, raft_id};
 
-/// Maximum time until the cluster has converged after the end of all faults. It covers rollouts,
-/// restart delays and grace periods one after the other, with a margin. Each node adds
-/// [`ROLLOUT_STEP_MAX`].
+/// Maximum time that the cluster may need to converge after all faults have ended. The time is the
+/// sum of rollouts, restart delays and grace periods, plus a margin. [`ROLLOUT_STEP_MAX`] is added
+/// for each node.
 const CONVERGENCE_MAX: Micros = 400 * SECOND;
 
 /// Maximum time in which an update replaces one task. An update of a global service can replace the
@@ -64,7 +64,7 @@ pub(crate) struct Simulation {
     pub(crate) events: u64,
     /// Index of the newest log entry that any manager has applied.
     newest_applied: u64,
-    /// The index of the manager that leads in each term. The key is the term.
+    /// The index of the leader in each term. The key is the term.
     pub(super) leaders: BTreeMap<u64, usize>,
     /// The candidate that each member has voted for. The key is the Raft id of the member and the
     /// term.
@@ -240,7 +240,7 @@ impl Simulation {
         }
     }
 
-    /// Returns the store of a manager that has applied the newest log entry, or `None` if no such
+    /// Returns the store of a manager that has applied the newest Raft entry, or `None` if no such
     /// manager is up.
     pub(super) fn newest_store(&self) -> Option<&Store> {
         let daemons = self.managers.iter().filter_map(|manager| manager.daemon.as_ref());
@@ -327,8 +327,8 @@ impl Simulation {
 
     pub(super) fn check_convergence(&mut self) {
         self.update_manager_addresses();
-        // An agent that was asked to stop just before the end of the faults may have ended only
-        // now. It must start again.
+        // If an agent was asked to stop just before the faults ended, it may have stopped only now.
+        // It must start again.
         for index in 0..self.agents.len() {
             let observations = self.agents[index].start(&mut self.ctx);
             self.check_observations(index, observations);
@@ -348,7 +348,7 @@ impl Simulation {
         self.ctx.schedule_in(SECOND, SimEvent::CheckConvergence);
     }
 
-    /// Returns when the cluster must have converged.
+    /// Returns the deadline for the cluster to converge.
     fn converged_by(&self) -> Micros {
         let nodes = u64::try_from(self.agents.len()).unwrap_or(0);
         self.faults_end_at + CONVERGENCE_MAX + nodes * ROLLOUT_STEP_MAX

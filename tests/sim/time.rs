@@ -39,8 +39,8 @@ pub(crate) fn monotonic(now: Micros) -> Duration {
     Duration::from_micros(now)
 }
 
-/// Returns the true time at which a timer for `at` fires. `here` is the time that the machine's
-/// clock shows now. A timer never fires early.
+/// Returns the true time at which a timer fires. `at` is the deadline on the machine's clock, and
+/// `here` is the current time on that clock. A timer never fires early.
 pub(crate) fn timer_time(now: Micros, here: Moment, at: Moment) -> Micros {
     now + micros(at.since(here)) + MS
 }

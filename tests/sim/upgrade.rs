@@ -1,5 +1,6 @@
-//! Upgrades of running managers. Managers of two versions work together, and an operator upgrades
-//! one manager after the other. Sometimes the operator goes back to the old version.
+//! Simulates upgrades of managers in a running cluster. Managers of two versions work together, and
+//! an operator upgrades one manager after the other. Sometimes the operator goes back to the old
+//! version.
 //!
 //! The versions are checked as in the product: at the beginning of each stream and each snapshot,
 //! and when a manager joins or starts. A manager whose version is too old for the cluster stops or
@@ -19,8 +20,8 @@ use super::time::{MS, Micros, SECOND};
 /// The newest feature level that the old version supports.
 pub(super) const OLD: FeatureLevel = FeatureLevel(NEWEST.0 - 1);
 
-/// Maximum time until a manager notices the end of another manager's process if the link between
-/// them is cut.
+/// If the link between two managers is cut, one manager needs at most this time to notice that the
+/// other's process has ended.
 const NOTICE_MAX: Micros = 5 * SECOND;
 
 /// Maximum time until the operator upgrades a manager that is too old.
@@ -67,7 +68,7 @@ impl Simulation {
     }
 
     /// Returns the version for a node that becomes a manager. A node that was a manager before
-    /// keeps its version. Another node gets the version of a random manager, because the operator
+    /// keeps its version. Any other node gets the version of a random manager, because the operator
     /// upgrades the workers in any order.
     pub(super) fn version_of(&mut self, node: NodeId) -> FeatureLevel {
         if self.ctx.faults.is_off {
@@ -100,8 +101,8 @@ impl Simulation {
     }
 
     /// The leader must not raise the feature level while a member runs the old version, because
-    /// this member would stop. There is one tolerated race: the operator downgrades a member after
-    /// the leader's decision, or too shortly before it for the leader to notice.
+    /// this member would stop. One race is tolerated: the operator downgrades a member, and the
+    /// leader makes its decision before it can notice the downgrade.
     fn invariant_level_rises_after_all_members_are_upgraded(&self, manager: usize) -> Verdict {
         let own = &self.managers[manager];
         let was_old = |raised_at: Micros| own.installed_at + NOTICE_MAX < raised_at;
@@ -115,9 +116,9 @@ impl Simulation {
         Ok(())
     }
 
-    /// Returns whether a manager accepts a message. It compares the versions at the beginning of
-    /// each stream and each snapshot, and remembers the version of the sender until the stream
-    /// ends.
+    /// Returns whether a manager accepts a message. The manager compares the versions at the
+    /// beginning of each stream and each snapshot. It remembers the version of the sender until the
+    /// stream ends.
     pub(super) fn accepts_packet(&mut self, to: usize, (from, incarnation): (usize, u32), packet: &RaftPacket) -> bool {
         let is_running = self.managers[from].incarnation == incarnation;
         let Some(daemon) = &mut self.managers[to].daemon else { return false };
@@ -138,8 +139,8 @@ impl Simulation {
         true
     }
 
-    /// Lets all other managers notice that the process of a manager has ended. If the link is cut,
-    /// they notice it later, perhaps after the next process of this manager has connected.
+    /// Tells all other managers that the process of a manager has ended. If a link is cut, the news
+    /// arrives later, perhaps after the manager has restarted and reconnected.
     pub(super) fn end_streams_of(&mut self, manager: usize, incarnation: u32) {
         for other in (0..self.managers.len()).filter(|index| *index != manager) {
             if self.ctx.net.is_cut_between(manager, other, self.ctx.now) {

@@ -25,7 +25,7 @@ pub(crate) const NETWORKS: [ObjectId; 2] = [ObjectId::new(1), ObjectId::new(2)];
 /// Maximum number of configs and secrets at the same time.
 const OBJECTS_MAX: usize = 4;
 
-/// Maximum number of nodes with the role manager.
+/// Maximum number of nodes whose role is "manager".
 const MANAGERS_MAX: usize = 5;
 
 /// The minimum version of each object that later reads must return.
@@ -102,7 +102,7 @@ impl User {
         self.count
     }
 
-    /// Creates a read. It must return all changes that were acknowledged before now.
+    /// Creates a read request. The read must return all changes that have been acknowledged so far.
     pub(crate) fn next_read(&mut self, now: Micros) -> u64 {
         self.count += 1;
         self.calls.insert(self.count, ApiCall { request: ApiRequest::Read, started_at: now, ended: None });
@@ -124,7 +124,8 @@ impl User {
         id.into_iter().for_each(|id| self.history.add_version(id, version));
     }
 
-    /// Records specs that rollbacks and the autoscaler have just stored. Later reads must return them.
+    /// Records the specs that were just stored by a rollback or by the autoscaler. Later reads must
+    /// return these specs.
     pub(crate) fn record_spec_changes(&mut self, changes: Vec<(ServiceId, ServiceSpec)>, now: Micros) {
         for (id, spec) in changes {
             self.count += 1;
@@ -218,7 +219,8 @@ fn random_object(rng: &mut SimRng, number: u64) -> ObjectSpec {
     ObjectSpec { name: format!("o{number}"), labels: BTreeMap::new(), content }
 }
 
-/// Connects a service to the existing networks that the lowest bits of its id select.
+/// Connects a service to some of the existing networks. The lowest bits of the service id select
+/// the networks.
 fn with_networks(mut spec: ServiceSpec, id: ServiceId, state: &State) -> ServiceSpec {
     let chosen =
         NETWORKS.into_iter().filter(|network| id.bits() & network.bits() != 0 && state.network(*network).is_some());
@@ -239,7 +241,8 @@ fn is_manager(state: &State, node: NodeId) -> bool {
     state.node(node).is_some_and(|node| node.manager.is_some())
 }
 
-/// Returns the other role for this node, or worker if there are enough managers.
+/// Returns the opposite of the node's current role. Returns the worker role if there are already
+/// enough managers.
 fn random_role(state: &State, node: NodeId) -> NodeRole {
     let managers = state.nodes().filter(|node| node.spec.role == NodeRole::Manager).count();
     if is_manager(state, node) || managers >= MANAGERS_MAX { NodeRole::Worker } else { NodeRole::Manager }
@@ -307,7 +310,8 @@ fn add_reactions(rng: &mut SimRng, spec: &mut ServiceSpec) {
     }
 }
 
-/// Sometimes pauses, resumes, aborts or rolls back the update of a service, mostly an unfinished one.
+/// Sometimes pauses, resumes, aborts or rolls back the update of a service. Prefers unfinished
+/// updates.
 fn random_steering(rng: &mut SimRng, state: &State) -> Option<ApiRequest> {
     use requests::Steering::{Abort, Pause, Resume, Rollback};
     let updated: Vec<&Service> =

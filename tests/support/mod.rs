@@ -1,5 +1,5 @@
-//! Shared code of the process tests. It creates machines from network namespaces and runs real
-//! daemons on them.
+//! Shared code of the tests that start real processes. It simulates machines with network
+//! namespaces and runs real daemons on them.
 //!
 //! No test waits for a fixed time. [`wait_for`] repeats a check until it succeeds or its time limit
 //! has passed.
@@ -27,8 +27,8 @@ pub(crate) const SKEP: &str = env!("CARGO_BIN_EXE_skep");
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// Returns whether a test that needs root can run. Otherwise prints SKIP with the reason, or panics
-/// if `SKEP_REQUIRE_ALL` is set.
+/// Returns whether a test that needs root can run. If it cannot, prints SKIP with the reason, or
+/// panics if `SKEP_REQUIRE_ALL` is set.
 pub(crate) fn can_run() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
@@ -214,7 +214,7 @@ impl Machine {
         fs::read_to_string(self.scratch("log")).unwrap_or_default()
     }
 
-    /// Returns whether the daemon runs.
+    /// Returns whether the daemon is running.
     pub(crate) fn runs(&self) -> bool {
         self.daemon.is_some()
     }
@@ -267,7 +267,7 @@ impl Machine {
         fs::remove_dir_all(&home).expect("delete the files in memory");
     }
 
-    /// Stops the daemon like an operator. It must end with exit code 0.
+    /// Stops the daemon as an operator would. The daemon must exit with code 0.
     pub(crate) fn stop(&mut self) {
         self.signal(nix::sys::signal::Signal::SIGTERM);
         let status = self.daemon.take().expect("the daemon runs").wait().expect("wait for the daemon");
@@ -322,7 +322,8 @@ impl Machine {
         self.skep(&["image", "import", &tar.display().to_string(), reference]).ok();
     }
 
-    /// Runs a list command with this template as its `--format`. Returns the printed lines.
+    /// Runs a listing command such as `service ls` with `template` as its `--format`. Returns the
+    /// printed lines.
     pub(crate) fn column(&self, listing: &[&str], template: &str) -> Vec<String> {
         let mut arguments = listing.to_vec();
         arguments.extend(["--format", template]);
@@ -366,8 +367,8 @@ impl Drop for Machine {
     }
 }
 
-/// Returns a command that runs in a network namespace. It does not use `ip netns exec`, because
-/// this would replace `/sys` and hide the cgroups.
+/// Returns a command that runs in a network namespace. The command does not use `ip netns exec`,
+/// because that would replace `/sys` and hide the cgroups.
 fn in_namespace(name: &str, command: &[&str]) -> Command {
     let mut nsenter = Command::new("nsenter");
     nsenter.arg(format!("--net=/run/netns/{name}")).arg("--").args(command);

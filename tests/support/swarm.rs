@@ -16,7 +16,7 @@ pub(crate) struct Swarm {
 
 impl Swarm {
     /// Creates a swarm with this number of managers and workers. Waits until all nodes are ready
-    /// and all managers vote.
+    /// and all managers are voters.
     pub(crate) fn new(managers: usize, workers: usize) -> Self {
         Self::with(managers, workers, |_| {})
     }
@@ -44,8 +44,8 @@ impl Swarm {
         self.machines.iter().filter(move |machine| machine.runs() && hangs.as_ref() != Some(&machine.name))
     }
 
-    /// Waits until `holds` returns true for the nodes in `node ls` on any manager. Each line
-    /// contains hostname, status and manager status.
+    /// Waits until the output of `node ls` on any manager satisfies the predicate `holds`. Each
+    /// line contains hostname, status and manager status.
     pub(crate) fn wait_until(&self, what: &str, holds: impl Fn(&[String]) -> bool) {
         wait_for(what, SOON, || {
             self.answering().map(statuses).any(|lines| !lines.is_empty() && holds(&lines)).then_some(())
@@ -67,7 +67,7 @@ impl Swarm {
         })
     }
 
-    /// Repeats a change on this machine until it succeeds.
+    /// Retries a write to the cluster through machine `at` until the write succeeds.
     pub(crate) fn change(&self, at: usize, name: &str) {
         wait_for("a change to be made", SOON, || {
             let result = change(&self.machines[at], name);
@@ -77,8 +77,8 @@ impl Swarm {
     }
 }
 
-/// Returns hostname, status and manager status of every node, as this manager lists them. Returns
-/// nothing if the command fails.
+/// Returns hostname, status and manager status of every node, as reported by this manager. Returns
+/// an empty list if the command fails.
 pub(crate) fn statuses(machine: &Machine) -> Vec<String> {
     let result = machine.skep(&["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"]);
     if result.code == 0 { result.out.lines().map(|line| line.trim().to_owned()).collect() } else { Vec::new() }

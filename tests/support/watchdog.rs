@@ -40,7 +40,7 @@ pub(crate) fn watched(test: impl FnOnce(&Sender<String>) + Send + 'static) {
     }
 }
 
-/// Runs a loop and calls `step` after each poll that does not finish it. Drops the loop when
+/// Polls a loop, and calls `step` after each poll that returns `Pending`. Drops the loop when
 /// `is_gone` returns true.
 pub(crate) async fn stepwise(life: impl Future<Output = ()>, step: impl Fn(), is_gone: impl Fn() -> bool) {
     let mut life = pin!(life);

@@ -29,7 +29,7 @@ enum Emulator {
 }
 
 impl VmFiles {
-    /// Finds the files. If one is missing, prints SKIP with its name, or panics if
+    /// Finds the files. If a file is missing, prints SKIP with the file name, or panics if
     /// `SKEP_REQUIRE_ALL` is set.
     pub(crate) fn find() -> Option<Self> {
         match Self::try_find() {

@@ -16,8 +16,8 @@ use crate::modules;
 /// machine, the emulator is much slower.
 const RUN_TIME_MAX: Duration = Duration::from_secs(900);
 
-/// Memory of the virtual machine in MiB. During the boot, it contains the programs three times: in
-/// the archive, in the first root filesystem and in the final one.
+/// Memory of the virtual machine in MiB. During the boot, the memory holds three copies of the
+/// programs: in the archive, in the initramfs and in the final root filesystem.
 const MEMORY_MIB: &str = "1024";
 
 /// With `quiet` and `loglevel=1`, the kernel prints only panics. Other messages could appear in the
@@ -49,13 +49,13 @@ impl Drop for Emulator {
     }
 }
 
-/// Starts the machine and returns its output when it has switched itself off.
+/// Starts the virtual machine, waits until it has shut down, and returns its output.
 pub(crate) fn run(files: &VmFiles, guest: &Guest<'_>) -> Transcript {
     let root = tempfile::NamedTempFile::new().expect("make a file");
     write_root(files, guest, root.reopen().expect("open the file")).expect("write the first root filesystem");
     let mut command = files.emulator();
-    // The emulator does not use KVM, because KVM does not work on all machines that run the tests.
-    // Without KVM, all of them test the same virtual machine.
+    // The emulator does not use KVM, because KVM is not available on every test host. Without KVM,
+    // all hosts test the same virtual machine.
     command.args(["-M", "q35", "-accel", "tcg", "-cpu", "max", "-smp", "2", "-m", MEMORY_MIB]);
     command.args(["-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio", "-append", KERNEL_ARGUMENTS]);
     command.arg("-kernel").arg(&files.kernel).arg("-initrd").arg(root.path());

@@ -30,11 +30,11 @@ const CGROUP_TESTS: [&str; 6] = [
     "ebpf_program_denies_access_to_devices",
 ];
 
-/// The tests of the whole product, in order. Later tests use the results of earlier ones.
+/// The tests of the whole product, in order. Later tests use the results of earlier tests.
 const PRODUCT: &str = concat!(include_str!("guest/lib"), include_str!("guest/product"), include_str!("guest/nested"));
 
-/// Panics unless all tests passed, the machine had all cgroup controllers, and it reached the end
-/// of its script.
+/// Panics if a test failed, if the virtual machine lacked a cgroup controller, or if the script did
+/// not reach its end.
 fn assert_all_passed(transcript: &Transcript) {
     let status_messages: Vec<&str> = transcript.status_messages().collect();
     let [up, done] = status_messages[..] else {

@@ -60,8 +60,8 @@ impl Converter<'_> {
         })
     }
 
-    /// Returns the image name. If the service has only `build`, returns the name that `docker
-    /// compose build` gives the image.
+    /// Returns the image name. If the service has only `build`, returns the name under which
+    /// `docker compose build` stores the image.
     fn image(&mut self, service: &Fields<'_>) -> Result<String> {
         let (image, build) = (service.get("image"), service.get("build"));
         if image.is_set() {
@@ -95,8 +95,8 @@ fn environment(field: Field<'_>) -> Result<Vec<String>> {
     Ok(field.pairs()?.into_iter().map(|(name, value)| format!("{name}={value}")).collect())
 }
 
-/// Escapes `{{` unless the text is a valid swarm template. Many programs take their own templates
-/// in environment variables, and `docker compose` passes such values unchanged.
+/// Escapes `{{` unless the text is a valid swarm template. Many programs have their own template
+/// syntax in environment variables, and `docker compose` does not change such values.
 fn escape_braces(text: &str) -> String {
     if pieces(text).is_ok() { text.to_owned() } else { text.replace("{{", "{{\"{{\"}}") }
 }

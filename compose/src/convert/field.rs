@@ -1,4 +1,4 @@
-//! Reads typed values from the tree. Each error names the key and its line.
+//! Reads typed values from the YAML tree. Each error contains the key and its line number.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use super::text;
 use crate::remark::{ComposeError, Place, Result};
 use crate::yaml::{Map, Node, Value};
 
-/// The value of a key. A missing key, null and an empty text all mean "not set".
+/// The value of a key. The value counts as "not set" if it is missing, null or an empty string.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Field<'a> {
     pub(crate) key: &'a str,
@@ -17,7 +17,7 @@ pub(crate) struct Field<'a> {
     value: &'a Value,
 }
 
-/// A mapping with a fixed set of keys. It records which keys were read.
+/// A YAML mapping with a fixed set of keys. This type remembers which keys were read.
 #[derive(Debug)]
 pub(crate) struct Fields<'a> {
     pub(crate) own: Field<'a>,
@@ -32,8 +32,8 @@ impl<'a> Fields<'a> {
         self.map.and_then(|map| map.get(key)).map_or(missing, |node| Field::new(key, node))
     }
 
-    /// Refuses the first key that was never read. Skips keys that begin with `x-`, because they
-    /// belong to other programs. `x-skep` is not skipped.
+    /// Returns an error for the first key that was never read. Keys that begin with `x-` are
+    /// allowed, because they belong to other programs. The only exception is `x-skep`.
     pub(crate) fn finish(&self) -> Result<()> {
         let known = self.known.borrow();
         let is_unknown = |key: &str| !known.contains(&key) && (!key.starts_with("x-") || key == "x-skep");
@@ -130,7 +130,7 @@ impl<'a> Field<'a> {
         if self.is_text() { Ok(vec![self.text()?]) } else { self.texts() }
     }
 
-    /// Returns a command. A text is split into words as in a shell.
+    /// Returns the words of a command. A single string is split into words as in a shell.
     pub(crate) fn words(self) -> Result<Vec<String>> {
         if self.is_text() {
             return Ok(self.parsed("a command whose quotes are closed", text::words)?.unwrap_or_default());
@@ -138,8 +138,7 @@ impl<'a> Field<'a> {
         self.texts()
     }
 
-    /// Returns names and their values. The file can give them as a mapping or as a list of
-    /// `NAME=value`.
+    /// Returns pairs of name and value. The file can contain a mapping or a list of `NAME=value`.
     pub(crate) fn pairs(self) -> Result<BTreeMap<String, String>> {
         if let Value::List(_) = self.value {
             let pair = |text: &String| {
@@ -151,7 +150,7 @@ impl<'a> Field<'a> {
         self.entries()?.into_iter().map(|(key, value)| Ok((key.to_owned(), value.text()?))).collect()
     }
 
-    /// Returns the value that `parse` reads from the text, or `None` if the key is not set.
+    /// Converts the value with `parse`. Returns `None` if the key is not set.
     pub(crate) fn parsed<T>(self, form: &str, parse: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
         match self.value {
             _ if !self.is_set() => Ok(None),
@@ -160,7 +159,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// Parses the text as a type of the cluster model. The error of that type becomes the message.
+    /// Parses the value as a type of the cluster model. A parse error becomes the error message.
     pub(crate) fn model<T: FromStr<Err: Display>>(self) -> Result<T> {
         self.required_text()?.parse().map_err(|error| self.place.error(format!("failed to {error}")))
     }

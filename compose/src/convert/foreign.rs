@@ -1,13 +1,13 @@
-//! The keys of a service that a swarm does not support.
+//! The Compose keys that a swarm does not support.
 //!
-//! If the service still works as intended without the key, the user gets a notice. Otherwise, the
-//! key is refused.
+//! If the service still works as intended without such a key, the user gets a notice. Otherwise,
+//! the user gets an error.
 
 use super::field::Fields;
 use super::stack::Converter;
 use crate::remark::Result;
 
-/// Keys without an effect, with the reason.
+/// Keys that have no effect, each with an explanation for the user.
 const WITHOUT_EFFECT: [(&str, &str); 10] = [
     ("develop", "it is for `docker compose watch`"),
     ("attach", "`skep service logs` shows the output of every service"),
@@ -51,7 +51,7 @@ impl Converter<'_> {
         if socket.flag()? {
             return Err(socket.error("is not possible in a stack; mount the socket of the node in \"volumes\""));
         }
-        // The next keys only ask for what a swarm does anyway. All ports of a task are open on its
+        // A swarm already does what the following keys request. All ports of a task are open on its
         // networks, and all tasks use the user namespace of their node.
         service.get("expose").texts()?;
         service.get("userns_mode").choice(&[("host", ())])?;

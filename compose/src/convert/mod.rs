@@ -1,7 +1,7 @@
 //! Converts the merged tree of a project to the messages of the cluster's API.
 //!
-//! [`stack`] converts the whole project. Each group of keys has its own file. All files read the
-//! tree through [`field`], which checks the types and refuses keys that were never read.
+//! [`stack`] converts the whole project. Each group of keys has its own module. All modules read
+//! the YAML tree through [`field`], which checks the types and refuses keys that were never read.
 //! [`foreign`] lists the keys that a swarm does not support.
 //!
 //! Names and labels are the same as with `docker stack deploy`, so Docker and Skep see the same

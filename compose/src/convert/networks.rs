@@ -1,4 +1,4 @@
-//! Converts the networks of a service, and the names by which other services reach it.
+//! Converts the networks of a service, and its DNS names on these networks.
 
 use skep_proto::pb;
 
@@ -9,7 +9,7 @@ use crate::remark::Result;
 /// The built-in networks that are local to each node.
 pub(super) const NODE_NETWORKS: [&str; 3] = ["host", "none", "bridge"];
 
-/// Keys of a network attachment that have no effect, each with the reason.
+/// Keys of a network attachment that have no effect, each with an explanation for the user.
 const WITHOUT_EFFECT: [(&str, &str); 7] = [
     ("ipv4_address", "each new task gets a new address; use the name of the service"),
     ("ipv6_address", "each new task gets a new address; use the name of the service"),
@@ -24,7 +24,8 @@ impl Converter<'_> {
     pub(super) fn networks(&mut self, service: &Fields<'_>) -> Result<Vec<pb::NetworkAttachment>> {
         let (mode, networks) = (service.get("network_mode"), service.get("networks"));
         let (container_name, entries) = (service.get("container_name"), networks.entries()?);
-        // Compose also resolves the container name and the hostname, so both become aliases.
+        // In Compose, the container name and the hostname are DNS names too, so both become
+        // aliases.
         let mut names = vec![service.own.key.to_owned(), container_name.text()?, service.get("hostname").text()?];
         names.retain(|name| !name.is_empty() && !name.contains("{{"));
         if let Some(network) = node_network(mode)? {
@@ -75,7 +76,7 @@ fn add_alias(attachment: &mut pb::NetworkAttachment, alias: String) {
     }
 }
 
-/// Returns the network that `network_mode` names.
+/// Returns the network that is selected by `network_mode`.
 fn node_network(mode: Field<'_>) -> Result<Option<String>> {
     match mode.text()?.as_str() {
         "" => Ok(None),

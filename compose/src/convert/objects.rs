@@ -93,7 +93,7 @@ impl Converter<'_> {
         Ok(used.into_values().collect())
     }
 
-    /// Returns the name in the cluster, and whether the object is external.
+    /// Returns the cluster-wide name of an object, and whether the object is external.
     fn identity(&mut self, fields: &Fields<'_>) -> Result<(String, bool)> {
         let (external, name) = (fields.get("external"), fields.get("name"));
         let (is_external, name) = if external.is_set() && !external.is_text() {
@@ -222,7 +222,7 @@ impl Converter<'_> {
         Ok(pb::FileContent { data: data.unwrap_or_default(), template_driver })
     }
 
-    /// Returns the content of a file, or reports it as missing.
+    /// Returns the content of a file. If the file is missing, adds a remark.
     pub(super) fn file(&mut self, path: &str, user: Field<'_>) -> Option<Vec<u8>> {
         let content = self.machine.read(path);
         content.map_err(|error| self.remarks.miss(user.place, format!("the file {path} cannot be read: {error}"))).ok()

@@ -1,4 +1,4 @@
-//! Converts the keys that change the isolation of a container from its node.
+//! Converts the keys that control how a container is isolated from its node.
 
 use skep_proto::pb;
 

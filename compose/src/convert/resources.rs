@@ -1,4 +1,4 @@
-//! Converts limits and reservations. Most of them can be set in two places: directly in the
+//! Converts resource limits and reservations. Most of them can be set either directly in the
 //! service, or under `deploy`.
 
 use skep_proto::pb;

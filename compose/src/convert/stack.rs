@@ -1,4 +1,4 @@
-//! Converts a project to a stack, and assembles each service from its groups of keys.
+//! Converts a Compose project to a stack. Other modules convert the keys of each service.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use crate::remark::{ComposeError, Place, Remarks, Result};
 pub struct Stack {
     /// The services, and the networks, secrets and configs that are not external.
     pub spec: pb::StackSpec,
-    /// The line of each service and object, by its name in the cluster.
+    /// The file and line that define each service or object, by its cluster-wide name.
     pub places: BTreeMap<String, Place>,
     /// All remarks about the project.
     pub remarks: Remarks,
@@ -151,7 +151,7 @@ impl<'a> Converter<'a> {
         Err(field.place.error(format!("the stack has no service {key:?}; {advice}")))
     }
 
-    /// Returns the labels of a field, and the label that names the stack.
+    /// Returns the labels in a field, plus a label with the name of the stack.
     pub(super) fn labels(&self, field: Field<'_>) -> Result<BTreeMap<String, String>> {
         let mut labels = field.pairs()?;
         labels.insert(NAMESPACE_LABEL.to_owned(), self.project.name.clone());

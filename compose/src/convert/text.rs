@@ -9,7 +9,7 @@ pub(super) fn scaled(text: &str, unit: u64) -> Option<u64> {
     (number.checked_mul(unit.into())? / divisor).try_into().ok()
 }
 
-/// Splits a text after the decimal number at its start.
+/// Splits a string into the decimal number at its start and the rest.
 fn split_number(text: &str) -> (&str, &str) {
     text.split_at(text.find(|letter: char| !letter.is_ascii_digit() && letter != '.').unwrap_or(text.len()))
 }
@@ -46,7 +46,8 @@ pub(super) fn duration_ms(text: &str) -> Option<u64> {
     Some(nanos.div_ceil(1_000_000))
 }
 
-/// Splits a command into words as a shell does. Returns `None` if a quote is not closed.
+/// Splits a command into words as a shell does. Returns `None` if a closing quotation mark is
+/// missing.
 pub(super) fn words(text: &str) -> Option<Vec<String>> {
     let (mut all, mut word, mut quote) = (Vec::new(), None::<String>, None);
     let mut letters = text.chars();
@@ -67,7 +68,7 @@ pub(super) fn words(text: &str) -> Option<Vec<String>> {
     quote.is_none().then_some(all)
 }
 
-/// Returns the known word that the user has probably meant.
+/// Returns the known word that is most similar to a misspelled word.
 pub(super) fn similar<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     let distances = known.iter().map(|candidate| (edit_distance(word, candidate), *candidate));
     distances.filter(|(distance, _)| *distance <= (word.len() / 3).clamp(1, 3)).min().map(|(_, candidate)| candidate)

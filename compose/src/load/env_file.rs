@@ -6,8 +6,8 @@ use crate::yaml::Budget;
 
 /// Reads one file of variables.
 pub(super) struct EnvFileReader<'a> {
-    /// Variables from outside the file, for use in values. They override the variables that earlier
-    /// lines of the file define.
+    /// Variables from outside the file, which the values can refer to. These variables have
+    /// priority over variables from earlier lines of the file.
     pub(super) outer: &'a Variables,
     /// Whether quotes, `#` and `$` in values are ordinary characters.
     pub(super) is_raw: bool,
@@ -50,7 +50,7 @@ impl EnvFileReader<'_> {
 }
 
 /// Removes the quotes and the comment from a value, and escapes each literal `$` as `$$`. A quoted
-/// value can span several lines. Returns `None` if a quote is not closed.
+/// value can span several lines. Returns `None` if the closing quote is missing.
 fn template<'a>(value: &'a str, next_lines: &mut impl Iterator<Item = &'a str>) -> Option<String> {
     let mut letters = value.trim_start().chars();
     let Some(quote) = letters.next().filter(|first| matches!(first, '"' | '\'')) else {
@@ -78,7 +78,8 @@ fn template<'a>(value: &'a str, next_lines: &mut impl Iterator<Item = &'a str>) 
     }
 }
 
-/// Returns the meaning of a letter after a backslash within double quotes.
+/// Returns the replacement for an escape sequence such as `
+/// ` within double quotes.
 fn escape(letter: char) -> Option<&'static str> {
     let meanings = [('n', "\n"), ('r', "\r"), ('t', "\t"), ('\\', "\\"), ('$', "$$")];
     meanings.into_iter().find_map(|(escaped, meaning)| (escaped == letter).then_some(meaning))

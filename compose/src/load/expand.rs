@@ -1,4 +1,4 @@
-//! Replaces the short syntax of a file by the long syntax, and makes its paths absolute.
+//! Replaces the short Compose syntax by the long syntax, and makes all paths absolute.
 //!
 //! A value of the wrong type is left unchanged here. The conversion refuses it later.
 
@@ -8,11 +8,11 @@ use crate::yaml::{Map, Node, Value};
 
 /// Expands the values of one file.
 pub(super) struct Expander<'a> {
-    /// Relative paths start in this folder.
+    /// Relative paths are relative to this folder.
     pub(super) folder: &'a str,
     /// The folder that `~` stands for.
     pub(super) home: Option<&'a str>,
-    /// Whether the texts still contain variables. Such texts are not expanded.
+    /// Whether interpolation was skipped. If so, values that contain variables are not expanded.
     pub(super) keeps_variables: bool,
 }
 
@@ -116,7 +116,7 @@ fn names_to_map(node: Option<&mut Node>, settings: &[(&str, &str)]) {
     }
 }
 
-/// Replaces a mapping from host names to addresses by a list of `NAME=ADDRESS`.
+/// Converts a mapping of host names and addresses to a list of `NAME=ADDRESS`.
 fn hosts_to_list(node: Option<&mut Node>) {
     let Some(node) = node else { return };
     let Some(map) = node.map() else { return };

@@ -1,4 +1,4 @@
-//! The steps after merging: profiles, env files and label files.
+//! Applies profiles, env files and label files after the Compose files are merged.
 
 use std::collections::BTreeSet;
 
@@ -33,8 +33,8 @@ impl Loader<'_> {
     }
 
     /// Copies the content of env files and label files into the services. A variable without a
-    /// value takes its value from the project's variables. If the project has no such variable, it
-    /// is removed.
+    /// value gets the value of the project variable with the same name. If there is no such project
+    /// variable, the variable is removed from the service.
     pub(super) fn read_service_files(&mut self, document: &mut Node, variables: &Variables) -> Result<()> {
         if self.options.keeps_variables {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Replaces variables in texts: `$NAME`, `${NAME}`, `${NAME:-default}` and similar forms.
+//! Replaces variables in strings: `$NAME`, `${NAME}`, `${NAME:-default}` and similar forms.
 
 use std::collections::BTreeMap;
 
@@ -56,7 +56,7 @@ impl Interpolator<'_> {
         Ok(done + rest)
     }
 
-    /// Returns the value of the text between `${` and `}`.
+    /// Evaluates the expression between `${` and `}`.
     fn braced(&mut self, inner: &str, place: &Place, depth: usize) -> Result<String> {
         let (name, rest) = inner.split_at(name_length(inner));
         let (must_be_filled, operation) = rest.strip_prefix(':').map_or((false, rest), |operation| (true, operation));

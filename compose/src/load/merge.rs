@@ -1,13 +1,13 @@
-//! Merges the tree of a later file into the tree of an earlier one. `extends` uses the same rules.
+//! Merges the YAML trees of two Compose files. `extends` uses the same merge rules.
 
 use std::collections::BTreeMap;
 
 use crate::yaml::{MergeTag, Node, Value};
 
-/// Merges `later` into `earlier`. `key` is the key of both nodes.
+/// Merges `later` into `earlier`. Both are values of the same `key`.
 ///
-/// The result keeps the tags. So if a service uses both `extends` and `!reset`, the reset also
-/// applies to the earlier files. [`remove_resets`] removes the tagged nodes at the end.
+/// The result keeps the YAML tags. So if a service uses both `extends` and `!reset`, the reset also
+/// applies to the earlier files. [`remove_resets`] removes the tagged values at the end.
 pub(super) fn merge(earlier: &mut Node, later: Node, key: &str) {
     let is_replaced = later.tag != MergeTag::Merge || earlier.tag == MergeTag::Reset;
     if is_replaced || (key == "logging" && has_other_driver(earlier, &later)) {
@@ -50,8 +50,8 @@ fn append(items: &mut Vec<Node>, more: Vec<Node>, key: &str) {
     }
 }
 
-/// Returns the text by which duplicates in a list are detected. Returns `None` if the item is
-/// always appended.
+/// Returns the identity of a list item. Items with the same identity are duplicates. Returns `None`
+/// if the item is always appended.
 fn identity(item: &Node, key: &str) -> Option<String> {
     let or = |key, default| Some(item.text_of(key)).filter(|text| !text.is_empty()).unwrap_or(default);
     match (item.text(), key) {
@@ -64,7 +64,7 @@ fn identity(item: &Node, key: &str) -> Option<String> {
     }
 }
 
-/// Removes all nodes with the tag `!reset`.
+/// Removes all values that have the tag `!reset`.
 pub(super) fn remove_resets(node: &mut Node) {
     match &mut node.value {
         Value::Map(map) => map.retain(|_, child| child.tag != MergeTag::Reset),

@@ -1,4 +1,4 @@
-//! Turns Compose files into one tree.
+//! Loads Compose files and merges them into one YAML tree.
 //!
 //! [`project`] takes each file through these steps, in the order of the specification:
 //!
@@ -9,8 +9,8 @@
 //! 3. `extends` is resolved, and included files are added.
 //! 4. [`merge`] merges the file into the earlier files.
 //!
-//! At the end, [`finish`] removes the services of inactive profiles, and reads the env files and
-//! label files of the other services.
+//! At the end, [`finish`] removes the services of inactive profiles. It also reads the env files
+//! and label files of the remaining services.
 
 mod env_file;
 mod expand;

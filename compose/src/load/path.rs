@@ -1,6 +1,7 @@
 //! Handles paths as plain text, without access to the file system.
 
-/// Returns `path` as an absolute path without `.` and `..`. A relative path starts at `folder`.
+/// Converts `path` to an absolute path that contains no `.` or `..`. A relative path is relative to
+/// `folder`.
 pub(super) fn absolute(folder: &str, path: &str) -> String {
     let start = if path.starts_with('/') { "" } else { folder };
     let mut parts = Vec::new();
@@ -19,7 +20,7 @@ pub(super) fn parent(path: &str) -> String {
     absolute(path, "..")
 }
 
-/// Returns a path as messages show it: relative to `folder` if it is below this folder.
+/// Formats a path for messages. A path inside `folder` becomes relative to `folder`.
 pub(super) fn shown<'a>(folder: &str, path: &'a str) -> &'a str {
     path.strip_prefix(folder.trim_end_matches('/')).and_then(|rest| rest.strip_prefix('/')).unwrap_or(path)
 }

@@ -1,4 +1,4 @@
-//! Reads the files of a project, with the files that they extend and include.
+//! Reads the Compose files of a project, and all files that `extends` and `include` refer to.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,11 +19,11 @@ pub const STANDARD_INPUT: &str = "-";
 /// Maximum length of a chain of `extends` or `include`. A longer chain is refused.
 const CHAIN_MAX: usize = 32;
 
-/// Minimum number of bytes that each file costs in the memory budget. This limits a project to a
+/// Each file counts as at least this many bytes in the memory budget. This limits a project to a
 /// few thousand files, even if small files include each other many times.
 const FILE_BYTES_MIN: usize = 16 << 10;
 
-/// The files of the machine on which the user runs the command.
+/// Access to the files of the machine on which the user runs the command.
 pub trait Machine {
     /// Returns the content of a file. The path is absolute, or it is [`STANDARD_INPUT`].
     ///
@@ -34,15 +34,15 @@ pub trait Machine {
     /// Returns the rule of a time zone such as `Europe/Berlin`, in POSIX format.
     ///
     /// # Errors
-    /// If the machine does not know the zone. The text completes "failed to".
+    /// If the machine does not know the zone. The error text is written to follow "failed to".
     fn time_zone_rule(&self, name: &str) -> std::result::Result<String, String>;
 }
 
-/// The choices of the user.
+/// The options for loading a project.
 #[derive(Clone, Debug, Default)]
 pub struct LoadOptions {
-    /// The name of the stack. The default is the key `name`, or else the folder name of the first
-    /// file.
+    /// The name of the stack. The default is the value of the key `name`, or else the name of the
+    /// folder that contains the first file.
     pub name: Option<String>,
     /// The Compose files. Later files override earlier ones.
     pub files: Vec<String>,
@@ -94,7 +94,7 @@ pub(super) struct Loader<'a> {
     machine: &'a dyn Machine,
     pub(super) remarks: Remarks,
     pub(super) budget: Budget,
-    /// The files whose `include` is being read.
+    /// The chain of files whose `include` section is currently being processed.
     including: Vec<String>,
 }
 
@@ -126,8 +126,8 @@ impl Loader<'_> {
         Ok(Project { name, document, variables, folder, keeps_variables, remarks })
     }
 
-    /// Returns the variables from the env files. Without env files, reads `.env` in `folder`. The
-    /// variables in `outer` override those from the files.
+    /// Returns the variables from `env_files`. If this list is empty, reads `.env` in `folder`. The
+    /// variables in `outer` override the variables from the files.
     fn variables(&mut self, env_files: &[String], folder: &str, outer: &Variables) -> Result<Variables> {
         let (mut found, default) = (Variables::new(), [absolute(folder, ".env")]);
         for path in if env_files.is_empty() { &default } else { env_files } {
@@ -150,7 +150,8 @@ impl Loader<'_> {
         Ok(found)
     }
 
-    /// Returns the merged tree of some files. `named_at` is the line that names the files.
+    /// Reads several files and returns their merged tree. `named_at` is the line that refers to
+    /// these files.
     fn merged(
         &mut self,
         paths: &[String],
@@ -192,8 +193,8 @@ impl Loader<'_> {
             let place = document.place.clone();
             let map =
                 document.map_mut().ok_or_else(|| place.error("a Compose file must be a mapping with \"services\""))?;
-            // Drop other `x-` keys before interpolation. They hold YAML anchors, or data of other
-            // programs in which `$` has another meaning.
+            // Drop the other `x-` keys before interpolation. They contain YAML anchors or data for
+            // other programs, where `$` can have another meaning.
             map.retain(|key, _| !key.starts_with("x-") || key == "x-skep");
             if !keeps_variables {
                 Interpolator { variables: &[variables], remarks: &mut self.remarks, budget: &mut self.budget }
@@ -204,8 +205,8 @@ impl Loader<'_> {
         Ok(documents)
     }
 
-    /// Returns the text of a file without a byte order mark, and with Unix line ends. The outer
-    /// error is fatal. The inner error is a read error, which the caller may tolerate.
+    /// Reads a text file. Removes the byte order mark and converts the line ends to `
+    /// `. The outer error is fatal. The inner error is a read error, which the caller may tolerate.
     pub(super) fn text(&mut self, path: &str) -> Result<io::Result<String>> {
         let (place, bytes) = (self.place(path), self.machine.read(path));
         self.budget.spend(bytes.as_ref().map_or(0, Vec::len).max(FILE_BYTES_MIN), &place)?;
@@ -282,8 +283,8 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// Merges a service into the service that it extends. `chain` contains the files and names of
-    /// the services that are being resolved.
+    /// Resolves `extends`: merges a service with its base service. `chain` contains the file and
+    /// name of each service that is currently being resolved.
     fn extend(
         &mut self,
         service: &mut Node,
@@ -339,7 +340,7 @@ fn extended_service(extends: Field<'_>) -> Result<(String, String)> {
     Ok((file, name.required_text()?))
 }
 
-/// Adds the entries of a section of an included project. A name may have only one definition.
+/// Copies one section of an included project into the document. Each name may be defined only once.
 fn import(document: &mut Node, section: &str, added: Node) -> Result<()> {
     for (name, field) in Field::new(section, &added).entries()? {
         let own = document.get(section).and_then(|own| own.get(name));

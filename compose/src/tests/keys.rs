@@ -1,4 +1,4 @@
-//! Tests of the meaning of keys.
+//! Tests how each Compose key is converted.
 
 use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL};
 use skep_proto::pb::object_spec::Content;

@@ -24,7 +24,7 @@ impl Machine for Files<'_> {
     }
 }
 
-/// Returns options that read all files whose names begin with `compose`.
+/// Returns the options for loading all files whose name begins with `compose`.
 fn options(files: &[(&str, &str)]) -> LoadOptions {
     let variables = [("HOME", "/home/me"), ("TAG", "2"), ("EMPTY", "")];
     LoadOptions {

@@ -1,4 +1,4 @@
-//! Tests that the error for an invalid file names the line and says how to fix it.
+//! Tests the errors for invalid files. Each error must contain the line number and advice.
 
 use super::*;
 

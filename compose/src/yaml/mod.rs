@@ -1,9 +1,9 @@
-//! YAML documents as trees in which each node knows its file and line.
+//! Represents YAML documents as trees. Each tree node stores its file and line.
 //!
-//! [`tree`] defines the nodes, [`parse`] reads them and [`write`] prints them. Only [`parse`] uses
-//! the YAML library, and it uses only the library's events. Scalars are stored as text, because
-//! their type depends on the key. For example, `0440` is an octal number in a file mode, but a text
-//! in a variable.
+//! [`tree`] defines the tree nodes, [`parse`] reads them and [`write`] prints them. Only [`parse`]
+//! uses the YAML library, and it uses only the parser events. Scalars are stored as strings,
+//! because their type depends on the key. For example, `0440` is an octal number in a file mode,
+//! but a string in a variable.
 
 mod parse;
 mod tree;

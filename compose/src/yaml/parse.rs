@@ -1,4 +1,4 @@
-//! Builds trees from the events of the YAML parser. Resolves aliases and merge keys.
+//! Builds trees from the events of the YAML parser. Resolves aliases and the merge key `<<`.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::remark::{Place, Result};
 /// the functions on trees are recursive.
 const DEPTH_MAX: usize = 48;
 
-/// Returns the documents of a file, without the empty ones.
+/// Parses a file and returns its non-empty YAML documents.
 pub(crate) fn parse(text: &str, file: &Place, budget: &mut Budget) -> Result<Vec<Node>> {
     let mut builder = TreeBuilder { events: Parser::new_from_str(text), file, anchors: BTreeMap::new(), budget };
     let mut documents = Vec::new();
@@ -116,8 +116,8 @@ fn scalar(text: String, is_plain: bool) -> Value {
     if is_null { Value::Null } else { Value::Text { text, is_plain } }
 }
 
-/// Adds the entries that a merge key (`<<`) names. If several mappings have the same key, the first
-/// mapping wins.
+/// Adds the entries of the mappings to which a merge key (`<<`) refers. If several mappings have
+/// the same key, the first mapping wins.
 fn inherit(node: Node, inherited: &mut Map) -> Result<()> {
     match node.value {
         Value::Map(mut map) => {

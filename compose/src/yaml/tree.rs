@@ -1,11 +1,11 @@
-//! The nodes of a YAML document, and the limit for their memory.
+//! The tree of a YAML document, and the memory limit for such trees.
 
 use std::collections::BTreeMap;
 
 use crate::remark::{Place, Result};
 
-/// Maximum memory for the trees of one project in bytes. Large real files need one megabyte. Above
-/// the limit, the project is refused.
+/// Maximum memory for the YAML trees of one project, in bytes. A project that needs more is
+/// refused. Large real projects need one megabyte.
 const PROJECT_BYTES_MAX: usize = 64 << 20;
 
 /// The entries of a mapping.
@@ -22,7 +22,8 @@ pub(crate) struct Node {
 #[derive(Clone, Debug)]
 pub(crate) enum Value {
     Null,
-    /// A scalar. `is_plain` means that it has no quotes, so other programs may read it as a number.
+    /// A scalar. `is_plain` means that the scalar has no quotes, so other programs may read it as a
+    /// number.
     Text {
         text: String,
         is_plain: bool,
@@ -31,7 +32,7 @@ pub(crate) enum Value {
     Map(Map),
 }
 
-/// Decides how a node is merged with the node of an earlier file.
+/// Decides how a value is merged with the value from an earlier file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MergeTag {
     Merge,
@@ -50,7 +51,7 @@ impl Node {
         Self::new(place, Value::Text { text: text.into(), is_plain: false })
     }
 
-    /// Returns a mapping of texts. Empty texts are left out.
+    /// Creates a mapping with string values. Pairs with an empty value are omitted.
     pub(crate) fn from_pairs(place: &Place, pairs: &[(&str, &str)]) -> Self {
         let given = pairs.iter().filter(|(_, text)| !text.is_empty());
         Self::new(
@@ -83,7 +84,7 @@ impl Node {
         self.map_mut()?.remove(key)
     }
 
-    /// Returns the text of a key, or an empty text.
+    /// Returns the string value of a key, or an empty string if there is none.
     pub(crate) fn text_of(&self, key: &str) -> &str {
         self.get(key).and_then(Self::text).unwrap_or_default()
     }
@@ -143,7 +144,7 @@ impl Budget {
         Ok(())
     }
 
-    /// Returns a copy of a tree, and counts its memory.
+    /// Returns a copy of a tree, and adds its size to the used memory.
     pub(crate) fn copy(&mut self, node: &Node, place: &Place) -> Result<Node> {
         self.spend(node.bytes(), place)?;
         Ok(node.clone())

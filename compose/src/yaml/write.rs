@@ -2,8 +2,8 @@
 
 use super::tree::{Node, Value};
 
-/// Returns the text of a document. `escapes_dollars` doubles each `$` in a value, so that the
-/// values stay the same if the text is read and interpolated again.
+/// Formats a document as YAML. If `escapes_dollars` is set, each `$` in a value is doubled. The
+/// values then stay the same when the output is interpolated again.
 pub(crate) fn write(document: &Node, escapes_dollars: bool) -> String {
     lines(document, escapes_dollars).into_iter().map(|line| line + "\n").collect()
 }
@@ -39,7 +39,7 @@ fn lines(node: &Node, escapes_dollars: bool) -> Vec<String> {
     all
 }
 
-/// Returns a scalar, with quotes if a YAML parser could read it as something else.
+/// Formats a scalar. Adds quotes if a YAML parser could otherwise misread the scalar.
 fn scalar(text: &str, was_plain: bool) -> String {
     let is_simple = text.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '/')
         && text.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-:=@".contains(letter))

@@ -10,8 +10,8 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use skep_proto::disk::sync_parent;
 
-/// A file that is written under a temporary name. If the value is dropped before the file is
-/// finished, the temporary file is removed.
+/// A file that is written under a temporary name. If this struct is dropped before `finish` is
+/// called, the temporary file is removed.
 #[derive(Debug)]
 pub(super) struct AtomicFile {
     path: PathBuf,
@@ -41,8 +41,8 @@ impl AtomicFile {
         Ok(Self { path: path.to_owned(), temporary, out: Some(BufWriter::new(file)), force })
     }
 
-    /// Writes all data to the disk, and renames the file to its final name. Returns its size in
-    /// bytes.
+    /// Writes all data to the disk, and renames the file to its final name. Returns the file size
+    /// in bytes.
     ///
     /// # Errors
     /// If the disk returns an error, or if another process has created a file with this name.

@@ -20,16 +20,16 @@ const MAGIC: &[u8; 8] = b"skepbkup";
 const VERSION: u32 = 1;
 
 /// Length of the header in bytes. The header begins with the magic bytes, the version and a CRC of
-/// both. The rest is the number of hash rounds, the salt, the check value, and a CRC of all
-/// previous bytes.
+/// both. Then come the number of hash rounds, the salt, the check value, and a CRC of all previous
+/// bytes.
 const HEADER_LEN: usize = 72;
 
 /// Maximum size of a frame in bytes. A frame contains one part of the backup, and every part is
 /// smaller than this limit.
 const FRAME_LEN_MAX: usize = 80 << 20;
 
-/// Maximum number of hash rounds that a header may request. With more rounds, a damaged or forged
-/// header could keep this program busy for many minutes.
+/// Maximum number of hash rounds in a header. Without this limit, a damaged or forged header could
+/// keep this program busy for many minutes.
 const ROUNDS_MAX: u32 = 10_000_000;
 
 /// Why a backup file cannot be read.
@@ -145,7 +145,7 @@ impl<W: Write> FrameWriter<W> {
         self.to.write_all(&body)
     }
 
-    /// Returns the inner writer, which contains the whole file after the last frame.
+    /// Returns the inner writer. Call this after the last frame was added.
     pub(super) fn finish(self) -> W {
         self.to
     }

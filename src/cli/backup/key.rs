@@ -1,5 +1,5 @@
-//! The secret for the encryption of a backup: a generated recovery key, or a key or passphrase from
-//! a file of the user.
+//! The secret that encrypts a backup. It is either a generated recovery key, or a key or passphrase
+//! that the user provides in a file.
 
 use std::fs::File;
 use std::io::Read;
@@ -38,21 +38,22 @@ const SECRET_LEN_MIN: usize = 12;
 /// Maximum number of bytes that are read from a key file.
 const FILE_LEN_MAX: u64 = 64 << 10;
 
-/// The secret as text. Its memory is overwritten when it is dropped. It has no `Debug`, so that no
-/// log can contain it.
+/// The secret as text. Its memory is overwritten on drop. The type does not implement `Debug`, so
+/// the secret cannot be logged.
 pub(super) struct Secret(Zeroizing<String>);
 
 /// The values that are derived from the secret for one backup file.
 pub(super) struct DerivedKey {
     /// Encryption key.
     pub(super) key: Zeroizing<[u8; 32]>,
-    /// Check value of the key. The header of the file contains it.
+    /// Check value of the key. It is stored in the header of the file.
     pub(super) check: [u8; 16],
 }
 
 impl Secret {
-    /// Creates a secret from a text. Users may copy a generated key by hand. So for a generated
-    /// key, letter case and separators are ignored, and lookalike characters count as equal.
+    /// Creates a secret from a string. Users may copy a generated key by hand. So in a generated
+    /// key, letter case and separators are ignored, and similar characters such as `o` and `0`
+    /// count as equal.
     pub(super) fn new(text: &str) -> Self {
         let text = text.trim();
         let lower = text.to_ascii_lowercase();
@@ -91,7 +92,7 @@ impl Secret {
         Self::checked(&text).with_context(|| format!("use the key in {}", path.display()))
     }
 
-    /// Creates a secret from a text of the user. Fails if the text is too short.
+    /// Creates a secret from the user's input. Fails if the input is too short.
     pub(super) fn checked(text: &str) -> anyhow::Result<Self> {
         let length = text.trim().chars().count();
         if length < SECRET_LEN_MIN {
@@ -101,8 +102,7 @@ impl Secret {
     }
 }
 
-/// Replaces a letter that looks like a digit by this digit. Generated keys never contain such
-/// letters.
+/// If a letter looks like a digit, returns that digit. Generated keys never contain such letters.
 fn replace_lookalike(letter: char) -> char {
     match letter {
         'o' => '0',

@@ -1,13 +1,13 @@
-//! `skep backup` saves the state of the managers in one encrypted file, and `skep restore` restores
-//! it.
+//! `skep backup` saves the state of the managers in one encrypted file. `skep restore` restores the
+//! state from this file.
 //!
 //! The daemon sends the parts of a backup unencrypted, over its unix socket. The client encrypts
 //! them, so the daemon never has the secret. The client writes the file under a temporary name, and
-//! renames it when the file is complete and on the disk. A restore changes nothing until the whole
-//! file was read and verified.
+//! renames the file when all data is on the disk. A restore changes nothing until the whole file
+//! has been read and verified.
 //!
-//! [`format`] defines the file format, [`key`] the secret for the encryption, and [`take`] and
-//! [`restore`] the commands.
+//! [`format`] defines the file format. [`key`] handles the secret for the encryption. [`take`] and
+//! [`restore`] implement the commands.
 
 mod file;
 mod format;

@@ -70,15 +70,15 @@ pub(crate) async fn run(daemon: &Daemon, flags: &RestoreFlags) -> anyhow::Result
     let sending = tokio::task::spawn_blocking(move || send(reader, &out));
     let mut local = daemon.local();
     let answer = local.swarm_restore(ReceiverStream::new(parts)).await;
-    // If the file is damaged, report this, and not the daemon's error. The daemon would only say
-    // that parts are missing.
+    // If the file is damaged, report the damage instead of the daemon's error. The daemon would
+    // only say that parts are missing.
     sending.await.context("read the backup")?.with_context(reading)?;
     print(&restored(&answer?.into_inner()))?;
     Ok(Exit::Done)
 }
 
-/// Reads the file to its end and sends its parts. If the daemon stops receiving, returns `Ok`,
-/// because the daemon's answer then contains the error.
+/// Reads the whole backup file and sends its parts to the daemon. Returns `Ok` even if the daemon
+/// stops receiving, because the daemon then reports the error in its answer.
 fn send(
     mut reader: FrameReader<BufReader<File>>,
     out: &mpsc::Sender<pb::SwarmRestoreRequest>,

@@ -74,7 +74,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &BackupFlags) -> anyhow::Result<
     Ok(Exit::Done)
 }
 
-/// Information about the backup that the command prints.
+/// The summary that the command prints after a backup.
 #[derive(Debug, Default)]
 struct BackupSummary {
     header: pb::BackupHeader,

@@ -34,8 +34,8 @@ pub(super) enum LookupKind {
     Objects(ObjectKind),
 }
 
-/// Returns the possible words at the end of `words`, which is the command line after the program's
-/// name. The last word is unfinished.
+/// Returns the completions for the last element of `words`. `words` is the command line without the
+/// program name.
 pub(super) fn completions(tree: &Command, words: &[String]) -> Completions {
     let Some((last, before)) = words.split_last() else { return Completions::default() };
     let mut line = ParserState { command: tree, positionals: 0, taking: None, only_positionals: false, host: None };
@@ -85,8 +85,8 @@ impl<'a> ParserState<'a> {
         }
     }
 
-    /// Returns the flag with this name. For a word with several short flags, such as `-fn`, returns
-    /// the last flag, because only this one can take the next word as its value.
+    /// Returns the flag that has this name. If the word contains several short flags, such as
+    /// `-fn`, returns the last flag. Only the last flag can take the next word as its value.
     fn flag(&self, name: &str) -> Option<&'a Arg> {
         let long = name.strip_prefix("--");
         let short = name.chars().last().filter(|_| long.is_none());
@@ -140,8 +140,9 @@ fn takes_next(flag: &Arg) -> bool {
     flag.get_action().takes_values() && !flag.is_require_equals_set()
 }
 
-/// Returns the possible values of an argument: its fixed values, or the kind of names that the
-/// daemon must look up. The kind follows from the placeholder in the help, such as `SERVICE`.
+/// Returns the possible values of an argument. These are either fixed values, or names of objects
+/// that the daemon must look up. The placeholder in the help, such as `SERVICE`, decides the kind
+/// of object.
 fn values(arg: &Arg) -> Completions {
     let words: Vec<String> = arg.get_possible_values().iter().map(PossibleValue::get_name).map(str::to_owned).collect();
     let name = arg.get_value_names().and_then(|names| names.first()).map_or("", |name| name.as_str());

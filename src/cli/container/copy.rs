@@ -1,8 +1,8 @@
 //! The `cp` command: copies files between a container and this machine.
 //!
 //! Directories are copied as with `cp -r`. If the destination is an existing directory, the source
-//! is copied into it. If the destination does not exist, it is created as a copy of the source.
-//! With `SOURCE/.`, the content of the source is copied, but not the directory itself.
+//! is copied into it. A destination that does not exist is created as a copy of the source. With
+//! `SOURCE/.`, the content of the source is copied, but not the directory itself.
 
 use std::fs;
 use std::io::{self, IsTerminal, Read, Write};
@@ -51,7 +51,7 @@ pub(crate) struct CopyFlags {
 }
 
 impl CopyFlags {
-    /// Returns the argument that should name a container.
+    /// Returns the argument that should contain a container name.
     pub(super) fn container_argument(&mut self) -> &mut String {
         if matches!(Place::read(&self.source), Place::Container(..)) { &mut self.source } else { &mut self.destination }
     }
@@ -65,8 +65,8 @@ enum Place<'a> {
 }
 
 impl<'a> Place<'a> {
-    /// Parses an argument. A text that begins with a slash or a dot is a local path, even if it
-    /// contains a colon.
+    /// Parses an argument. An argument that begins with a slash or a dot is a local path, even if
+    /// it contains a colon.
     fn read(text: &'a str) -> Self {
         match text.split_once(':') {
             Some((container, path)) if !text.starts_with(['/', '.']) && !container.is_empty() => {
@@ -94,7 +94,8 @@ impl PathStat {
 /// Copies files between a container and this machine.
 ///
 /// # Errors
-/// If a file cannot be read or written, or if both arguments or neither of them name a container.
+/// If a file cannot be read or written, or unless exactly one of the two arguments refers to a
+/// container.
 pub(super) async fn run(client: &DockerClient, flags: &CopyFlags) -> anyhow::Result<Exit> {
     let (bytes, destination) = match (Place::read(&flags.source), Place::read(&flags.destination)) {
         (Place::Container(container, path), Place::Local(local)) => {
@@ -175,7 +176,7 @@ async fn copy_out(
 }
 
 /// Unpacks a directory. The archive comes from the container and cannot be trusted. So `unpack`
-/// writes only below the target, and does not follow links that lead out of it.
+/// writes only inside the target directory, and does not follow links that point outside.
 fn unpack_dir(reader: &mut dyn Read, target: &Path, keeps_owner: bool) -> anyhow::Result<()> {
     let context = || format!("write the files to {}", target.display());
     if target.exists() && !target.is_dir() {
@@ -188,8 +189,8 @@ fn unpack_dir(reader: &mut dyn Read, target: &Path, keeps_owner: bool) -> anyhow
     archive.unpack(target).with_context(context)
 }
 
-/// Unpacks an archive that contains one file. If the target is a directory, the file keeps the name
-/// that it has in the archive. Otherwise, the file gets the name of the target.
+/// Unpacks an archive that contains one file. If `target` is a directory, the file is created in it
+/// with its original name. Otherwise, `target` is the path of the new file.
 fn unpack_file(reader: &mut dyn Read, target: &Path, keeps_owner: bool) -> anyhow::Result<()> {
     if target.is_dir() {
         return unpack_dir(reader, target, keeps_owner);
@@ -250,7 +251,7 @@ async fn copy_in(
     }
 }
 
-/// Writes a file or directory into an archive. `name` is its name in the archive.
+/// Adds a file or directory to an archive, under the given `name`.
 fn pack(writer: &mut dyn Write, source: &Path, name: &str, follows: bool) -> io::Result<()> {
     let mut builder = tar::Builder::new(writer);
     builder.follow_symlinks(false);

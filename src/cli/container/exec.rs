@@ -93,7 +93,7 @@ impl ExecFlags {
 /// Runs a program in a container. Returns the exit code of the program.
 ///
 /// # Errors
-/// If the container does not run, or if the connection breaks.
+/// If the container is not running, or if the connection breaks.
 pub(super) async fn run(client: &DockerClient, flags: &ExecFlags) -> anyhow::Result<Exit> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]

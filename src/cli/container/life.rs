@@ -11,7 +11,7 @@ use crate::cli::error::{all, usage};
 use crate::cli::output::{print, print_to_stderr};
 use crate::exit::Exit;
 
-/// Maximum number of containers for which requests run at the same time. The other containers wait.
+/// Maximum number of containers that a command handles at the same time. The other containers wait.
 const PARALLEL_MAX: usize = 50;
 
 /// Names of the containers to which a command applies.
@@ -81,8 +81,7 @@ pub(crate) struct UpdateFlags {
     names: ContainerNames,
 }
 
-/// Sends a request for each container, and prints the names of the containers for which it
-/// succeeded.
+/// Sends one request for each container. Prints the name of each container whose request succeeded.
 ///
 /// # Errors
 /// If a request fails. The errors of all containers are joined.
@@ -137,7 +136,7 @@ pub(super) async fn remove(client: &DockerClient, flags: &RemoveFlags) -> anyhow
     for_each(client, &flags.names.containers, request).await
 }
 
-/// Gives a container another name.
+/// Renames a container.
 ///
 /// # Errors
 /// If the name is invalid or in use.
@@ -146,7 +145,7 @@ pub(super) async fn rename(client: &DockerClient, flags: &RenameFlags) -> anyhow
     Ok(Exit::Done)
 }
 
-/// Waits until containers end, and prints their exit codes in the order of the names.
+/// Waits until containers exit, and prints their exit codes in the order of the command line.
 ///
 /// # Errors
 /// If a container does not exist. The errors of all containers are joined.
@@ -168,7 +167,7 @@ pub(super) async fn wait(client: &DockerClient, names: &ContainerNames) -> anyho
     Ok(Exit::Done)
 }
 
-/// The request of `update`.
+/// The request body of the `update` command.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct UpdateBody {

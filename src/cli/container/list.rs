@@ -73,7 +73,7 @@ const COLUMNS: [Column; 8] = [
     Column { header: "SIZE", field: "Size" },
 ];
 
-/// A container in the daemon's list.
+/// One entry of the container list that the daemon returns.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ContainerSummary {
@@ -113,7 +113,8 @@ pub(crate) struct NetworkSummary {
 }
 
 impl ContainerSummary {
-    /// Returns the names of the container without their first slash, separated by commas.
+    /// Returns the names of the container, separated by commas. The leading slash of each name is
+    /// removed.
     pub(crate) fn name(&self) -> String {
         self.names.iter().map(|name| name.trim_start_matches('/')).collect::<Vec<_>>().join(",")
     }
@@ -146,7 +147,7 @@ fn listing(containers: &[ContainerSummary], has_size: bool, whole: bool, now: Mo
     Listing { columns, rows, id_field: "ID" }
 }
 
-/// Returns the fields of a container, with the names that Docker's output templates use.
+/// Returns the fields of a container. The field names are the same as in Docker's output templates.
 pub(crate) fn row(container: &ContainerSummary, whole: bool, now: Moment) -> Row {
     let ContainerSummary { id, image, command, .. } = container;
     let created = Moment(container.created.saturating_mul(1000));

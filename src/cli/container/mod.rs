@@ -1,11 +1,10 @@
-//! `skep container`, and its short forms such as `run`, `exec`, `ps` and `logs`: commands for the
-//! containers on this machine. The commands for containers in the whole swarm belong to
-//! `skep service`.
+//! The commands for the containers on this machine: `skep container`, and its short forms such as
+//! `run`, `exec`, `ps` and `logs`. For containers in the whole swarm, see `skep service`.
 //!
 //! All these commands are clients of the daemon's Docker API. [`create`] translates the flags of
-//! `run`. [`run`](mod@run) connects the terminal with a container. [`life`] has the commands that
-//! change containers. [`copy`], [`files`] and [`transfer`] move files. The other files show
-//! containers.
+//! `run`. [`run`](mod@run) attaches the terminal to a container. [`life`] has the commands that
+//! change containers. [`copy`], [`files`] and [`transfer`] move files. The other modules show
+//! information about containers.
 
 mod command;
 mod copy;

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-/// A port of a container, as the daemon lists it.
+/// A port of a container, as reported by the daemon.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Port {

@@ -1,5 +1,5 @@
-//! The commands that connect the terminal with the program of a container: `run`, `attach` and
-//! `start --attach`. They end with the exit code of the program.
+//! The commands that attach the terminal to the program in a container: `run`, `attach` and `start
+//! --attach`. They exit with the exit code of the program.
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub(crate) struct RunFlags {
     create: CreateFlags,
 }
 
-/// Flags of all commands that connect the terminal with a container.
+/// Flags of all commands that attach the terminal to a container.
 #[derive(Args, Clone, Debug)]
 pub(super) struct SessionFlags {
     /// Override the key sequence for detaching a container
@@ -77,7 +77,7 @@ pub(crate) struct StartFlags {
     containers: Vec<String>,
 }
 
-/// The fields of a container that `attach` and `start` read.
+/// The fields of a container that the commands `attach` and `start` need.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Container {
@@ -113,8 +113,8 @@ struct Session<'a> {
 
 impl<'a> Session<'a> {
     /// Returns the settings for an existing container. Standard output and standard error are
-    /// always connected. Standard input is connected if the user asks for it and the container
-    /// keeps it open.
+    /// always connected. Standard input is connected only if the user asks for it and the container
+    /// accepts input.
     ///
     /// # Errors
     /// If input goes to a container with a TTY, but the user's standard input is not a terminal.
@@ -178,8 +178,7 @@ fn exit_code(message: &str) -> Exit {
     }
 }
 
-/// Checks that standard input is a terminal. Otherwise, the user cannot use the terminal in the
-/// container.
+/// Checks that standard input is a terminal. A container with a TTY cannot be used otherwise.
 pub(super) fn check_terminal() -> anyhow::Result<()> {
     if io::stdin().is_terminal() {
         return Ok(());
@@ -188,8 +187,8 @@ pub(super) fn check_terminal() -> anyhow::Result<()> {
 }
 
 impl Session<'_> {
-    /// Connects with the container, starts it, and waits for its exit code. `condition` is the
-    /// Docker API's name for the event that ends the wait: `next-exit` or `removed`.
+    /// Attaches to the container, starts it, and waits for its exit code. `condition` is the event
+    /// to wait for, as named in the Docker API: `next-exit` or `removed`.
     async fn start(&self, condition: &str) -> anyhow::Result<Exit> {
         // Register the signal handlers first. A signal that arrives before the container starts
         // must also be forwarded to the container.
@@ -199,9 +198,8 @@ impl Session<'_> {
         let ended = self.client.lines(wait).await?;
         if let Err(error) = self.client.call(ApiRequest::post("/containers/{}/start", self.id)).await {
             if condition == "removed" {
-                // With `--rm`, the daemon removes the container although it could not be started.
-                // Wait for the removal, so that the container's name is free when this command
-                // ends.
+                // With `--rm`, the daemon also removes a container that failed to start. Wait for
+                // the removal, so that the container's name is free when this command ends.
                 let _ = timeout(REMOVAL_TIME_MAX, exit_of(ended)).await;
             }
             return Err(error);
@@ -257,10 +255,10 @@ async fn inspect(client: &DockerClient, name: &str) -> anyhow::Result<Container>
     client.json(ApiRequest::get("/containers/{}/json", name)).await
 }
 
-/// Connects the terminal with a running container, and waits until the container ends.
+/// Attaches the terminal to a running container, and waits until the container exits.
 ///
 /// # Errors
-/// If the container does not run.
+/// If the container is not running.
 pub(super) async fn attach(client: &DockerClient, flags: &AttachCommandFlags) -> anyhow::Result<Exit> {
     let name = &flags.container;
     let container = inspect(client, name).await?;
@@ -288,8 +286,8 @@ pub(super) async fn attach(client: &DockerClient, flags: &AttachCommandFlags) ->
     }
 }
 
-/// Starts containers. With `--attach` or `--interactive`, accepts one container, and connects the
-/// terminal with it.
+/// Starts containers. With `--attach` or `--interactive`, starts only one container and attaches
+/// the terminal to it.
 ///
 /// # Errors
 /// If a container cannot be started.

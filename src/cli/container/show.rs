@@ -1,4 +1,4 @@
-//! The commands `port`, `top` and `logs`, which show something about one container.
+//! The commands `port`, `top` and `logs`, which show information about one container.
 
 use std::collections::BTreeMap;
 
@@ -49,8 +49,8 @@ pub(crate) struct ContainerLogsFlags {
     pub(super) container: String,
 }
 
-/// The published ports of a container. The key is the port in the container. The value lists the
-/// addresses and ports of the machine at which it is published.
+/// The published ports of a container. The key is the port in the container. The value is the list
+/// of host addresses and host ports that are forwarded to it.
 type PortMap = BTreeMap<String, Option<Vec<Binding>>>;
 
 #[derive(Deserialize)]
@@ -106,7 +106,7 @@ fn port_lines(ports: &PortMap, wanted: Option<&str>) -> String {
 /// Lists the processes of a container.
 ///
 /// # Errors
-/// If the container does not run, or if an option is unknown.
+/// If the container is not running, or if a `ps` option is unknown.
 pub(super) async fn top(client: &DockerClient, flags: &TopFlags) -> anyhow::Result<Exit> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]

@@ -22,7 +22,7 @@ use crate::exit::Exit;
 /// Interval at which the command updates the display and searches for new containers.
 const SHOW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of samples that wait for the display.
+/// Maximum number of samples that are received but not yet displayed.
 const SAMPLES_MAX: usize = 256;
 
 /// Text that clears the terminal and moves the cursor to the top left corner.
@@ -125,7 +125,7 @@ struct ProcessStats {
 }
 
 impl Sample {
-    /// Returns the CPU usage between the two measurements in percent of one CPU.
+    /// Returns the CPU usage since the previous measurement, in percent of one CPU.
     fn cpu_percent(&self) -> f64 {
         let (now, before) = (&self.cpu_stats, &self.precpu_stats);
         let used = now.cpu_usage.total_usage.saturating_sub(before.cpu_usage.total_usage) as f64;
@@ -133,7 +133,8 @@ impl Sample {
         if machine > 0.0 { used / machine * f64::from(now.online_cpus.max(1)) * 100.0 } else { 0.0 }
     }
 
-    /// Returns the memory usage without cached files, which the kernel can drop at any time.
+    /// Returns the memory usage. Cached files are not counted, because the kernel can drop them at
+    /// any time.
     fn memory(&self) -> u64 {
         let stats = &self.memory_stats.stats;
         let cache =
@@ -198,8 +199,8 @@ async fn running(client: &DockerClient, all: bool) -> anyhow::Result<Vec<String>
     Ok(containers.into_iter().map(|container| container.id).collect())
 }
 
-/// Shows the newest samples of all containers each second. If the command line names no containers,
-/// the display also shows containers that start later.
+/// Shows the newest sample of each container once per second. If the user gave no container names,
+/// containers that start later are shown too.
 async fn follow(
     client: &DockerClient,
     flags: &StatsFlags,
@@ -241,8 +242,8 @@ async fn follow(
     }
 }
 
-/// Starts a task that sends the samples of a container to `sender`. After the last sample, the task
-/// sends `None`.
+/// Spawns an async task that sends the samples of a container to `sender`. After the last sample,
+/// the task sends `None`.
 async fn watch(
     client: &DockerClient,
     name: String,

@@ -1,4 +1,4 @@
-//! Runs `exec`, `attach`, `logs` and `cp` for a task of the swarm, on whichever node it runs.
+//! Runs `exec`, `attach`, `logs` and `cp` for a swarm task. The task can be on any node.
 
 use hyper::StatusCode;
 use skep_proto::model::TaskId;
@@ -9,8 +9,8 @@ use crate::cli::docker::error::status;
 use crate::cli::docker::tunnel::TaskTunnel;
 use crate::cli::docker::{ApiRequest, DockerClient};
 
-/// Returns a tunnel if the command names a task instead of a container of this machine. In that
-/// case, also replaces the task's name in `action` by the id of the task's container.
+/// Returns a tunnel if the user gave the name of a task instead of a local container. In that case,
+/// also replaces the task name in `action` by the id of the task's container.
 ///
 /// # Errors
 /// If the service exists but has no such task, or if the managers do not answer.
@@ -31,8 +31,8 @@ pub(super) async fn redirect(
     }
     match client.call(ApiRequest::get("/containers/{}/json", name)).await {
         Err(error) if status(&error) == Some(StatusCode::NOT_FOUND) => {}
-        // The name is a local container, or the call has failed. The command itself reports such a
-        // failure.
+        // Either the name belongs to a local container, or the call has failed. The command will
+        // report such a failure later.
         _ => return Ok(None),
     }
     // Members of the group `docker` cannot open the main socket. For them, treat the name as a

@@ -1,4 +1,5 @@
-//! Moves archives between this machine and the daemon. Archives are never in memory as a whole.
+//! Transfers archives between this machine and the daemon. Archives are streamed, and never held in
+//! memory as a whole.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
@@ -20,18 +21,18 @@ use crate::cli::output::{Sink, write};
 
 /// Size of the chunks of an archive in bytes.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// Maximum number of chunks in the queue between the connection and the thread that packs or
-/// unpacks the archive. While the queue is full, the sender waits.
+/// Maximum number of chunks in the queue between the connection and the archive thread, which packs
+/// or unpacks the archive. While the queue is full, the sender waits.
 const CHUNKS_MAX: usize = 4;
 
-/// An archive that another thread writes while the request sends it.
+/// An archive that is being sent in a request, while another thread still writes it.
 pub(super) struct SentArchive(JoinHandle<io::Result<u64>>);
 
 impl SentArchive {
     /// Returns the size of the archive in bytes.
     ///
     /// # Errors
-    /// If the archive could not be written to its end.
+    /// If the archive could not be written completely.
     pub(super) async fn finish(self) -> anyhow::Result<u64> {
         self.0.await.map_err(io::Error::other).and_then(|written| written).context("read the files")
     }
@@ -85,7 +86,7 @@ impl Write for ChunkWriter {
     }
 }
 
-/// Runs `unpack` on another thread, and passes the body of an answer to it. Returns the size of the
+/// Passes the body of an answer to `unpack`, which runs on another thread. Returns the size of the
 /// body in bytes.
 ///
 /// # Errors
@@ -98,7 +99,7 @@ pub(super) async fn archive_reader(
     let unpacked = spawn_blocking(move || {
         let mut reader = ChunkReader { receiver, chunk: Bytes::new() };
         unpack(&mut reader)?;
-        // Read the padding that an archive can have after its last file.
+        // An archive can have padding after its last file. Read and discard this padding.
         io::copy(&mut reader, &mut io::sink()).map(drop).context("read the archive")
     });
     let mut size = 0;
@@ -136,7 +137,7 @@ impl Read for ChunkReader {
     }
 }
 
-/// Checks that the output for an archive is a file, or a standard output that is not a terminal.
+/// Checks that an archive will not be written to a terminal.
 ///
 /// # Errors
 /// If the archive would go to the terminal.
@@ -194,7 +195,7 @@ impl OutputFile {
 impl Drop for OutputFile {
     fn drop(&mut self) {
         if let Some((temporary, _)) = &self.paths {
-            // Ignore an error of the removal, because the user must see the first error.
+            // Ignore an error here, because the user must see the original error.
             let _ = std::fs::remove_file(temporary);
         }
     }

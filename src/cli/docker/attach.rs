@@ -1,4 +1,4 @@
-//! Connects the user's terminal with a program in a container.
+//! Attaches the user's terminal to a program in a container.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -15,7 +15,7 @@ use super::{ApiRequest, DockerClient};
 pub(crate) use super::signals::Signals;
 pub(crate) use super::terminal::size as terminal_size;
 
-/// Keys that detach from a container, unless the user chooses other keys.
+/// The default key sequence for detaching from a container.
 const DETACH_KEYS: &str = "ctrl-p,ctrl-q";
 
 /// Maximum number of attempts to set the initial size of the container's terminal. An attempt fails
@@ -27,7 +27,7 @@ const RESIZE_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of input bytes in one read.
 const INPUT_BYTES: usize = 16 * 1024;
 
-/// Settings of a connection with a program in a container.
+/// Settings for attaching to a program in a container.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AttachSettings {
     /// Whether standard input is sent to the program.
@@ -35,16 +35,15 @@ pub(crate) struct AttachSettings {
     /// Path of the call that changes the size of the program's terminal, or `None` if the program
     /// has no terminal. `{}` stands for `id`.
     pub(crate) resize_path: Option<&'static str>,
-    /// Id for `resize_path`.
+    /// The id that replaces `{}` in `resize_path`.
     pub(crate) id: String,
-    /// Container to which the client forwards its signals. If it is `None`, a signal ends the
-    /// client.
+    /// The container to which the client forwards signals. With `None`, a signal ends the client.
     pub(crate) signal_target: Option<String>,
-    /// Names of the keys that detach from the container. An empty text means the default keys.
+    /// The key sequence for detaching from the container. An empty string selects the default.
     pub(crate) detach_keys: String,
 }
 
-/// The reason why a connection with a program has ended.
+/// The reason why the connection to a program has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AttachEnd {
     /// The program closed its output.
@@ -53,7 +52,7 @@ pub(crate) enum AttachEnd {
     Detached,
 }
 
-/// Forwards input, output, signals and the size of the terminal until the program ends or the user
+/// Forwards input, output, signals and the terminal size. Returns when the program ends or the user
 /// detaches.
 ///
 /// # Errors
@@ -113,7 +112,7 @@ async fn follow_size(client: &DockerClient, settings: &AttachSettings) -> Infall
     }
     loop {
         changes.recv().await;
-        // Ignore a failure. The program has probably ended, so its terminal needs no size.
+        // Ignore a failure. The program has probably ended, so its terminal size does not matter.
         resize().await;
     }
 }
@@ -128,11 +127,11 @@ struct LastKeys {
 }
 
 impl LastKeys {
-    /// Reads names such as `ctrl-p,ctrl-q`. The daemon refuses invalid names.
+    /// Parses key names such as `ctrl-p,ctrl-q`. The daemon refuses invalid names.
     fn new(names: &str) -> Self {
         let names = if names.is_empty() { DETACH_KEYS } else { names };
         let key = |name: &str| match name.strip_prefix("ctrl-").map(str::as_bytes) {
-            // A terminal sends the lowest five bits of a key that is pressed together with ctrl.
+            // For ctrl plus a letter, a terminal sends the lowest five bits of the letter.
             Some([letter]) => letter & 0x1f,
             _ => name.bytes().next().unwrap_or_default(),
         };

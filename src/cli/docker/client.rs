@@ -30,7 +30,7 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 20;
 pub(crate) struct DockerClient {
     socket: PathBuf,
     main_socket: PathBuf,
-    /// If this is set, the calls go to the node of a task instead of `socket`.
+    /// If set, calls go through this tunnel to the node of a task, and not to `socket`.
     tunnel: Option<TaskTunnel>,
 }
 
@@ -74,8 +74,8 @@ impl DockerClient {
         let request = request.into_http().context("send the request: a name in it is not valid")?;
         let stream = self.connect().await?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.context("greet the daemon")?;
-        // This task ends when the connection ends. The call itself reports the errors of the
-        // connection.
+        // This async task ends when the connection ends. Connection errors are reported to the
+        // caller through the request.
         tokio::spawn(connection.with_upgrades());
         let answer =
             sender.send_request(request).await.context("get the daemon's answer; does the daemon still run?")?;
@@ -111,7 +111,8 @@ impl DockerClient {
         Ok(JsonLines::new(self.send(request).await?.into_body()))
     }
 
-    /// Sends a call that upgrades its connection to a raw stream to a program in a container.
+    /// Sends a call that upgrades the connection. The connection then becomes a raw stream to a
+    /// program in a container.
     ///
     /// # Errors
     /// Same as [`DockerClient::send`].

@@ -32,20 +32,20 @@ impl DockerError {
     }
 }
 
-/// Returns the status of the daemon's answer, or `None` if the error has another cause.
+/// Returns the HTTP status of an error from the daemon, or `None` for any other error.
 pub(crate) fn status(error: &anyhow::Error) -> Option<StatusCode> {
     error.downcast_ref::<DockerError>().map(|error| error.status)
 }
 
-/// Joins the sentences of a Docker API message into one sentence. Each part begins with a small
-/// letter, except names such as `CPU`.
+/// Joins the sentences of a Docker API message into one sentence. The first letter of each part
+/// becomes lowercase, except in names such as `CPU`.
 pub(crate) fn sentence(text: &str) -> String {
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     let parts: Vec<String> = text.trim_end_matches('.').split(". ").map(lowered).collect();
     parts.join("; ")
 }
 
-/// Changes the first letter to a small letter, unless the first word is a name such as `CPU`.
+/// Converts the first letter to lowercase, unless the first word is a name such as `CPU`.
 fn lowered(text: &str) -> String {
     let mut letters = text.chars();
     match (letters.next(), letters.clone().next()) {

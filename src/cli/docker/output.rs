@@ -22,7 +22,7 @@ const HEADER_BYTES: usize = 8;
 /// Maximum number of bytes in one read.
 const CHUNK_BYTES: usize = 32 * 1024;
 
-/// A connection with a program in a container.
+/// A connection to a program in a container.
 #[derive(Debug)]
 pub(crate) struct ProgramStream {
     pub(super) connection: TokioIo<Upgraded>,
@@ -34,7 +34,7 @@ pub(super) fn has_frames(headers: &HeaderMap) -> bool {
     headers.get(CONTENT_TYPE).is_some_and(|kind| kind == MULTIPLEXED)
 }
 
-/// Prints the output of a program until its end.
+/// Prints the output of a program until the output ends.
 ///
 /// # Errors
 /// If the connection breaks, or if the output cannot be written.
@@ -50,7 +50,7 @@ pub(super) async fn print_stream(reader: &mut (impl AsyncRead + Unpin), has_fram
     }
 }
 
-/// Prints the log of a program, which is the body of an answer.
+/// Prints a container log from the body of an answer.
 ///
 /// # Errors
 /// Same as [`print_stream`].
@@ -85,7 +85,7 @@ impl FrameDecoder {
         Self { has_frames, header: Vec::new(), sink: Sink::Out, left: 0 }
     }
 
-    /// Returns the output in these bytes. Each piece belongs to one output stream.
+    /// Splits the received bytes into pieces of output. Each piece belongs to one output stream.
     fn decode<'a>(&mut self, mut bytes: &'a [u8]) -> Vec<(Sink, &'a [u8])> {
         if !self.has_frames {
             return vec![(Sink::Out, bytes)];

@@ -55,7 +55,7 @@ pub(crate) async fn show_progress(mut messages: JsonLines, sink: Option<Sink>) -
 struct TransferDisplay {
     output: ProgressOutput,
     screen: Screen,
-    /// Id and text of each layer, in the order in which they appeared.
+    /// The id and the displayed text of each layer, in order of first appearance.
     layers: Vec<(String, String)>,
 }
 

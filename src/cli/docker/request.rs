@@ -13,12 +13,13 @@ use skep_proto::pb;
 
 use crate::cli::json::base64;
 
-/// Version of the API that this client speaks.
+/// The API version that this client uses.
 const VERSION: &str = "v1.51";
 
 /// Characters that are escaped in the values of a query.
 const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
-/// Characters that are escaped in a path. The names of images contain slashes and colons.
+/// Characters that are escaped in a path. Slashes and colons are not escaped, because image names
+/// contain them.
 const PATH: &AsciiSet = &QUERY.remove(b'/').remove(b':').remove(b'@');
 
 /// Body of a request.
@@ -89,7 +90,8 @@ impl ApiRequest {
         self
     }
 
-    /// Asks the server to upgrade the connection to a raw stream to a program in a container.
+    /// Asks the server to upgrade the connection. The connection then becomes a raw stream to a
+    /// program in a container.
     pub(super) fn upgrade(mut self) -> Self {
         self.headers.extend([(CONNECTION, "Upgrade".to_owned()), (UPGRADE, "tcp".to_owned())]);
         self
@@ -101,7 +103,7 @@ impl ApiRequest {
         format!("/{VERSION}{}{}{query}", self.path, if query.is_empty() { "" } else { "?" })
     }
 
-    /// Returns the request as HTTP.
+    /// Converts this call to an HTTP request.
     ///
     /// # Errors
     /// If a name from the user is too long for a URL.
@@ -114,7 +116,7 @@ impl ApiRequest {
     }
 }
 
-/// Returns the value of the header with the credentials for a registry. It is JSON in URL-safe
+/// Encodes registry credentials as the value of an HTTP header. The value is JSON in URL-safe
 /// base64.
 fn registry_auth(credentials: Option<&pb::RegistryCredentials>) -> String {
     #[derive(Serialize)]

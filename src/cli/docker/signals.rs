@@ -11,8 +11,8 @@ use crate::exit::Exit;
 /// Names and numbers of the signals that would end the client by default.
 const SIGNALS: [(&str, u8); 6] = [("HUP", 1), ("INT", 2), ("QUIT", 3), ("USR1", 10), ("USR2", 12), ("TERM", 15)];
 
-/// Number of INT and TERM signals after which the client exits, even if the program in the
-/// container continues to run.
+/// The client exits after this number of INT and TERM signals, even if the program in the container
+/// continues to run.
 const INTERRUPTS_MAX: u32 = 3;
 
 /// The registered handlers for all signals in `SIGNALS`.
@@ -43,8 +43,8 @@ impl Signals {
         select_all(waits).await.0
     }
 
-    /// Forwards all signals to a container. Without a container, the first signal ends the client.
-    /// Returns the error with which the client must exit.
+    /// Forwards all signals to a container. If no container is given, the first signal ends the
+    /// client. Returns the error with which the client must exit.
     pub(super) async fn forward(&mut self, client: &DockerClient, container: Option<&str>) -> anyhow::Error {
         let mut interrupts = 0;
         loop {

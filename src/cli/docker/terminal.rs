@@ -5,12 +5,12 @@ use std::io::{self, IsTerminal};
 use anyhow::Context;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
-/// Keeps the terminal in raw mode while this value exists: each key is passed on immediately,
-/// without echo. So the terminal in the container interprets the keys.
+/// Keeps the user's terminal in raw mode while this value exists. In raw mode, each key is passed
+/// on immediately and without echo. So the terminal in the container interprets the keys.
 pub(super) struct RawTerminal(Termios);
 
 impl RawTerminal {
-    /// Switches the terminal on standard input to raw mode. Returns `None` if standard input is not
+    /// Switches the terminal of standard input to raw mode. Returns `None` if standard input is not
     /// a terminal.
     ///
     /// # Errors

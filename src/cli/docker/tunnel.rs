@@ -1,4 +1,5 @@
-//! Reaches the Docker API of another node through the managers, for the container of one task.
+//! Connects to the Docker API of another node through the managers. A tunnel gives access to the
+//! container of one task.
 
 use std::env;
 use std::sync::{Arc, OnceLock};
@@ -18,14 +19,14 @@ use tonic::transport::Channel;
 pub(crate) struct TaskTunnel {
     managers: TunnelsClient<Channel>,
     task: TaskId,
-    /// Name of the command, such as `exec`. The managers write it to their log.
+    /// Name of the command, such as `exec`. The managers log this name.
     purpose: &'static str,
-    /// Set when a connection has ended before the node had sent everything.
+    /// This flag is set if a connection ends before the node has sent all data.
     broken: Arc<OnceLock<()>>,
 }
 
 impl TaskTunnel {
-    /// Asks the managers for the task with this name. Returns `None` if they know no such service
+    /// Looks up a task by name at the managers. Returns `None` if the managers know no such service
     /// or task, or if this node is not a manager.
     ///
     /// # Errors

@@ -7,9 +7,9 @@ use crate::cli::error::usage;
 /// A function that returns the value of a variable in the client's own environment.
 pub(crate) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Reads `NAME=value` pairs. If a text contains only a name, the value is copied from the client's
-/// environment. A name that is not set there is ignored. If a name occurs several times, the last
-/// value counts.
+/// Parses `NAME=value` pairs. For a name without `=`, the value is copied from the client's
+/// environment. If the variable is not set there, the name is ignored. If a name occurs several
+/// times, the last value wins.
 ///
 /// # Errors
 /// If a variable has no name.
@@ -28,8 +28,8 @@ pub(crate) fn variables(texts: &[String], lookup: Lookup<'_>) -> anyhow::Result<
     Ok(all)
 }
 
-/// Returns the lines of an env file that define variables. A line that begins with `#` is a
-/// comment.
+/// Returns the variable definitions of an env file, one for each line. A line that begins with `#`
+/// is a comment.
 ///
 /// # Errors
 /// If a name contains a space, as in `export A=1`. Such a file was written for a shell.

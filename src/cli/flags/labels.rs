@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use crate::cli::error::usage;
 
-/// Reads labels. A label without `=` has an empty value. If a key occurs several times, the last
-/// value counts.
+/// Parses labels. A label without `=` has an empty value. If a key occurs several times, the last
+/// value wins.
 ///
 /// # Errors
 /// If a label has no key.

@@ -1,4 +1,4 @@
-//! Reads placement constraints and preferences, host names, name servers and capabilities.
+//! Parses placement constraints, placement preferences, hostnames, DNS servers and capabilities.
 
 use std::net::IpAddr;
 
@@ -6,7 +6,7 @@ use skep_proto::model::Constraint;
 
 use crate::cli::error::usage;
 
-/// Beginning of every placement preference. Docker has no other kind of preference.
+/// Prefix of every placement preference. Docker has no other kind of preference.
 const SPREAD: &str = "spread=";
 
 /// Reads a constraint, such as `node.role==worker`.
@@ -54,7 +54,7 @@ pub(crate) fn name_server(text: &str) -> anyhow::Result<String> {
         .map_err(|_| usage(format!("failed to use {text:?} as a name server: give its IP address")))
 }
 
-/// Returns the name that the kernel uses for a capability: `CAP_NET_ADMIN` for `net_admin`.
+/// Returns the kernel's name of a capability, for example `CAP_NET_ADMIN` for `net_admin`.
 pub(crate) fn capability(text: &str) -> String {
     let name = text.trim().to_ascii_uppercase();
     if name == "ALL" || name.starts_with("CAP_") { name } else { format!("CAP_{name}") }

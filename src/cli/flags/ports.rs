@@ -21,15 +21,14 @@ pub(crate) fn ports(text: &str) -> anyhow::Result<Vec<PortConfig>> {
 /// The value of `--publish-rm`: published ports that must be removed.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct PortRemoval {
-    /// The text from the user.
+    /// The value as the user typed it.
     text: String,
     ports: Vec<PortConfig>,
 }
 
 impl PortRemoval {
-    /// Reads the same notation as [`ports()`]. If the text contains only a target port, it selects
-    /// every published port that leads to this target port. An address, a mode or a scope in the
-    /// text must match, too.
+    /// Parses the same notation as [`ports()`]. A target port alone selects all published ports
+    /// that are forwarded to it. If the text has an address, a mode or a scope, it must match too.
     ///
     /// # Errors
     /// If the text is not a port.
@@ -53,7 +52,7 @@ impl PortRemoval {
         })
     }
 
-    /// Returns the message for a removal that matches no published port. If the user probably
+    /// Returns the error message for a value that matches no published port. If the user probably
     /// confused two port numbers, the message suggests the correct value.
     pub(crate) fn not_found_message(&self, there: &[PortConfig]) -> String {
         let meant = there

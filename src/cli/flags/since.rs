@@ -1,4 +1,4 @@
-//! Reads points in time as users write them. This file does no I/O.
+//! Parses the dates and times that users enter. This file does no I/O.
 
 use jiff::Timestamp;
 use jiff::civil::{Date, DateTime, Time};

@@ -1,4 +1,4 @@
-//! Splits a text into words like a shell, for `--entrypoint` and `--args`.
+//! Splits the value of `--entrypoint` or `--args` into words, as a shell does.
 
 use crate::cli::error::usage;
 
@@ -6,7 +6,7 @@ use crate::cli::error::usage;
 /// `"`, `\`, `$` and a backquote. Within single quotes, it escapes nothing.
 ///
 /// # Errors
-/// If a quote is not closed, or if the text ends with a backslash.
+/// If a closing quotation mark is missing, or if the text ends with a backslash.
 pub(crate) fn words(text: &str) -> anyhow::Result<Vec<String>> {
     split(text).ok_or_else(|| {
         usage(format!("failed to split {text:?} into words: a quote is not closed, or the text ends with a backslash"))

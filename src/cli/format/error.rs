@@ -1,6 +1,6 @@
-//! Errors for invalid text from the user, and for output that cannot be formatted.
+//! Errors for invalid user input, and for output that cannot be formatted.
 
-/// An invalid value of a flag, or a template that does not match the objects.
+/// A flag has an invalid value, or a template does not match the objects.
 ///
 /// Each of these errors is a mistake of the user. The caller prints the message with its cause and
 /// exits with code 2.
@@ -26,7 +26,7 @@ pub(crate) enum FormatError {
         line: usize,
         /// Column where the failed part begins, in characters and counted from 1.
         column: usize,
-        /// Reason of the failure.
+        /// Reason for the failure.
         #[source]
         problem: ValueProblem,
     },
@@ -71,7 +71,7 @@ pub(crate) enum FormatError {
     UnknownFilter {
         /// Name of the filter that the user gave.
         name: String,
-        /// Names of the command's filters, separated by commas.
+        /// Names of the filters that the command supports, separated by commas.
         known: String,
     },
     /// A filter accepts only some values, and the user gave another value.
@@ -79,7 +79,7 @@ pub(crate) enum FormatError {
     FilterValue {
         /// Name of the filter.
         name: String,
-        /// Text from the user after the `=`.
+        /// The text that the user wrote after the `=`.
         value: String,
         /// The values that the filter accepts.
         known: String,
@@ -95,21 +95,21 @@ pub(crate) enum SyntaxProblem {
     /// `{{/*` has no `*/}}`.
     #[error("the comment is not closed with */}}}}")]
     OpenComment,
-    /// A quote is not closed.
+    /// A closing quotation mark is missing.
     #[error("the quoted text is not closed")]
     OpenQuote,
     /// A backslash in quoted text is followed by an unknown character.
     #[error("unknown escape in the quoted text")]
     BadEscape,
-    /// A text begins with a digit but is not a number.
+    /// A word begins with a digit but is not a number.
     #[error("{0:?} is not a number")]
     BadNumber(String),
-    /// The template contains a word or sign at a wrong place.
+    /// The template contains a word or symbol that is not allowed at this position.
     #[error("unexpected {found}, expected {wanted}")]
     Unexpected {
-        /// The unexpected word or sign.
+        /// The unexpected word or symbol.
         found: String,
-        /// Description of the words or signs that are valid at this place.
+        /// Description of the words or symbols that are allowed at this position.
         wanted: &'static str,
     },
     /// The template calls a function that does not exist.
@@ -179,12 +179,12 @@ pub(crate) enum ValueProblem {
         /// Kind of argument that the function got.
         got: &'static str,
     },
-    /// An index is outside of a list or text.
+    /// An index is outside of a list or string.
     #[error("index {index} is out of range for {length} elements")]
     OutOfRange {
         /// Index in the template.
         index: String,
-        /// Number of elements.
+        /// Length of the list or string.
         length: usize,
     },
     /// Two values cannot be compared.

@@ -13,7 +13,8 @@ pub(crate) struct Filters {
 }
 
 impl Filters {
-    /// Reads the values of all `--filter` flags. `known` lists the filters of the command.
+    /// Parses the values of all `--filter` flags. `known` contains the filters that the command
+    /// supports.
     ///
     /// # Errors
     /// [`FormatError::ReadFilter`] if a value has no `=`. [`FormatError::UnknownFilter`] if the
@@ -38,13 +39,13 @@ impl Filters {
         self.values.entry(name.to_owned()).or_default().push(value.to_owned());
     }
 
-    /// Returns the filters as the Docker API expects them, or an empty text if there are none.
+    /// Returns the filters as JSON for the Docker API, or an empty string if there are no filters.
     pub(crate) fn to_json(&self) -> String {
         if self.values.is_empty() { String::new() } else { serde_json::json!(self.values).to_string() }
     }
 
-    /// Checks that all values of the filter `name` are in `words`. Treats capital and small letters
-    /// as equal, because tables show these words with a capital letter.
+    /// Checks that all values of the filter `name` are in `words`. Ignores letter case, because
+    /// tables show these words capitalized.
     ///
     /// # Errors
     /// [`FormatError::FilterValue`] if a value is not in `words`. The message lists the valid
@@ -59,7 +60,7 @@ impl Filters {
         Ok(())
     }
 
-    /// Replaces a value of the filter `name` that has a special meaning. For example, `self` is
+    /// Replaces the special value `word` of the filter `name` by `value`. For example, `self` is
     /// replaced by the id of this node.
     pub(crate) fn replace(&mut self, name: &str, word: &str, value: &str) {
         let given = self.values.get_mut(name).into_iter().flatten();
@@ -98,8 +99,7 @@ impl Filters {
         })
     }
 
-    /// Returns whether an object matches the filters `id`, `name` and `label`, which most listings
-    /// have.
+    /// Returns whether an object matches the common filters `id`, `name` and `label`.
     pub(crate) fn fits(&self, id: &str, name: &str, labels: &BTreeMap<String, String>) -> bool {
         self.is_prefix("id", id) && self.is_substring("name", name) && self.has_labels("label", labels)
     }

@@ -13,7 +13,7 @@ pub(crate) enum InspectFormat {
     Array,
     /// One line of JSON per object.
     Json,
-    /// The text of a template for each object.
+    /// The output of a template, evaluated for each object.
     Each(Template),
 }
 
@@ -52,7 +52,7 @@ pub(crate) fn render(objects: &[Value], format: &InspectFormat) -> Result<String
     Ok(out)
 }
 
-/// Returns JSON with Docker's indentation of four spaces and a line break at the end.
+/// Formats a value as JSON with a final line break. Indents by four spaces, as Docker does.
 fn indented(value: &Value) -> String {
     let mut bytes = Vec::new();
     let mut serializer = Serializer::with_formatter(&mut bytes, PrettyFormatter::with_indent(b"    "));

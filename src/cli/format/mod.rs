@@ -17,7 +17,7 @@
 //! small.
 //!
 //! *Where to read next*: [`table`] (`ls` and `ps`), [`template`] (the template language),
-//! [`inspect`], [`progress`] (commands that wait), [`words`] (texts of states), [`units`],
+//! [`inspect`], [`progress`] (commands that wait), [`words`] (names of states), [`units`],
 //! [`filter`].
 
 pub(crate) mod error;

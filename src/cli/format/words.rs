@@ -1,4 +1,4 @@
-//! Creates the short texts in the columns of Docker's tables: states, replicas, ports and errors.
+//! Formats the cells of Docker's tables: states, replicas, ports and errors.
 
 use super::units::{ellipsis, human_duration};
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::time::Duration;
 /// error.
 const MAX_ERROR: usize = 30;
 
-/// Returns a state or availability with a capital letter, like Docker: `Running` for `running`.
+/// Capitalizes a state or an availability, as Docker does: `running` becomes `Running`.
 pub(crate) fn state(word: &str) -> String {
     let mut letters = word.chars();
     letters.next().map_or_else(String::new, |first| first.to_uppercase().chain(letters).collect())

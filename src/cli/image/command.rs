@@ -135,7 +135,7 @@ async fn remove_one(daemon: &Daemon, word: &str, force: bool) -> anyhow::Result<
     print(&lines.iter().map(|line| format!("{line}\n")).collect::<String>())
 }
 
-/// Gives an image another name.
+/// Adds a name to an image.
 ///
 /// # Errors
 /// If the image does not exist, or if the new name is invalid.

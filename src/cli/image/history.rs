@@ -13,7 +13,8 @@ use crate::cli::format::units::{ago, decimal_size, ellipsis, short_id};
 use crate::cli::output::{now, print};
 use crate::exit::Exit;
 
-/// Maximum number of characters in the column `CREATED BY`, which shows the instruction of a step.
+/// Maximum number of characters in the column `CREATED BY`, which shows the instruction of a build
+/// step.
 const CREATED_BY_MAX: usize = 45;
 
 /// Flags of `image history`.
@@ -41,7 +42,7 @@ const COLUMNS: [Column; 5] = [
     Column { header: "COMMENT", field: "Comment" },
 ];
 
-/// A step in the creation of an image.
+/// One build step of an image.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct HistoryEntry {
@@ -55,7 +56,7 @@ struct HistoryEntry {
     tags: Vec<String>,
 }
 
-/// Shows the steps that created an image, newest first.
+/// Shows the build steps of an image, newest first.
 ///
 /// # Errors
 /// If the image does not exist.

@@ -78,8 +78,8 @@ fn listing(images: &[pb::Image], filters: &Filters, reference: Option<&str>, now
     Listing { columns: &COLUMNS, rows, id_field: "ID" }
 }
 
-/// Returns the names to show for an image that has no tag. If the image was pulled by its digest,
-/// this is the name of its repository.
+/// Returns the names to show for an untagged image. An image that was pulled by digest is shown
+/// with the name of its repository.
 fn names_without_tag(image: &pb::Image) -> Vec<(&str, &str)> {
     let repositories = image.repo_digests.iter().filter_map(|digest| digest.split_once('@'));
     let mut names: Vec<(&str, &str)> = repositories.map(|(repository, _)| (repository, NONE)).collect();
@@ -128,8 +128,8 @@ pub(crate) fn created_at(moment: Moment) -> String {
     time.strftime("%Y-%m-%d %H:%M:%S +0000 UTC").to_string()
 }
 
-/// Returns the pattern without Docker's default registry, because the names of stored images do not
-/// contain it either.
+/// Removes Docker's default registry from a pattern, because the names of stored images do not
+/// contain this registry.
 fn short_pattern(pattern: &str) -> &str {
     let short = pattern.strip_prefix("docker.io/").unwrap_or(pattern);
     short.strip_prefix("library/").filter(|_| short.len() != pattern.len()).unwrap_or(short)

@@ -1,8 +1,8 @@
 //! `skep image`, and the short forms `images`, `pull`, `push`, `load`, `save`, `import`, `history`,
 //! `tag` and `rmi`.
 //!
-//! Each machine stores its own images. These commands handle only the images on the machine of the
-//! daemon that they call.
+//! Each machine stores its own images. These commands handle only the images of the daemon that the
+//! client is connected to.
 
 mod command;
 mod history;

@@ -57,10 +57,10 @@ pub(super) fn open(source: ArchiveSource) -> anyhow::Result<Archive> {
     }
 }
 
-/// Sends the header and the archive to the daemon. `call` starts the request.
+/// Sends the header and the archive to the daemon. The function `call` starts the request.
 ///
 /// # Errors
-/// If the archive cannot be read to its end, or if the daemon rejects it.
+/// If the archive cannot be read completely, or if the daemon rejects it.
 pub(super) async fn send(
     header: pb::ImageUploadHeader,
     archive: Archive,
@@ -82,8 +82,8 @@ struct ReadFailure {
     _sender: Sender<pb::ImageUpload>,
 }
 
-/// Waits for a read error. If the reader has reached the end of the archive, waits forever, because
-/// then only the daemon's reply matters.
+/// Waits for a read error. Never returns if the whole archive was read, because then only the
+/// daemon's reply matters.
 async fn read_failure(reading: JoinHandle<Result<(), ReadFailure>>) -> ReadFailure {
     match reading.await {
         Ok(Err(failure)) => failure,
@@ -110,7 +110,8 @@ fn send_chunks(
     }
 }
 
-/// Reads the next chunk. It is full except at the end of the archive, and empty after the end.
+/// Reads the next chunk. Only the last chunk can be shorter than the full size. After the end of
+/// the archive, returns an empty chunk.
 fn read_chunk(reader: &mut dyn Read) -> io::Result<Bytes> {
     let mut data = Vec::with_capacity(CHUNK_BYTES);
     let limit = u64::try_from(CHUNK_BYTES).unwrap_or(u64::MAX);
@@ -124,7 +125,7 @@ mod tests {
 
     use super::*;
 
-    /// A reader that returns `left` bytes and then ends or fails.
+    /// A reader that returns a fixed number of bytes (`left`), and then reports EOF or an error.
     struct TestReader {
         left: usize,
         fails: bool,

@@ -120,7 +120,7 @@ pub(crate) struct NetworkRemoveFlags {
     networks: Vec<String>,
 }
 
-/// A network in the daemon's answers.
+/// A network, as reported by the daemon.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct NetworkSummary {
@@ -211,7 +211,7 @@ async fn list(client: &DockerClient, filters: &str) -> anyhow::Result<Vec<Networ
     Ok(networks)
 }
 
-/// Returns the table of networks. The fields of its rows have Docker's names.
+/// Returns the table of networks. The field names are the same as in Docker.
 fn listing(networks: &[NetworkSummary], has_whole_ids: bool) -> Listing {
     let row = |network: &NetworkSummary| {
         let fields = json!({

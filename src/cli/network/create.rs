@@ -83,7 +83,8 @@ impl NetworkCreateFlags {
         }))
     }
 
-    /// Returns the subnets, each with the gateway, the range and the addresses that lie in it.
+    /// Returns the subnets. Each subnet includes the gateway, the IP range and the reserved
+    /// addresses that belong to it.
     fn subnets(&self) -> anyhow::Result<Vec<Value>> {
         let mut subnets: Vec<Value> = self.subnet.iter().map(|net| json!({"Subnet": net.to_string()})).collect();
         let position = |flag: &str, part: IpNet, text: &str| {

@@ -1,4 +1,4 @@
-//! `skep network doctor`: shows whether the connections of this node to the other nodes work.
+//! `skep network doctor`: checks the connections from this node to the other nodes.
 
 use std::time::Duration;
 

@@ -68,7 +68,7 @@ pub(crate) enum AvailabilityArg {
 }
 
 impl AvailabilityArg {
-    /// Returns the availability as a value for a request to the managers.
+    /// Converts the availability to its protobuf value.
     pub(crate) fn to_proto(self) -> pb::Availability {
         match self {
             Self::Active => pb::Availability::Active,
@@ -116,7 +116,7 @@ async fn remove(daemon: &Daemon, flags: &NodeRemoveFlags) -> anyhow::Result<Exit
     Ok(Exit::Done)
 }
 
-/// Removes a node and returns whether it was a manager. A manager can be removed only with `force`.
+/// Removes a node and returns whether it was a manager. Removing a manager requires `force`.
 async fn remove_one(daemon: &Daemon, word: &str, force: bool) -> anyhow::Result<bool> {
     let r#ref = resolve_self(daemon, word).await?;
     let was_manager = force && get(daemon, &r#ref).await?.node.is_some_and(|node| node.role() == pb::NodeRole::Manager);
@@ -125,7 +125,7 @@ async fn remove_one(daemon: &Daemon, word: &str, force: bool) -> anyhow::Result<
     Ok(was_manager)
 }
 
-/// Replaces the word `self` by the id of the node whose daemon is called. Returns every other word
+/// Replaces the word `self` by the node id of the connected daemon. Returns every other word
 /// unchanged.
 ///
 /// # Errors

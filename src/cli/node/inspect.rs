@@ -37,7 +37,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &NodeInspectFlags) -> anyhow::Re
     Ok(Exit::Done)
 }
 
-/// Requests a node by its name, its id, or the word `self`.
+/// Fetches a node by its name, its id, or the word `self`.
 ///
 /// # Errors
 /// If the node does not exist.
@@ -46,7 +46,7 @@ pub(super) async fn get(daemon: &Daemon, word: &str) -> anyhow::Result<pb::NodeE
     Ok(daemon.control().get_node(request).await?.into_inner())
 }
 
-/// Returns the id of a node as bytes, which is the form that requests need.
+/// Returns the id of a node as bytes, for use in requests.
 ///
 /// # Errors
 /// If the node does not exist.

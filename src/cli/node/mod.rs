@@ -1,5 +1,5 @@
-//! `skep node`: commands for the nodes of the swarm. The word `self` stands for the node whose
-//! daemon is called.
+//! `skep node`: commands for the nodes of the swarm. The word `self` stands for the node of the
+//! connected daemon.
 
 mod command;
 mod inspect;

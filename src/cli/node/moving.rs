@@ -1,5 +1,5 @@
-//! Interprets the progress of a node whose availability changes: what the command shows, and why
-//! tasks have not moved or started. This file does no I/O.
+//! Interprets the progress after the availability of a node was changed. Decides what to display,
+//! and explains why tasks have not moved or started. This file does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,11 @@ use skep_proto::pb;
 
 use crate::cli::json::id_text;
 
-/// Maximum number of reasons in one message. Usually all remaining tasks have the same reason, and
-/// a long list does not help.
+/// Maximum number of failure reasons in one message. Usually all remaining tasks have the same
+/// reason, and a long list does not help.
 const REASONS_MAX: usize = 3;
 
-/// Progress of the tasks that move away from a node or start on it.
+/// Progress of the tasks that must leave a node or start on it.
 #[derive(Debug, Default)]
 pub(super) struct TaskMoves {
     /// Highest number of unfinished tasks in any progress message so far. A task is unfinished if
@@ -48,7 +48,7 @@ impl TaskMoves {
         self.last.availability == i32::from(pb::Availability::Drain)
     }
 
-    /// Returns the error message for tasks that have not moved or started in time, as one sentence.
+    /// Returns a one-sentence error message for tasks that have not moved or started in time.
     pub(super) fn timeout_message(&self, node: &str, waited: &str) -> String {
         let (what, done) = if self.drains() { ("drain node", "moved") } else { ("start the tasks of node", "started") };
         let left = open(&self.last);
@@ -62,8 +62,8 @@ impl TaskMoves {
         )
     }
 
-    /// Returns warnings after all tasks have moved: about tasks that found no other node, and about
-    /// tasks that may still run on a node that is down.
+    /// Returns the warnings to show at the end. They are about tasks that found no other node, and
+    /// about tasks that may still be running on a node that is down.
     pub(super) fn warnings(&self, node: &str) -> Vec<String> {
         let (count, unconfirmed) = (self.last.unschedulable, self.last.unconfirmed);
         let reasons = task_reasons(&self.last.moves).join("; ");
@@ -82,7 +82,7 @@ fn open(progress: &pb::NodeProgress) -> u32 {
     progress.remaining + progress.starting + progress.unschedulable
 }
 
-/// Returns the name of a task as `service ps` shows it.
+/// Returns the name of a task in the format of `service ps`.
 fn place(task: &pb::MoveProgress) -> String {
     let name = if task.service_name.is_empty() { id_text(&task.task) } else { task.service_name.clone() };
     if task.slot == 0 { name } else { format!("{name}.{}", task.slot) }

@@ -1,4 +1,4 @@
-//! The `node promote` and `node demote` commands, and the wait for a new role.
+//! The commands `node promote` and `node demote`. They wait until the node has its new role.
 
 use std::time::Duration;
 
@@ -101,8 +101,8 @@ async fn change(daemon: &Daemon, word: &str, role: pb::NodeRole) -> anyhow::Resu
     loop {
         let node = match (get(daemon, word).await, asked.take()) {
             (Ok(entry), _) => entry.node.unwrap_or_default(),
-            // The manager that we call has demoted itself. Its answer to the first attempt was
-            // lost, and as a worker it refuses the retry.
+            // The connected manager has demoted itself. Its answer to the first attempt was lost.
+            // It is now a worker, so it refuses the retry.
             (Err(error), Some(asked)) if role == pb::NodeRole::Worker && is_not_a_manager_error(&error) => {
                 return Ok(asked);
             }
@@ -127,8 +127,8 @@ async fn change(daemon: &Daemon, word: &str, role: pb::NodeRole) -> anyhow::Resu
     }
 }
 
-/// Waits until the node has its new role: a new manager must be reachable, and a new worker must no
-/// longer have a vote.
+/// Waits until the node has its new role. A new manager must be reachable. A new worker must no
+/// longer be a Raft voter.
 ///
 /// # Errors
 /// If the wait exceeds `--timeout`, or if the managers stop answering.
@@ -173,8 +173,9 @@ fn is_not_a_manager_error(error: &anyhow::Error) -> bool {
     error.downcast_ref::<Status>().is_some_and(is_not_a_manager)
 }
 
-/// Returns whether the request failed because the daemon is not a manager. The leader can return
-/// this error too, if a daemon forwards a request before it learns of its own demotion.
+/// Returns whether the request failed because the daemon is not a manager. The error can also come
+/// from the leader, if a demoted daemon still believes that it is a manager and forwards the
+/// request.
 fn is_not_a_manager(status: &Status) -> bool {
     Reason::of(status) == Some(Reason::NotAManager)
 }

@@ -58,7 +58,8 @@ impl RoleArg {
     }
 }
 
-/// Updates the node, and waits until it has its new role and its tasks match its new availability.
+/// Updates the node. Then waits until the node has its new role, and until tasks have moved or
+/// started as the new availability requires.
 ///
 /// # Errors
 /// If the change is rejected, or if the node has not reached its new state in time.
@@ -112,8 +113,8 @@ async fn follow(
                         Err(status) => break status,
                         Ok(None) => break Status::unavailable("the daemon ended the watch of the node"),
                         Ok(Some(progress)) => {
-                            // The limit is for consecutive failures, so a message resets the
-                            // counter.
+                            // The retry limit applies to consecutive failures, so each received
+                            // message resets the counter.
                             tries = 0;
                             moves.update(progress);
                             draw(moves, screen.as_deref_mut())?;
@@ -151,8 +152,8 @@ async fn change(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Result<Stri
 }
 
 impl NodeUpdateFlags {
-    /// Applies the flags to the spec. Like in Docker, it is an error to remove a label that the
-    /// node does not have. For the labels of a service, this is not an error.
+    /// Applies the flags to the spec. As in Docker, removing a missing label is an error for nodes,
+    /// although it is allowed for services.
     fn edit(&self, mut spec: pb::NodeSpec) -> anyhow::Result<pb::NodeSpec> {
         for key in &self.label_rm {
             if spec.labels.remove(key).is_none() {

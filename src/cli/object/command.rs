@@ -40,8 +40,8 @@ pub(crate) struct ObjectRemoveFlags {
     objects: Vec<String>,
 }
 
-/// Returns a function that adapts the help of a subcommand to a kind of objects. The returned
-/// function replaces the word `object` in all help texts, and the placeholder `OBJECT`.
+/// Returns a function that adapts the help of a subcommand to configs or secrets. The function
+/// replaces the word `object` and the placeholder `OBJECT` in all help texts.
 pub(crate) fn help_for(kind: ObjectKind) -> impl Fn(Command) -> Command {
     let text = move |text: &StyledStr| text.to_string().replace("object", kind.word());
     move |command| {
@@ -55,8 +55,8 @@ pub(crate) fn help_for(kind: ObjectKind) -> impl Fn(Command) -> Command {
     }
 }
 
-/// Returns the placeholder in the help for the names of existing objects. The command completion
-/// recognizes these arguments by the placeholder.
+/// Returns the placeholder that the help shows for the name of an existing object. Shell completion
+/// uses this placeholder to recognize such arguments.
 fn value_name(kind: ObjectKind) -> &'static str {
     match kind {
         ObjectKind::Config => "CONFIG",
@@ -102,7 +102,7 @@ fn request(kind: ObjectKind, word: &str) -> pb::ObjectRequest {
     pb::ObjectRequest { kind: pb::ObjectKind::from(kind).into(), r#ref: word.to_owned() }
 }
 
-/// Requests an object by its name or id.
+/// Fetches an object by its name or id.
 ///
 /// # Errors
 /// If the object does not exist.
@@ -111,7 +111,7 @@ pub(crate) async fn get(daemon: &Daemon, kind: ObjectKind, word: &str) -> Result
     Ok(reply.object.unwrap_or_default())
 }
 
-/// Requests all objects of a kind, without their data.
+/// Fetches all objects of a kind, without their data.
 ///
 /// # Errors
 /// If the daemon returns an error.

@@ -86,8 +86,8 @@ pub(super) async fn read_content(kind: ObjectKind, file: Option<PathBuf>) -> any
     reading.await.with_context(context)?.with_context(context)
 }
 
-/// Reads at most one byte more than the managers accept. So endless input cannot block this
-/// function, and the managers still see that the content is too large.
+/// Reads the content, but at most one byte more than the size limit of the managers. So endless
+/// input cannot block this function, and the managers still see that the content is too large.
 fn read(kind: ObjectKind, from: impl Read) -> io::Result<Vec<u8>> {
     let max = match kind {
         ObjectKind::Config | ObjectKind::Network | ObjectKind::Stack => CONFIG_BYTES_MAX,

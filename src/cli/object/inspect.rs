@@ -37,8 +37,8 @@ pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: &ObjectInspect
     Ok(Exit::Done)
 }
 
-/// Returns the text for `--pretty`, with the same spaces as in Docker. The text for a config ends
-/// with its data. The text for a secret has no data.
+/// Returns the output for `--pretty`, with the same spacing as in Docker. The output includes the
+/// data of a config, but not the data of a secret.
 fn pretty(object: &pb::Object) -> String {
     let (id, meta) = (meta_id(object.meta.as_ref()), object.meta.clone().unwrap_or_default());
     let spec = object.spec.clone().unwrap_or_default();
@@ -72,7 +72,7 @@ fn labels(labels: &BTreeMap<String, String>) -> String {
     format!("Labels:\n{}", labels.iter().map(line).collect::<String>())
 }
 
-/// Returns a time as Docker prints it for people: `2026-01-02 13:23:37.5 +0000 utc`.
+/// Formats a time like Docker's `--pretty` output: `2026-01-02 13:23:37.5 +0000 utc`.
 fn utc_time(ms: u64) -> String {
     time(ms).replace('T', " ").replace('Z', " +0000 utc")
 }

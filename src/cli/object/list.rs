@@ -51,7 +51,7 @@ pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: &ObjectsFlags)
     Ok(Exit::Done)
 }
 
-/// Returns the matching objects in the order of their names.
+/// Returns the matching objects, sorted by name.
 fn listing(kind: ObjectKind, objects: Vec<pb::Object>, filters: &Filters, now: Moment) -> Listing {
     let mut shown: Vec<(pb::Meta, pb::ObjectSpec)> =
         objects.into_iter().map(|object| (object.meta.unwrap_or_default(), object.spec.unwrap_or_default())).collect();

@@ -1,9 +1,9 @@
 //! `skep config` and `skep secret`: commands for the named objects that managers store for users.
 //!
-//! Objects of all kinds have an id, a name, labels and times. So all kinds share these commands,
-//! and each function gets the [`ObjectKind`](skep_proto::model::ObjectKind) as a parameter. The
-//! kind decides only what [`create`] stores, and which columns and lines [`list`] and [`inspect`]
-//! show.
+//! Objects of all kinds have an id, a name, labels and timestamps. So all kinds share these
+//! commands, and each function gets the [`ObjectKind`](skep_proto::model::ObjectKind) as a
+//! parameter. The kind affects only the data that is stored by [`create`], and the output of
+//! [`list`] and [`inspect`].
 //!
 //! *To add a kind*: Add its command to [`args`](crate::cli::args), its type to
 //! [`inspect`](crate::cli::inspect), and the name of its arguments to

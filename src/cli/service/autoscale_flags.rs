@@ -40,7 +40,7 @@ impl AutoscaleSettings {
     /// minimum and maximum, unless the user has also given `--replicas`.
     ///
     /// # Errors
-    /// If the service has no maximum number of replicas afterwards.
+    /// If the resulting spec has no maximum number of replicas.
     pub(super) fn apply(&self, spec: &mut ServiceSpec, has_replicas: bool) -> anyhow::Result<()> {
         if *self == Self::default() {
             return Ok(());

@@ -110,7 +110,7 @@ async fn inspect(daemon: &Daemon, flags: &ServiceInspectFlags) -> anyhow::Result
     Ok(Exit::Done)
 }
 
-/// Removes all services, then waits until their tasks have ended.
+/// Removes the given services, then waits until their tasks have ended.
 ///
 /// # Errors
 /// If a service does not exist or its tasks do not end in time. The errors of all services are
@@ -135,8 +135,8 @@ async fn remove(daemon: &Daemon, flags: &ServiceRemoveFlags) -> anyhow::Result<E
     Ok(Exit::Done)
 }
 
-/// Removes a service and returns it. The caller waits for its tasks by service id, because a new
-/// service may reuse the name.
+/// Removes a service and returns it. The caller needs the service id to wait for the tasks, because
+/// a new service may reuse the name.
 async fn remove_one(daemon: &Daemon, word: &str) -> anyhow::Result<pb::Service> {
     let found = get(daemon, word).await?;
     daemon.control().remove_service(pb::RefRequest { r#ref: id(&found) }).await?;
@@ -144,7 +144,7 @@ async fn remove_one(daemon: &Daemon, word: &str) -> anyhow::Result<pb::Service> 
     Ok(found)
 }
 
-/// Returns the service in a reply.
+/// Extracts the service from a reply.
 ///
 /// # Errors
 /// If the reply contains no service.
@@ -154,7 +154,7 @@ pub(crate) fn required(reply: pb::ServiceReply) -> anyhow::Result<pb::Service> {
     )
 }
 
-/// Returns the service that was created with this spec.
+/// Builds the new service from the reply and the spec that was sent.
 ///
 /// # Errors
 /// If the reply contains no id.
@@ -175,7 +175,7 @@ pub(crate) fn name(service: &pb::Service) -> &str {
     service.spec.as_ref().map_or("", |spec| &spec.name)
 }
 
-/// Requests a service by its name or id.
+/// Fetches a service by its name or id.
 ///
 /// # Errors
 /// If the service does not exist.

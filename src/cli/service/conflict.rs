@@ -1,5 +1,5 @@
-//! Finds the differences between two specs, and conflicts between two simultaneous changes of one
-//! service. This file does no I/O.
+//! Finds the differences between two specs. Also detects conflicts between two simultaneous changes
+//! of one service. This file does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,8 @@ use skep_proto::model::ServiceSpec;
 
 use crate::cli::json::spec::service_spec;
 
-/// Lists whose elements are compared one by one. Any other list counts as a single value.
+/// The lists in a spec that are compared element by element. Any other list counts as a single
+/// value.
 const SETS: &[&str] = &[
     "Env",
     "Constraints",
@@ -27,8 +28,8 @@ const SETS: &[&str] = &[
     "Groups",
 ];
 
-/// Compares two changes of the same old spec `before`. Returns the name of a field that both
-/// changes set to different values, or `None` if there is no such field.
+/// Compares two specs that were both derived from `before`. Returns the name of a field that both
+/// have changed, but to different values. Returns `None` if there is no such field.
 pub(super) fn conflicting_field(before: &ServiceSpec, mine: &ServiceSpec, theirs: &ServiceSpec) -> Option<String> {
     let [before, mine, theirs] = [before, mine, theirs].map(fields);
     let all: BTreeSet<&String> = before.keys().chain(mine.keys()).chain(theirs.keys()).collect();
@@ -39,8 +40,8 @@ pub(super) fn conflicting_field(before: &ServiceSpec, mine: &ServiceSpec, theirs
     all.into_iter().find(is_contested).map(|path| path.rsplit('/').next().unwrap_or_default().to_owned())
 }
 
-/// Returns the name of a field that `mine` changed, but that has a different value in `current`.
-/// Ignores a later `--force`, because that update also replaces the tasks.
+/// Returns the name of a field that was changed in `mine`, but has another value in `current`. A
+/// later `--force` is ignored, because such an update also replaces the tasks.
 pub(crate) fn overwritten_field(before: &ServiceSpec, mine: &ServiceSpec, current: &ServiceSpec) -> Option<String> {
     let current = fields(current);
     let is_lost =
@@ -57,7 +58,8 @@ pub(crate) struct FieldChange {
 }
 
 impl FieldChange {
-    /// Returns the path of the field without the key of a list element, such as `Mode.Replicated.Replicas`.
+    /// Returns the path of the field, such as `Mode.Replicated.Replicas`. The key of a list element
+    /// is omitted.
     pub(crate) fn field(&self) -> String {
         self.path.split(' ').next().unwrap_or_default().trim_start_matches('/').replace('/', ".")
     }
@@ -80,8 +82,8 @@ pub(crate) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<FieldChange> 
     paths.into_iter().filter(|path| old.get(*path) != new.get(*path)).map(change).collect()
 }
 
-/// Returns every field of a spec by its path. Each element of a list in [`SETS`] is a separate
-/// field.
+/// Returns a map from the path of each field to its value. Each element of a list in [`SETS`] is a
+/// separate field.
 fn fields(spec: &ServiceSpec) -> BTreeMap<String, Value> {
     let mut fields = BTreeMap::new();
     collect("", service_spec(spec), &mut fields);
@@ -104,8 +106,8 @@ fn collect(path: &str, value: Value, fields: &mut BTreeMap<String, Value>) {
     }
 }
 
-/// Returns the key of a list element. This is the name of an environment variable, or the whole text
-/// of any other element.
+/// Returns the key of a list element. For an environment variable, the key is its name. For any
+/// other element, the key is its whole text.
 fn key(item: &Value, is_env: bool) -> String {
     let text = item.as_str().map_or_else(|| item.to_string(), str::to_owned);
     match text.split_once('=') {

@@ -63,8 +63,8 @@ pub(crate) struct CreateFlags {
     words: Vec<String>,
 }
 
-/// Flags that set the lists in the container's spec. `service update` has other flags instead,
-/// which add or remove elements of a list.
+/// Flags for the list fields of the container spec. `service update` has other flags instead, which
+/// add or remove list elements.
 #[derive(Args, Clone, Debug, Default)]
 struct ContainerFlags {
     /// Container labels
@@ -143,8 +143,8 @@ impl CreateFlags {
         spec.task.placement.spread =
             self.placement_pref.iter().map(|text| preference(text)).collect::<Result<_, _>>()?;
         self.placement.apply(&mut spec.task)?;
-        // Variables on the command line come after those in the env files, because the last value
-        // of a variable counts.
+        // Variables from the command line come after the variables from env files, because the last
+        // value of a variable wins.
         let given = [context.file_variables, self.container.env.clone()].concat();
         spec.task.container.env = variables(&given, context.lookup)?;
         self.container.apply(&mut spec)?;
@@ -161,7 +161,7 @@ impl ContainerFlags {
         container.hosts = self.host.iter().map(|text| host(text)).collect::<Result<_, _>>()?;
         container.dns = self.dns.iter().map(|text| name_server(text)).collect::<Result<_, _>>()?;
         container.cap_add = self.cap_add.iter().map(|text| capability(text)).collect();
-        // If a capability is both added and dropped, it is added, like in Docker.
+        // If the flags both add and drop a capability, adding wins, as in Docker.
         let dropped = self.cap_drop.iter().map(|text| capability(text));
         container.cap_drop = dropped.filter(|name| !container.cap_add.contains(name)).collect();
         self.options.apply(container)

@@ -53,7 +53,8 @@ impl ListEdits {
         self.options.apply(&mut spec.task.container).map(drop)
     }
 
-    /// Returns a message for each element that should be removed but does not exist.
+    /// Returns a message for each list element that the user wants to remove but that does not
+    /// exist.
     ///
     /// # Errors
     /// If the value of a flag is invalid.
@@ -80,8 +81,9 @@ impl ListEdits {
         Ok(missing)
     }
 
-    /// Removes and adds published ports. A new port replaces the port with the same published
-    /// number and protocol. A new port without a published number replaces only an identical port.
+    /// Removes and adds published ports. A new port replaces an existing port that has the same
+    /// published number and protocol. If the new port has no published number, it replaces only an
+    /// identical port.
     fn edit_ports(&self, current: &mut Vec<PortConfig>) -> anyhow::Result<()> {
         let gone = read(&self.publish_rm, PortRemoval::read)?;
         current.retain(|port| !gone.iter().any(|gone| gone.covers(port)));
@@ -95,8 +97,8 @@ impl ListEdits {
         Ok(())
     }
 
-    /// Adds and drops capabilities. An add and a drop cancel each other: adding a dropped
-    /// capability only removes it from the dropped list, and the reverse.
+    /// Adds and drops capabilities. Adding and dropping cancel each other. For example, adding a
+    /// dropped capability only removes it from the list of dropped capabilities.
     fn edit_capabilities(&self, spec: &mut ServiceSpec) {
         let container = &mut spec.task.container;
         let added: Vec<String> = self.cap_add.iter().map(|text| capability(text)).collect();
@@ -111,7 +113,7 @@ impl ListEdits {
     }
 }
 
-/// Returns the texts whose elements are not in the list `there`.
+/// Returns the flag values that have no matching element in the list `there`.
 fn absent<'a, T: PartialEq>(
     texts: &'a [String],
     one: impl Fn(&str) -> anyhow::Result<T>,

@@ -67,7 +67,7 @@ pub(super) async fn run_history(daemon: &Daemon, flags: &ServiceHistoryFlags) ->
 /// Prints the fields in which two versions of a service's spec differ.
 ///
 /// # Errors
-/// If the service does not exist, or does not keep one of the versions.
+/// If the service does not exist, or if one of the versions is not in its history.
 pub(super) async fn run_diff(daemon: &Daemon, flags: &ServiceDiffFlags) -> anyhow::Result<Exit> {
     print(&diff(&records(daemon, &flags.service).await?, flags)?)?;
     Ok(Exit::Done)
@@ -80,7 +80,7 @@ async fn records(daemon: &Daemon, word: &str) -> anyhow::Result<Vec<SpecRecord>>
 
 fn state_word(records: &[SpecRecord], place: usize) -> &'static str {
     match records[place].outcome {
-        // A job has runs instead of rolling updates.
+        // Jobs have no rolling updates. Each change starts a new run instead.
         SpecOutcome::Unfinished if place + 1 == records.len() && records[place].spec.mode.is_job() => "current",
         SpecOutcome::Unfinished if place + 1 == records.len() => "updating",
         SpecOutcome::Unfinished => "replaced",

@@ -43,7 +43,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServicesFlags) -> anyhow::Resul
     run_for(daemon, flags, Vec::new()).await
 }
 
-/// Lists the services with these names, or all services if there is no name.
+/// Lists the services that have the given names. Lists all services if no name is given.
 ///
 /// # Errors
 /// Same as [`run`].
@@ -55,7 +55,7 @@ pub(crate) async fn run_for(daemon: &Daemon, flags: &ServicesFlags, refs: Vec<St
     Ok(Exit::Done)
 }
 
-/// Returns the matching services in the order of their names.
+/// Returns the matching services, sorted by name.
 fn listing(entries: &[pb::ServiceEntry], filters: &Filters) -> Listing {
     let services = entries.iter().filter_map(|entry| Some((entry, entry.service.as_ref()?)));
     let mut shown: Vec<_> = services.filter(|(_, service)| fits(service, filters)).collect();
@@ -84,7 +84,7 @@ fn row(entry: &pb::ServiceEntry, service: &pb::Service) -> Row {
     }))
 }
 
-/// Returns the column `Replicas` of a job, which describes its newest run.
+/// Returns the text of the column `Replicas` for a job. The text describes the newest run.
 fn job_column(entry: &pb::ServiceEntry, service: &pb::Service) -> Option<String> {
     let Some(run) = service.job_status.as_ref()?.runs.last() else { return Some("0/0 (no run yet)".to_owned()) };
     let text = job_replicas(entry.running.into(), entry.desired.into(), entry.completed.into(), run.total.into());
@@ -106,7 +106,7 @@ pub(crate) fn port_words(port: &PortConfig) -> PortWords {
     PortWords { protocol: protocol_word(port.protocol).to_owned(), published: port.published, target: port.target }
 }
 
-/// Returns the image name without the digest, which is too long for a table. `inspect` shows the
+/// Removes the digest from an image name, because it is too long for a table. `inspect` shows the
 /// digest.
 pub(crate) fn without_digest(image: &str) -> &str {
     match image.split_once('@') {

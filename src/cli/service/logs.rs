@@ -18,9 +18,9 @@ use crate::exit::Exit;
 /// the daemon itself waits some seconds for a leader. After the last attempt, the user gets the
 /// daemon's error.
 const RETRIES_MAX: u32 = 10;
-/// Idle timeout for lines that `--tail` holds back. Normally they are printed when the manager
-/// reports that it has sent all existing lines. Older managers do not report this, so the lines are
-/// also printed after this timeout.
+/// With `--tail`, lines are buffered until the manager reports that it has sent all existing lines.
+/// Older managers do not report this. So the buffered lines are also printed if nothing arrives for
+/// this time.
 const HOLD_MAX: Duration = Duration::from_secs(10);
 /// Delay between two attempts to restart a stream.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -47,7 +47,7 @@ pub(crate) struct ServiceLogsFlags {
     targets: Vec<String>,
 }
 
-/// Prints the log lines in the order of their time. With `--follow`, the command continues with the
+/// Prints the log lines in chronological order. With `--follow`, the command continues with the
 /// next leader if the connection to the current leader is lost.
 ///
 /// # Errors
@@ -87,9 +87,9 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceLogsFlags) -> anyhow::Re
     printer.finish()
 }
 
-/// Returns the buffer for `--tail`, which selects the last lines of all tasks together. Each task
-/// sends its own last lines. So the command must wait for the lines of all tasks before it can
-/// select. `--tail 0` needs no buffer.
+/// Returns the buffer for `--tail`, which applies to the combined log of all tasks. Each task sends
+/// its own last lines. So the command must receive the lines of all tasks before it can select the
+/// last ones. `--tail 0` needs no buffer.
 fn tail(options: pb::LogOptions, now: u64) -> Option<Tail<(Sink, Vec<u8>)>> {
     let most = usize::try_from(options.tail).ok().filter(|most| *most > 0)?;
     Some(Tail::new(most, if options.follow { now } else { u64::MAX }))
@@ -154,7 +154,7 @@ impl LogPrinter {
         Ok(())
     }
 
-    /// Prints the lines that were held back. After that, every line is printed immediately.
+    /// Prints the buffered lines. Later lines are printed immediately.
     fn release(&mut self) -> anyhow::Result<()> {
         let held = self.tail.take().into_iter().flat_map(Tail::into_lines);
         held.into_iter().try_for_each(|(sink, line)| write(sink, &line))
@@ -170,7 +170,7 @@ impl LogPrinter {
     }
 }
 
-/// Returns the names and ids from `words` whose service or task still exists.
+/// `words` contains names or ids of services and tasks. Returns those that still exist.
 async fn existing(daemon: &Daemon, words: &[String]) -> anyhow::Result<Vec<String>> {
     let mut existing = Vec::new();
     for word in words {
@@ -189,8 +189,8 @@ async fn existing(daemon: &Daemon, words: &[String]) -> anyhow::Result<Vec<Strin
     Ok(existing)
 }
 
-/// Returns the number of digits of the highest slot number of the services. Returns 0 if no
-/// replicated service is among `words`, because the log prefixes then need no padding.
+/// Returns how many digits the highest slot number of the services has. Returns 0 if `words`
+/// contains no replicated service, because the log prefixes then need no padding.
 async fn slot_width(daemon: &Daemon, words: &[String]) -> anyhow::Result<usize> {
     let mut widest = 0;
     for word in words {

@@ -97,8 +97,8 @@ impl ServiceNetworkEdits {
 }
 
 impl ResolvedNetworkEdits {
-    /// Changes the spec. Returns a message for each network that should be removed but is not in
-    /// the spec.
+    /// Changes the spec. Returns a message for each network that the user wants to remove but that
+    /// is not in the spec.
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Vec<String> {
         let networks = &mut spec.task.networks;
         let missing = self.removed.iter().filter(|(_, id)| networks.iter().all(|there| there.network != *id));
@@ -115,8 +115,8 @@ impl ResolvedNetworkEdits {
     }
 }
 
-/// Returns the id of an overlay network. Returns `word` itself if there is no such network, as for
-/// `host`.
+/// Returns the id of the overlay network named `word`. If there is no such overlay network, for
+/// example for `host`, returns `word` unchanged.
 async fn network_id(daemon: &Daemon, word: &str) -> anyhow::Result<String> {
     let request = pb::ObjectRequest { kind: pb::ObjectKind::Network.into(), r#ref: word.to_owned() };
     match daemon.control().get_object(request).await {

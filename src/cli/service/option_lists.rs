@@ -136,8 +136,8 @@ impl OptionLists {
 }
 
 impl OptionEdits {
-    /// Removes and then adds elements. Returns a message for each element that should be removed
-    /// but does not exist.
+    /// Removes list elements, then adds the new elements. Returns a message for each element that
+    /// the user wants to remove but that does not exist.
     pub(super) fn apply(&self, spec: &mut ContainerSpec) -> anyhow::Result<Vec<String>> {
         let mut missing = Missing::default();
         let paths = |texts: &[String]| texts.iter().map(|text| clean_path(text)).collect::<Vec<_>>();
@@ -178,7 +178,7 @@ impl OptionEdits {
     }
 }
 
-/// Messages about elements that could not be removed.
+/// Messages about list elements that could not be removed.
 #[derive(Default)]
 struct Missing(Vec<String>);
 
@@ -190,8 +190,8 @@ impl Missing {
     }
 }
 
-/// Adds elements. A new element replaces an existing element with the same key, so the command is
-/// idempotent.
+/// Adds elements to a list. A new element replaces an existing element that has the same key, so
+/// the command is idempotent.
 fn put<T>(list: &mut Vec<T>, added: Vec<T>, key_of: impl Fn(&T) -> String) {
     for item in added {
         match list.iter_mut().find(|other| key_of(other) == key_of(&item)) {

@@ -14,7 +14,7 @@ use crate::cli::flags::labels::labels;
 use crate::cli::flags::words::words;
 use crate::cli::format::units::parse_size;
 
-/// Flags for the program, its health, its log and its separation from the node.
+/// Flags for the program of a container, and for its health check, logging and isolation.
 #[derive(Args, Clone, Debug, Default)]
 pub(super) struct ContainerOptionFlags {
     /// Run an init inside each container that forwards signals and reaps processes
@@ -115,7 +115,8 @@ enum SecurityOption {
     AppArmor(String),
 }
 
-/// Reads a value of `--security-opt`. For a seccomp profile, reads its file.
+/// Parses a value of `--security-opt`. If the value is the path of a seccomp profile, reads this
+/// file.
 fn parse_security_option(text: &str) -> Result<SecurityOption, String> {
     Ok(match text.split_once(['=', ':']).unwrap_or((text, "true")) {
         ("no-new-privileges", value @ ("true" | "false")) => SecurityOption::NoNewPrivileges(value == "true"),
@@ -158,8 +159,8 @@ impl ContainerOptionFlags {
             _ if health.test == HealthTest::None => health.test = HealthTest::Inherit,
             _ => {}
         }
-        // The spec stores milliseconds, and zero means the default. So round up, to keep a time
-        // below one millisecond from becoming zero.
+        // The spec stores milliseconds, and zero means the default. Round up, so that a time below
+        // one millisecond does not become zero.
         let span = |nanos: Option<u64>| nanos.map(|nanos| Duration::from_millis(nanos.div_ceil(1_000_000)));
         set(&mut health.interval, span(given.interval));
         set(&mut health.timeout, span(given.timeout));
@@ -170,7 +171,7 @@ impl ContainerOptionFlags {
     }
 }
 
-/// Returns the hooks for these command lines, or `None` if the user gave no such flag.
+/// Converts command lines to hooks. Returns `None` if the user did not give the flag.
 fn hooks(lines: &[String]) -> anyhow::Result<Option<Vec<Hook>>> {
     let hook = |line: &String| Ok(Hook { command: words(line)?, ..Hook::default() });
     let hooks = lines.iter().filter(|line| !line.is_empty()).map(hook).collect::<anyhow::Result<_>>()?;

@@ -10,7 +10,8 @@ use crate::cli::error::usage;
 use crate::cli::flags::placement::constraint;
 use crate::cli::format::units::parse_duration;
 
-/// The flags with one value. If the user omits a flag, its value in the spec does not change.
+/// The flags that take a single value. If the user omits a flag, its value in the spec does not
+/// change.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct PlacementSettings {
     /// Whether tasks go to the emptiest node or to the fullest node with room (default: spread)
@@ -28,7 +29,7 @@ pub(crate) struct PlacementSettings {
     rebalance_every: Option<Duration>,
 }
 
-/// The lists of `service create`.
+/// The flags of `service create` that set the placement lists.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct PlacementLists {
     /// Prefer nodes that satisfy this constraint
@@ -48,7 +49,7 @@ pub(crate) struct PlacementLists {
     generic_resource: Vec<String>,
 }
 
-/// The flags of `service update` that add elements to these lists, or remove elements.
+/// The flags of `service update` that add or remove elements of the placement lists.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct PlacementEdits {
     /// Add a soft constraint
@@ -115,7 +116,7 @@ impl PlacementSettings {
 }
 
 impl PlacementLists {
-    /// Adds the elements to the spec.
+    /// Adds the values of the flags to the lists in the spec.
     ///
     /// # Errors
     /// If the value of a flag is invalid.
@@ -129,8 +130,8 @@ impl PlacementLists {
 }
 
 impl PlacementEdits {
-    /// Removes and adds the elements. Returns a message for each element that should be removed but
-    /// does not exist.
+    /// Removes and adds list elements. Returns a message for each element that the user wants to
+    /// remove but that does not exist.
     ///
     /// # Errors
     /// If the value of a flag is invalid.
@@ -152,8 +153,8 @@ impl PlacementEdits {
     }
 }
 
-/// Removes the elements with the keys in `gone`, and replaces or adds the new elements. Returns a
-/// message for each key in `gone` that no element has.
+/// Removes the elements whose key is in `gone`. Then adds the new elements, which replace elements
+/// with the same key. Returns a message for each key in `gone` that was not found.
 fn edit<T>(list: &mut Vec<T>, key: fn(&T) -> String, (kind, gone): (&str, Vec<String>), added: Vec<T>) -> Vec<String> {
     let has_key = |item: &T, wanted: &str| key(item).eq_ignore_ascii_case(wanted);
     let missing = gone.iter().filter(|wanted| !list.iter().any(|item| has_key(item, wanted)));

@@ -1,4 +1,4 @@
-//! Creates the prefix that `service logs` prints before each line. This file does no I/O.
+//! Creates the prefix of each line in the output of `service logs`. This file does no I/O.
 
 use std::collections::BTreeMap;
 

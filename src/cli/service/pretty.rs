@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::cli::format::units::{binary_size, go_duration};
 
-/// Converts the JSON of a service to a text for people.
+/// Converts the JSON of a service to human-readable text.
 pub(super) fn pretty(service: &Value) -> String {
     let spec = &service["Spec"];
     let task = &spec["TaskTemplate"];
@@ -33,7 +33,7 @@ pub(super) fn pretty(service: &Value) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Returns a text unchanged, and any other value as JSON.
+/// Returns the content of a JSON string. Any other value is formatted as JSON.
 pub(crate) fn word(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }

@@ -1,5 +1,5 @@
-//! Creates the lines of `service inspect --pretty` about modes, jobs and the placement rules that
-//! Docker does not have. This file does no I/O.
+//! Creates the lines of `service inspect --pretty` for service modes, jobs and Skep's own placement
+//! rules. This file does no I/O.
 
 use serde_json::Value;
 
@@ -55,7 +55,7 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// Adds a line for each of the fields that is set. Each field has its key and its label.
+/// Adds one line for each field that is set. Each field is given as a key and a label.
 fn add(lines: &mut Vec<String>, part: &Value, show: fn(&Value) -> String, fields: &[(&str, &str)]) {
     let set = fields.iter().filter(|(key, _)| !part[*key].is_null());
     lines.extend(set.map(|(key, label)| format!(" {label}:\t{}", show(&part[*key]))));

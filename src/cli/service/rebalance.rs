@@ -16,7 +16,7 @@ use crate::cli::service;
 use crate::cli::wait::{WaitFlags, retry_after_delay};
 use crate::exit::Exit;
 
-/// Interval between two checks whether the moves have ended.
+/// Interval at which the command checks whether the tasks have moved.
 const POLL_EVERY: Duration = Duration::from_millis(200);
 
 /// Flags of `service rebalance`.
@@ -75,8 +75,8 @@ async fn move_all(daemon: &Daemon, found: &pb::Service) -> anyhow::Result<()> {
     }
 }
 
-/// Asks the managers for the next moves. The call is safe to retry, because it starts no move while
-/// another move is in progress.
+/// Asks the managers to move more tasks. The call is safe to retry, because it does nothing while
+/// another task is still moving.
 async fn ask(daemon: &Daemon, found: &pb::Service, dry_run: bool) -> anyhow::Result<pb::RebalanceReply> {
     let mut tries = 0;
     loop {

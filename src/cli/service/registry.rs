@@ -1,5 +1,5 @@
-//! Resolves the image name of a service to a digest, and finds the login with which the nodes pull
-//! the image.
+//! Resolves the image name of a service to a digest. Also finds the credentials that the nodes need
+//! to pull the image.
 
 use clap::Args;
 use skep_image_reference::ImageReference;
@@ -21,8 +21,8 @@ pub(crate) struct RegistryFlags {
 }
 
 impl RegistryFlags {
-    /// Returns the user's login for the registry of an image if the flags ask for it. Prints a
-    /// warning if the user has no such login.
+    /// Returns the user's credentials for the registry of an image, if `--with-registry-auth` is
+    /// set. Prints a warning if the user is not logged in to this registry.
     ///
     /// # Errors
     /// If the user's credentials cannot be read.
@@ -37,10 +37,9 @@ impl RegistryFlags {
     }
 }
 
-/// Returns the digest or id of the image that a name refers to now. The spec of the service stores
-/// it, because the name can refer to another image later. Returns an empty text if the image is
-/// unknown, or if the name already contains a digest. Prints a warning if the registry gave no
-/// answer.
+/// Resolves an image name to its current digest or id. The service spec stores the result, because
+/// the name can refer to another image later. Returns an empty string if the image is unknown, or
+/// if the name already contains a digest. Prints a warning if the registry does not answer.
 ///
 /// # Errors
 /// If the user's credentials cannot be read, or if the daemon does not answer.

@@ -5,23 +5,22 @@ use std::collections::BTreeMap;
 
 use skep_proto::pb;
 
-/// After an interruption, the command requests lines again, beginning this many milliseconds before
-/// the newest printed line. So it also gets lines that arrive late, and lines of a node whose clock
-/// is behind.
+/// After an interruption, the new request starts this many milliseconds before the newest printed
+/// line. So the command also gets delayed lines, and lines from a node whose clock is behind.
 const OVERLAP_MS: u64 = 10_000;
 
 /// A source of lines: the id of a task, and whether the lines are from its standard error. Lines of
 /// one source arrive in order.
 type SourceKey = (Vec<u8>, bool);
 
-/// The newest printed lines of a source. They are recognized if they arrive again.
+/// Identifies the newest printed lines of a source, so that they are not printed twice.
 #[derive(Clone, Copy, Debug, Default)]
 struct Position {
     /// Time of the newest printed line, in Unix milliseconds.
     at: u64,
-    /// Number of printed lines with that time.
+    /// Number of printed lines whose time is `at`.
     count: u32,
-    /// Number of lines with that time that have arrived again since the last interruption.
+    /// Number of lines whose time is `at` and that were received again since the last interruption.
     repeated: u32,
 }
 
@@ -29,16 +28,16 @@ struct Position {
 #[derive(Debug)]
 pub(super) struct PrintedLines {
     options: pb::LogOptions,
-    /// Time when the command started, in Unix milliseconds. A request after an interruption cannot
-    /// use `--tail`, so it returns too many lines. If the user gave `--tail`, older lines are
-    /// dropped for tasks that have no printed lines yet.
+    /// Time when the command started, in Unix milliseconds. The request after an interruption
+    /// cannot use `--tail`, so it returns too many lines. If the user gave `--tail` and a task has
+    /// no printed lines yet, its lines from before this time are dropped.
     started_at: u64,
     newest: u64,
     positions: BTreeMap<SourceKey, Position>,
 }
 
 impl PrintedLines {
-    /// Creates the state before the first line.
+    /// Creates the initial state, in which no line has been printed.
     pub(super) fn new(options: pb::LogOptions, started_at: u64) -> Self {
         Self { options, started_at, newest: 0, positions: BTreeMap::new() }
     }
@@ -61,8 +60,8 @@ impl PrintedLines {
         *position = Position { at: line.at, count, repeated: count };
     }
 
-    /// Handles a line that arrived after an interruption. Returns whether the line must be printed,
-    /// because it was not printed before.
+    /// Handles a line that arrived after an interruption. Returns true if the line has not been
+    /// printed yet.
     pub(super) fn is_new(&mut self, line: &pb::LogLine) -> bool {
         let shown = match self.positions.get_mut(&(line.task.clone(), line.stderr)) {
             None => self.options.tail >= 0 && line.at < self.started_at,

@@ -59,11 +59,12 @@ impl UpdateActionFlags {
         self != Self::default()
     }
 
-    /// Carries out the action and prints the name of the service. Then waits until the service has
-    /// converged, except after a pause.
+    /// Pauses, resumes, aborts or rolls back the update, and prints the name of the service. Then
+    /// waits until the service has converged, except after a pause.
     ///
     /// # Errors
-    /// If the action does not fit the state of the update, or the service does not converge in time.
+    /// If the action is not possible in the current state of the update, or if the service does not
+    /// converge in time.
     pub(super) async fn run(self, daemon: &Daemon, word: &str, wait: &WaitFlags) -> anyhow::Result<Exit> {
         let action = match self {
             Self { pause: true, .. } => pb::UpdateAction::Pause,

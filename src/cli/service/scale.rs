@@ -22,7 +22,7 @@ pub(crate) struct ScaleFlags {
     targets: Vec<String>,
 }
 
-/// Scales all services, then waits until all of them have converged.
+/// Scales the given services, then waits until all of them have converged.
 ///
 /// # Errors
 /// If a service could not be scaled or does not converge in time. The errors of all services are

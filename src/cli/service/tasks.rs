@@ -80,7 +80,7 @@ const COLUMNS: [Column; 8] = [
     Column { header: "PORTS", field: "Ports" },
 ];
 
-/// Options for the display of tasks: whether values are complete, and whether ids replace names.
+/// Options for displaying tasks: whether values are truncated, and whether ids replace names.
 #[derive(Clone, Copy, Debug, Default)]
 struct TaskDisplay {
     now: Moment,
@@ -103,7 +103,7 @@ pub(super) async fn run_for_services(daemon: &Daemon, flags: ServiceTasksFlags) 
     Ok(exit)
 }
 
-/// Describes the load of an autoscaled service and the last change of its replicas.
+/// Describes the load of an autoscaled service, and the last change in its number of replicas.
 fn scale_note(entry: &pb::ServiceEntry, now: Moment) -> Option<String> {
     let service = entry.service.as_ref()?;
     let settings = service.spec.as_ref()?.autoscale.as_ref()?;
@@ -116,7 +116,8 @@ fn scale_note(entry: &pb::ServiceEntry, now: Moment) -> Option<String> {
     Some(format!("{name} scales between {min} and {max} replicas: {load}{}", last.unwrap_or_default()))
 }
 
-/// Lists the tasks of all successful requests, then returns the errors of the failed requests.
+/// Prints the tasks that the successful requests returned. Then returns the errors of the failed
+/// requests.
 ///
 /// # Errors
 /// If a flag is invalid or the daemon returns an error.
@@ -171,7 +172,7 @@ fn listing(entries: Vec<pb::TaskEntry>, filters: &Filters, display: TaskDisplay)
     Listing { columns: &COLUMNS, rows: rows.collect(), id_field: "ID" }
 }
 
-/// A task with the names that are shown for it.
+/// A task, with the names of its service and node for the display.
 struct DisplayedTask {
     entry: pb::TaskEntry,
     task: pb::Task,
@@ -215,7 +216,7 @@ impl DisplayedTask {
     }
 
     /// Returns the host-mode ports of a running task. Fixed port numbers come from the spec. The
-    /// node has chosen the other numbers.
+    /// other port numbers were chosen by the node.
     fn host_ports(&self, status: &pb::TaskStatus) -> Vec<PortConfig> {
         if status.state != i32::from(pb::TaskState::Running) {
             return Vec::new();

@@ -50,7 +50,7 @@ pub(crate) struct ServiceUpdateFlags {
     service: String,
 }
 
-/// Flags that add elements to the lists in the spec, or remove elements.
+/// Flags that add or remove elements of the lists in the spec.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct ListEdits {
     /// Add or update a service label
@@ -160,9 +160,9 @@ async fn run_action(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::Resu
     flags.action.run(daemon, &flags.service, &flags.wait).await
 }
 
-/// Reads the service, changes its spec and writes it back. If another user has changed the service
-/// in between, the change is applied again to the new spec. This fails if both users have changed
-/// the same field.
+/// Reads the service, changes its spec and writes the spec back. If another user has changed the
+/// service in the meantime, applies the change again to the new spec. Fails if both users have
+/// changed the same field.
 ///
 /// # Errors
 /// If the service does not exist, if the change is invalid or conflicts with the change of another
@@ -175,7 +175,8 @@ pub(super) async fn change(
     change_with_login(daemon, word, edit, &RegistryFlags::default()).await
 }
 
-/// Does the same as [`change`], and also sends the user's login if the flags ask for it.
+/// Same as [`change`], but also sends the user's registry credentials if `--with-registry-auth` is
+/// set.
 async fn change_with_login(
     daemon: &Daemon,
     word: &str,

@@ -35,7 +35,7 @@ pub(crate) enum StackCommand {
     Rm(StackRemoveFlags),
 }
 
-/// Runs a command. `config` needs no daemon.
+/// Runs a subcommand of `stack`. Only `stack config` works without a daemon.
 ///
 /// # Errors
 /// If the command fails.

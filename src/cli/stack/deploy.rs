@@ -20,7 +20,7 @@ use crate::exit::Exit;
 /// Maximum number of images that are looked up at the same time.
 const LOOKUPS_MAX: usize = 16;
 
-/// Flags that `deploy` and `plan` share.
+/// Common flags of `stack deploy` and `stack plan`.
 #[derive(Args, Clone, Debug)]
 struct RequestFlags {
     #[command(flatten)]
@@ -85,8 +85,8 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     let stack = flags.request.files.stack(Some(&flags.stack))?;
     refuse_missing(&stack.remarks.missing)?;
     let mut request = pb::DeployStackRequest { no_rollback: flags.no_rollback, ..flags.request.of(&stack) };
-    // Request the plan first. It reports all problems with their lines, before any registry is
-    // contacted.
+    // Request the plan first. So the user sees all problems and their line numbers before any
+    // registry is contacted.
     let problems = daemon.control().get_stack_plan(request.clone()).await?.into_inner().problems;
     refuse_problems(&stack, problems.iter())?;
     resolve_images(daemon, &mut request, flags.request.resolve_image).await?;
@@ -125,7 +125,8 @@ fn refuse_problems<'a>(stack: &Stack, problems: impl Iterator<Item = &'a pb::Sta
     error::all(problems.map(|problem| anyhow!(plan::problem_text(stack, problem))).collect())
 }
 
-/// Prints the changes that the managers have made, and waits for their result.
+/// Prints the changes that the managers have made. Then waits until the deploy has succeeded or
+/// failed.
 async fn follow(daemon: &Daemon, name: &str, applied: &pb::StackPlan, flags: &WaitFlags) -> anyhow::Result<Exit> {
     if !flags.quiet {
         print(&plan::applied(name, applied))?;
@@ -140,8 +141,8 @@ fn image(spec: Option<&pb::ServiceSpec>) -> &str {
     spec.and_then(|spec| spec.task.as_ref()?.container.as_ref()).map_or("", |container| &container.image)
 }
 
-/// Resolves each image name to its current digest or id, and stores the result in the specs. If an
-/// image is not resolved, the service keeps its previous digest, unless the image name has changed.
+/// Resolves each image name to its current digest or id, and stores the result in the specs. If a
+/// name cannot be resolved and has not changed, the service keeps its previous digest.
 async fn resolve_images(
     daemon: &Daemon,
     request: &mut pb::DeployStackRequest,

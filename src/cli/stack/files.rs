@@ -1,4 +1,4 @@
-//! Reads the Compose files of this machine, and implements `stack config`.
+//! Reads Compose files from the local disk, and implements `stack config`.
 
 use std::env;
 use std::fs::File;
@@ -13,10 +13,10 @@ use crate::cli::error::{self, usage};
 use crate::cli::output::{print, print_to_stderr};
 use crate::exit::Exit;
 
-/// The files that are tried if the user has named none. *Source:* the Compose Specification.
+/// The file names to try if the user gives none. *Source:* the Compose Specification.
 const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
 
-/// Maximum size of a file in bytes. A larger file is refused, because it may be endless.
+/// Maximum size of a file in bytes. The limit protects against endless input.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Flags that choose the files of a stack.
@@ -101,8 +101,8 @@ pub(super) fn refuse_missing(missing: &[Remark]) -> anyhow::Result<()> {
     error::all(missing.iter().map(|remark| anyhow::anyhow!("read {remark}")).collect())
 }
 
-/// Checks the files and prints them as one file. A missing env file or secret causes only a
-/// warning, because the printed file still names it.
+/// Checks the Compose files and prints them as one file. A missing env file or secret causes only a
+/// warning, because the output still refers to it.
 pub(super) fn config(flags: &ConfigFlags) -> anyhow::Result<Exit> {
     let project = flags.files.project(flags.stack.as_deref(), flags.skip_interpolation)?;
     if !flags.skip_interpolation {

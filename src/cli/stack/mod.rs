@@ -1,4 +1,5 @@
-//! `skep stack`: commands for groups of services that Compose files describe.
+//! `skep stack`: commands for stacks. A stack is a group of services that is defined in Compose
+//! files.
 //!
 //! *Input and output*: [`files`] reads the Compose files of this machine with the crate
 //! `skep_compose`. [`deploy`] sends the result to the managers, which compare it with the cluster.

@@ -1,4 +1,4 @@
-//! Describes the changes of a stack, before and after they are made.
+//! Describes the planned changes and the applied changes of a stack.
 
 use serde_json::Value;
 use skep_compose::Stack;
@@ -8,8 +8,8 @@ use skep_proto::pb::{self, StackAction};
 use crate::cli::service::conflict::changes;
 use crate::cli::service::list::without_digest;
 
-/// Returns the words for an action: its sign and its verb in a plan, and its verb in the report of
-/// a deploy.
+/// Returns three values for an action: the symbol and the verb for a plan, and the verb for the
+/// report of a deploy.
 fn words(action: StackAction) -> Option<(char, &'static str, &'static str)> {
     match action {
         StackAction::Create => Some(('+', "create", "Creating")),
@@ -20,7 +20,8 @@ fn words(action: StackAction) -> Option<(char, &'static str, &'static str)> {
     }
 }
 
-/// Returns one line for each change that the managers have made, with Docker's words.
+/// Returns one line for each change that the managers have made. The wording is the same as in
+/// Docker.
 pub(super) fn applied(name: &str, plan: &pb::StackPlan) -> String {
     if !plan.changes {
         return format!("Stack {name} is unchanged\n");
@@ -49,7 +50,8 @@ pub(super) fn describe(stack: &Stack, plan: &pb::StackPlan) -> String {
         count(&[StackAction::Remove]),
         count(&[StackAction::Keep, StackAction::Orphan]),
     ));
-    // Skip problems of secrets and configs without data. The remarks already report them.
+    // Skip problems of secrets and configs whose data is missing. They are already reported as
+    // remarks.
     let is_service = |name: &str| stack.spec.services.iter().any(|service| service.name() == name);
     let external = plan.problems.iter().filter(|problem| is_service(&problem.subject));
     let mut missing: Vec<String> = stack.remarks.missing.iter().map(|remark| format!("  {remark}")).collect();
@@ -60,7 +62,7 @@ pub(super) fn describe(stack: &Stack, plan: &pb::StackPlan) -> String {
     lines.into_iter().chain(missing).map(|line| line + "\n").collect()
 }
 
-/// Returns the changed fields of a service, or the main facts about a new one.
+/// Returns the changed fields of an existing service, or a summary of a new service.
 fn details(step: &pb::StackStep) -> Vec<String> {
     let read = |spec: &Option<pb::ServiceSpec>| ServiceSpec::try_from(spec.clone()?).ok();
     match (read(&step.before), read(&step.after)) {
@@ -97,8 +99,8 @@ fn differences(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
         .collect()
 }
 
-/// Returns a value without its empty parts. It also leaves out the ids of secrets and configs,
-/// because a new object gets its real id only in the deploy.
+/// Formats a value and omits its empty parts. Also omits the ids of secrets and configs, because a
+/// new object gets its real id only when it is deployed.
 fn short_text(value: &Value) -> String {
     match value {
         Value::String(text) if !text.contains(char::is_control) => text.clone(),
@@ -118,7 +120,7 @@ fn place(stack: &Stack, problem: &pb::StackProblem) -> String {
     stack.places.get(subject).map_or_else(|| subject.clone(), |place| format!("{subject} ({place})"))
 }
 
-/// Returns a problem as a text that completes "failed to".
+/// Describes a problem. The text is written to follow "failed to".
 pub(super) fn problem_text(stack: &Stack, problem: &pb::StackProblem) -> String {
     format!("deploy {}: failed to {}", place(stack, problem), problem.message)
 }

@@ -1,12 +1,13 @@
-//! Interprets the progress of a stack: whether a wait is over, and what to show until then.
+//! Interprets the progress of a stack. Decides whether the command can stop waiting, and what to
+//! display until then.
 
 use skep_proto::pb::{self, StackState};
 
-/// Maximum number of services that the progress display shows. A larger stack shows only services
-/// that have not converged, because the display must fit into a terminal.
+/// Maximum number of services in the progress display. For a larger stack, only the services that
+/// have not converged are shown, so that the display fits into a terminal.
 const SERVICES_SHOWN_MAX: usize = 20;
 
-/// The state of a wait for a revision.
+/// The state of a stack revision for which the command waits.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Waiting,
@@ -17,8 +18,7 @@ pub(super) enum Verdict {
     RolledBack(String),
 }
 
-/// Returns the state of the wait for the revision with this number. The number is 0 if the stack
-/// has no history.
+/// Returns the state of the revision `number`. `number` is 0 if the stack has no history.
 pub(super) fn verdict(progress: &pb::StackProgress, number: u64) -> Verdict {
     let revisions = progress.stack.as_ref().map_or(&[][..], |stack| &stack.revisions);
     let is_removed =
@@ -57,7 +57,7 @@ pub(super) fn verdict(progress: &pb::StackProgress, number: u64) -> Verdict {
     }
 }
 
-/// Returns the state of the wait from the progress of all services, including unchanged services.
+/// Derives the verdict from the progress of all services, including unchanged services.
 fn services_verdict(services: &[pb::StackServiceProgress]) -> Verdict {
     let mut verdict = Verdict::Done;
     for service in services.iter().filter(|service| !has_converged(service)) {

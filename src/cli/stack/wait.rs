@@ -1,5 +1,5 @@
-//! Waits for the managers to finish a change of a stack. If the wait ends early, the managers still
-//! finish the change.
+//! Waits until the managers have finished changing a stack. If the command stops waiting early, the
+//! managers still finish the change.
 
 use anyhow::bail;
 use skep_proto::pb;
@@ -73,7 +73,7 @@ pub(super) async fn until(
     }
 }
 
-/// Watches a stack, and starts again if the leader changes.
+/// Watches a stack. Restarts the watch if the leader changes.
 async fn follow(
     daemon: &Daemon,
     name: &str,

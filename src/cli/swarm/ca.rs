@@ -17,7 +17,7 @@ use crate::cli::format::units::parse_duration;
 use crate::cli::node;
 use crate::cli::output::{print, print_to_stderr};
 
-/// Maximum number of failed attempts in a row to watch the replacement of the root certificate. A
+/// Maximum number of consecutive failed attempts to watch the rotation of the root certificate. A
 /// watch fails, for example, if the leader changes. In each attempt, the managers also wait some
 /// seconds for a new leader.
 const WATCHES_MAX: u32 = 10;
@@ -120,7 +120,7 @@ async fn print_rotation_progress(daemon: &Daemon) -> anyhow::Result<()> {
     }
 }
 
-/// Prints the progress until the replacement is complete. Returns the new root certificate.
+/// Prints the progress until the root certificate is replaced. Returns the new root certificate.
 async fn follow(daemon: &Daemon, quiet: bool) -> anyhow::Result<String> {
     let mut last_line = String::new();
     let mut failed_watches = 0;
@@ -154,7 +154,7 @@ async fn follow(daemon: &Daemon, quiet: bool) -> anyhow::Result<String> {
     )
 }
 
-/// Returns one line about the progress. If a node is down, the line says what to do about the node.
+/// Describes the progress in one line. If a node is down, the line also tells the user what to do.
 fn line(progress: &pb::RotationProgress) -> String {
     if !progress.running {
         return "root certificate replaced; the join tokens have changed, see `skep swarm join-token`".to_owned();
@@ -170,8 +170,8 @@ fn line(progress: &pb::RotationProgress) -> String {
         line +=
             &format!("; waiting for {names}{more} (down): start it, or give it up with `{}`", abandon_command(first));
     }
-    // Nodes that are up get their new certificates automatically. If only a few are left, list them
-    // anyway, because one of them may be stuck.
+    // Nodes that are up get their new certificates automatically. If only a few nodes remain, list
+    // them anyway, because one of them may be stuck.
     if down.is_empty() && (1..=NAMES_MAX).contains(&waiting.len()) {
         let names: Vec<&str> = waiting.iter().map(|wait| wait.name.as_str()).collect();
         line += &format!("; waiting for {}", names.join(", "));
@@ -179,8 +179,9 @@ fn line(progress: &pb::RotationProgress) -> String {
     line
 }
 
-/// Returns the command to stop waiting for a node. The command demotes a manager first, because a
-/// manager cannot vote without a valid certificate.
+/// Returns the command line that makes the rotation stop waiting for a node. If the node is a
+/// manager, the command line first demotes it, because a manager cannot vote without a valid
+/// certificate.
 fn abandon_command(wait: &pb::RotationWait) -> String {
     let name = &wait.name;
     let demote = if wait.manager { format!("skep node demote {name} && ") } else { String::new() };

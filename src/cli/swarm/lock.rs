@@ -1,4 +1,5 @@
-//! The `swarm unlock` and `swarm unlock-key` commands, for the key that locked managers need.
+//! The commands `swarm unlock` and `swarm unlock-key`. A locked manager needs the unlock key to
+//! start.
 
 use std::time::{Duration, Instant};
 
@@ -13,11 +14,11 @@ use crate::cli::error::timed_out;
 use crate::cli::output::{print, print_to_stderr};
 use crate::cli::secret;
 
-/// Maximum time until all managers that are up have applied a new autolock setting or unlock key.
-/// They usually need only milliseconds, but a machine can be under heavy load.
+/// Time limit for all running managers to apply a new autolock setting or unlock key. They usually
+/// need only milliseconds, but a machine can be under heavy load.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Interval between two checks whether the managers have applied the change.
+/// Interval at which the command checks whether the managers have applied the change.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Flags of `swarm unlock`.
@@ -71,7 +72,7 @@ pub(super) async fn unlock_key(daemon: &Daemon, flags: &UnlockKeyFlags) -> anyho
 /// about managers that are down.
 ///
 /// # Errors
-/// If a manager that is up takes too long.
+/// If a running manager does not apply the change in time.
 pub(super) async fn wait_for_managers(daemon: &Daemon, quiet: bool) -> anyhow::Result<()> {
     let begun = Instant::now();
     loop {

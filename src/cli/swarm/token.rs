@@ -1,5 +1,5 @@
-//! The `swarm join-token` command: shows or replaces the default token of a role, or creates a
-//! token with limits.
+//! The `swarm join-token` command. It shows or replaces the default token of a role, or creates a
+//! token that is limited in time or in number of uses.
 
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ fn created_token(flags: &JoinTokenFlags, reply: pb::TokenReply) -> JoinTokenInfo
     JoinTokenInfo { token: reply.token, address, limits }
 }
 
-/// Returns the remaining limits of a token as text, or the reason why it is no longer valid.
+/// Describes how long and how often a token can still be used, or why it is no longer valid.
 fn limits(grant: &pb::TokenGrant, now: Moment) -> Result<String, String> {
     let left = Moment(grant.expires_at).since(now);
     if grant.expires_at != 0 && left.is_zero() {
@@ -97,7 +97,7 @@ fn limits(grant: &pb::TokenGrant, now: Moment) -> Result<String, String> {
     Ok(if parts.is_empty() { String::new() } else { format!("The token is valid {}.\n\n", parts.join(", ")) })
 }
 
-/// Returns a duration in lower-case words, for the middle of a sentence.
+/// Formats a duration in lowercase words, for use inside a sentence.
 fn in_words(span: Duration) -> String {
     human_duration(span).to_lowercase()
 }

@@ -15,7 +15,7 @@ use crate::cli::error::usage;
 use crate::cli::format::units::parse_duration;
 use crate::cli::output::print;
 
-/// Flags of `swarm update`. Settings without a flag do not change.
+/// Flags of `swarm update`. If a flag is omitted, its setting does not change.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct SwarmUpdateFlags {
     /// Interval between two heartbeats of a node; a node is down after three intervals without a

@@ -98,7 +98,7 @@ struct CacheUsage {
 }
 
 impl ImageUsage {
-    /// Returns the size of the layers that no other image has.
+    /// Returns the size of the layers that are not shared with another image.
     fn unique_size(&self) -> u64 {
         self.size.saturating_sub(u64::try_from(self.shared_size).unwrap_or_default())
     }
@@ -193,7 +193,7 @@ fn image_row(image: &ImageUsage, now: Moment) -> Row {
     }))
 }
 
-/// Shows how much disk space images, containers and volumes use.
+/// Shows the disk usage of images, containers and volumes.
 ///
 /// # Errors
 /// If the format is invalid or the daemon returns an error.

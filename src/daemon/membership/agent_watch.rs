@@ -1,5 +1,5 @@
-//! Reacts when the agent reports a change of the whole node: its removal from the swarm, a new
-//! certificate, or a new role.
+//! Reacts when the agent reports that the node was removed from the swarm, has a new certificate,
+//! or has a new role.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +21,7 @@ use crate::daemon::disk::{self, SwarmFile};
 const MANAGER_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Interval at which a manager checks whether its certificate expires soon. "Soon" means that a
-/// tenth of the lifetime is left. That tenth is at least six minutes, so one check per minute is
-/// enough.
+/// tenth of the lifetime is left. This is at least six minutes, so one check per minute is enough.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Membership {
@@ -101,8 +100,7 @@ impl Membership {
         }
     }
 
-    /// Gives this node the role that its certificate contains. Returns `false` if the caller must
-    /// retry.
+    /// Switches this node to the role in its certificate. Returns `false` if the caller must retry.
     async fn apply_role(self: &Arc<Self>, identity: &Identity) -> bool {
         let (is_manager, swarm) = match &*self.state.lock().await {
             State::Active(active) => (active.manager.is_some(), active.swarm.clone()),
@@ -119,7 +117,8 @@ impl Membership {
         taken.is_ok()
     }
 
-    /// Becomes a manager. Writes `swarm.json` first, because a restart reads the role from it.
+    /// Makes this node a manager. Writes `swarm.json` first, because the daemon reads the role from
+    /// this file after a restart.
     async fn become_manager(self: &Arc<Self>, swarm: SwarmFile, identity: &Identity) -> anyhow::Result<()> {
         let _role_lock = self.role_lock.lock().await;
         let (swarm, epoch, cancel_join) = self.manager_settings(swarm, identity.node).await?;
@@ -143,9 +142,9 @@ impl Membership {
         Ok(())
     }
 
-    /// Returns the settings of this node as a manager, and the latest epoch that the node knows.
-    /// The node must join the managers of this epoch. So the function fails while the node knows no
-    /// such manager, either by address or from a session of its agent.
+    /// Returns the manager settings for this node, and the latest epoch that the node knows. The
+    /// node must join the managers of this epoch. So the function fails if the node has neither an
+    /// address of such a manager nor an agent session with one.
     async fn manager_settings(
         &self,
         swarm: SwarmFile,
@@ -164,8 +163,8 @@ impl Membership {
             _ => bail!("become a manager: this node has just left the swarm"),
         };
         let listen = listen_address(&swarm)?;
-        // If this node was a manager before, its agent still lists the node's own address. Remove
-        // it.
+        // If this node was a manager before, its own address is still in the agent's list of
+        // managers. Remove this address.
         let own = address::local_agent_address(listen).to_string();
         known.retain(|manager| *manager != own);
         let managers = if known.is_empty() { swarm.managers.clone() } else { known };
@@ -175,8 +174,8 @@ impl Membership {
         Ok((SwarmFile { manager: true, listen: listen.to_string(), advertise, managers, ..swarm }, epoch, cancel_join))
     }
 
-    /// Becomes a worker and removes the manager's files. The other managers have already removed
-    /// the vote of this node.
+    /// Makes this node a worker and removes the manager's files. The other managers have already
+    /// removed this node from the Raft voters.
     async fn become_worker(&self) -> anyhow::Result<()> {
         let mut state = self.state.lock().await;
         let State::Active(active) = &mut *state else { return Ok(()) };

@@ -1,5 +1,5 @@
-//! Autolock: keeps the keys of a manager encrypted, so that it needs the unlock key after a
-//! restart.
+//! Autolock: keeps the keys of a manager encrypted, so that the manager needs the unlock key after
+//! a restart.
 //!
 //! The keys are the node's TLS key, the key of the Raft log, and the key of the agent's task list.
 //! The vault (`skep_agent::vault`) contains the key that encrypts them. Whenever the cluster object
@@ -30,8 +30,8 @@ use crate::daemon::disk::{self, SwarmFile};
 /// Pause before the next attempt if the keys could not be changed on disk.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Time limit for Raft to change its key. This takes a few writes. After the limit, the change
-/// continues in the background.
+/// Time limit for Raft to change its encryption key, which takes a few writes. If the limit is
+/// exceeded, the change continues in the background.
 const KEY_CHANGE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Interval at which the keys are checked even if nothing has changed. If a notification about a
@@ -50,7 +50,7 @@ pub(crate) struct LockedManager {
 }
 
 impl LockedManager {
-    /// Returns the error message for all commands that need the swarm.
+    /// Returns the error message that swarm commands get while the manager is locked.
     pub(super) fn refusal(&self) -> String {
         format!(
             "this manager is locked: its keys are encrypted with the swarm's unlock key; run `skep swarm unlock` here and enter that key, \
@@ -68,9 +68,9 @@ enum KeyChange {
     Unseal,
 }
 
-/// Returns whether the keys on disk must be encrypted or decrypted. `applied` is the version of the
-/// autolock setting that was applied last. An older version is stale and changes nothing. Stale
-/// versions appear when the log is replayed after a restart.
+/// Decides whether the keys on disk must be encrypted or decrypted. `applied` is the last applied
+/// version of the autolock setting. An older version is stale and changes nothing. Stale versions
+/// appear when the Raft log is replayed after a restart.
 fn key_change(lock: &Autolock, applied: u64) -> KeyChange {
     match &lock.key {
         _ if lock.version < applied => KeyChange::Keep,
@@ -95,8 +95,8 @@ impl Membership {
         Ok(waits.then(|| LockedManager { swarm: swarm.clone(), identity, key }))
     }
 
-    /// Returns the settings of a worker. A worker has no encrypted keys. If the node was demoted
-    /// and the daemon ended before it could remove the manager files, this function removes them.
+    /// Returns the settings of a worker, and removes leftover manager files. Such files remain if
+    /// the daemon ended during a demotion. A worker has no encrypted keys.
     ///
     /// # Errors
     /// If the files cannot be changed.
@@ -117,8 +117,8 @@ impl Membership {
     /// Unlocks the vault with the unlock key, and starts the node in its swarm.
     ///
     /// # Errors
-    /// If the manager is not locked, if the key is wrong, or if the node cannot start yet. With the
-    /// right key, the daemon retries the start.
+    /// If the manager is not locked, if the key is wrong, or if the node cannot start yet. In the
+    /// last case, the daemon keeps retrying the start.
     pub(crate) async fn unlock(self: &Arc<Self>, key: &UnlockKey) -> anyhow::Result<()> {
         let mut state = self.state.lock().await;
         match &*state {
@@ -137,8 +137,8 @@ impl Membership {
         }
     }
 
-    /// Starts the task that applies the cluster's autolock setting to the keys, for as long as this
-    /// node is a manager.
+    /// Starts a background task that applies the cluster's autolock setting to the keys. The task
+    /// runs while this node is a manager.
     pub(super) fn start_autolock_task(self: &Arc<Self>, state: &mut State) {
         let State::Active(active) = state else { return };
         let Some(manager) = &active.manager else { return };
@@ -187,8 +187,9 @@ impl Membership {
         CHECK_INTERVAL
     }
 
-    /// Encrypts or decrypts the keys if necessary. Encryption changes the vault first, and
-    /// decryption changes it last. The documentation of the vault explains this order.
+    /// Encrypts or decrypts the keys if necessary. When encrypting, the vault is changed first.
+    /// When decrypting, the vault is changed last. The documentation of the vault explains this
+    /// order.
     async fn change_keys(&self, lock: &Autolock, manager: Option<&Manager>) -> anyhow::Result<()> {
         let key_change = key_change(lock, self.vault.version());
         if key_change == KeyChange::Seal {
@@ -249,7 +250,7 @@ mod tests {
             (&off_again, 2, KeyChange::Unseal),
             (&off_again, 0, KeyChange::Unseal),
             (&off_again, 3, KeyChange::Keep),
-            // Stale settings, as they appear when the log is replayed after a restart.
+            // Stale settings. They appear when the Raft log is replayed after a restart.
             (&off, 2, KeyChange::Keep),
             (&on, 2, KeyChange::Keep),
             (&on, 3, KeyChange::Keep),

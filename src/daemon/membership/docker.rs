@@ -8,7 +8,7 @@ use skep_proto::pb;
 use super::{Active, Membership, State};
 
 impl Membership {
-    /// Returns the state of this machine in a swarm. Returns `None` while the state changes,
+    /// Returns the swarm state of this machine. Returns `None` while the state is being changed,
     /// because the Docker API must not wait.
     pub(crate) fn docker_status(&self) -> Option<SwarmStatus> {
         let state = self.state.try_lock().ok()?;
@@ -48,7 +48,8 @@ fn managers(active: &Active) -> Vec<ManagerAddress> {
     known.map(|(id, status)| ManagerAddress { node_id: id.to_string(), address: status.address.clone() }).collect()
 }
 
-/// Returns the host in an address of the form `HOST:PORT`. The address of a worker has no port.
+/// Returns the host part of `HOST:PORT`. The port is optional, because the address of a worker has
+/// none.
 fn host(address: &str) -> &str {
     match address.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) && !host.ends_with(':') => {

@@ -31,7 +31,7 @@ impl Membership {
     ///
     /// # Errors
     /// If the machine is already part of a swarm, if an address cannot be used, or if a disk
-    /// operation fails. The machine does not become part of a new swarm then.
+    /// operation fails. In these cases, no swarm is created.
     pub(crate) async fn init(self: &Arc<Self>, options: InitOptions) -> anyhow::Result<()> {
         let mut state = self.state.lock().await;
         self.require_inactive(&state)?;

@@ -28,9 +28,9 @@ impl Membership {
     /// Joins the swarm that issued the token.
     ///
     /// # Errors
-    /// If the machine is already part of a swarm, or if the managers refuse it. The machine has
-    /// then not joined. Also fails if no manager opens a session with the new node in time. The
-    /// node then keeps trying.
+    /// If the machine is already part of a swarm, or if the managers refuse it. In these cases, the
+    /// machine has not joined. The function also fails if no manager opens a session in time. In
+    /// that case, the node has joined and keeps trying to connect.
     pub(crate) async fn join(
         self: &Arc<Self>,
         addresses: NodeAddresses,
@@ -55,7 +55,7 @@ impl Membership {
         Ok(identity)
     }
 
-    /// Joins a swarm and starts the node in it. Stores the join first, so that the next start can
+    /// Joins a swarm and starts the node. First records the join on disk, so that the daemon can
     /// finish it after a crash.
     pub(super) async fn join_swarm(
         &self,
@@ -105,8 +105,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Returns the options for a join with the user's token at the given manager. If the machine is
-    /// already part of a swarm, that error takes priority over an invalid token.
+    /// Builds the join options from the user's token and the address of a manager. The error
+    /// "already part of a swarm" takes priority over the error for an invalid token.
     ///
     /// # Errors
     /// If the token is invalid.
@@ -120,9 +120,10 @@ impl Membership {
         }
     }
 
-    /// Connects a node that has lost all its managers to another manager of the same swarm. So the
-    /// node does not need to leave the swarm and join it again. Returns `None` if the node still
-    /// has a manager, if it is not part of a swarm, or if the token is for another swarm.
+    /// Connects this node to another manager of its swarm, after the node has lost all known
+    /// managers. So the node does not need to leave the swarm and join again. Returns `None` if the
+    /// node still has a manager, if it is not part of a swarm, or if the token is for another
+    /// swarm.
     pub(crate) async fn reconnect(&self, options: &JoinOptions) -> Option<anyhow::Result<Identity>> {
         let (identity, mut view) = {
             let state = self.state.lock().await;

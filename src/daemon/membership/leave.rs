@@ -20,19 +20,19 @@ use super::manager::{QUORUM_LOST_WARNING, Vote};
 use super::{Active, Membership, MembershipConfig, NOT_IN_A_SWARM, State, manager};
 use crate::daemon::disk;
 
-/// Time limit for a demoted manager to become a worker. It needs a new certificate, and the
-/// managers may have to elect a leader before they can issue one.
+/// Time limit for a demoted manager to become a worker. The node needs a new certificate, and the
+/// managers may have to elect a leader before they can issue it.
 const DEMOTION_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Time limit for the agent of a leaving manager to connect to another manager. Without a
-/// connection, the other managers notice the loss of the node only by its missing heartbeats.
+/// Time limit for the agent of a leaving manager to connect to another manager. Without this
+/// connection, the other managers learn that the node is gone only when its heartbeats stop.
 const SESSION_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Interval between two checks whether the manager has become a worker.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Membership {
-    /// Leaves the swarm and removes everything that belongs to it. Returns a warning if the
+    /// Leaves the swarm and removes all swarm data from this machine. Returns a warning if the
     /// remaining managers have no quorum.
     ///
     /// # Errors
@@ -97,9 +97,9 @@ impl Membership {
         self.role_lock.lock().await
     }
 
-    /// Returns whether this manager was demoted. If so, first waits until it has become a worker.
-    /// The wait is needed because `node demote` returns once the vote is removed, and the demoted
-    /// manager learns of this a moment later.
+    /// If this manager was demoted, waits until it has become a worker and returns true. The wait
+    /// is needed because `node demote` returns as soon as the manager is no longer a voter. The
+    /// demoted manager learns this a moment later.
     async fn wait_for_demotion(&self) -> bool {
         let asking = match &*self.state.lock().await {
             State::Active(active) => active.manager.as_ref().map(Manager::must_leave),
@@ -120,10 +120,9 @@ impl Membership {
         matches!(&*self.state.lock().await, State::Active(active) if active.manager.is_some())
     }
 
-    /// Leaves the swarm in this order: the other managers remove this manager's vote, the agent
-    /// leaves, and the manager stops. The vote must be removed first, because the other managers
-    /// may have no quorum after this manager has stopped. The agent tells the managers that the
-    /// node leaves, so it needs a working leader.
+    /// Leaves the swarm in three steps. First, the other managers remove this manager from the
+    /// voters. Otherwise, they could lose their quorum when it stops. Second, the agent reports
+    /// that the node leaves, which needs a working leader. Third, the manager stops.
     async fn leave_swarm(&self, active: Active) -> anyhow::Result<Vote> {
         self.config.gate.close_without_manager(NOT_IN_A_SWARM);
         let vote = match &active.manager {
@@ -161,8 +160,8 @@ impl Membership {
     }
 
     /// Removes the containers and the secrets of all tasks, and the networks of the swarm. Keeps
-    /// containers that users have created directly. If there are none, also removes the network and
-    /// the cgroups for containers.
+    /// containers that users have created directly. If no such container exists, also removes the
+    /// network and the cgroups for containers.
     async fn remove_tasks(&self) -> anyhow::Result<()> {
         let MembershipConfig { containers, runtime, .. } = &self.config;
         for info in runtime.list().iter().filter(|info| task_id(info).is_some()) {

@@ -23,8 +23,8 @@ use super::Membership;
 const STORED_MANAGERS_MAX: usize = 16;
 
 impl Membership {
-    /// Starts the manager from its files. If the files are lost, the manager joins the others again
-    /// and gets the state from them.
+    /// Starts the manager from its files. If the files are lost, the manager joins the other
+    /// managers again and gets the cluster state from them.
     pub(super) async fn open_manager(&self, swarm: &SwarmFile, identity: &Identity) -> anyhow::Result<Manager> {
         match Manager::open(self.manager_config(swarm, identity)?).await {
             Err(error) if error.is_empty() => {
@@ -39,8 +39,9 @@ impl Membership {
         }
     }
 
-    /// Joins the managers as a new Raft member. Files of a failed or interrupted attempt would look
-    /// like a valid membership, so this function removes them before the join and after a failure.
+    /// Joins the managers as a new Raft member. Removes the manager's files before the join and
+    /// after a failure. Otherwise, the files of a failed or interrupted attempt would look like a
+    /// valid membership.
     pub(super) async fn join_as_manager(
         &self,
         config: ManagerConfig,
@@ -69,8 +70,8 @@ impl Membership {
         })
     }
 
-    /// Returns the settings with the addresses from the command line, if there are any, and stores
-    /// them. The node keeps its identity and sends its new address to the other nodes.
+    /// Applies the addresses from the command line to the settings, and stores the result. The node
+    /// keeps its identity and sends its new address to the other nodes.
     pub(super) fn with_new_addresses(&self, swarm: SwarmFile) -> anyhow::Result<SwarmFile> {
         let managers = merge_managers(&self.config().managers, &swarm);
         let moved = SwarmFile { advertise: self.advertised_address(&swarm)?, managers, ..swarm.clone() };
@@ -112,8 +113,8 @@ pub(super) fn merge_managers(named: &[String], swarm: &SwarmFile) -> Vec<String>
     named.iter().chain(before).take(STORED_MANAGERS_MAX).cloned().collect()
 }
 
-/// Returns the address on which a manager of this node listens. A worker that never was a manager
-/// uses the default.
+/// Returns the address on which this node listens as a manager. A node that has never been a
+/// manager uses the default.
 pub(super) fn listen_address(swarm: &SwarmFile) -> anyhow::Result<SocketAddr> {
     address::listen(&swarm.listen)
 }
@@ -129,9 +130,9 @@ pub(super) fn node_identity(identity: &Identity) -> NodeIdentity {
     }
 }
 
-/// Returns the identity that the manager uses from now on. If its certificate is about to expire,
-/// the manager issues a new certificate for itself. Otherwise, managers that were all switched off
-/// for months would deadlock: each would wait for a manager with a valid certificate.
+/// Renews the manager's certificate if it is about to expire, and returns the current identity. The
+/// manager issues the certificate itself. Otherwise, managers that were all down for months would
+/// deadlock: each would wait for a manager with a valid certificate.
 ///
 /// # Errors
 /// If the new certificate cannot be issued, stored or used.
@@ -189,28 +190,28 @@ pub(super) async fn stop_manager(manager: Option<Manager>) {
     }
 }
 
-/// Time limit for the other managers to remove this manager's vote. They need an election and a few
-/// writes. The limit is short, because the user waits for the result.
+/// Time limit for the other managers to remove this manager from the voters. They need an election
+/// and a few writes. The limit is short, because the user waits for the result.
 const VOTE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// State of the vote of a manager that has left.
+/// Whether a manager that has left is still a Raft voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Vote {
     /// There was no other voter.
     OnlyVoter,
-    /// The other managers have removed the vote.
+    /// The other managers have removed this manager from the voters.
     Removed,
-    /// The other managers still count the vote, although this manager will not come back.
+    /// This manager is still a voter, although it will not come back.
     Kept,
 }
 
-/// Warning for the user if this manager has left, but the other managers still count its vote.
+/// Warning for the user if this manager has left, but is still a Raft voter.
 pub(super) const QUORUM_LOST_WARNING: &str = "the managers that remain cannot decide anything without this one, so nothing can be \
                                                changed in the swarm; its tasks continue to run; start the managers that \
                                                are down again and remove this node there (skep node rm --force), or run \
                                                `skep swarm init --force-new-cluster` on one of the remaining managers";
 
-/// Asks the other managers to remove this manager's vote, if they can.
+/// Asks the other managers to remove this manager from the Raft voters.
 pub(super) async fn remove_vote(manager: &Manager) -> Vote {
     if manager.group().voters().count() < 2 {
         return Vote::OnlyVoter;

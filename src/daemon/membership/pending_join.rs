@@ -1,4 +1,4 @@
-//! Stores an unfinished join, so that the next start can finish it after a crash.
+//! Stores an unfinished join on disk, so that the daemon can finish it after a crash.
 //!
 //! The daemon writes two files before the first request to a manager, and removes them after it has
 //! written `swarm.json`:
@@ -7,9 +7,9 @@
 //! - `RUN/join-token` contains the join token, which may give access to the whole swarm. So this
 //!   file is in the run directory, which is in memory.
 //!
-//! If both files exist, the next daemon can always finish the join. With only `join.json`, it
-//! succeeds if a manager has already received the join request. Otherwise, the managers refuse the
-//! join, and the daemon removes its files.
+//! If both files exist after a restart, the daemon can always finish the join. If only `join.json`
+//! exists, the join succeeds only if a manager has already received the join request. Otherwise,
+//! the managers refuse the join, and the daemon removes its files.
 
 use std::fs::{self, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -27,9 +27,8 @@ use tokio::time::timeout;
 use super::{Membership, State};
 use crate::daemon::address::NodeAddresses;
 
-/// Time limit for the withdrawal of a failed join. The limit is short, because the user waits for
-/// the result. If the withdrawal fails, the managers later remove the node that the join has
-/// created.
+/// Time limit for withdrawing a failed join. The limit is short, because the user waits for the
+/// result. If the withdrawal fails, the managers remove the new node later.
 const WITHDRAWAL_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Content of `join.json`.
@@ -90,7 +89,7 @@ impl JoinStore {
         replace(&self.file, &text, 0o600).with_context(|| format!("write {}", self.file.display()))
     }
 
-    /// Reads the unfinished join of an earlier daemon, if there is one.
+    /// Reads an unfinished join that was stored before the daemon restarted.
     fn read(&self) -> anyhow::Result<Option<(NodeAddresses, JoinOptions)>> {
         let Some(text) = read(&self.file)? else { return Ok(None) };
         let damaged = || {
@@ -137,8 +136,7 @@ impl Membership {
         JoinStore::new(&self.config.data_dir, &self.config.run_dir)
     }
 
-    /// Stores the join. If the daemon ends before the join is finished, the next daemon finishes
-    /// it.
+    /// Stores the join on disk, so that the daemon can finish it after a restart.
     pub(super) fn store_join(&self, addresses: &NodeAddresses, options: &JoinOptions) -> anyhow::Result<()> {
         self.join_store().write(addresses, options)
     }
@@ -171,7 +169,7 @@ impl Membership {
         }
     }
 
-    /// Removes an unfinished join, so that the user can start another one.
+    /// Cancels an unfinished join, so that the user can start a new join.
     pub(super) async fn cancel_unfinished_join(&self, state: &mut State) -> anyhow::Result<()> {
         if matches!(state, State::Failed(_)) && self.withdraw_unfinished_join().await {
             self.remove_all().await?;
@@ -180,14 +178,14 @@ impl Membership {
         Ok(())
     }
 
-    /// Withdraws an unfinished join from the managers. Returns whether there was one.
+    /// Asks the managers to undo an unfinished join. Returns whether such a join existed.
     pub(super) async fn withdraw_unfinished_join(&self) -> bool {
         let Some((_, options)) = self.join_store().read().ok().flatten() else { return false };
         self.withdraw(&options).await;
         true
     }
 
-    /// Withdraws a failed join, if its request may have reached a manager.
+    /// Asks the managers to undo a failed join, if the join request may have reached a manager.
     pub(super) async fn withdraw_failed_join(&self, options: &JoinOptions, error: &anyhow::Error) {
         let asked = error.downcast_ref::<IdentityError>().is_none_or(|error| !error.is_before_request());
         if asked {
@@ -224,7 +222,7 @@ fn read(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Overwrites the file with zeros if it exists, in case the run directory is on a disk.
+/// Overwrites an existing file with zeros. This matters if the run directory is on a disk.
 fn wipe_if_present(path: &Path) -> std::io::Result<()> {
     match OpenOptions::new().write(true).open(path) {
         Ok(file) => wipe(&file),

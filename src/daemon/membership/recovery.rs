@@ -1,6 +1,6 @@
 //! Recovery after the loss of the other managers. There are two cases. Either this manager becomes
-//! the only one of its swarm, or another manager has become the only one and this manager must join
-//! it. In both cases, the agent and its containers continue without an interruption.
+//! the only manager of its swarm, or another manager has done so and this manager must join it. In
+//! both cases, the agent and its containers continue without an interruption.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ use crate::daemon::address::{self, NodeAddresses};
 use crate::daemon::disk::{self, SwarmFile};
 use crate::daemon::run::candidates;
 
-/// Time to wait before the swarm's leader status can be trusted. A leader that has just failed is
-/// noticed only after a few election timeouts.
+/// Time to wait before checking whether the swarm has a leader. A manager needs a few election
+/// timeouts to notice that the leader has failed.
 const LEADER_LOSS_TIME: Duration = Duration::from_secs(5);
 
-/// Time that the reachable managers get to elect a leader. If they have not elected one after this
-/// time, the quorum counts as lost.
+/// Time limit for the reachable managers to elect a leader. After this time, the quorum counts as
+/// lost.
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Interval between two checks of the managers.
@@ -59,7 +59,7 @@ pub(crate) struct SoleManager {
 }
 
 impl Membership {
-    /// Makes this manager the only one of its swarm.
+    /// Makes this manager the only manager of its swarm.
     ///
     /// # Errors
     /// If this node is not a manager, if the managers still have a quorum, or if the state on disk
@@ -77,8 +77,8 @@ impl Membership {
         if let Some(manager) = &active.manager
             && manager.has_trust_mismatch().await
         {
-            // This manager trusts an outdated root certificate, but the swarm itself still works. A
-            // second copy of the swarm would cause conflicts.
+            // This manager trusts an outdated root certificate, but the swarm itself still works.
+            // Forcing a new cluster would create a second, conflicting copy of the swarm.
             bail!("force a new cluster: {LEFT_BEHIND}");
         }
         active.autolock_task = None;
@@ -188,9 +188,9 @@ impl Membership {
         })
     }
 
-    /// Stops this node's manager after it has lost its membership, and archives its state. If the
-    /// node still has the role manager, it then rejoins as a new manager. Returns `false` on
-    /// failure, and `true` on success or if no manager runs.
+    /// Stops the manager of this node after it has lost its Raft membership, and archives its
+    /// state. If the role of the node is still "manager", the node then rejoins as a new manager.
+    /// Returns `false` only on failure.
     pub(super) async fn retire_manager(&self, reason: RetiredReason) -> bool {
         let mut state = self.state.lock().await;
         let State::Active(active) = &mut *state else { return true };
@@ -244,9 +244,9 @@ impl Membership {
         active.swarm.managers = merge_managers(&managers, &active.swarm);
     }
 
-    /// Returns the reason why this manager is no longer one of the managers of the swarm. Returns
-    /// `None` if it still is one. The agent can learn of a later epoch before the manager does, so
-    /// this function also passes the epoch of the agent to the store.
+    /// Returns why this manager no longer belongs to the managers of the swarm, or `None` if it
+    /// still belongs to them. The agent can learn of a later epoch before the manager does. So this
+    /// function also passes the agent's epoch to the store.
     pub(super) async fn retired_reason(&self) -> Option<RetiredReason> {
         let state = self.state.lock().await;
         let State::Active(active) = &*state else { return None };
@@ -278,8 +278,8 @@ impl Membership {
 enum QuorumCheck {
     /// The quorum is lost, because too many managers do not answer.
     Lost,
-    /// The managers have a quorum, so no new cluster may be forced. Contains the error message for
-    /// the user.
+    /// The managers have a quorum, so `--force-new-cluster` is refused. Contains the error message
+    /// for the user.
     Available(anyhow::Error),
     /// The result is not certain yet.
     Unclear,
@@ -310,7 +310,7 @@ pub(super) fn hostnames<'a>(managers: impl Iterator<Item = &'a Arc<Node>>) -> Ve
     hostnames
 }
 
-/// Returns the names of the other nodes that should be managers.
+/// Returns the names of the other nodes whose desired role is manager.
 fn other_managers(manager: &Manager, own: NodeId) -> Vec<String> {
     let state = manager.store().read();
     hostnames(state.nodes().filter(|node| node.id != own && node.spec.role == NodeRole::Manager))

@@ -39,7 +39,7 @@ fn living_managers_refusal(managers: usize, living: &[String]) -> String {
 }
 
 impl Membership {
-    /// Checks that this machine is not part of a swarm. Only then can it restore one.
+    /// Checks that this machine is not part of a swarm, which a restore requires.
     ///
     /// # Errors
     /// If the machine is part of a swarm.
@@ -47,12 +47,12 @@ impl Membership {
         self.require_inactive(&*self.state.lock().await)
     }
 
-    /// Restores the swarm with the given state, with this machine as its only manager.
+    /// Restores the swarm from the given state. This machine becomes the only manager.
     ///
     /// # Errors
-    /// If the machine is already part of a swarm, if managers of the swarm still answer, or if an
-    /// address, a key or a disk operation fails. The machine does not become part of the restored
-    /// swarm then.
+    /// If the machine is already part of a swarm, if managers of the swarm still answer, if an
+    /// address or a key cannot be used, or if a disk operation fails. In these cases, nothing is
+    /// restored.
     pub(crate) async fn restore(
         self: &Arc<Self>,
         options: RestoreOptions,

@@ -19,9 +19,9 @@ pub(crate) enum SwarmStatus {
         swarm: Box<SwarmFile>,
         /// Identity of the node.
         identity: Box<Identity>,
-        /// Numbers about the cluster. `None` on a worker.
+        /// Statistics of the cluster. `None` on a worker.
         summary: Option<Box<ClusterSummary>>,
-        /// Reason why this manager is read-only, if it is.
+        /// The reason why this manager is read-only. `None` if it accepts writes.
         read_only: Option<String>,
         /// Warning if the managers have lost their quorum, or if no manager serves this node.
         warning: Option<String>,
@@ -34,7 +34,8 @@ pub(crate) enum SwarmStatus {
     },
     /// The machine is a manager that waits for the unlock key.
     Locked(Box<LockedManager>),
-    /// The machine should be part of a swarm, but could not start in it. Contains the reason.
+    /// The machine is a member of a swarm, but the node could not be started. Contains the error
+    /// message.
     Failed(String),
 }
 
@@ -58,8 +59,8 @@ impl Membership {
         }
     }
 
-    /// Returns numbers about the cluster for the metrics. `None` on a worker. Counts every task
-    /// each time. This is fast enough, because the metrics are read only a few times a minute.
+    /// Returns the cluster statistics for the metrics, or `None` on a worker. Each call counts all
+    /// tasks. This is fast enough, because the metrics are read only a few times a minute.
     pub(crate) async fn cluster_sample(&self) -> Option<ClusterSample> {
         let state = self.state.lock().await;
         let State::Active(active) = &*state else { return None };

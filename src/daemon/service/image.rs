@@ -16,8 +16,8 @@ use super::status::{image_status, invalid};
 /// Stream of replies to one request.
 pub(crate) type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Maximum number of messages of an upload that wait to be written to disk. When this limit is
-/// reached, the client must wait.
+/// Maximum number of upload messages that are received but not yet written to disk. At this limit,
+/// the client must wait.
 const WAITING_PIECES_MAX: usize = 16;
 
 /// Returns all images.
@@ -88,8 +88,8 @@ async fn blocking<T: Send + 'static>(
     done.map_err(|_| Status::internal("read the images: the call panicked"))?.map_err(|e| image_status(&e))
 }
 
-/// Passes the archive in an upload to `call`, as a blocking reader. The header of the upload must
-/// have been read before. Stops reading the upload when `call` returns.
+/// Passes the uploaded archive to the function `call`, as a blocking reader. The caller must have
+/// read the header of the upload. The upload is not read further after the function returns.
 async fn with_archive<T: Send + 'static>(
     mut upload: Streaming<pb::ImageUpload>,
     call: impl FnOnce(UploadReader) -> Result<T, ImageError> + Send + 'static,

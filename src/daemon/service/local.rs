@@ -13,8 +13,8 @@ use super::image::ReplyStream;
 use super::{image, network, registry, swarm};
 use crate::daemon::membership::Membership;
 
-/// The calls on the local socket that concern this machine. The gate serves the calls about the
-/// cluster.
+/// Serves the requests on the local socket that concern this machine. The `Gate` serves the
+/// requests that concern the cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalService {
     /// Runs the containers and stores the images.

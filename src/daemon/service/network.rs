@@ -9,7 +9,8 @@ use tonic::Status;
 
 use super::status::mesh_status;
 
-/// Compares the kernel with the desired state, and sends test packets to the other nodes.
+/// Compares the network state in the kernel with the desired state, and sends test packets to the
+/// other nodes.
 ///
 /// # Errors
 /// If test packets cannot be sent.

@@ -1,4 +1,4 @@
-//! Pulls images and checks logins.
+//! Pulls images and verifies registry credentials.
 
 use std::time::Duration;
 
@@ -42,8 +42,8 @@ pub(crate) fn pull(
     Ok(Box::pin(ReceiverStream::new(stream)))
 }
 
-/// Sends the progress until the pull has ended, and then the result of the pull. If the client has
-/// closed the channel, the pull ends, so errors of `send` do not matter.
+/// Sends progress messages during a pull, and the result at the end. Errors of `send` do not
+/// matter, because the pull ends if the client closes the channel.
 async fn report(pull: RunningPull, replies: &mpsc::Sender<Result<pb::PullImageReply, Status>>) {
     let mut progress = pull.progress();
     let last = progress.clone();
@@ -76,7 +76,8 @@ pub(crate) async fn check_login(
     registries: &Registries,
     request: pb::CheckRegistryLoginRequest,
 ) -> Result<pb::CheckRegistryLoginReply, Status> {
-    // The registry must be valid in an image name. Otherwise, its credentials could never be used.
+    // The registry name must be valid as part of an image name. Otherwise, the credentials could
+    // never be used.
     let name = parse_reference(&format!("{}/x", request.registry)).map_err(|error| image_status(&error))?;
     let credentials = credentials(request.credentials.unwrap_or_default());
     let checked = registries.log_in(name.registry(), &credentials).await;

@@ -19,7 +19,7 @@ use crate::daemon::address::{self, NodeAddresses};
 use crate::daemon::membership::{AddressChange, InitOptions, Membership, RestoreOptions, SwarmStatus};
 use crate::daemon::run::candidates;
 
-/// Creates a swarm, or makes this manager the only one of its swarm.
+/// Creates a swarm, or makes this manager the only manager of its swarm.
 pub(crate) async fn init(
     membership: &Arc<Membership>,
     request: pb::SwarmInitRequest,
@@ -65,7 +65,7 @@ fn init_options(request: &pb::SwarmInitRequest) -> Result<InitOptions, Status> {
     })
 }
 
-/// Returns the default settings of a cluster, changed as requested. The settings are checked like
+/// Returns the default cluster settings with the requested changes. The result is validated like
 /// any spec from a client.
 fn cluster_spec(request: &pb::SwarmInitRequest) -> Result<ClusterSpec, ConvertError> {
     let mut spec = pb::ClusterSpec::from(&ClusterSpec::default());
@@ -192,7 +192,7 @@ fn restore_options(options: &pb::RestoreOptions) -> Result<RestoreOptions, Statu
     })
 }
 
-/// Returns everything that `skep info` shows about this daemon.
+/// Returns the information about this daemon for `skep info`.
 pub(crate) async fn info(membership: &Membership, runtime: &Runtime) -> pb::InfoReply {
     let config = membership.config();
     let description = membership.description().await.unwrap_or_default();
@@ -230,8 +230,8 @@ fn operating_system() -> String {
     name.map_or_else(|| "Linux".to_owned(), |name| name.trim_matches('"').to_owned())
 }
 
-/// Returns the local address of the route to one of the managers, or an empty text if there is no
-/// route. Sends no packet.
+/// Returns the source address that this machine uses to reach one of the managers. Returns an empty
+/// string if there is no route. Sends no packet.
 fn route_to_managers(managers: &[String]) -> String {
     let address = |manager: &String| address::route_source(manager).ok().map(|found| found.to_string());
     managers.iter().find_map(address).unwrap_or_default()

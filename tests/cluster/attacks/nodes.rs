@@ -1,4 +1,4 @@
-//! Attackers with the certificate of a node. Each one attacks until it is stopped.
+//! Attackers that have the certificate of a node. Each attacker runs until it is stopped.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,7 +23,7 @@ use tonic::Streaming;
 use super::Target;
 use super::wire::{END_HEADERS, HEADERS, Wire, connect_as, frame, request};
 
-/// Length of a text that just fits into a gRPC message.
+/// Length of a string that just fits into a gRPC message.
 const HUGE: usize = 4_000_000;
 
 /// A session of the attacking worker.
@@ -60,7 +60,7 @@ fn description(hostname: &str, trouble: &str) -> pb::NodeDescription {
     pb::NodeDescription { hostname, resources, trouble, ..pb::NodeDescription::default() }
 }
 
-/// Sends a description with huge texts, and reports a huge container id for each task.
+/// Sends a node description with huge strings, and reports a huge container id for each task.
 pub(super) async fn huge_texts(target: Target, identity: &Identity) {
     let connect = TlsConnect::new(identity).unwrap();
     let huge = "x".repeat(HUGE);
@@ -113,7 +113,7 @@ const RENEW: &str = "/skep.v1.Ca/Renew";
 const UNFINISHED: usize = 1_000;
 
 /// Maximum number of connections that [`unfinished_requests`] keeps open. This is enough to exceed
-/// each manager's limit on the requests that it reads concurrently.
+/// each manager's limit for partly read requests.
 const CONNECTIONS: usize = 18;
 
 /// Sends request headers without a body. The attack is at full strength when every manager also
@@ -142,7 +142,7 @@ async fn open_unfinished(manager: SocketAddr, config: Arc<ClientConfig>) -> io::
     Ok(wire)
 }
 
-/// Sends new descriptions as fast as possible.
+/// Sends new node descriptions as fast as possible.
 pub(super) async fn changing_descriptions(target: Target, identity: &Identity) {
     let connect = TlsConnect::new(identity).unwrap();
     for round in 0.. {

@@ -1,4 +1,4 @@
-//! Attackers without a certificate. Each one attacks until it is stopped.
+//! Attackers that have no certificate. Each attacker runs until it is stopped.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -37,8 +37,8 @@ pub(super) async fn silent_tls_connections(target: Target) {
     hold(target, 1_000, connect).await;
 }
 
-/// Opens connections without end and keeps the newest ones open. The attack has its full strength
-/// after `flood` connections.
+/// Opens connections in an endless loop, and keeps the newest connections open. The attack reaches
+/// its full strength after `flood` connections.
 async fn hold<C>(target: Target, flood: usize, open: impl AsyncFn(SocketAddr) -> io::Result<C>) {
     let (mut held, mut tried) = (VecDeque::new(), 0);
     for manager in target.managers.iter().cycle() {

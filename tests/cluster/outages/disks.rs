@@ -6,8 +6,8 @@ use crate::support::disk::Disk;
 use crate::support::swarm::{Swarm, join_as_manager, statuses, voters};
 use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 
-/// Creates a swarm of three managers. The first one leads and has its data on a separate file
-/// system. Returns `None` if `make` creates no file system.
+/// Creates a swarm of three managers. The first manager is the leader, and has its data on a
+/// separate file system. Returns `None` if `make` creates no file system.
 fn with_disk(make: impl FnOnce(&Machine) -> Option<Disk>) -> Option<Swarm> {
     let network = TestNetwork::new();
     let first = network.machine_with(|machine| machine.disk = make(machine));
@@ -28,9 +28,10 @@ fn first_disk(swarm: &Swarm) -> &Disk {
     swarm.machines[0].disk.as_ref().expect("it has one")
 }
 
-/// The leader's disk becomes full during a write. In other orchestrators, this damages the log and
-/// stops the manager or the whole cluster. Here, another manager must become the leader at once,
-/// and all containers must continue. The manager returns when its disk has space again.
+/// The leader's disk becomes full during a write. In other orchestrators, this damages the Raft log
+/// and stops the manager or the whole cluster. In Skep, another manager must become the leader
+/// immediately, and all containers must keep running. The old leader rejoins when its disk has
+/// space again.
 #[test]
 fn full_disk_of_the_leader_causes_an_election() {
     if !can_run() {
@@ -40,8 +41,8 @@ fn full_disk_of_the_leader_causes_an_election() {
     swarm.machines[0].skep(&["service", "create", "--name", "web", "--replicas", "3", "skep/hello"]).ok();
     let before: Vec<_> = swarm.machines.iter().map(Machine::container_pids).collect();
     first_disk(&swarm).fill();
-    // The log has reserved some space on the disk. Small writes succeed until this space is also
-    // used up.
+    // The Raft log has reserved some space on the disk. Small writes succeed until this space is
+    // also used up.
     let mut number = 0;
     wait_for("another leader", SOON, || {
         number += 1;
@@ -58,7 +59,7 @@ fn full_disk_of_the_leader_causes_an_election() {
     assert!(info.err.contains("this manager is read-only") && info.err.contains("No space left"), "{info:?}");
     first_disk(&swarm).empty();
     swarm.wait_for_line("m1 Ready Reachable");
-    // The log must still be readable at the next start.
+    // The Raft log must still be readable at the next start.
     swarm.machines[0].kill();
     swarm.machines[0].start();
     swarm.wait_for_line("m1 Ready Reachable");
@@ -70,8 +71,8 @@ fn full_disk_of_the_leader_causes_an_election() {
     assert_eq!(names.lines().collect::<Vec<_>>(), ["web", "while-full"]);
 }
 
-/// A container fills the disk of the only node. Services can still be scaled down and removed, and
-/// then the disk has room again.
+/// A container fills the disk of the only node. Services can still be scaled down and removed,
+/// which frees the disk space.
 #[test]
 fn service_that_filled_the_disk_can_be_removed() {
     if !can_run() {
@@ -89,8 +90,8 @@ fn service_that_filled_the_disk_can_be_removed() {
     let nowhere = ["--replicas", "3", "--constraint", "node.hostname==nowhere"];
     machine.skep(&[&["service", "create", "-d", "--name", "spare"][..], &nowhere, &["skep/hello"]].concat()).ok();
     create("hog", "busybox cat /dev/zero >/fill; while :; do busybox sleep 0.2; done").ok();
-    // The log has reserved some space on the disk. Small writes succeed until this space is also
-    // used up.
+    // The Raft log has reserved some space on the disk. Small writes succeed until this space is
+    // also used up.
     let mut number = 0;
     let refused = wait_for("the disk to be full", SOON * 4, || {
         number += 1;
@@ -187,9 +188,9 @@ fn hanging_disk_of_the_leader_causes_an_election() {
     });
 }
 
-/// A manager starts with an old copy of its log, which lacks entries that the manager had
-/// acknowledged. In other orchestrators, the manager crashes at each start. Here, the leader must
-/// send the missing entries.
+/// A manager starts with an old copy of its Raft log. The copy lacks entries that the manager had
+/// acknowledged. In other orchestrators, the manager crashes at each start. In Skep, the leader
+/// must send the missing entries.
 #[test]
 fn manager_with_an_old_log_gets_the_missing_entries() {
     if !can_run() {

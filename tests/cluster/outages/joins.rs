@@ -1,4 +1,4 @@
-//! Tests machines that must not join. Each machine gets one clear error message, and nothing
+//! Tests joins that must be refused. Each machine gets one clear error message, and nothing
 //! changes.
 
 use crate::support::swarm::{Swarm, statuses, voters};
@@ -65,9 +65,9 @@ fn join_request_to_a_worker_is_refused() {
     assert_eq!(statuses(manager).len(), 2);
 }
 
-/// A manager must not get a vote if the other managers cannot reach it. In other orchestrators, a
-/// second manager with a wrong address stops the cluster: both votes are needed, and one manager is
-/// unreachable.
+/// A manager must not become a voter if the other managers cannot reach it. In other orchestrators,
+/// a second manager with a wrong address stops the cluster, because the quorum then needs both
+/// managers.
 #[test]
 fn joining_manager_with_an_unreachable_address_is_refused() {
     if !can_run() {
@@ -117,8 +117,8 @@ fn node_of_another_cluster_is_refused() {
     assert_eq!((statuses(&ours), statuses(&theirs)), (vec!["m1 Ready Leader".into()], vec!["m2 Ready Leader".into()]));
 }
 
-/// A node that is removed while it runs must stop its tasks and delete its certificates. A node
-/// that was off must do the same after its next start.
+/// If a running node is removed, it must stop its tasks and delete its certificates. If the node
+/// was down at that time, it must do the same after its next start.
 #[test]
 fn removed_node_deletes_its_certificates() {
     if !can_run() {

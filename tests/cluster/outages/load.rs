@@ -14,8 +14,8 @@ fn kept_containers(machine: &Machine) -> usize {
     fs::read_dir(machine.data_dir().join("containers")).map(|dir| dir.flatten().count()).unwrap_or_default()
 }
 
-/// A program crashes immediately, for days. In other orchestrators, each crash leaves a task and a
-/// container, until the disk is full.
+/// A program crashes right after each start, for days. In other orchestrators, each crash leaves an
+/// old task and a container behind, until the disk is full.
 #[test]
 fn crash_loop_does_not_fill_the_disk() {
     if !can_run() {
@@ -71,8 +71,8 @@ fn service_can_be_recreated_immediately_after_removal() {
     });
 }
 
-/// A hundred containers start on one machine at once. In other orchestrators, this takes minutes or
-/// blocks.
+/// A hundred containers start on one machine at the same time. In other orchestrators, this takes
+/// minutes or hangs.
 #[test]
 fn one_machine_starts_a_hundred_containers_at_once() {
     if !can_run() {
@@ -95,8 +95,8 @@ struct Client {
 }
 
 impl Client {
-    /// Starts the client. It uses one connection if `keeps` is true, or else a new one for each
-    /// request.
+    /// Starts the client. If `keeps` is true, the client reuses one connection. Otherwise, it opens
+    /// a new connection for each request.
     fn new(network: &TestNetwork, url: &str, keeps: bool) -> Self {
         let asked = format!("{url}/?[1-1000000]");
         let close = ["-H", "Connection: close"];
@@ -184,7 +184,7 @@ fn update_does_not_interrupt_a_long_request() {
     machine.skep(&create).ok();
     let old = machine.container_pids();
     let url = format!("http://{}:8080", machine.address);
-    // The program may not listen yet when its task is running. So `curl` retries refused
+    // The task can be RUNNING before its program listens on the port. So `curl` retries refused
     // connections.
     let curl = ["curl", "-s", "--retry", "100", "--retry-connrefused", "--retry-delay", "0", url.as_str()];
     let asking = network.command(&curl).stdout(Stdio::piped()).stdin(Stdio::null()).spawn().expect("run curl");

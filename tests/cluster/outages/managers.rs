@@ -7,9 +7,10 @@ fn pids(swarm: &Swarm) -> Vec<Vec<(String, String)>> {
     swarm.machines.iter().map(Machine::container_pids).collect()
 }
 
-/// Two of three managers are dead, and the user adds a new one. In other orchestrators, the new
-/// manager counts for the quorum at once, and the cluster is lost for good. Here, the join must
-/// fail with the reason. It must succeed as soon as a majority of the managers runs again.
+/// Two of three managers are dead, and the user adds a new manager. In other orchestrators, the new
+/// manager counts for the quorum immediately, and the cluster is lost forever. In Skep, the join
+/// must fail with an explanation. The join must succeed as soon as a majority of the managers is
+/// running again.
 #[test]
 fn new_manager_is_refused_without_a_quorum() {
     if !can_run() {
@@ -180,7 +181,7 @@ fn swarm_with_two_managers_causes_a_warning() {
     assert!(!result.err.contains(warning), "{result:?}");
     let result = manager.skep(&["node", "demote", "m3"]);
     assert!(result.err.contains(warning), "{result:?}");
-    // The demoted manager learns a moment later that it has no vote.
+    // The demoted manager learns a moment later that it is no longer a voter.
     wait_for("the demoted manager to leave", SOON, || (third.skep(&["swarm", "leave"]).code == 0).then_some(()));
     let sentence = second.skep(&["swarm", "leave"]).refused(1);
     assert!(sentence.contains("1 of them remain, of which 1 must be reachable"), "{sentence}");

@@ -1,4 +1,4 @@
-//! Tests nodes that are disconnected, replaced or moved, and nodes without an image.
+//! Tests nodes that are disconnected, replaced or moved, and nodes that lack the image of a task.
 
 use std::time::Duration;
 
@@ -86,9 +86,9 @@ fn tasks_of_removed_nodes_disappear_from_all_lists() {
     });
 }
 
-/// The registry is unavailable, or its password has expired, when tasks must move. In other
-/// orchestrators, each node contacts the registry, even for images that it has. Here, the task must
-/// move to a node that has the image.
+/// Tasks must move while the registry is unavailable, or after its password has expired. In other
+/// orchestrators, each node contacts the registry, even for images that the node already has. In
+/// Skep, the task must move to a node that has the image.
 #[test]
 fn task_moves_to_a_node_that_already_has_its_image() {
     if !can_run() {

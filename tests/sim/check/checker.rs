@@ -43,15 +43,15 @@ pub(crate) struct InvariantChecker {
     pub(crate) rollouts: super::rollouts::RolloutChecker,
     /// The highest feature level that was seen.
     pub(super) feature_level: FeatureLevel,
-    /// Index of the log entry that has raised the feature level to the newest one.
+    /// Index of the Raft entry that raised the cluster to the newest feature level.
     pub(super) newest_level_since: Option<u64>,
     /// The last start of each task.
     pub(crate) starts: BTreeMap<TaskId, containers::TaskStart>,
 }
 
 impl InvariantChecker {
-    /// Checks the objects that a log entry has changed. Returns the tasks whose end was reported by
-    /// their own node.
+    /// Checks the objects that a Raft entry has changed. Returns the tasks that have ended
+    /// according to their own node.
     pub(crate) fn check_entry(&mut self, state: &State, changes: &ChangedObjects) -> Result<Vec<TaskId>, Violation> {
         tasks::invariant_task_count_is_bounded(state)?;
         self.invariant_feature_level_never_falls(state)?;

@@ -19,7 +19,7 @@ use super::{InvariantChecker, Verdict, violated};
 /// but never wrong.
 const CALLS_MAX: usize = 64 * WORDS;
 
-/// Number of words in a set of calls.
+/// Number of 64-bit words in a [`CallSet`].
 const WORDS: usize = 16;
 
 /// Maximum number of states that the search visits. At this limit, the history is accepted without
@@ -78,7 +78,7 @@ fn operations(id: StoredId, calls: &BTreeMap<u64, ApiCall>) -> Vec<Operation<'_>
     operations
 }
 
-/// Returns the call as an operation on this object, or `None` if the call says nothing about the
+/// Converts a call to an operation on this object. Returns `None` if the call is not about this
 /// object.
 fn operation(id: StoredId, call: &ApiCall) -> Option<Operation<'_>> {
     let (ended, known) = match &call.ended {
@@ -154,8 +154,8 @@ fn is_linearizable(operations: &[Operation<'_>], first: Option<StoredSpec>) -> b
     false
 }
 
-/// Returns the calls that can take effect next: those that started before any remaining call was
-/// answered.
+/// Returns the calls that can take effect next. Such a call started before the earliest answer to
+/// any remaining call.
 fn next_calls(operations: &[Operation<'_>], applied: &CallSet) -> Vec<usize> {
     let open = || (0..operations.len()).filter(|index| !contains(applied, *index));
     let bound = open().map(|index| operations[index].ended).min().unwrap_or(Micros::MAX);

@@ -39,8 +39,8 @@ impl InvariantChecker {
         recent.for_each(|start| start.is_forgotten = true);
     }
 
-    /// A task may run only once. A second run would repeat the work of the first one, without a
-    /// decision by the restart policy.
+    /// A task may run only once. A second run would repeat the work, although the restart policy
+    /// did not ask for it.
     fn invariant_task_is_started_only_once(&self, node: NodeId, task: TaskId) -> Verdict {
         match self.starts.get(&task) {
             Some(start) if start.node != node => {
@@ -55,8 +55,8 @@ impl InvariantChecker {
     }
 }
 
-/// Two tasks of a single writer's slot must never run at the same time, not even on different
-/// machines.
+/// In a single-writer service, two tasks of one slot must never run at the same time, not even on
+/// different machines.
 pub(crate) fn invariant_single_writer_never_runs_twice(agents: &[SimAgent], task: TaskId) -> Verdict {
     let here = agents.iter().find_map(|agent| agent.executor.containers.get(&task)?.single);
     let Some(single) = here else { return Ok(()) };
@@ -73,8 +73,8 @@ pub(crate) fn invariant_single_writer_never_runs_twice(agents: &[SimAgent], task
     Ok(())
 }
 
-/// The managers start a successor when a task's end is reported. If the old task still ran, the
-/// slot would have two running tasks.
+/// The managers start a successor when a node reports that a task has ended. If the old task were
+/// still running, the slot would have two running tasks.
 pub(crate) fn invariant_ended_task_does_not_run(agents: &[SimAgent], state: &State, task: TaskId) -> Verdict {
     let node = state.task(task).and_then(|task| task.node);
     let agent = agents.iter().find(|agent| Some(agent.node) == node);

@@ -21,7 +21,7 @@ enum SlotStatus {
     Finished,
     /// A task waits because no node can run it.
     Waiting,
-    /// A task with an old spec runs, because the update is stuck in another slot.
+    /// The running task has an old spec, because the update is stuck in another slot.
     Outdated,
     /// The slot needs no task.
     Empty,
@@ -118,8 +118,8 @@ fn invariant_update_ends(service: &Service, statuses: &[(Slot, SlotStatus)]) -> 
     Ok(())
 }
 
-/// Returns whether all remaining tasks of a service are on nodes that are down and have not
-/// reported that they left. The managers cannot know whether such a machine still runs.
+/// Returns whether all remaining tasks of a service are on lost nodes. A lost node is down, but has
+/// not reported that it left. The managers cannot know whether such a machine is still running.
 fn waits_for_lost_nodes(state: &State, service: &Service) -> bool {
     let mut tasks = state.slots(service.id).flat_map(|(_, tasks)| tasks);
     tasks.all(|task| {
@@ -210,8 +210,8 @@ fn is_finished(service: &Service, last: &Task) -> bool {
     ended && declines
 }
 
-/// Returns whether the task runs the current spec. Its placement rules may be older if the current
-/// rules also allow its node.
+/// Returns whether the task has the current spec. The task may have older placement rules, if the
+/// current rules also allow its node.
 pub(super) fn is_current(state: &State, service: &Service, task: &Task) -> bool {
     let current = service.current();
     let Some(revision) = service.revisions.get(&task.spec_version) else { return false };
@@ -279,8 +279,8 @@ fn invariant_departed_nodes_run_nothing(agent: &SimAgent, state: &State) -> Verd
     }
 }
 
-/// A program without a task would run forever. A task that is stored as running but does not run is
-/// an unnoticed outage.
+/// Each running program must belong to a task, or it would run forever. Each task that is stored as
+/// running must really run, or there would be an unnoticed outage.
 fn invariant_nodes_run_exactly_their_tasks(agent: &SimAgent, state: &State) -> Verdict {
     const NAME: &str = "nodes_run_exactly_their_tasks";
     let is_known = state.node(agent.node).is_some();
@@ -328,7 +328,8 @@ fn invariant_history_is_limited(state: &State) -> Verdict {
     let limit = state.cluster().map_or(5, |cluster| cluster.spec.task_history_limit);
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     for service in state.services() {
-        // A job has this limit for each run. It also keeps the successful task of the run.
+        // For a job, the history limit applies to each run. The job also keeps the successful task
+        // of the run.
         let runs = service.job_status.as_ref().map(|status| status.runs.len());
         let limit = runs.map_or(limit, |runs| limit.saturating_add(2).saturating_mul(runs));
         for (slot, tasks) in state.slots(service.id) {
@@ -341,8 +342,8 @@ fn invariant_history_is_limited(state: &State) -> Verdict {
             };
             let kept =
                 tasks.len() - tasks.iter().filter(|task| task.desired == DesiredState::Remove).filter(off).count();
-            // One task can stay beyond the limit. It is either the last task of a finished slot, or
-            // the task to which the slot would return if the unfinished update fails.
+            // One extra task may be kept. It is either the last task of a finished slot, or the
+            // task to which the slot would return if the unfinished update fails.
             let is_open = service.update_status.as_ref().is_some_and(|status| status.state != UpdateState::Completed);
             let record = usize::from(is_open || newest_task(&tasks).is_some_and(|last| !last.desired.is_live()));
             if kept > limit.max(live + record) {

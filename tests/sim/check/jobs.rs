@@ -74,7 +74,8 @@ fn invariant_successful_slot_gets_no_further_task(seen: &SeenRun, task: &Task) -
     Ok(())
 }
 
-/// The limits protect the systems that a job uses, and end a job that cannot succeed.
+/// A run must respect its limits. They protect the systems that the job uses, and they end a job
+/// that cannot succeed.
 fn invariant_run_respects_its_limits(state: &State, service: &Service, run: &JobRun) -> Verdict {
     let live = live_tasks(state, service, run).count();
     let (job, runs) = (&service.spec.job, service.job_status.iter().flat_map(|status| &status.runs));
@@ -98,7 +99,7 @@ fn invariant_run_reports_only_what_its_tasks_did(service: &Service, run: &JobRun
     Ok(())
 }
 
-/// A scheduled run must not start early, and a new leader must not start the same run again.
+/// A scheduled run must not start early. A new leader must not start the same run again.
 fn invariant_scheduled_time_starts_one_run(before: &JobStatus, after: &JobStatus, run: &JobRun) -> Verdict {
     let was_due = before.next_run_at.is_some_and(|due| due <= run.started_at);
     if !was_due || after.next_run_at <= Some(run.started_at) {
@@ -107,8 +108,8 @@ fn invariant_scheduled_time_starts_one_run(before: &JobStatus, after: &JobStatus
     Ok(())
 }
 
-/// After the faults have ended, each active run must have as many tasks as it is allowed, and other
-/// runs must have none. Otherwise a job would hang, or run without being counted.
+/// After the faults have ended, each active run must have the maximum allowed number of tasks.
+/// Other runs must have no tasks. Otherwise a job would hang, or run without being counted.
 pub(super) fn invariant_jobs_make_progress(state: &State, service: &Service, status: &JobStatus) -> Verdict {
     let fail = |why: String| violated("jobs_make_progress", format!("{}: {why}; {status:?}", service.id));
     for task in state.tasks_of(service.id).filter(|task| task.desired.is_live()) {
@@ -122,7 +123,7 @@ pub(super) fn invariant_jobs_make_progress(state: &State, service: &Service, sta
     }
     for run in status.runs.iter().filter(|run| run.is_active()) {
         let own = |slot| state.slot(service.id, slot).filter(|task| task.job_iteration == run.iteration);
-        // A failed task without a successor has used up the attempts of its slot.
+        // If a failed task has no successor, its slot has no attempts left.
         let is_empty = |slot: &Slot| !own(*slot).any(|task| task.is_live() || task.status.state.has_ended_by_itself());
         let live = to_u32(live_tasks(state, service, run).count());
         let is_idle = match service.spec.mode {

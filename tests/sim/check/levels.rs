@@ -22,9 +22,9 @@ impl InvariantChecker {
         violated("feature_level_never_falls", format!("it was {before} and is {now}"))
     }
 
-    /// An old manager must stop before the log entry that raises the feature level above its
-    /// version. From this entry on, it would apply entries differently than the new managers. The
-    /// same holds if an operator installs the old version after the raise.
+    /// An old manager must stop before the Raft entry that raises the feature level above its own
+    /// level. Otherwise, it would apply later entries differently than the new managers. The same
+    /// rule holds if an operator installs the old version after the level was raised.
     pub(crate) fn invariant_old_managers_stop_before_the_new_level(
         &self,
         version: FeatureLevel,

@@ -43,8 +43,8 @@ pub(super) fn invariant_address_belongs_to_one_living_task(state: &State) -> Ver
 }
 
 /// After convergence, `tasks.NAME` must resolve to exactly the ready tasks on every node of the
-/// network. Other nodes must not know the name. A service whose tasks keep ending never converges,
-/// so the check skips such services and their nodes.
+/// network. Other nodes must not know the name. A service whose tasks exit again and again never
+/// converges, so the check skips such services and their nodes.
 pub(super) fn invariant_names_answer_only_with_ready_tasks(agent: &SimAgent, state: &State) -> Verdict {
     let Some(daemon) = &agent.daemon else { return Ok(()) };
     for (network, service) in NETWORKS.into_iter().flat_map(|id| state.services().map(move |service| (id, service))) {

@@ -36,7 +36,8 @@ pub(super) fn invariant_reservations_are_never_overcommitted(state: &State, node
     Ok(())
 }
 
-/// Two tasks on one node cannot listen on the same port. The second one would fail again and again.
+/// Two tasks on one node must not listen on the same port. The second task would fail again and
+/// again.
 pub(super) fn invariant_host_port_is_used_once_per_node(state: &State, node: NodeId) -> Verdict {
     let mut taken = BTreeMap::new();
     for (task, revision) in running_revisions(state, node) {

@@ -15,7 +15,7 @@ pub(crate) struct RolloutChecker {
     last_seen: BTreeMap<ServiceId, Arc<Service>>,
     /// Each spec version that was seen, and whether a rollback has produced it.
     specs: BTreeMap<(ServiceId, u64), (ServiceSpec, bool)>,
-    /// The specs that rollbacks and the autoscaler have stored since the last entry was checked.
+    /// The specs that were stored by rollbacks or by the autoscaler since the last check.
     pub(crate) spec_changes: Vec<(ServiceId, ServiceSpec)>,
     pub(crate) rollbacks: u64,
     pub(crate) scale_steps: u64,
@@ -90,8 +90,8 @@ fn invariant_autoscaler_changes_only_the_replicas_within_their_bounds(before: &S
     violated("autoscaler_changes_only_the_replicas_within_their_bounds", format!("{old:?} became {new:?}"))
 }
 
-/// After a pause is stored, the update must not start to replace another task. This holds even if
-/// the orchestrator planned the replacement before the pause.
+/// Once an update is stored as paused, it must not start to replace another task. This holds even
+/// if the orchestrator planned the replacement before the pause.
 fn invariant_paused_update_replaces_no_task(
     state: &State,
     before: &Service,

@@ -8,8 +8,8 @@ use skep_proto::model::{DesiredState, NodeId, ServiceId, Task, TaskId, TaskState
 use super::super::time::{Micros, SECOND};
 use super::{InvariantChecker, Verdict, Violation, violated};
 
-/// Maximum time between a plan and its commit. A plan may add a second task to a slot, and the
-/// reason for this task may be gone when the plan is committed.
+/// Maximum time between the creation of a plan and its commit. A plan may add a second task to a
+/// slot. By the time of the commit, that task may no longer be needed.
 const PLAN_AGE_MAX: Micros = 15 * SECOND;
 
 /// The last seen state of a task.
@@ -48,7 +48,7 @@ pub(super) fn invariant_task_count_is_bounded(state: &State) -> Verdict {
 
 impl InvariantChecker {
     /// Checks all tasks of a service. Adds the nodes of these tasks to `nodes`. Adds a task to
-    /// `ended` if its own node has just reported its end.
+    /// `ended` if its node has just reported that the task has ended.
     pub(super) fn check_service(
         &mut self,
         state: &State,
@@ -101,8 +101,8 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// Compares a task with its last seen state. Returns whether its own node has just reported its
-    /// end.
+    /// Compares a task with its last seen state. Returns whether its node has just reported that
+    /// the task has ended.
     fn check_task(&mut self, state: &State, task: &Task) -> Result<bool, Violation> {
         self.invariant_removed_task_never_returns(task)?;
         let before = self.tasks.get(&task.id).copied();
@@ -179,8 +179,8 @@ impl InvariantChecker {
     }
 }
 
-/// Returns whether the end of a task was reported by its own node. If the managers have ended the
-/// task themselves, its program may still run.
+/// Returns whether the final state of a task was reported by its node. If the managers have set the
+/// final state themselves, the program may still be running.
 fn is_reported_by_node(task: &Task) -> bool {
     let verdict = task.status.state == TaskState::Rejected && &*task.status.message == "placement no longer allowed";
     let has_left = &*task.status.error == "its node has left the swarm";

@@ -12,10 +12,11 @@ use super::{InvariantChecker, Verdict, violated};
 /// The slots of a service that an update has stopped.
 #[derive(Debug, Default)]
 pub(super) struct StoppedSlots {
-    /// The slots that have not run since the update stopped them, each with the node and the
-    /// revision of the stopped task.
+    /// The slots that have had no running task since the update stopped them. The value is the node
+    /// and the revision of the stopped task.
     down: BTreeMap<Slot, (NodeId, Arc<Revision>)>,
-    /// Other slots that have started to run the newest spec while the slots in `down` did not run.
+    /// Other slots that started a task with the newest spec while the slots in `down` had no
+    /// running task.
     gained: BTreeSet<Slot>,
 }
 
@@ -47,9 +48,9 @@ impl InvariantChecker {
     /// these cases:
     /// - A new task has failed, and the user has asked the update to go on.
     /// - The old task could not have stayed on its node.
-    /// - No node has room for the new task, because another slot has taken the room. That other
-    ///   slot did not run before, so the number of running tasks has not dropped. If the update
-    ///   waited for room, it could wait forever.
+    /// - No node has enough free resources for the new task, because another slot has taken them.
+    ///   That other slot had no running task before, so the number of running tasks has not
+    ///   dropped. If the update waited for free resources, it could wait forever.
     pub(super) fn invariant_update_respects_its_parallelism(
         &mut self,
         state: &State,
@@ -105,7 +106,7 @@ impl StoppedSlots {
         self.down.contains_key(&slot)
     }
 
-    /// Forgets each slot whose room was taken by one of the slots in `gained`.
+    /// Forgets each slot whose node resources were taken by one of the slots in `gained`.
     fn settle(&mut self, state: &State, service: &Service) {
         if self.gained.is_empty() {
             return;

@@ -1,4 +1,4 @@
-//! Accepts or rejects the streams of agents, as the dispatcher's `service.rs` does it.
+//! Accepts or rejects the streams of agents, like the dispatcher's `service.rs`.
 
 use std::sync::Arc;
 

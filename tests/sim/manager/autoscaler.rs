@@ -34,8 +34,8 @@ impl SimManager {
     }
 }
 
-/// Returns a load that alternates between three times the target and nothing. After the faults have
-/// ended, the load is on target, so that the cluster can converge.
+/// Returns a load that alternates between zero and three times the target. After the faults have
+/// ended, the load equals the target, so that the cluster can converge.
 fn measure(ctx: &mut SimContext, probe: pb::UsageProbe) -> Option<pb::TaskUsage> {
     let is_busy = (ctx.now / (15 * SECOND)).is_multiple_of(2);
     let millis = if ctx.faults.is_off { 1_000 } else { 3_000 * u64::from(is_busy) };

@@ -34,7 +34,8 @@ const MESSAGES_MAX: usize = 6;
 /// Delay after a failed proposal.
 const RETRY: Micros = 100 * MS;
 
-/// Delay between the end of the leader's loops and the check whether this manager still leads.
+/// Delay after the leader's loops have ended. After the delay, the manager checks whether it is
+/// still the leader.
 const LEADERSHIP_CHECK_DELAY: Micros = 50 * MS;
 
 /// The leader's session with an agent.
@@ -179,7 +180,7 @@ impl SimManager {
             let transactions = dispatcher.batch.transactions(wall);
             self.propose(ctx, ProposalOwner::BatchWriter, transactions);
         }
-        // Waiting sessions can continue, because there is room for new writes.
+        // Waiting sessions can continue, because the queue accepts new writes again.
         self.wake_all_sessions(ctx);
     }
 
@@ -229,8 +230,8 @@ impl SimManager {
         }
     }
 
-    /// Starts a read barrier for all waiting heartbeats. The barrier confirms that this manager
-    /// still leads after it has received these heartbeats.
+    /// Starts a read barrier for all waiting heartbeats. The barrier confirms that this manager was
+    /// still the leader after it received these heartbeats.
     fn confirm_heartbeats(&mut self, ctx: &mut SimContext) {
         let Some(term) = self.daemon.as_mut().and_then(|daemon| daemon.term.as_mut()) else { return };
         let dispatcher = &mut term.dispatcher;

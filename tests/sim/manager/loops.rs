@@ -1,5 +1,6 @@
-//! The loops of the orchestrator, scheduler and allocator. Each one works like the async loop in
-//! the component's `run.rs`: it waits for changes, plans, proposes, and waits for the result.
+//! The loops of the orchestrator, scheduler and allocator. Each loop works like the async loop in
+//! the component's `run.rs`: it waits for changes, makes a plan, proposes the plan, and waits for
+//! the result.
 
 use std::time::Duration;
 
@@ -135,7 +136,7 @@ impl SimManager {
         }
     }
 
-    /// Returns the placements in the scheduler's last proposal and forgets them.
+    /// Removes and returns the placements of the scheduler's last proposal.
     pub(crate) fn take_placements(&mut self) -> Vec<TaskPlacement> {
         let term = self.daemon.as_mut().and_then(|daemon| daemon.term.as_mut());
         term.map(|term| std::mem::take(&mut term.scheduler.placements)).unwrap_or_default()

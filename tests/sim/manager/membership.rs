@@ -1,6 +1,5 @@
-//! Two loops of the leader, which work like the loops of the product. One adapts the Raft group to
-//! the roles of the nodes, and the other raises the feature level. This file also answers join
-//! requests.
+//! Simulates two loops of the leader. The first loop adapts the Raft group to the roles of the
+//! nodes. The second loop raises the feature level. This file also answers join requests.
 
 use skep_manager::membership::feature_level::next_level;
 use skep_manager::membership::plan::{MembershipPlan, MembershipStep, plan};
@@ -15,15 +14,15 @@ use super::super::raft_thread::RaftInput;
 use super::super::time::{MS, Micros, SECOND};
 use super::SimManager;
 
-/// Delay after a failed step.
+/// Delay after a change of the Raft group has failed.
 const RETRY: Micros = 100 * MS;
 
 /// Maximum time between two checks.
 const CHECK_INTERVAL: Micros = SECOND;
 
 impl SimManager {
-    /// Checks whether the Raft group matches the roles of the nodes. If not, it takes the next step
-    /// to change the group.
+    /// Checks whether the Raft group matches the roles of the nodes. If not, starts the next change
+    /// of the group.
     pub(super) fn run_membership(&mut self, ctx: &mut SimContext) {
         let (own_id, wall) = (raft_id(self.index), self.wall(ctx));
         let Some(daemon) = &mut self.daemon else { return };
@@ -53,7 +52,7 @@ impl SimManager {
         }
     }
 
-    /// Schedules the next check after a step has ended.
+    /// Schedules the next check after a change of the Raft group has ended.
     pub(super) fn handle_membership_result(&mut self, ctx: &mut SimContext, result: &ProposalResult) {
         let Some(term) = self.daemon.as_mut().and_then(|daemon| daemon.term.as_mut()) else { return };
         term.has_open_step = false;
@@ -62,7 +61,7 @@ impl SimManager {
         term.schedule(ctx, LeaderLoop::Membership, at);
     }
 
-    /// Raises the feature level if every manager supports the next one.
+    /// Raises the feature level if every manager supports the next level.
     pub(super) fn run_feature_level(&mut self, ctx: &mut SimContext) {
         let wall = self.wall(ctx);
         let Some(daemon) = &mut self.daemon else { return };

@@ -36,7 +36,7 @@ pub(crate) struct SimManager {
     pub(crate) incarnation: u32,
     /// The running process. `None` while the manager is down.
     pub(crate) daemon: Option<ManagerDaemon>,
-    /// The durable log while the manager is down.
+    /// The Raft log on disk, kept here while the manager is down.
     pub(crate) disk: Option<MemoryDisk>,
     /// The write that will fail in the next round of the Raft thread.
     pub(crate) write_failure: Option<CrashPoint>,
@@ -44,7 +44,7 @@ pub(crate) struct SimManager {
     pub(crate) survives_write_failure: bool,
     /// The process does nothing before this time.
     pub(crate) frozen_until: Micros,
-    /// Until this time, all writes of the log are slow.
+    /// Until this time, all writes to the Raft log are slow.
     pub(crate) slow_until: Micros,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct ManagerDaemon {
     pub(super) write_time: Micros,
     /// The last leadership that the Raft thread has reported.
     pub(super) known_leadership: Leadership,
-    /// Whether a report about a new leadership is on its way.
+    /// Whether a notification about a leadership change was sent but not yet handled.
     pub(super) is_notification_pending: bool,
     pub(crate) term: Option<Term>,
     /// Number of times that this manager has started the leader's loops.
@@ -152,9 +152,9 @@ impl SimManager {
         Some(daemon.raft.take_results())
     }
 
-    /// Adds an input for the Raft thread, and schedules a round for it. With `without_write`, the
-    /// input needs no disk write, so nothing is scheduled. Returns true if the caller must then run
-    /// a round immediately.
+    /// Adds an input for the Raft thread, and schedules a round of the thread. If `without_write`
+    /// is set, the input needs no disk write, so no round is scheduled. Returns true if the caller
+    /// must run a round immediately instead.
     pub(crate) fn send_to_raft(&mut self, ctx: &mut SimContext, input: RaftInput, without_write: bool) -> bool {
         let Some(daemon) = &mut self.daemon else { return false };
         daemon.raft.add_input(input);
@@ -165,8 +165,8 @@ impl SimManager {
         false
     }
 
-    /// Schedules a round of the Raft thread unless one is scheduled. The delay is the time that the
-    /// disk needs.
+    /// Schedules a round of the Raft thread, unless a round is already scheduled. The delay
+    /// simulates the disk latency.
     fn schedule_raft_round(&mut self, ctx: &mut SimContext) {
         let Some(daemon) = self.daemon.as_mut().filter(|daemon| !daemon.is_round_due) else { return };
         daemon.is_round_due = true;
@@ -213,8 +213,8 @@ impl SimManager {
         group.is_some_and(|group| group.member(raft_id(self.index)).is_some())
     }
 
-    /// Returns whether the group may have removed this manager. This is possible if the manager has
-    /// no vote or knows no leader.
+    /// Returns whether the group may have removed this manager. This is possible if the manager is
+    /// not a voter or knows no leader.
     pub(crate) fn may_be_removed(&self) -> bool {
         let group = self.daemon.as_ref().map(|daemon| daemon.raft.group()).filter(|group| !group.members.is_empty());
         let votes = |group: &Group| group.member(raft_id(self.index)).is_some_and(|member| member.is_voter);
@@ -232,7 +232,8 @@ impl SimManager {
         self.daemon.as_ref().is_some_and(|daemon| daemon.raft.leadership() != daemon.known_leadership)
     }
 
-    /// Marks a report about a new leadership as sent. Returns false if one is already on its way.
+    /// Marks a notification about a leadership change as sent. Returns false if an earlier
+    /// notification is still pending.
     pub(crate) fn start_notification(&mut self) -> bool {
         self.daemon.as_mut().is_some_and(|daemon| !std::mem::replace(&mut daemon.is_notification_pending, true))
     }
@@ -288,7 +289,8 @@ impl SimManager {
         }
     }
 
-    /// Wakes the loops and sessions that the applied changes concern. Returns these changes.
+    /// Wakes the loops and sessions that are affected by the applied changes. Returns these
+    /// changes.
     pub(crate) fn wake_loops(&mut self, ctx: &mut SimContext) -> ChangedObjects {
         let Some(daemon) = &mut self.daemon else { return ChangedObjects::default() };
         let changes = daemon.subscription.take();
@@ -322,16 +324,16 @@ impl SimManager {
 }
 
 impl ManagerDaemon {
-    /// Tells the Raft thread the newest feature level that another manager supports, according to
-    /// its open streams. After a restart of that manager, a stale stream of its old process can
-    /// still be open. The lower level then counts, as in the product.
+    /// Tells the Raft thread which feature level another manager supports. The level comes from the
+    /// open streams of that manager. After that manager has restarted, a stale stream of its old
+    /// process can still be open. In that case, the lower level is used, as in the product.
     pub(crate) fn update_newest_level(&mut self, sender: usize) {
         let levels = self.streams.range((sender, 0)..=(sender, u32::MAX)).map(|(_, level)| *level);
         let newest = levels.min();
         self.raft.set_newest_level(raft_id(sender), newest);
     }
 
-    /// Returns the time of the monotonic clock, which deadlines use.
+    /// Returns the time of the monotonic clock, which is used for deadlines.
     pub(crate) fn steady(&self, now: Micros) -> Moment {
         let (booted_at, wall) = self.started;
         wall + BootClock { booted_at, error_ppm: self.clock_error }.uptime(now)

@@ -1,5 +1,5 @@
-//! The state that a manager has only while it leads. It is created at the start of a term and
-//! dropped at its end.
+//! The state that a manager has only while it is the leader. The state is created at the start of a
+//! term and dropped at the end of the term.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -85,7 +85,7 @@ pub(crate) struct Term {
     pub(super) allocator: AllocatorState,
     pub(super) autoscaler: skep_manager::autoscaler::Autoscaler,
     pub(super) dispatcher: DispatcherState,
-    /// Whether a step of the membership loop is in progress.
+    /// Whether the membership loop is currently changing the Raft group.
     pub(super) has_open_step: bool,
     /// Whether a proposal to raise the feature level is in progress.
     pub(super) has_open_raise: bool,
@@ -159,7 +159,7 @@ impl Term {
         }
     }
 
-    /// Schedules a loop to run soon. The delay depends on the other work of the machine.
+    /// Schedules a loop to run soon. The delay simulates the load of the machine.
     pub(super) fn schedule_soon(&mut self, ctx: &mut SimContext, leader_loop: LeaderLoop) {
         let at = ctx.now + ctx.rng.delay(MS, SECOND / 2);
         self.schedule(ctx, leader_loop, at);

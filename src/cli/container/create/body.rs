@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-/// A JSON object without fields. Docker's API uses it for sets of texts, such as `{"80/tcp": {}}`.
+/// A JSON object without fields. Docker's API uses it for sets of strings, such as `{"80/tcp":
+/// {}}`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub(crate) struct NoFields {}
 
-/// A set of texts.
+/// A set of strings.
 pub(crate) type TextSet = BTreeMap<String, NoFields>;
 
 /// The whole request that creates a container.
@@ -119,8 +120,8 @@ pub(crate) struct Isolation {
     pub(crate) ulimits: Vec<Ulimit>,
 }
 
-/// Limits that `update` can change. For a new container, zero and null mean "no limit". For
-/// `update`, they mean "no change".
+/// The resource limits that the `update` command can change. For a new container, zero and null
+/// mean "no limit". For `update`, they mean "no change".
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Resources {
@@ -255,7 +256,7 @@ pub(crate) struct NetworkingConfig {
     pub(crate) endpoints_config: BTreeMap<String, Endpoint>,
 }
 
-/// The connection of the container with a network.
+/// The connection of the container to a network.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Endpoint {

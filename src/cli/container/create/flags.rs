@@ -1,5 +1,5 @@
-//! The flags of `run` and `create`, and their translation to the request that creates a container.
-//! This file does no I/O.
+//! Defines the flags of `run` and `create`, and converts them to the request that creates a
+//! container. This file does no I/O.
 
 use std::path::{Path, PathBuf};
 
@@ -130,7 +130,7 @@ pub(in crate::cli::container) enum StreamName {
 }
 
 impl AttachFlags {
-    /// Returns whether the command connects the user to this stream of the program.
+    /// Returns whether the command attaches to this stream of the program.
     pub(in crate::cli::container) fn has(&self, stream: StreamName) -> bool {
         if self.attach.is_empty() {
             stream != StreamName::Stdin || self.interactive
@@ -180,7 +180,7 @@ pub(super) enum PullPolicy {
     Never,
 }
 
-/// Data of the client's machine that the request depends on.
+/// Information from the client's machine that is needed to build the request.
 pub(crate) struct ClientContext<'a> {
     /// Returns a variable of the client's environment.
     pub(crate) lookup: Lookup<'a>,
@@ -193,8 +193,8 @@ pub(crate) struct ClientContext<'a> {
 }
 
 impl CreateFlags {
-    /// Returns the request that creates the container. `is_detached` means that the command does
-    /// not connect the program with the terminal of the user.
+    /// Builds the request that creates the container. If `is_detached` is set, the program in the
+    /// container is not attached to the user's terminal.
     ///
     /// # Errors
     /// If the value of a flag is invalid, or if two flags contradict each other.

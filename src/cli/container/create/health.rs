@@ -35,7 +35,8 @@ pub(crate) struct HealthFlags {
 }
 
 impl HealthFlags {
-    /// Returns the health check, or `None` if the container has the health check of its image.
+    /// Returns the health check that the flags describe. `None` means that the container uses the
+    /// health check of its image.
     ///
     /// # Errors
     /// If `--no-healthcheck` is used together with another flag.

@@ -1,4 +1,4 @@
-//! Flags for the isolation of a container from its machine. This file does no I/O.
+//! Flags that control how a container is isolated from the host. This file does no I/O.
 
 use clap::Args;
 

@@ -1,5 +1,5 @@
-//! The request that creates a container, from the flags of `run` and `create`. These files do no
-//! I/O, except [`run`].
+//! Converts the flags of `run` and `create` to the request that creates a container. Only [`run`]
+//! does I/O.
 //!
 //! [`flags`] defines the flags and translates them to the request in [`body`]. Groups of flags are
 //! in [`network`], [`isolation`], [`health`] and [`resources`]. [`ports`] and [`mounts`] parse the

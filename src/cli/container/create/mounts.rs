@@ -6,7 +6,7 @@ use super::body::{BindOptions, Mount, TmpfsOptions, VolumeDriver, VolumeOptions}
 use crate::cli::error::usage;
 use crate::cli::format::units::parse_size;
 
-/// Makes the source path in a value of `--volume` absolute. The client must do this, because the
+/// Converts the source path of `--volume` to an absolute path. The client must do this, because the
 /// daemon does not know the current directory of the client. A volume name stays unchanged.
 pub(super) fn absolute_source(text: &str, current_dir: &Path) -> String {
     let (source, rest) = text.split_once(':').unwrap_or((text, ""));

@@ -10,8 +10,8 @@ use super::ports::PublishedPorts;
 use crate::cli::error::usage;
 use crate::cli::flags::labels::labels;
 
-/// Network in the request if the user did not give `--network`. The daemon replaces this word with
-/// the name of its default network.
+/// The network name that is sent if the user did not give `--network`. The daemon replaces it with
+/// the name of the default network.
 const DEFAULT_NETWORK: &str = "default";
 
 /// Flags for networks.
@@ -85,7 +85,7 @@ impl NetworkFlags {
         if networks.is_empty() {
             networks.push((DEFAULT_NETWORK.to_owned(), Endpoint::default()));
         }
-        // Flags such as `--ip` do not name a network. They apply to the first network.
+        // Flags such as `--ip` contain no network name. They apply to the first network.
         let (first, endpoint) = &mut networks[0];
         host.network_mode.clone_from(first);
         self.complete(endpoint);

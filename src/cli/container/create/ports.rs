@@ -96,7 +96,7 @@ fn with_protocol(text: &str) -> Result<(&str, String), String> {
     }
 }
 
-/// Splits the part before the target port into the address and the published ports.
+/// Parses the text before the target port. Returns the host address and the published ports.
 fn split_address(text: &str) -> Result<(String, &str), String> {
     let Some((ip, published)) = text.rsplit_once(':') else {
         // With one colon, the text before the colon is the published port, as in `8080:80`. An

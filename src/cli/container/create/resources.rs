@@ -1,5 +1,5 @@
-//! Flags for the limits of a container. `run`, `create` and `update` share them. This file does no
-//! I/O.
+//! Flags for the resource limits of a container. The commands `run`, `create` and `update` share
+//! these flags. This file does no I/O.
 
 use clap::Args;
 

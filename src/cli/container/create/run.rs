@@ -40,11 +40,11 @@ pub(in crate::cli::container) async fn run(client: &DockerClient, flags: &Create
     Ok(Exit::Done)
 }
 
-/// Returns the request that creates the container. `is_detached` means that the command does not
-/// connect the program with the terminal of the user.
+/// Builds the request that creates the container. If `is_detached` is set, the program in the
+/// container is not attached to the user's terminal.
 ///
 /// # Errors
-/// If a flag is invalid, or if a file that it names cannot be read.
+/// If a flag is invalid, or refers to a file that cannot be read.
 pub(in crate::cli::container) fn body(flags: &CreateFlags, is_detached: bool) -> anyhow::Result<ContainerBody> {
     with_context(|context| flags.body(is_detached, context))
 }
@@ -65,8 +65,7 @@ pub(in crate::cli::container) fn with_context<T>(
     })
 }
 
-/// Creates a container and returns its id. Pulls the image before this, if the flag `--pull`
-/// requires it.
+/// Pulls the image if the flag `--pull` requires it. Then creates the container and returns its id.
 ///
 /// # Errors
 /// If the image cannot be pulled, or if the daemon refuses the request.
@@ -107,7 +106,7 @@ pub(in crate::cli::container) async fn create(
     Ok(created.id)
 }
 
-/// Returns whether the daemon could not create the container because it does not have the image.
+/// Returns whether the error says that the daemon does not have the image.
 fn is_missing_image(error: &anyhow::Error) -> bool {
     let message = error.downcast_ref::<DockerError>().map_or("", |error| error.message.as_str());
     status(error) == Some(StatusCode::NOT_FOUND) && message.contains("image")

@@ -36,8 +36,8 @@ fn is_unset(value: &Value) -> bool {
     }
 }
 
-/// Returns whether a JSON key is a field name of the API, and not a user's key in a map such as the
-/// labels.
+/// Returns whether a JSON key is a field name of the API. Other keys are chosen by the user, such
+/// as the names of labels.
 fn is_field(name: &str) -> bool {
     name.starts_with(|letter: char| letter.is_ascii_uppercase())
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 /// only the totals. With more lines, the header would scroll off the screen.
 const MAX_SLOTS: usize = 20;
 
-/// Maximum length of an error text, in characters. Errors that the managers write are shorter, but
+/// Maximum length of an error message, in characters. Errors from the managers are shorter, but
 /// errors from the nodes can have any length.
 const MAX_ERROR: usize = 400;
 
@@ -19,8 +19,8 @@ const STAGES: [&str; 9] =
 /// Width of the progress bar in characters, without the brackets and the `>`.
 const BAR_WIDTH: usize = 50;
 
-/// Beginning of the line that counts down the seconds while the command watches the tasks. Each
-/// second, only the number after this text changes.
+/// Prefix of the countdown line, which is shown while the command watches the tasks. Only the
+/// number of seconds after this prefix changes.
 pub(super) const COUNTDOWN: &str = "verify: Waiting ";
 
 /// Everything that the progress display shows at one moment.
@@ -64,9 +64,9 @@ pub(crate) enum Overall {
 pub(crate) enum WaitPhase {
     /// Tasks are starting.
     Working,
-    /// An update is being rolled back. The text is the reason, or empty.
+    /// An update is being rolled back. Contains the reason for the rollback, which can be empty.
     RollingBack(String),
-    /// All tasks run. Contains the remaining time for which the command monitors them.
+    /// All tasks are running. Contains how much longer the command will monitor them.
     Verifying(Duration),
     /// A task failed while the command watched it. The replacement of the task is starting.
     TaskFailed,
@@ -97,7 +97,7 @@ pub(crate) enum SlotState {
     Error(String),
 }
 
-/// Returns the label of a replicated task. If necessary, it begins with spaces, as in ` 1/10`, so
+/// Returns the label of a replicated task, such as ` 1/10`. The label is padded with spaces, so
 /// that the colons of all lines are aligned.
 pub(crate) fn slot_label(slot: u64, total: u64) -> String {
     let width = total.to_string().len();
@@ -151,7 +151,8 @@ fn footer(phase: &WaitPhase) -> Option<String> {
     }
 }
 
-/// Returns the line of a task. During a rollback, the bar gets shorter with each state of the task.
+/// Returns the display line of a task. During a rollback, the progress bar shrinks instead of
+/// growing.
 fn slot_line(slot: &SlotLine, rolling_back: bool) -> String {
     let label = &slot.label;
     match &slot.state {
@@ -180,8 +181,8 @@ fn bar(done: u64, total: u64) -> String {
     format!("[{}>{}]", "=".repeat(filled), " ".repeat(BAR_WIDTH - filled))
 }
 
-/// Returns whether this is the line of a task with a progress bar. The header of a job does not
-/// count, although it also has a bar.
+/// Returns whether this is a task line that has a progress bar. Returns false for the header of a
+/// job, although the header also has a bar.
 pub(super) fn has_bar(line: &str) -> bool {
     let start = line.len().saturating_sub(BAR_WIDTH + 3);
     let bar = line.get(start..).and_then(|end| end.strip_prefix('[')).and_then(|end| end.strip_suffix(']'));

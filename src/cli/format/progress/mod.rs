@@ -8,7 +8,7 @@
 //!
 //! *Invariants*: On a terminal, each line is shorter than the width of the terminal, so no line
 //! wraps. [`screen`] relies on this, because it moves the cursor up by the number of lines that it
-//! wrote. In a file or pipe, no line appears twice in a row, and there are no progress bars.
+//! wrote. In a file or pipe, no line is repeated directly, and there are no progress bars.
 //!
 //! *Where to read next*: [`ProgressSnapshot`], then [`Screen`].
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::lines::{COUNTDOWN, has_bar};
 use crate::cli::format::units::ellipsis;
 
-/// If a line is too long for the terminal, it continues on further lines with this indentation.
+/// The indentation of continuation lines. They are needed if a line is too long for the terminal.
 const INDENT: &str = "     ";
 
 /// Kind of output that the progress is written to.
@@ -18,7 +18,7 @@ pub(crate) enum ProgressOutput {
     Plain,
 }
 
-/// The progress display with the lines that it shows now.
+/// The progress display. It remembers the lines that are currently shown.
 #[derive(Debug)]
 pub(crate) struct Screen {
     target: ProgressOutput,
@@ -34,8 +34,8 @@ impl Screen {
     /// Returns the text that replaces the previous lines by `lines`, or an empty text if nothing
     /// has changed.
     ///
-    /// After this text, the cursor is at the beginning of the line below the display. So an error
-    /// message or a prompt can follow there.
+    /// After the text is printed, the cursor is at the start of the line below the display. So an
+    /// error message or a prompt can follow.
     pub(crate) fn draw(&mut self, lines: &[String]) -> String {
         match self.target {
             ProgressOutput::Terminal(columns) => self.redraw(lines, columns),
@@ -64,8 +64,8 @@ impl Screen {
         out
     }
 
-    /// Returns only the lines that are new and useful in a file. Leaves out progress bars and slots
-    /// without a task, and writes the countdown only once.
+    /// Returns the output for a file or pipe, which contains only new lines. Omits progress bars
+    /// and empty slots, and writes the countdown only once.
     fn append(&mut self, lines: &[String]) -> String {
         let useful: Vec<String> = lines.iter().filter(|line| !has_bar(line) && !is_empty_slot(line)).cloned().collect();
         let new = useful.iter().filter(|line| !self.drawn.iter().any(|drawn| is_repeated(drawn, line)));
@@ -88,9 +88,9 @@ fn up(lines: usize) -> String {
     if lines == 0 { String::new() } else { format!("\x1b[{lines}A") }
 }
 
-/// Fits lines into the width of the terminal. If several tasks have the same error, the first error
-/// is shown completely, on several lines if necessary. The repeated errors are cut to one line.
-/// Lines with progress bars are also cut.
+/// Fits lines into the width of the terminal. If several tasks have the same error, only the first
+/// of them shows the full error, wrapped if necessary. The other errors are truncated to one line.
+/// Lines with progress bars are also truncated.
 fn fitted(lines: &[String], columns: usize) -> Vec<String> {
     let mut known = BTreeSet::new();
     let mut fitted = Vec::new();
@@ -128,8 +128,8 @@ fn wrapped(line: &str, columns: usize) -> Vec<String> {
     parts
 }
 
-/// Cuts a line so that it is shorter than the width of the terminal. A terminal breaks even a line
-/// that exactly fills the width. Cuts nothing if the width is unknown (0).
+/// Truncates a line so that it is shorter than the width of the terminal. A line that exactly fills
+/// the width would also wrap. Does not truncate if the width is unknown (0).
 ///
 /// Replaces control characters by spaces, because a control character in an error text could move
 /// the cursor.

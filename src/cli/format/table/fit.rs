@@ -11,8 +11,8 @@ enum NarrowingStep {
     Drop(&'static str),
     /// Cuts the cells of a column to this many characters.
     Cut(&'static str, usize),
-    /// Cuts ids to this many characters. Users can still copy the short ids, because commands
-    /// accept the beginning of an id.
+    /// Truncates ids to this many characters. The short ids are still usable, because commands
+    /// accept a prefix of an id.
     Shorten(usize),
 }
 
@@ -41,7 +41,7 @@ pub(super) type Columns = Vec<(&'static str, Vec<String>)>;
 /// Returns the table with lines of at most `width` characters. Removes and shortens columns if
 /// necessary.
 pub(super) fn fitted(mut columns: Columns, width: usize) -> String {
-    // Remove columns without any value.
+    // Remove the columns that are empty.
     columns.retain(|(_, cells)| cells.len() <= 1 || cells.iter().skip(1).any(|cell| !cell.is_empty()));
     for step in STEPS {
         if lines(&columns).lines().all(|line| line.chars().count() <= width) {
@@ -70,8 +70,8 @@ fn take(columns: &mut Columns, step: NarrowingStep) {
     }
 }
 
-/// Shortens an id, but keeps the `*` that marks the node of this machine. Does not shorten the
-/// header, which is the only cell with upper-case letters.
+/// Shortens an id, but keeps the `*` that marks the local node. Does not shorten the header, which
+/// is the only cell with upper-case letters.
 fn shortened(cell: &str, most: usize) -> String {
     let (id, mark) = cell.split_once(' ').unwrap_or((cell, ""));
     if id.chars().any(|letter| letter.is_ascii_uppercase()) {

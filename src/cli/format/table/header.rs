@@ -2,8 +2,8 @@
 //!
 //! To create this line, Docker evaluates the template with an object whose fields contain the
 //! headers. But functions and comparisons in the template can fail if they get a header instead of
-//! the real value. So this file reads the fields from the syntax tree and does not evaluate the
-//! template.
+//! the real value. So this module reads the field names from the syntax tree and does not evaluate
+//! the template.
 
 use super::listing::Column;
 use crate::cli::format::template::{BranchKind, OperandKind, Pipeline, Template, TemplateNode, display};
@@ -17,8 +17,8 @@ pub(super) fn header_line(template: &Template, columns: &[Column]) -> String {
     header.out
 }
 
-/// Returns the header of a field. If no column shows the field, the header is the name of the field
-/// in words: `TLS STATUS` for `TLSStatus`.
+/// Returns the header of a field. If the field has no column, the header is derived from the field
+/// name: `TLS STATUS` for `TLSStatus`.
 pub(super) fn field_header(field: &str, columns: &[Column]) -> String {
     match columns.iter().find(|column| column.field == field) {
         Some(column) => column.header.to_owned(),

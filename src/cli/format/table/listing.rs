@@ -1,4 +1,4 @@
-//! A listing and its output formats.
+//! A listing (the output of `ls` or `ps`) and its formats.
 
 use super::fit::fitted;
 use super::header::header_line;
@@ -25,7 +25,7 @@ pub(crate) enum Format {
     TableOf(Template),
     /// One line of JSON per row.
     Json,
-    /// The text of a template for each row.
+    /// The output of a template, evaluated for each row.
     Each(Template),
 }
 
@@ -59,8 +59,8 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
-    /// Returns the listing in this format. With `quiet`, the default table is replaced by a list of
-    /// ids. Like in Docker, `quiet` does not change any other format.
+    /// Returns the listing in the given format. With `quiet`, the default table is replaced by a
+    /// list of ids. As in Docker, `quiet` does not change any other format.
     ///
     /// # Errors
     /// [`FormatError::Evaluate`] if the template uses a field that does not exist.
@@ -77,8 +77,8 @@ impl Listing {
         }
     }
 
-    /// Returns the default table for a terminal of this width. If the table is too wide, it is made
-    /// narrower. If `width` is 0, the width is unknown and the table stays unchanged.
+    /// Returns the default table, narrowed if necessary to fit a terminal of `width` columns. If
+    /// `width` is 0, the width is unknown and the table stays unchanged.
     pub(crate) fn table_within(&self, width: usize) -> String {
         let table = self.table();
         if width == 0 || table.lines().all(|line| line.trim_end().chars().count() <= width) {
@@ -112,7 +112,7 @@ impl Listing {
     }
 }
 
-/// Returns the text of a field on one line, or an empty text if the field is empty.
+/// Returns the value of a field as a single line. Returns an empty string if the field is empty.
 fn cell(row: &Row, field: &str) -> String {
     match row.fields.get(field) {
         None | Some(Value::Null) => String::new(),

@@ -1,4 +1,4 @@
-//! Formats the output of `ls` and `ps`: a table, a list of ids, JSON lines, or the text of a
+//! Formats the output of `ls` and `ps`: a table, a list of ids, JSON lines, or the output of a
 //! template for each row.
 //!
 //! *Owns* the meaning of `--format` and `-q` for listings. [`listing`] creates the text, [`header`]

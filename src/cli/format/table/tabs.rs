@@ -1,4 +1,4 @@
-//! Aligns cells in columns like Go's `tabwriter` with Docker's settings.
+//! Aligns cells in columns. The result is the same as in Docker, which uses Go's `tabwriter`.
 
 /// Minimum width of a column, including its padding, as in Docker.
 const MIN_WIDTH: usize = 10;
@@ -8,13 +8,13 @@ const PADDING: usize = 3;
 
 /// Aligns lines of cells. The last cell of a line is not padded and does not widen its column.
 ///
-/// If a line has fewer cells than the previous line, the extra columns end there. If these columns
-/// appear again in a later line, they get new widths.
+/// If a line has fewer cells than the previous line, the missing columns end at this line. If later
+/// lines have these columns again, their widths are calculated separately.
 pub(crate) fn align(lines: &[Vec<String>]) -> String {
     align_with(lines, MIN_WIDTH, PADDING)
 }
 
-/// Aligns like [`align`], but with the wide columns that Docker uses for processes.
+/// Aligns like [`align`], but with the wide columns of Docker's process list.
 pub(crate) fn align_wide(lines: &[Vec<String>]) -> String {
     align_with(lines, 2 * MIN_WIDTH, PADDING)
 }

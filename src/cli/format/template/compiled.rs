@@ -1,4 +1,4 @@
-//! A parsed template, and the row that it is evaluated for.
+//! A parsed template, and the row that is its input.
 
 use super::eval::evaluate;
 use super::lexer::lex;
@@ -25,8 +25,8 @@ impl Row {
         Self { fields, lookups: BTreeMap::new() }
     }
 
-    /// Adds a lookup. If its name is `Label`, `{{.Label "k"}}` returns the value of `k` in
-    /// `object`, or an empty text if there is none.
+    /// Adds a lookup map. For example, if `name` is `Label`, then `{{.Label "k"}}` returns the
+    /// value of `k` in `object`. A missing key gives an empty string.
     #[must_use]
     pub(crate) fn with_lookup(mut self, name: &'static str, object: Value) -> Self {
         self.lookups.insert(name, object);
@@ -42,7 +42,7 @@ pub(crate) struct Template {
 }
 
 impl Template {
-    /// Reads the template of `inspect --format`. Outside of `{{ }}`, a backslash is an ordinary
+    /// Parses the template of `inspect --format`. Outside of `{{ }}`, a backslash is an ordinary
     /// character.
     ///
     /// # Errors
@@ -68,7 +68,7 @@ impl Template {
         Ok(Self { source: source.to_owned(), nodes })
     }
 
-    /// Returns the text for one row, without a line break at the end.
+    /// Evaluates the template for one row. Does not add a line break at the end.
     ///
     /// # Errors
     /// [`FormatError::Evaluate`] if the template does not match the row.

@@ -17,11 +17,11 @@ type SharedValue<'v> = Cow<'v, Value>;
 /// kilobytes. Longer output probably comes from nested loops by mistake, so the template fails.
 const MAX_OUTPUT: usize = 64 << 20;
 
-/// Maximum number of nodes and elements that are evaluated for one row. This many steps take about
-/// a second. A template that needs more steps fails.
+/// Maximum number of evaluation steps for one row. Each syntax tree node and each loop iteration is
+/// one step. This many steps take about a second. A template that needs more steps fails.
 const MAX_STEPS: usize = 5_000_000;
 
-/// How the evaluation continues after a node.
+/// How the evaluation continues after a node of the syntax tree.
 #[derive(PartialEq)]
 enum Flow {
     Next,
@@ -80,7 +80,8 @@ impl<'v> Evaluator<'v> {
         if pipeline.variables.is_empty() { self.print(&display(&value)) } else { Ok(Flow::Next) }
     }
 
-    /// Evaluates a control structure. Variables that are declared inside do not exist after it.
+    /// Evaluates `if`, `with` or `range`. Variables that are declared in the block go out of scope
+    /// at its end.
     fn branch<'t: 'v>(&mut self, branch: &'t TemplateBranch, dot: &SharedValue<'v>) -> EvalResult<Flow> {
         let known = self.variables.len();
         let value = if branch.kind == BranchKind::Range {
@@ -124,8 +125,8 @@ impl<'v> Evaluator<'v> {
         Ok(Flow::Next)
     }
 
-    /// Sets the variables of a `range`. A single variable gets the element. Two variables get the
-    /// key and the element.
+    /// Sets the loop variables of a `range`. With one variable, it gets the current element. With
+    /// two variables, they get the key and the element.
     fn bind_pair<'t: 'v>(&mut self, pipeline: &'t Pipeline, key: Value, element: &SharedValue<'v>) {
         match pipeline.variables.as_slice() {
             [only] => self.bind(only, element.clone(), pipeline.assigns),
@@ -209,7 +210,7 @@ impl<'v> Evaluator<'v> {
         piped.or(last).ok_or(LocatedProblem { span: command_span(command), problem: missing })
     }
 
-    /// Evaluates a lookup such as `{{.Label "k"}}`. Returns an empty text if the key does not
+    /// Evaluates a lookup such as `{{.Label "k"}}`. Returns an empty string if the key does not
     /// exist.
     fn look_up<'t: 'v>(
         &mut self,
@@ -271,8 +272,8 @@ impl<'v> Evaluator<'v> {
         }
     }
 
-    /// Returns the lookup with this name. Only the row itself has lookups; its nested objects have
-    /// none.
+    /// Returns the lookup map that has this name. Only the row itself has such maps; its nested
+    /// objects have none.
     fn lookup(&self, value: &SharedValue<'v>, name: &str) -> Option<SharedValue<'v>> {
         if self.is_row(value) { self.row.lookups.get(name).map(Cow::Borrowed) } else { None }
     }

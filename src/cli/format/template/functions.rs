@@ -8,14 +8,15 @@ use serde_json::Value;
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
-/// Names of all functions in alphabetical order. The error for an unknown function lists them.
+/// Names of all functions in alphabetical order. They are listed in the error message for an
+/// unknown function.
 pub(super) const NAMES: [&str; 23] = [
     "and", "eq", "ge", "gt", "index", "join", "json", "le", "len", "lower", "lt", "ne", "not", "or", "pad", "print",
     "printf", "println", "slice", "split", "title", "truncate", "upper",
 ];
 
-/// Maximum width or length that a template can request, in characters. No terminal is this wide, so
-/// a larger number is probably a typing error. Such a template fails instead of using much memory.
+/// Maximum width or length in a template, in characters. No terminal is this wide, so a larger
+/// number is probably a typing error. Such a template fails instead of using much memory.
 pub(crate) const MAX_WIDTH: usize = 10_000;
 
 type CallArguments<'a, 'v> = &'a [Cow<'v, Value>];
@@ -80,7 +81,7 @@ impl FunctionCall<'_, '_> {
         }
     }
 
-    /// Returns the argument at `position`, which must be a text. `of` is the number of arguments
+    /// Returns the argument at `position`, which must be a string. `of` is the number of arguments
     /// that the function must have.
     fn text(&self, position: usize, of: usize) -> Result<&str, ValueProblem> {
         let wanted = ["0", "1", "2", "3"];
@@ -130,8 +131,8 @@ impl FunctionCall<'_, '_> {
     fn index(&self) -> CallResult {
         let (first, keys) = self.arguments.split_first().ok_or_else(|| self.count("at least 1"))?;
         let mut value: &Value = first;
-        // Like Go, returns an empty text for an unknown key or a missing map, because Docker's maps
-        // contain texts.
+        // Like Go, returns an empty string for an unknown key or a missing map, because the values
+        // in Docker's maps are strings.
         let absent = Value::String(String::new());
         for key in keys {
             value = match (value, &**key) {
@@ -233,7 +234,7 @@ fn element<'a>(items: &'a [Value], key: &Value) -> Result<&'a Value, ValueProble
     found.ok_or_else(|| ValueProblem::OutOfRange { index: key.to_string(), length: items.len() })
 }
 
-/// Reads the start or the end of a slice. The maximum is the length of the list or text.
+/// Reads the start or the end of a slice. The maximum is the length of the list or string.
 fn within(value: &Value, length: usize) -> Result<usize, ValueProblem> {
     let bound = value.as_u64().and_then(|index| usize::try_from(index).ok()).filter(|index| *index <= length);
     bound.ok_or_else(|| ValueProblem::OutOfRange { index: value.to_string(), length })

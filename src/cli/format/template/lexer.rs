@@ -1,4 +1,4 @@
-//! Splits a template into tokens: text, and the words and signs within `{{ }}`.
+//! Splits a template into tokens: plain text, and the words and symbols within `{{ }}`.
 
 use super::tree::{LocatedProblem, Span};
 use crate::cli::format::error::SyntaxProblem;
@@ -7,8 +7,8 @@ use serde_json::{Number, Value};
 /// A token of the template.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Token {
-    /// Text outside of `{{ }}`. It is never empty. It does not contain the spaces that `{{-` or
-    /// `-}}` removes.
+    /// Text outside of `{{ }}`. It is never empty. Spaces next to `{{-` or `-}}` are already
+    /// removed.
     Text(String),
     /// `{{`.
     Open,
@@ -16,7 +16,7 @@ pub(super) enum Token {
     Close,
     /// A keyword or the name of a function.
     Word(String),
-    /// `.A.B`. The list contains the names, and is empty for `.`.
+    /// A field path such as `.A.B`. The list contains the field names, and is empty for `.`.
     Path(Vec<String>),
     /// `$name.A.B`. The name includes the `$`.
     Variable(String, Vec<String>),
@@ -69,8 +69,8 @@ impl<'a> Lexer<'a> {
         self.lexemes.push(Lexeme { token, span: Span { start, end: self.at }, glued });
     }
 
-    /// Reads the text before the next action, and then the action. Returns true if the action ends
-    /// with ` -}}`. Spaces must then be removed from the beginning of the next text.
+    /// Reads the plain text up to the next action, and then reads the action. Returns true if the
+    /// action ends with ` -}}`. In that case, the caller must remove the spaces after the action.
     fn text_and_action(&mut self, trim_start: bool) -> Result<bool, LocatedProblem<SyntaxProblem>> {
         let start = self.at;
         let length = self.rest().find("{{");

@@ -1,4 +1,5 @@
-//! The part of Go's `text/template` that `--format` supports, evaluated for JSON values.
+//! Implements the part of Go's `text/template` language that `--format` supports. The input values
+//! are JSON.
 //!
 //! [`lexer`] splits the source into tokens, [`parser`] builds the syntax [`tree`], and [`eval`]
 //! evaluates it for one row. [`functions`] and [`printf`] contain the functions. [`value`] prints
@@ -14,8 +15,9 @@
 //! field is an error. Every other object is a map, for example labels or an empty object. The row
 //! itself is always a record.
 //!
-//! *Invariants*: Parsing and evaluation never panic. Nesting, steps, widths and the length of the
-//! output are limited, and each limit has its own error.
+//! *Invariants*: Parsing and evaluation never panic. There are limits for the nesting depth, the
+//! number of evaluation steps, the widths and the length of the output. Each limit has its own
+//! error.
 //!
 //! *Not supported*: `define`, `template`, `block`, and methods of Go types. The first three are
 //! useful only in long templates. Instead of methods, a row can have *lookups*: `{{.Label "k"}}`

@@ -10,9 +10,8 @@ use serde_json::Value;
 
 type ParseResult<T> = Result<T, LocatedProblem<SyntaxProblem>>;
 
-/// Maximum number of levels of nested blocks and parentheses. Real templates have only a few
-/// levels, and the stack has room for far more than this maximum. A template with more levels is
-/// rejected.
+/// Maximum nesting depth of blocks and parentheses. A deeper template is rejected. Real templates
+/// have only a few levels, and the call stack is large enough for far more than this maximum.
 const MAX_DEPTH: usize = 64;
 
 /// Keywords of the language. No function can have one of these names.
@@ -30,8 +29,8 @@ pub(super) fn parse(lexemes: &[Lexeme], length: usize) -> ParseResult<Vec<Templa
     }
 }
 
-/// The token that ended a list of nodes: the end of the source, `{{end}}` or `{{else`. After
-/// `{{else`, the closing `}}` is still unread, because `if` can come before it.
+/// The token that ended a block: the end of the source, `{{end}}` or `{{else`. After `{{else`, the
+/// closing `}}` is still unread, because an `if` can follow the `else`.
 enum Stop {
     Source,
     End,
@@ -97,7 +96,7 @@ impl<'a> Parser<'a> {
         if self.depth > MAX_DEPTH { self.fault(SyntaxProblem::TooDeep(MAX_DEPTH)) } else { Ok(()) }
     }
 
-    /// Reads nodes until the end of the source, `{{end}}` or `{{else`.
+    /// Parses syntax tree nodes until the end of the source, `{{end}}` or `{{else`.
     fn nodes(&mut self) -> ParseResult<(Vec<TemplateNode>, Stop)> {
         let mut nodes = Vec::new();
         while let Some(token) = self.peek() {
@@ -122,7 +121,7 @@ impl<'a> Parser<'a> {
         Ok((nodes, Stop::Source))
     }
 
-    /// Reads one action after its `{{`.
+    /// Parses one action. Its `{{` has already been read.
     fn node(&mut self) -> ParseResult<TemplateNode> {
         match self.peek_word() {
             Some("if") => self.branch(BranchKind::If, "if"),
@@ -148,8 +147,8 @@ impl<'a> Parser<'a> {
         Ok(node)
     }
 
-    /// Reads a control structure from its keyword to its `{{end}}`. Variables that are declared
-    /// inside do not exist after it.
+    /// Parses `if`, `with` or `range`, from the keyword to `{{end}}`. Variables that are declared
+    /// in the block go out of scope at its end.
     fn branch(&mut self, kind: BranchKind, word: &'static str) -> ParseResult<TemplateNode> {
         let opening = self.here();
         self.enter()?;
@@ -178,8 +177,8 @@ impl<'a> Parser<'a> {
         Ok(body)
     }
 
-    /// Reads the rest after the word `else`: `}}` and nodes, or another `if` or `with` that ends at
-    /// the same `{{end}}`.
+    /// Parses the part after the word `else`. This is either `}}` and a block, or another `if` or
+    /// `with` that ends at the same `{{end}}`.
     fn otherwise(&mut self, kind: BranchKind) -> ParseResult<Vec<TemplateNode>> {
         match (self.peek_word(), kind) {
             (Some("if"), BranchKind::If | BranchKind::With) => Ok(vec![self.branch(BranchKind::If, "if")?]),
@@ -195,8 +194,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Reads a pipeline up to `}}` or `)`. At most `most` variables can stand before its `:=` or
-    /// `=`.
+    /// Parses a pipeline up to `}}` or `)`. `most` is the maximum number of variables before `:=`
+    /// or `=`.
     fn pipeline(&mut self, most: usize) -> ParseResult<Pipeline> {
         let (variables, assigns) = self.declaration(most)?;
         let mut commands = vec![self.command()?];

@@ -1,7 +1,7 @@
 //! `printf`, `print` and `println` with the rules of Go's `fmt`.
 //!
-//! A verb such as `%d` that does not match its value is not an error. Like in Go, the output
-//! contains a hint such as `%!d(string=web)`.
+//! It is not an error if a format verb such as `%d` does not match its value. As in Go, the output
+//! then contains a hint such as `%!d(string=web)`.
 
 use super::functions::{MAX_WIDTH, check_width};
 use super::value::verbose;
@@ -53,7 +53,7 @@ pub(super) fn printf(pattern: &str, arguments: &[Cow<'_, Value>]) -> Result<Stri
     Ok(out)
 }
 
-/// Like Go's `Sprint`, adds a space between two values if neither is a text.
+/// Like Go's `Sprint`, adds a space between two values if neither is a string.
 pub(super) fn print(arguments: &[Cow<'_, Value>]) -> String {
     let mut out = String::new();
     for (index, value) in arguments.iter().enumerate() {

@@ -123,7 +123,7 @@ fn template_operators_behave_as_in_go() {
             "{{and .Name .Empty}}|{{and .Name .ID}}|{{or .Empty .Name}}|{{or .Zero .Empty}}|{{not .Empty}}",
             "|bnj2ap2i3evb|web||true",
         ),
-        // The operands after the one that decides the result are not evaluated.
+        // Once the result is known, the remaining operands are not evaluated.
         ("{{and .Empty (index .Ports 9)}}{{or .Name (index .Ports 9)}}", "web"),
         (r#"{{.Name | and true}} {{.Name | or false}}"#, "web web"),
     ]);
@@ -276,8 +276,8 @@ fn template_fails_after_too_many_evaluation_steps() {
     assert!(matches!(error, FormatError::Evaluate { problem: ValueProblem::TooManySteps(_), .. }), "{error}");
 }
 
-/// Returns parts of templates. A random sequence of these parts is a valid template more often than
-/// a random text.
+/// Generates pieces of templates. Joining random pieces gives more valid templates than joining
+/// random characters.
 fn piece() -> impl Strategy<Value = String> {
     let words = [
         "{{", "}}", "{{- ", " -}}", ".", ".Name", ".Spec", ".Ports", "$", "$x", " := ", " = ", ", ", "|", " ", "(",

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-/// A part of the template's source. An error quotes this part.
+/// A range in the source of the template. Error messages show the text in this range.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub(crate) struct Span {
     /// Offset of the first byte.
@@ -11,7 +11,8 @@ pub(crate) struct Span {
     pub(crate) end: usize,
 }
 
-/// A problem and its position. The template converts the position to a line and a column.
+/// A problem and its position in the source. The position is later converted to a line and a
+/// column.
 #[derive(Debug)]
 pub(super) struct LocatedProblem<P> {
     /// Position in the source.
@@ -46,16 +47,18 @@ pub(crate) enum BranchKind {
     Range,
 }
 
-/// A control structure. `else if` is a [`TemplateBranch`] within `otherwise`.
+/// An `if`, `with` or `range` block. `else if` is stored as a nested [`TemplateBranch`] in
+/// `otherwise`.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct TemplateBranch {
     /// Kind of control structure.
     pub(crate) kind: BranchKind,
     /// The condition, or the value to iterate over.
     pub(crate) pipeline: Pipeline,
-    /// Nodes that are evaluated if the condition is true, or once for each element.
+    /// The block that is evaluated if the condition is true. For `range`, it is evaluated once for
+    /// each element.
     pub(crate) body: Vec<TemplateNode>,
-    /// Nodes after `{{else}}`. They are evaluated if the condition is false or there are no
+    /// The block after `{{else}}`. It is evaluated if the condition is false, or if `range` has no
     /// elements.
     pub(crate) otherwise: Vec<TemplateNode>,
 }
@@ -65,7 +68,8 @@ pub(crate) struct TemplateBranch {
 pub(crate) struct Pipeline {
     /// Variables before `:=` or `=`. Only `range` can have two.
     pub(crate) variables: Vec<String>,
-    /// Whether the variables are set with `=`. They must then exist already.
+    /// Whether the variables are assigned with `=` instead of `:=`. If so, the variables must
+    /// already exist.
     pub(crate) assigns: bool,
     /// The commands; at least one.
     pub(crate) commands: Vec<TemplateCommand>,
@@ -93,7 +97,7 @@ pub(crate) struct Operand {
 pub(crate) enum OperandKind {
     /// Quoted text, a number, `true`, `false` or `nil`.
     Literal(Value),
-    /// `.A.B`. The list contains the names, and is empty for `.`.
+    /// A field path such as `.A.B`. The list contains the field names, and is empty for `.`.
     Field(Vec<String>),
     /// `$name.A.B`. The name includes the `$`.
     Variable(String, Vec<String>),

@@ -13,8 +13,7 @@ pub(crate) fn display(value: &Value) -> String {
     }
 }
 
-/// Returns the text of a value for `%v`, or for a value inside a list or object. In these places,
-/// Go prints null as `<nil>`.
+/// Formats a value for `%v`, or inside a list or object. In these cases, Go prints null as `<nil>`.
 pub(super) fn verbose(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".to_owned(),
@@ -94,10 +93,10 @@ pub(super) fn equal(left: &Value, right: &Value) -> Result<bool, ValueProblem> {
     }
 }
 
-/// Returns the order of two numbers or two texts.
+/// Compares two numbers or two strings.
 ///
 /// # Errors
-/// [`ValueProblem::Incomparable`] if the values are not two numbers or two texts.
+/// [`ValueProblem::Incomparable`] unless both values are numbers or both are strings.
 pub(super) fn order(left: &Value, right: &Value) -> Result<Ordering, ValueProblem> {
     match (left, right) {
         (Value::String(left), Value::String(right)) => Ok(left.cmp(right)),

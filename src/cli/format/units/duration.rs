@@ -1,5 +1,5 @@
-//! Formats durations in Docker's words (`3 weeks`) and in Go's notation (`1m30s`). Also reads Go's
-//! notation.
+//! Formats durations in words as Docker does (`3 weeks`), and in Go's notation (`1m30s`). Also
+//! parses Go's notation.
 
 use super::size::{scale, split_decimal};
 use crate::cli::format::error::FormatError;
@@ -22,7 +22,7 @@ const UNITS: [(&str, u64); 10] = [
     ("w", 7 * 24 * 3_600 * NANOS_PER_SECOND),
 ];
 
-/// Returns a duration in Docker's words: `Less than a second`, `About a minute`, `3 weeks`.
+/// Formats a duration in words, as Docker does: `Less than a second`, `About a minute`, `3 weeks`.
 pub(crate) fn human_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let minutes = seconds / 60;
@@ -43,7 +43,7 @@ pub(crate) fn human_duration(duration: Duration) -> String {
     }
 }
 
-/// Returns an age in Docker's words: `About a minute ago`.
+/// Formats an age in words, as Docker does: `About a minute ago`.
 pub(crate) fn ago(age: Duration) -> String {
     format!("{} ago", human_duration(age))
 }

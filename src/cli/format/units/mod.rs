@@ -1,10 +1,10 @@
 //! Reads and formats sizes in bytes, numbers of CPUs, and durations. Also shortens and sorts ids
 //! and names.
 //!
-//! *Invariants*: Numbers are read exactly, without floats. For example, `0.1` CPU is exactly
-//! 100,000,000 billionths. If [`go_duration`] prints a duration of at least one millisecond,
-//! [`parse_duration`] reads exactly the same duration from the text. A number that does not fit in
-//! 63 bits is rejected, because Docker's API has no larger numbers.
+//! *Invariants*: Numbers are parsed exactly, without floats. For example, `0.1` CPU is exactly
+//! 100,000,000 billionths. For durations of at least one millisecond, [`parse_duration`] is the
+//! exact inverse of [`go_duration`]. A number that does not fit in 63 bits is rejected, because
+//! Docker's API has no larger numbers.
 //!
 //! *Where to read next*: [`duration`], [`size`], [`name`].
 

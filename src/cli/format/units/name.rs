@@ -42,8 +42,8 @@ pub(crate) fn natural_cmp(left: &str, right: &str) -> Ordering {
     }
 }
 
-/// Reads a sequence of digits without its leading zeros. Returns text, because the number can be
-/// too large for any integer type.
+/// Reads a sequence of digits and drops its leading zeros. Returns a string, because the number can
+/// be too large for any integer type.
 fn number(chars: &mut Peekable<Chars<'_>>) -> String {
     let mut digits = String::new();
     while let Some(digit) = chars.next_if(char::is_ascii_digit) {

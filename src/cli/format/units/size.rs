@@ -69,7 +69,7 @@ fn read_size(text: &str) -> Option<u64> {
     scale(whole, fraction, 1 << power)
 }
 
-/// Reads a number of CPUs. Returns it in billionths: 500,000,000 for `0.5`.
+/// Parses a number of CPUs. The result is in billionths of a CPU: 500,000,000 for `0.5`.
 ///
 /// # Errors
 /// [`FormatError::ReadCpus`] if the text is not a decimal number, needs more than nine digits after
@@ -94,8 +94,8 @@ pub(super) fn split_decimal(text: &str) -> Option<(&str, &str)> {
 
 /// Returns `whole.fraction` times `unit`, rounded down, or `None` if it does not fit in 63 bits.
 pub(super) fn scale(whole: &str, fraction: &str, unit: u64) -> Option<u64> {
-    // Ignores the digits of the fraction after the 18th. They change the result by at most one byte
-    // or nanosecond. With 18 digits, the product fits in 128 bits.
+    // Use only the first 18 digits of the fraction, so that the product fits in 128 bits. Further
+    // digits change the result by at most one byte or nanosecond.
     let fraction = &fraction[..fraction.len().min(18)];
     let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
     let part: u64 = if fraction.is_empty() { 0 } else { fraction.parse().ok()? };

@@ -1,4 +1,4 @@
-//! The flags of `service create` and `service update` that only jobs have.
+//! The job-specific flags of `service create` and `service update`.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -54,8 +54,8 @@ fn parse_limit(text: &str) -> Result<BackoffLimit, &'static str> {
 }
 
 impl JobFlags {
-    /// Returns the mode of a new replicated job. As in Docker, `--replicas` and `--max-concurrent`
-    /// default to each other.
+    /// Returns the mode of a new replicated job. If only one of `--replicas` and `--max-concurrent`
+    /// is given, the other gets the same value, as in Docker.
     pub(crate) fn replicated_job(&self, replicas: Option<u32>) -> Mode {
         let total_completions = replicas.or(self.max_concurrent).unwrap_or(1);
         Mode::ReplicatedJob { max_concurrent: total_completions, total_completions }

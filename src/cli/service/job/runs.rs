@@ -51,7 +51,7 @@ const COLUMNS: [Column; 8] = [
     Column { header: "MESSAGE", field: "Message" },
 ];
 
-/// Starts a run, prints its number and waits for its end.
+/// Starts a run of a job, prints the run number, and waits until the run ends.
 ///
 /// # Errors
 /// If the service is not a job, if no run may start now, or if the run does not complete
@@ -118,7 +118,7 @@ fn state_word(state: RunState) -> &'static str {
     }
 }
 
-/// Returns the lines about the next run and about skipped runs.
+/// Returns the lines below the table. They show the next run and the skipped runs.
 fn footer(status: &JobStatus, zone: &Zone) -> String {
     let next = status.next_run_at.map(|at| format!("next run: {}\n", local_time(at, zone)));
     let skipped = status.last_skip.iter().map(|(at, why)| {

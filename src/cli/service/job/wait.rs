@@ -1,4 +1,5 @@
-//! Waits for the end of one run of a job. The exit code is 0 only if this run is complete.
+//! Waits until one run of a job has ended. The exit code is 0 only if this run has completed
+//! successfully.
 
 use anyhow::{anyhow, bail};
 use skep_proto::model::Schedule;
@@ -28,8 +29,8 @@ pub(super) fn schedule(service: &pb::Service) -> Option<Schedule> {
     service.spec.as_ref()?.job.as_ref()?.schedule.clone()?.try_into().ok()
 }
 
-/// Waits for the run that starts when a job is created or updated. A scheduled job does not start a
-/// run at that moment, so the command only prints the time of its next run.
+/// Waits for the run that starts when a job is created or updated. For a scheduled job, no run
+/// starts at that moment, so the command only prints the time of the next run.
 ///
 /// # Errors
 /// Same as [`wait_for_run`].
@@ -46,7 +47,8 @@ pub(crate) async fn after_change(
             }
             None
         }
-        // The reply to `service create` has no job status. A new job has only run number 1.
+        // The reply to `service create` has no job status. The first run of a new job has the
+        // number 1.
         (None, None) => Some(1),
         (None, Some(job)) => {
             job.runs.iter().find(|run| run.spec_version == service.spec_version).map(|run| run.iteration)
@@ -78,7 +80,7 @@ pub(super) async fn wait_for_run(
     }
 }
 
-/// State of a wait for one run.
+/// The state of the command while it waits for one run of a job.
 struct RunWait<'a> {
     service: &'a pb::Service,
     iteration: u64,
