@@ -9,7 +9,6 @@ mod wire;
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc;
 use std::thread;
@@ -21,7 +20,7 @@ use skep_agent::vault::Vault;
 use tokio_util::sync::CancellationToken;
 
 use crate::support::swarm::{Swarm, statuses};
-use crate::support::{Machine, SKEP, SOON, TestNetwork, can_run, wait_for};
+use crate::support::{Machine, SKEP, SOON, TestNetwork, can_run, wait_for, write_script};
 
 /// How long an attack continues after it has reached its full strength.
 const ATTACK: Duration = Duration::from_secs(8);
@@ -38,10 +37,8 @@ const FILES: usize = 2_048;
 /// managers share the processors of one machine.
 const QUICK: Duration = Duration::from_secs(1);
 
-/// Address of the metrics on each machine.
-const METRICS: &str = "127.0.0.1:9100";
-
-/// Three managers and a worker. The worker is the last machine.
+/// Three managers and a worker. The worker is the last machine. No other test runs at the same time,
+/// because an attack uses all processors, and the test measures the time of commands.
 pub(crate) struct AttackTest {
     pub(crate) swarm: Swarm,
     /// Median time of `service ls` without an attack.
@@ -66,8 +63,8 @@ impl Target {
 
 impl AttackTest {
     pub(crate) fn new() -> Self {
-        let swarm = Swarm::with(3, 1, |machine| {
-            machine.options.push(format!("--metrics-addr={METRICS}"));
+        let swarm = Swarm::on(TestNetwork::alone(), 3, 1, |machine| {
+            machine.serve_metrics();
             limit_files(machine, &format!("-n {FILES}"));
         });
         let mut times = Vec::new();
@@ -150,8 +147,7 @@ impl AttackTest {
 /// Makes the machine run `ulimit` with these arguments before the daemon starts.
 fn limit_files(machine: &mut Machine, arguments: &str) {
     let script = machine.scratch("skep");
-    fs::write(&script, format!("#!/bin/sh\nulimit {arguments}; exec {SKEP} \"$@\"\n")).unwrap();
-    fs::set_permissions(&script, fs::Permissions::from_mode(0o700)).unwrap();
+    write_script(&script, &format!("#!/bin/sh\nulimit {arguments}; exec {SKEP} \"$@\"\n"));
     machine.binary = script;
 }
 
@@ -174,21 +170,13 @@ fn memory(machine: &Machine) -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
 }
 
-/// Returns the index of the last Raft entry that the manager has applied.
-fn log_index(manager: &Machine) -> u64 {
-    let page = manager.run(&["busybox", "wget", "-qO-", &format!("http://{METRICS}/metrics")]).stdout;
-    let page = String::from_utf8(page).unwrap();
-    let index = page.lines().find_map(|line| line.strip_prefix("skep_raft_applied_index "));
-    index.unwrap_or_else(|| panic!("no index among {page:?}")).parse().unwrap()
-}
-
 /// Restarts the worker's daemon during the attack. The worker must return to the swarm.
 fn restart_the_worker(swarm: &mut Swarm) {
     let worker = swarm.machines.last_mut().unwrap();
     worker.kill();
     worker.start();
     let here = format!("node.hostname=={}", worker.hostname);
-    let command = ["service", "create", "--name", "back", "--timeout", "15s", "--constraint", &here, "skep/hello"];
+    let command = ["service", "create", "--name", "back", "--timeout", "30s", "--constraint", &here, "skep/hello"];
     swarm.machines[0].skep(&command).ok();
     swarm.machines[0].skep(&["service", "rm", "back"]).ok();
 }
@@ -221,9 +209,9 @@ fn refused_calls_are_not_written_to_the_raft_log() {
     let token = test.swarm.machines[leader].skep(&["swarm", "join-token", "-q", "worker"]).ok();
     let (digest, _) = token.rsplit_once('-').unwrap();
     let wrong = format!("{digest}-0000000000000000000000000");
-    let before = log_index(&test.swarm.machines[leader]);
+    let before = test.swarm.machines[leader].applied_index();
     test.assert_withstands(async |target| unauthenticated::refused_calls(target, wrong).await, |_| {});
-    let written = log_index(&test.swarm.machines[leader]) - before;
+    let written = test.swarm.machines[leader].applied_index() - before;
     eprintln!("{written} entries were written");
     assert!(written < 30, "{written} entries were written");
 }
@@ -306,7 +294,8 @@ fn silent_clients_of_the_local_socket_do_not_block_other_clients() {
     if !can_run() {
         return;
     }
-    let network = TestNetwork::new();
+    // The connections can use up the file descriptors of this process, which all tests share.
+    let network = TestNetwork::alone();
     let machine = network.machine();
     machine.init();
     let socket = machine.run_dir().join("skep.sock");

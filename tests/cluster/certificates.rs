@@ -129,6 +129,9 @@ fn swarm_with_expired_certificates_recovers_by_itself() {
     manager.skep(&["service", "create", "--name", "web", "--replicas", "4", "skep/hello"]).ok();
     let issuer = with_own_root(&manager);
     let ((first, cluster), (second, _)) = (ids(&manager), ids(&worker));
+    // With a long heartbeat period, the worker is not reported as lost while it renews its
+    // certificate.
+    manager.skep(&["swarm", "update", "--dispatcher-heartbeat", "20s"]).ok();
     let before = (manager.container_pids(), worker.container_pids());
     manager.stop();
     worker.stop();
@@ -138,7 +141,11 @@ fn swarm_with_expired_certificates_recovers_by_itself() {
     manager.start();
     wait_until_ready(&manager, 2);
     assert!(manager.log().contains("this manager renewed its certificate by itself"), "{}", manager.log());
-    assert!(worker.log().contains("requesting a new one from the managers"), "{}", worker.log());
+    // The stored state of the worker is still Ready, so only its log shows that it is back.
+    wait_for("the worker to renew its certificate and open a session", SOON, || {
+        let log = worker.log();
+        log.split_once("requesting a new one from the managers")?.1.contains("session opened").then_some(())
+    });
     assert_eq!((manager.container_pids(), worker.container_pids()), before, "no task may be restarted");
     manager.skep(&["service", "scale", "web=6"]).ok();
 }
@@ -221,8 +228,10 @@ fn root_certificate_is_replaced_after_a_dead_node_is_abandoned() {
         states.contains(&"m3 Down".to_owned()).then_some(())
     });
     assert_eq!(root(&manager), old, "the rotation must wait for the node that is down");
-    let shown = manager.skep(&["swarm", "ca"]);
-    assert!(shown.err.contains("is being replaced") && shown.err.contains("waiting for m3 (down)"), "{shown:?}");
+    wait_for("the rotation to wait only for this node", SOON, || {
+        let shown = manager.skep(&["swarm", "ca"]).err;
+        (shown.contains("is being replaced") && shown.contains("waiting for m3 (down)")).then_some(())
+    });
     assert!(manager.skep(&["info"]).ok().contains("Root Rotation In Progress: true"));
     let result = manager.skep(&["swarm", "ca", "--abandon", "m3"]);
     assert_eq!(result.code, 0, "{result:?}");

@@ -45,9 +45,9 @@ fn docker(machine: &Machine, arguments: &str) -> CommandResult {
 
 /// Runs a `docker` command, and retries it after a conflict with a concurrent write by the
 /// managers.
-fn docker_update(machine: &Machine, arguments: &str) -> String {
+fn docker_update(machine: &Machine, arguments: &str) -> CommandResult {
     let is_final = |result: &CommandResult| !result.err.contains("update out of sequence");
-    wait_for(arguments, SOON, || Some(docker(machine, arguments)).filter(is_final)).ok()
+    wait_for(arguments, SOON, || Some(docker(machine, arguments)).filter(is_final))
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn docker_command_creates_and_changes_a_swarm() {
     assert_eq!(docker(&manager, &format!("network inspect -f {{{{.Driver}}}} {like_an_id}")).ok(), "overlay");
     docker(&manager, &format!("network rm {like_an_id}")).ok();
     let old_token = docker(&manager, "swarm join-token -q worker").ok();
-    let token = docker_update(&manager, "swarm join-token -q --rotate worker");
+    let token = docker_update(&manager, "swarm join-token -q --rotate worker").ok();
     let join = |token: &str| docker(&worker, &format!("swarm join --token {token} {}:2377", manager.address));
     join(&old_token).refused(1);
     join(&token).ok();
@@ -73,7 +73,7 @@ fn docker_command_creates_and_changes_a_swarm() {
     assert!(join(&format!("{token} --advertise-addr nowhere0")).refused(1).contains("nowhere0"));
     assert!(docker(&worker, "node ls").refused(1).contains("Worker nodes can't be used"));
 
-    docker_update(&manager, "node update --label-add zone=a m2");
+    docker_update(&manager, "node update --label-add zone=a m2").ok();
     assert_eq!(docker(&manager, "node ls --filter node.label=zone=a --format {{.Hostname}}").ok(), "m2");
     assert!(docker(&manager, "swarm leave").refused(1).contains("participating as a manager"));
     docker(&worker, "swarm leave").ok();
@@ -96,7 +96,7 @@ fn docker_stack_deploy_replaces_tasks_only_after_a_change() {
     for (name, text) in [("stack.yml", STACK), ("key", "hidden\n"), ("motd", "welcome\n")] {
         fs::write(machine.scratch(name), text).unwrap();
     }
-    let deploy = || docker(&machine, "stack deploy --detach=false --resolve-image never -c stack.yml shop");
+    let deploy = || docker_update(&machine, "stack deploy --detach=false --resolve-image never -c stack.yml shop");
     let running = || docker(&machine, "stack ps -q --filter desired-state=running shop").ok();
     deploy().ok();
     let first = running();
@@ -106,15 +106,15 @@ fn docker_stack_deploy_replaces_tasks_only_after_a_change() {
 
     machine.skep(&["service", "update", "--min-available", "1", "shop_web"]).ok();
     deploy().ok();
-    docker(&machine, "service update --label-add a=b shop_web").ok();
+    docker_update(&machine, "service update --label-add a=b shop_web").ok();
     assert_eq!(running(), first);
     assert_eq!(machine.column(&["service", "inspect", "shop_web"], "{{.Spec.MinAvailable}}"), ["1"]);
 
-    docker(&machine, "service update --env-add A=b --rollback-monitor 100ms shop_web").ok();
+    docker_update(&machine, "service update --env-add A=b --rollback-monitor 100ms shop_web").ok();
     assert_ne!(running(), first);
     fs::write(machine.scratch("key"), "other\n").unwrap();
     assert!(deploy().refused(1).contains("only updates to Labels are allowed"));
-    docker(&machine, "service rollback -d shop_web").ok();
+    docker_update(&machine, "service rollback -d shop_web").ok();
     assert_eq!(docker(&machine, "service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Env}} shop_web").ok(), "[]");
 
     docker(&machine, "stack rm shop").ok();

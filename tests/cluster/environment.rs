@@ -1,11 +1,9 @@
 //! Tests daemons in unusual environments: without cgroups, with inherited file descriptors, or
 //! without a name server.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use crate::support::{Machine, SKEP, SOON, TestNetwork, can_run, wait_for};
+use crate::support::{Machine, SKEP, SOON, TestNetwork, can_run, wait_for, write_script};
 
 /// Starts a machine whose daemon has its own mount namespace. The commands in `prepare` run in this
 /// namespace before the daemon starts.
@@ -13,8 +11,7 @@ fn machine_after(network: &TestNetwork, prepare: &str) -> Machine {
     let machine = network.machine_with(|machine| {
         let script = machine.scratch("start");
         let inner = format!("{prepare}; exec {SKEP} \"$@\"");
-        fs::write(&script, format!("#!/bin/sh\nexec unshare --mount sh -c '{inner}' sh \"$@\"\n")).unwrap();
-        fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+        write_script(&script, &format!("#!/bin/sh\nexec unshare --mount sh -c '{inner}' sh \"$@\"\n"));
         machine.binary = script;
     });
     machine.init();

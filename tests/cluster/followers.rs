@@ -1,12 +1,13 @@
 //! Tests that every command works on followers, even while the leader changes.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::{Machine, SKEP, SOON, TestNetwork, can_run, wait_for};
+use crate::support::swarm::wait_for_change;
+use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 
 /// Three managers and a worker. The worker has the image busybox and the hostname `m4`, so a
 /// service can be restricted to it.
@@ -82,10 +83,8 @@ struct LogFollower {
 
 impl LogFollower {
     fn new(at: &Machine, service: &str) -> Self {
-        let host = format!("unix://{}", at.run_dir().join("skep.sock").display());
-        let mut command = Command::new(SKEP);
-        command.args(["-H", &host, "service", "logs", "--raw", "-f", service]).stdin(Stdio::null());
-        let mut child = command.stdout(Stdio::piped()).spawn().expect("follow the logs");
+        let mut command = at.skep_command(&["service", "logs", "--raw", "-f", service]);
+        let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("follow the logs");
         let out = child.stdout.take().expect("it is piped");
         let (say, lines) = channel();
         thread::spawn(move || BufReader::new(out).lines().map_while(Result::ok).try_for_each(|line| say.send(line)));
@@ -154,16 +153,13 @@ fn tasks_and_log_streams_survive_a_kill_of_the_leader() {
     let killed = Instant::now();
     swarm.machines[leader].kill();
     let at = &swarm.machines[follower];
-    // If there is no leader, a write waits for the next leader. But a write that was already sent
-    // to the old leader may fail.
-    let mut tries = 0;
-    wait_for("a change to be made", SOON, || {
-        tries += 1;
-        (at.skep(&["service", "create", "-d", "--name", "after", "--replicas", "0", "busybox:latest"]).code == 0)
-            .then_some(())
-    });
-    eprintln!("leader killed to a change made through a follower: {:?}, in {tries} tries", killed.elapsed());
-    let (mut gap, until) = (Duration::ZERO, Instant::now() + Duration::from_secs(6));
+    // Without a leader, a change waits for the next leader. But an in-flight change to the old
+    // leader may fail.
+    wait_for_change(at, "after");
+    eprintln!("leader killed to a change made through a follower: {:?}", killed.elapsed());
+
+    // Follow the log for longer than the new leader waits for the worker.
+    let (mut gap, until) = (Duration::ZERO, Instant::now() + Duration::from_secs(7));
     while Instant::now() < until {
         let waited = Instant::now();
         let line = following.next();
@@ -241,11 +237,7 @@ fn silent_leader_is_replaced_without_moving_tasks() {
         set(true);
         let begun = Instant::now();
         let at = &swarm.machines[(leader + 1) % 3];
-        wait_for("a change to be made", SOON, || {
-            let name = format!("after-{}", how.replace(' ', "-"));
-            let result = at.skep(&["service", "create", "-d", "--name", &name, "--replicas", "0", "busybox:latest"]);
-            (result.code == 0).then_some(())
-        });
+        wait_for_change(at, &format!("after-{}", how.replace(' ', "-")));
         let changed = begun.elapsed();
         let next = wait_for("another leader", SOON, || Some(swarm.leader(at)).filter(|next| *next != leader));
         swarm.wait_for_session_with(next);

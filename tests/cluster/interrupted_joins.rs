@@ -22,12 +22,18 @@ enum KillTime {
     After(Duration),
 }
 
-/// Waits until the moment at which the daemon must be killed. Polls without a pause, because each
-/// step of a join takes only milliseconds.
-fn wait_for_kill_time(time: KillTime, data_dir: &Path) {
+/// Adds a machine with its files on the real disk. In memory, the steps of a join would follow each
+/// other too quickly for a kill between them.
+fn new_joiner(network: &TestNetwork) -> Machine {
+    network.machine_with(Machine::use_real_disk)
+}
+
+/// Waits until the given time. Checks without a pause, because each step takes only milliseconds.
+/// Also returns if the join has ended, because this thread may have missed a temporary file.
+fn wait_for_kill_time(time: KillTime, data_dir: &Path, has_ended: impl Fn() -> bool) {
     let there = |file: &str| {
         let deadline = Instant::now() + SOON;
-        while !data_dir.join(file).exists() {
+        while !data_dir.join(file).exists() && !has_ended() {
             assert!(Instant::now() < deadline, "waited too long for {file}");
             std::hint::spin_loop();
         }
@@ -50,11 +56,18 @@ fn kill_during_join(joiner: &mut Machine, at: &Machine, token: &str, time: KillT
     std::thread::scope(|scope| {
         let (data_dir, pid) = (joiner.data_dir(), joiner.pid());
         let joining = scope.spawn(|| joiner.skep(&["swarm", "join", "--token", token, &remote]));
-        wait_for_kill_time(time, &data_dir);
+        wait_for_kill_time(time, &data_dir, || joining.is_finished());
         kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
         joining.join().unwrap();
     });
     joiner.kill();
+}
+
+/// Kills both machines during a join. The manager is suspended first, so the join cannot finish.
+fn kill_both_during_join(joiner: &mut Machine, manager: &mut Machine, token: &str) {
+    manager.signal(Signal::SIGSTOP);
+    kill_during_join(joiner, manager, token, KillTime::FileExists("join.json"));
+    manager.kill();
 }
 
 fn state(machine: &Machine) -> String {
@@ -88,7 +101,7 @@ fn worker_finishes_an_interrupted_join_after_a_restart() {
         // Each token is valid for one join. So this checks that the retry after the crash does not
         // use the token a second time.
         let token = manager.skep(&["swarm", "join-token", "-q", "--uses", "1", "worker"]).ok();
-        let mut joiner = network.machine();
+        let mut joiner = new_joiner(&network);
         kill_during_join(&mut joiner, &manager, token.trim(), time);
         joiner.start();
         let line = format!("{} Ready", joiner.hostname);
@@ -111,7 +124,7 @@ fn manager_finishes_an_interrupted_join_after_a_restart() {
         STEPS.into_iter().skip(1).chain([KillTime::FileExists("manager/member"), KillTime::FileExists("manager/wal")]);
     for (number, time) in steps.enumerate() {
         let token = manager.skep(&["swarm", "join-token", "-q", "--uses", "1", "manager"]).ok();
-        let mut joiner = network.machine();
+        let mut joiner = new_joiner(&network);
         kill_during_join(&mut joiner, &manager, token.trim(), time);
         joiner.start();
         let line = format!("{} Ready Reachable", joiner.hostname);
@@ -134,7 +147,7 @@ fn join_is_atomic_across_a_power_failure() {
     let token = manager.skep(&["swarm", "join-token", "-q", "worker"]).ok();
     let mut expected = 1;
     for time in STEPS {
-        let mut joiner = network.machine();
+        let mut joiner = new_joiner(&network);
         kill_during_join(&mut joiner, &manager, token.trim(), time);
         // A loss of power deletes the files in the run directory, so delete the token there.
         fs::remove_file(joiner.run_dir().join("join-token")).ok();
@@ -167,8 +180,7 @@ fn node_with_an_unfinished_join_can_join_another_swarm() {
     other.init();
     let token = |at: &Machine| at.skep(&["swarm", "join-token", "-q", "worker"]).ok().trim().to_owned();
     let (first, second) = (token(&manager), token(&other));
-    kill_during_join(&mut joiner, &manager, &first, KillTime::FileExists("join.json"));
-    manager.kill();
+    kill_both_during_join(&mut joiner, &mut manager, &first);
     joiner.start();
     assert_eq!(state(&joiner), "error");
     let info = joiner.skep(&["info"]);
@@ -182,8 +194,7 @@ fn node_with_an_unfinished_join_can_join_another_swarm() {
     // An unfinished join can also end in two other ways. The node finishes the join when a manager
     // is back, or the user cancels the join.
     manager.start();
-    kill_during_join(&mut joiner, &manager, &first, KillTime::FileExists("join.json"));
-    manager.kill();
+    kill_both_during_join(&mut joiner, &mut manager, &first);
     joiner.start();
     assert_eq!(state(&joiner), "error");
     manager.start();
@@ -191,8 +202,7 @@ fn node_with_an_unfinished_join_can_join_another_swarm() {
         statuses(&manager).contains(&format!("{} Ready", joiner.hostname)).then_some(())
     });
     joiner.skep(&["swarm", "leave"]).ok();
-    kill_during_join(&mut joiner, &manager, &first, KillTime::FileExists("join.json"));
-    manager.kill();
+    kill_both_during_join(&mut joiner, &mut manager, &first);
     joiner.start();
     joiner.skep(&["swarm", "leave"]).refused(1);
     joiner.skep(&["swarm", "leave", "--force"]).ok();

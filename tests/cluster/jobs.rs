@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::symlink;
 
-use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
+use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for, wait_for_value};
 
 /// Runs `service create` with the options in `line` and a shell script.
 fn create(machine: &Machine, line: &str, script: &str) -> crate::support::CommandResult {
@@ -29,7 +29,7 @@ fn exit_code_of_the_create_command_shows_the_job_result() {
     let parts = "--name parts --mode replicated-job --replicas 3 --max-concurrent 2";
     let out = create(&machine, parts, "echo $SKEP_JOB_INDEX of $SKEP_JOB_COMPLETIONS").ok();
     assert!(out.ends_with("job complete\n"), "{out}");
-    assert_eq!(sorted_logs(&machine, "parts"), ["0 of 3", "1 of 3", "2 of 3"]);
+    wait_for_value("the output", ["0 of 3", "1 of 3", "2 of 3"], || sorted_logs(&machine, "parts"));
 
     let broken = "--name broken --mode global-job --backoff-limit 1 --restart-delay 10ms";
     let sentence = create(&machine, broken, "exit 7").refused(1);

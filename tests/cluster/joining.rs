@@ -2,7 +2,7 @@
 
 use crate::managers::{leader, managers, wait_for_status};
 use crate::support::swarm::statuses;
-use crate::support::{SOON, TestNetwork, can_run, wait_for};
+use crate::support::{SOON, TestNetwork, can_run, repeat_until, wait_for};
 
 #[test]
 fn worker_refuses_cluster_commands() {
@@ -63,10 +63,12 @@ fn join_survives_a_failure_of_the_leader() {
     let token = all[0].skep(&["swarm", "join-token", "-q", "manager"]).ok();
     let first = leader(&all);
     let remote = format!("{}:2377", all[(first + 1) % 3].address);
+    // The leader is suspended, so the join cannot finish before the leader is killed.
+    all[first].signal(nix::sys::signal::Signal::SIGSTOP);
     std::thread::scope(|scope| {
         let note = joiner.data_dir().join("join.json");
         let joining = scope.spawn(|| joiner.skep(&["swarm", "join", "--token", token.trim(), &remote]));
-        wait_for("the join request", SOON, || note.exists().then_some(()));
+        repeat_until("the join request", SOON, || (note.exists() || joining.is_finished()).then_some(()));
         all[first].kill();
         joining.join().unwrap().ok();
     });

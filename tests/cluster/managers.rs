@@ -1,7 +1,7 @@
 //! Tests swarms with several managers: managers are killed, stopped, disconnected, moved, promoted
 //! and demoted.
 
-use crate::support::swarm::{change, join_as_manager, statuses};
+use crate::support::swarm::{join_as_manager, statuses, wait_for_change};
 use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 
 /// Creates a swarm with `count` managers. The first manager is the leader.
@@ -12,11 +12,13 @@ pub(crate) fn managers(network: &TestNetwork, count: usize) -> Vec<Machine> {
     for _ in 1..count {
         let next = network.machine();
         join_as_manager(&next, &all[0]).ok();
+        next.wait_until_ready(&all[0]);
         all.push(next);
     }
     all
 }
 
+#[track_caller]
 pub(crate) fn wait_for_status(machine: &Machine, wanted: &str) {
     wait_for(wanted, SOON, || statuses(machine).contains(&wanted.to_owned()).then_some(()));
 }
@@ -46,7 +48,7 @@ fn all_managers_use_the_raft_timing_of_the_swarm() {
     let init = |election| [&["swarm", "init", "--advertise-addr", &first.address][..], &timing, &[election]].concat();
     let refused = first.skep(&init("200ms")).refused(1);
     assert!(refused.contains("election time of Raft") && refused.contains("between 250ms and 1m"), "{refused}");
-    first.skep(&init("600ms")).ok();
+    first.skep(&init("6s")).ok();
     join_as_manager(&second, &first).ok();
     third.join(&first);
     wait_for_status(&first, "m3 Ready");
@@ -55,8 +57,9 @@ fn all_managers_use_the_raft_timing_of_the_swarm() {
     second.kill();
     second.start();
     for machine in [&first, &second, &third] {
-        let page = machine.skep(&["info"]).ok();
-        assert!(page.contains("   Heartbeat: 50ms\n   Election: 600ms\n"), "{}: {page}", machine.hostname);
+        wait_for(&format!("the timing on {}", machine.hostname), SOON, || {
+            machine.skep(&["info"]).ok().contains("   Heartbeat: 50ms\n   Election: 6s\n").then_some(())
+        });
     }
     first.skep(&["swarm", "update", "--task-history-limit", "3"]).ok();
 }
@@ -83,7 +86,7 @@ fn new_leader_does_not_move_tasks_of_healthy_machines() {
     let lost: Vec<String> = all[old].container_pids().iter().map(|(name, _)| slot(name)).collect();
     all[old].kill();
     let other = (old + 1) % 3;
-    all[other].skep(&["service", "create", "-d", "--replicas", "0", "--name", "after", "skep/hello"]).ok();
+    wait_for_change(&all[other], "after");
     let new = leader(&all);
     assert_ne!(new, old);
     assert_eq!(names(&all[other]), ["after", "web"]);
@@ -111,16 +114,18 @@ fn tasks_continue_after_the_loss_of_the_quorum() {
     let first = leader(&all);
     all[first].stop();
     let second = leader(&all);
-    all[second].skep(&["service", "create", "-d", "--replicas", "0", "--name", "one", "skep/hello"]).ok();
+    wait_for_change(&all[second], "one");
     all[second].kill();
     let last = 3 - first - second;
     let pids = all[last].container_pids();
-    let sentence = all[last].skep(&["service", "ls"]).refused(1);
-    assert!(
-        sentence.contains("2 of its 3 managers do not answer") && sentence.contains("start the missing managers"),
-        "{sentence}"
-    );
-    assert_eq!(all[last].container_pids(), pids, "tasks must continue to run");
+    wait_for("the error to name the missing managers", SOON, || {
+        let sentence = all[last].skep(&["service", "ls"]).refused(1);
+        let parts = ["2 of its 3 managers do not answer", "start the missing managers"];
+        parts.iter().all(|part| sentence.contains(part)).then_some(())
+    });
+    // A task of the first manager may have moved here before the quorum was lost.
+    let now = all[last].container_pids();
+    assert!(!pids.is_empty() && pids.iter().all(|task| now.contains(task)), "tasks must continue: {pids:?} {now:?}");
     all[first].start();
     wait_for("two of three managers to answer again", SOON, || {
         (all[last].skep(&["service", "ls"]).code == 0).then_some(())
@@ -138,10 +143,7 @@ fn disconnected_leader_returns_as_a_follower() {
     let old = leader(&all);
     let other = (old + 1) % 3;
     network.cable(&all[old], false);
-    wait_for("another leader", SOON, || {
-        let result = all[other].skep(&["service", "create", "-d", "--replicas", "0", "--name", "cut", "skep/hello"]);
-        (result.code == 0).then_some(())
-    });
+    wait_for_change(&all[other], "cut");
     all[old].skep(&["service", "ls"]).refused(1);
     network.cable(&all[old], true);
     wait_for("the old leader to get the missing changes", SOON, || {
@@ -168,11 +170,13 @@ fn nodes_can_be_promoted_and_demoted_and_removed() {
     wait_for_status(&second, "m3 Ready Reachable");
     wait_for_status(&third, "m3 Ready Reachable");
     for manager in [&first, &second, &third] {
-        let info = manager.skep(&["info"]).ok();
         let all = [&first, &second, &third].map(|machine| format!("\n   {}:2377\n", machine.address));
-        assert!(all.iter().all(|address| info.contains(address)), "{info}");
+        wait_for("the addresses of all managers", SOON, || {
+            let info = manager.skep(&["info"]).ok();
+            all.iter().all(|address| info.contains(address)).then_some(())
+        });
     }
-    third.skep(&["service", "create", "-d", "--replicas", "0", "--name", "there", "skep/hello"]).ok();
+    wait_for_change(&third, "there");
     first.skep(&["node", "demote", "m1"]).ok();
     wait_for("the first manager to become a worker", SOON, || {
         let result = first.skep(&["node", "ls"]);
@@ -228,10 +232,12 @@ fn manager_can_print_the_unlock_key_without_a_leader() {
         machine.stop();
         machine.start();
     }
-    let words = all[0].skep(&["swarm", "join-token", "worker"]).refused(1);
-    assert!(words.contains("2 of its 3 managers do not answer"), "{words}");
+    wait_for("the error to name the missing managers", SOON, || {
+        let words = all[0].skep(&["swarm", "join-token", "worker"]).refused(1);
+        words.contains("2 of its 3 managers do not answer").then_some(())
+    });
     all[0].skep(&["swarm", "unlock-key", "--rotate"]).refused(1);
     assert_eq!(all[0].skep(&["swarm", "unlock-key", "-q"]).ok(), key);
     all[1].skep_with(&["swarm", "unlock"], key.as_bytes()).ok();
-    wait_for("two managers to decide again", SOON, || (change(&all[0], "again").code == 0).then_some(()));
+    wait_for_change(&all[0], "again");
 }

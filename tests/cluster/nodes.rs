@@ -1,7 +1,7 @@
 //! Tests nodes that are drained, stopped, removed or lost. Their tasks must move or stay as
 //! required. The manager must not report a task state that it cannot know.
 
-use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
+use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for, wait_for_value};
 
 /// Creates a swarm with one manager and `workers` workers. The workers are named m2, m3 and so on.
 fn cluster(network: &TestNetwork, workers: usize) -> (Machine, Vec<Machine>) {
@@ -46,10 +46,14 @@ fn drain_command_respects_the_availability_minimum() {
     label(&manager, "m2", "zone=a");
     let pinned = ["--constraint", "node.labels.zone==a", "--replicas", "3", "--min-available", "2", "skep/hello"];
     manager.skep(&[&["service", "create", "--name", "pin"], &pinned[..]].concat()).ok();
-    let sentence = manager.skep(&["node", "update", "--availability", "drain", "--timeout", "5s", "m2"]).refused(4);
-    assert!(sentence.contains("pin must keep 2 of 3 tasks running, and only 2 run"), "{sentence}");
-    assert!(sentence.contains("no suitable node"), "{sentence}");
-    assert_eq!(workers[0].container_pids().len(), 2);
+    // The command must reach its timeout each time. Its message shows how far the drain has come.
+    wait_for("the drain to stop at the minimum", SOON, || {
+        let sentence = manager.skep(&["node", "update", "--availability", "drain", "--timeout", "3s", "m2"]).refused(4);
+        let parts = ["pin must keep 2 of 3 tasks running, and only 2 run", "no suitable node"];
+        parts.iter().all(|part| sentence.contains(part)).then_some(())
+    });
+    wait_for_value("the tasks on the drained node", 2, || workers[0].container_pids().len());
+
     label(&manager, "m1", "zone=a");
     manager.skep(&["node", "update", "--availability", "drain", "m2"]).ok();
     assert_eq!((workers[0].container_pids().len(), manager.container_pids().len()), (0, 3));
@@ -84,7 +88,7 @@ fn tasks_of_a_silent_node_are_shown_as_unknown() {
         let rows = manager.column(&["service", "ps", "--no-trunc", "pin"], "{{.CurrentState}}|{{.Error}}");
         rows.into_iter().find(|row| row.starts_with("Unknown"))
     });
-    assert!(row.contains("no contact with node m2: no heartbeat for 2.9 s"), "{row}");
+    assert!(row.contains("no contact with node m2: no heartbeat for 5.8 s"), "{row}");
     assert_eq!(manager.column(&["service", "ls"], "{{.Replicas}}"), ["0/1"]);
     let rows = manager.column(&["node", "ps", "m2"], "{{.CurrentState}}");
     assert!(rows.iter().all(|state| state.starts_with("Unknown")), "{rows:?}");
@@ -92,8 +96,10 @@ fn tasks_of_a_silent_node_are_shown_as_unknown() {
     wait_for("the task to run again", SOON, || {
         (manager.column(&["service", "ls"], "{{.Replicas}}") == ["1/1"]).then_some(())
     });
-    assert_eq!(worker.container_pids(), before, "the container must not be restarted");
-    assert_eq!(manager.column(&["service", "ps", "pin"], "{{.Name}}").len(), 1, "the replacement must be removed");
+    wait_for_value("the tasks without the replacement", 1, || {
+        manager.column(&["service", "ps", "pin"], "{{.Name}}").len()
+    });
+    wait_for_value("the container without a restart", before, || worker.container_pids());
 }
 
 #[test]
@@ -115,7 +121,8 @@ fn node_is_shown_as_down_immediately_after_leaving() {
     });
     workers[1].stop();
     wait_for("the stop to be seen", SOON, || manager.log().contains("to=Disconnected").then_some(()));
-    assert_ne!(status("m3"), "m3 Ready");
+    // The manager logs the new state before it stores this state.
+    wait_for("the state to be stored", SOON, || (status("m3") != "m3 Ready").then_some(()));
     workers[1].start();
     wait_for("the node to be back", SOON, || (status("m3") == "m3 Ready").then_some(()));
     workers[1].stop();
@@ -138,7 +145,7 @@ fn heartbeat_period_can_be_changed_at_runtime() {
     manager.skep(&["swarm", "update", "--dispatcher-heartbeat", "200ms", "--task-history-limit", "2"]).ok();
     let info = manager.skep(&["info"]).ok();
     assert!(info.contains("Task History Retention Limit: 2"), "{info}");
-    // The manager may still detect the first disconnection with the old time limit of three
+    // The manager may still detect the first disconnection with the old time limit of 5.8
     // seconds. After that, the new limit of 0.6 seconds applies.
     wait_for("the short time limit", SOON, || {
         network.cable(&workers[0], false);

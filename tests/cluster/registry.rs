@@ -191,7 +191,8 @@ fn nodes_pull_the_images_of_their_tasks() {
     manager.init();
     worker.join(&manager);
     let name = format!("{REGISTRY}/team/box:1");
-    manager.skep(&["service", "create", "--name", "box", "--mode", "global", &name, "sleep", "1000"]).ok();
+    let global = ["service", "create", "--name", "box", "--mode", "global", "--stop-grace-period", "100ms"];
+    manager.skep(&[&global[..], &[&name, "sleep", "1000"]].concat()).ok();
     assert_eq!([&manager, &worker].map(|machine| machine.container_pids().len()), [1, 1]);
     registry.stop();
     manager.skep(&["service", "update", "--force", "box"]).ok();

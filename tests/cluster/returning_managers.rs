@@ -3,8 +3,8 @@
 use std::fs;
 
 use crate::managers::{managers, names, wait_for_status};
-use crate::support::swarm::{change, statuses, voters};
-use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
+use crate::support::swarm::{change, statuses, voters, wait_for_change};
+use crate::support::{Machine, SOON, TestNetwork, can_run, repeat_until, wait_for};
 
 /// Returns the machine's Raft id, as stored on disk.
 fn member(machine: &Machine) -> String {
@@ -20,7 +20,7 @@ fn wait_until_back(machine: &Machine, at: &Machine, managers: usize) {
         (voters(&lines) == managers && lines.contains(&line)).then_some(())
     });
     let name = format!("on-{}-{}", machine.hostname, member(machine).trim().replace(' ', "-"));
-    wait_for("a change on the returned manager", SOON, || (change(machine, &name).code == 0).then_some(()));
+    wait_for_change(machine, &name);
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn manager_rejoins_after_missing_its_demotion_and_promotion() {
     assert!(before[0] != after[0] && before[1] != after[1], "{before:?} {after:?}");
     // All three managers must be voters. So the swarm must still work after one manager stops.
     all[0].kill();
-    wait_for("the two others to decide", SOON, || (change(&all[1], "without-m1").code == 0).then_some(()));
+    wait_for_change(&all[1], "without-m1");
 }
 
 #[test]
@@ -101,13 +101,13 @@ fn manager_with_an_empty_log_finishes_its_join_after_a_restart() {
     }
     let network = TestNetwork::new();
     let all = managers(&network, 2);
-    let mut joiner = network.machine();
+    let mut joiner = network.machine_with(Machine::use_real_disk);
     let token = all[0].skep(&["swarm", "join-token", "-q", "manager"]).ok();
     let remote = format!("{}:2377", all[0].address);
     std::thread::scope(|scope| {
         let (data_dir, pid) = (joiner.data_dir(), joiner.pid());
         let joining = scope.spawn(|| joiner.skep(&["swarm", "join", "--token", token.trim(), &remote]));
-        wait_for("the member file", SOON, || data_dir.join("manager/member").exists().then_some(()));
+        repeat_until("the member file", SOON, || data_dir.join("manager/member").exists().then_some(()));
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL).unwrap();
         joining.join().unwrap();
     });

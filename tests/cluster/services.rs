@@ -1,6 +1,6 @@
 //! Tests the whole life of services.
 
-use crate::support::{SOON, TestNetwork, can_run, wait_for};
+use crate::support::{SOON, TestNetwork, can_run, wait_for, wait_for_value};
 
 #[test]
 fn service_can_be_created_and_scaled_and_removed() {
@@ -18,10 +18,10 @@ fn service_can_be_created_and_scaled_and_removed() {
         String::from_utf8(output.stdout).unwrap()
     };
     let url = format!("http://{}:8080/", machine.address);
-    let tasks: std::collections::BTreeSet<String> = (0..20)
-        .filter_map(|_| answer(&url).lines().find(|line| line.starts_with("task:")).map(str::to_owned))
-        .collect();
-    assert_eq!(tasks.len(), 2, "both tasks answer: {tasks:?}");
+    wait_for_value("the tasks that answer", 2, || {
+        let task = |_| answer(&url).lines().find(|line| line.starts_with("task:")).map(str::to_owned);
+        (0..20).filter_map(task).collect::<std::collections::BTreeSet<String>>().len()
+    });
 
     machine.skep(&["service", "scale", "web=4"]).ok();
     assert_eq!(machine.column(&["service", "ps", "web"], "{{.Name}} {{.DesiredState}}").len(), 4);
@@ -29,7 +29,7 @@ fn service_can_be_created_and_scaled_and_removed() {
     assert_eq!(machine.column(&["service", "ls"], "{{.Replicas}}"), ["1/1"]);
     machine.skep(&["service", "rm", "web"]).ok();
     assert!(machine.column(&["service", "ls"], "{{.Name}}").is_empty());
-    assert!(machine.skep(&["ps", "-aq"]).ok().is_empty());
+    wait_for_value("the containers", "", || machine.skep(&["ps", "-aq"]).ok());
 }
 
 #[test]
@@ -60,8 +60,10 @@ fn timeout_message_says_why_no_node_is_suitable() {
     let machine = network.machine();
     machine.init();
     let create = ["service", "create", "--timeout", "2s", "--constraint", "node.labels.zone==moon", "skep/hello"];
-    let sentence = machine.skep(&create).refused(4);
-    assert!(sentence.contains("no suitable node"), "{sentence}");
+    // On a busy machine, the timeout can end before the scheduler has seen the task.
+    wait_for("the reason in the message", SOON, || {
+        machine.skep(&create).refused(4).contains("no suitable node").then_some(())
+    });
     let sentence = machine.skep(&["service", "create", "nothing:here"]).refused(1);
     assert!(sentence.contains("no such image"), "{sentence}");
 }
@@ -119,20 +121,23 @@ fn logs_of_two_nodes_are_sorted_by_time() {
     let script = "for i in $(seq 1 10); do echo line $i; sleep 0.05; done; printf rest";
     let create = ["service", "create", "-d", "--name", "talk", "--replicas", "4", "--restart-condition", "none"];
     manager.skep(&[&create[..], &["box", "sh", "-c", script]].concat()).ok();
-    let followed = std::thread::scope(|scope| {
-        let follower = scope.spawn(|| manager.skep(&["service", "logs", "-f", "--raw", "talk"]));
-        let read = |more: &[&str]| manager.skep(&[&["service", "logs", "--raw", "-t", "talk"], more].concat()).ok();
-        let all = wait_for("every line, the unfinished ones included", SOON, || {
-            Some(read(&[])).filter(|all| all.lines().count() == 44 && all.matches("rest").count() == 4)
-        });
-        let times: Vec<&str> = all.lines().filter_map(|line| line.split(' ').next()).collect();
-        assert!(times.is_sorted(), "{all}");
-        let last = all.lines().skip(41).map(|line| format!("{line}\n")).collect::<String>();
-        assert_eq!(read(&["--tail", "3"]), last, "the last three lines of all tasks");
-        manager.skep(&["service", "rm", "talk"]).ok();
-        follower.join().expect("the follower does not panic")
+    let followed = manager.scratch("followed");
+    let mut follow = manager.skep_command(&["service", "logs", "-f", "--raw", "talk"]);
+    let mut follower = follow.stdout(std::fs::File::create(&followed).unwrap()).spawn().unwrap();
+    let read = |more: &[&str]| manager.skep(&[&["service", "logs", "--raw", "-t", "talk"], more].concat()).ok();
+    let all = wait_for("every line, the unfinished ones included", SOON, || {
+        Some(read(&[])).filter(|all| all.lines().count() == 44 && all.matches("rest").count() == 4)
     });
-    assert!(followed.ok().contains("line 10"));
+    let times: Vec<&str> = all.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert!(times.is_sorted(), "{all}");
+    let last = all.lines().skip(41).map(|line| format!("{line}\n")).collect::<String>();
+    assert_eq!(read(&["--tail", "3"]), last, "the last three lines of all tasks");
+
+    wait_for("the followed lines", SOON, || {
+        std::fs::read_to_string(&followed).unwrap().contains("line 10").then_some(())
+    });
+    manager.skep(&["service", "rm", "talk"]).ok();
+    assert!(follower.wait().unwrap().success(), "the follower must end with the service");
 }
 
 #[test]

@@ -2,13 +2,13 @@
 //! remain.
 
 use std::fs;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::support::{Machine, SKEP, SOON, TestNetwork, can_run, wait_for};
+use crate::support::{Machine, SKEP, SOON, TestNetwork, can_run, wait_for, wait_for_value};
 
 fn running(machine: &Machine, service: &str) -> usize {
     let rows = machine.column(&["service", "ps", "--filter", "desired-state=running", service], "{{.CurrentState}}");
@@ -50,13 +50,15 @@ fn restarted_daemon_reports_a_missed_container_exit() {
     let mut machine = network.machine();
     machine.init();
     machine.import_busybox("box");
-    // The program runs for three seconds, with or without the daemon, and then ends with code 3.
-    let script = "i=0; while [ $i -lt 300 ]; do echo line $i; i=$((i+1)); sleep 0.01; done; exit 3";
+    // The program prints the second half of its lines after the daemon was killed.
+    let script = "for i in $(seq 0 149); do echo line $i; done; until [ -e /go ]; do sleep 0.05; done; \
+                  for i in $(seq 150 299); do echo line $i; done; exit 3";
     machine
         .skep(&["service", "create", "--name", "job", "--restart-condition", "none", "box", "sh", "-c", script])
         .ok();
     let pid = machine.container_pids().remove(0).1;
     machine.kill();
+    fs::write(format!("/proc/{pid}/root/go"), "").unwrap();
     wait_for("the program to end without a daemon", SOON, || {
         (!Path::new(&format!("/proc/{pid}")).exists()).then_some(())
     });
@@ -65,9 +67,8 @@ fn restarted_daemon_reports_a_missed_container_exit() {
         let rows = machine.column(&["service", "ps", "--no-trunc", "job"], "{{.CurrentState}} {{.Error}}");
         rows.iter().any(|row| row.starts_with("Failed") && row.contains("(3)")).then_some(())
     });
-    let logs = machine.skep(&["service", "logs", "--raw", "job"]).ok();
-    let lines: Vec<&str> = logs.lines().collect();
-    assert_eq!(lines, (0..300).map(|i| format!("line {i}")).collect::<Vec<_>>(), "no line is lost");
+    let lines: String = (0..300).map(|i| format!("line {i}\n")).collect();
+    wait_for_value("the output", lines, || machine.skep(&["service", "logs", "--raw", "job"]).out);
 }
 
 #[test]
@@ -104,7 +105,7 @@ fn acknowledged_service_survives_a_kill_of_the_daemon() {
         return;
     }
     let network = TestNetwork::new();
-    let mut machine = network.machine();
+    let mut machine = network.machine_with(Machine::use_real_disk);
     machine.init();
     for round in 0..5 {
         for number in 0..4 {
@@ -136,17 +137,16 @@ fn tasks_of_a_dead_worker_move_to_another_node() {
     wait_for("all four on the manager", SOON, || (manager.container_pids().len() == 4).then_some(()));
     worker.start();
     wait_for("the node to be back without its old tasks", SOON, || worker.container_pids().is_empty().then_some(()));
-    assert_eq!(running(&manager, "web"), 4);
+    wait_for_value("the running tasks", 4, || running(&manager, "web"));
 }
 
 /// Installs a version of the binary at `path`. Like a package manager, replaces the old file with a
 /// new file. Each version has different bytes appended to the program, so a test can distinguish
 /// the versions.
 fn install(path: &Path, version: &str) {
-    let new = path.with_extension("new");
-    fs::copy(SKEP, &new).unwrap();
-    fs::OpenOptions::new().append(true).open(&new).unwrap().write_all(version.as_bytes()).unwrap();
-    fs::rename(new, path).unwrap();
+    // A child process writes the file, for the same reason as in `write_script`.
+    let script = r#"cp "$0" "$1.new" && printf %s "$2" >>"$1.new" && mv "$1.new" "$1""#;
+    assert!(Command::new("sh").args(["-c", script, SKEP]).arg(path).arg(version).status().unwrap().success());
 }
 
 fn executable(machine: &Machine) -> PathBuf {
@@ -161,10 +161,11 @@ fn containers_survive_an_upgrade_of_the_binary() {
         return;
     }
     let network = TestNetwork::new();
-    let binaries = tempfile::tempdir().unwrap();
-    let binary = binaries.path().join("skep");
-    install(&binary, "one");
-    let mut machine = network.machine_with(|machine| machine.binary.clone_from(&binary));
+    let mut machine = network.machine_with(|machine| {
+        machine.binary = machine.scratch("skep");
+        install(&machine.binary, "one");
+    });
+    let binary = machine.binary.clone();
     machine.init();
     machine.skep(&["service", "create", "--name", "web", "--replicas", "50", "-p", "8080:80", "skep/hello"]).ok();
     let before = machine.container_pids();

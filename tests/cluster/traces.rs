@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
+use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for, wait_for_value};
 
 /// Returns all mounts, cgroups, network devices, firewall rules and processes of the test machine,
 /// except its daemon.
@@ -57,7 +57,8 @@ fn leaving_machine_removes_all_traces_of_the_swarm() {
     assert!(!traces(&machine).is_empty());
     machine.skep(&["swarm", "leave"]).refused(1);
     machine.skep(&["swarm", "leave", "--force"]).ok();
-    assert_eq!(traces(&machine), Vec::<String>::new());
+    // A shim reports the end of its container a moment before its own process ends.
+    wait_for_value("the traces", Vec::<String>::new(), || traces(&machine));
     assert_eq!(files(&machine.data_dir().join("containers")), Vec::<String>::new());
     machine.init();
     machine.skep(&["service", "create", "skep/hello"]).ok();

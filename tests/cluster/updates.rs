@@ -6,6 +6,10 @@ use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 /// A program that runs until it is stopped.
 const LOOP: &str = "trap exit TERM; while :; do sleep 0.2; done";
 
+/// With this monitor time, a failure counts even if the node reports it late. A command returns at
+/// the first failure.
+const LONG_MONITOR: &str = "--update-monitor=1h";
+
 /// Creates a swarm of one machine with the image `box`.
 fn machine(network: &TestNetwork) -> Machine {
     let machine = network.machine();
@@ -15,7 +19,7 @@ fn machine(network: &TestNetwork) -> Machine {
 }
 
 fn create(machine: &Machine, name: &str, options: &[&str], script: &str) -> crate::support::CommandResult {
-    let begin = ["service", "create", "--name", name, "--update-monitor", "3s"];
+    let begin = ["service", "create", "--name", name];
     machine.skep(&[&begin, options, &["box", "sh", "-c", script]].concat())
 }
 
@@ -40,12 +44,12 @@ fn create_command_fails_if_the_program_exits_early() {
         ("late", "sleep 1; exit 1", "non-zero exit (1)"),
         ("done", "sleep 1", "exit code 0"),
     ] {
-        let sentence = create(&machine, name, &["--replicas", "3"], script).refused(1);
+        let sentence = create(&machine, name, &[LONG_MONITOR, "--replicas", "3"], script).refused(1);
         assert!(sentence.contains(&format!("task {name}.")) && sentence.contains(reason), "{sentence}");
         assert!(sentence.contains(&format!("skep service logs {name}")), "{sentence}");
     }
-    create(&machine, "job", &["--restart-condition", "none"], "sleep 1").ok();
-    create(&machine, "steady", &["--replicas", "2"], LOOP).ok();
+    create(&machine, "job", &["--update-monitor=3s", "--restart-condition", "none"], "sleep 1").ok();
+    create(&machine, "steady", &["--update-monitor=1s", "--replicas", "2"], LOOP).ok();
     assert_eq!(running(&machine, "steady"), 2);
 }
 
@@ -58,12 +62,16 @@ fn update_to_a_crashing_program_is_paused() {
     let machine = machine(&network);
     for (name, replicas, order) in [("many", 4, "stop-first"), ("first", 2, "start-first"), ("one", 1, "stop-first")] {
         create(&machine, name, &["--replicas", &replicas.to_string(), "--update-order", order], LOOP).ok();
-        let sentence = machine.skep(&["service", "update", "--args", "sh -c 'sleep 1; exit 1'", name]).refused(1);
+        let sentence =
+            machine.skep(&["service", "update", LONG_MONITOR, "--args", "sh -c 'sleep 1; exit 1'", name]).refused(1);
         assert!(sentence.contains("the update is paused") && sentence.contains("non-zero exit (1)"), "{sentence}");
         assert_eq!(update_state(&machine, name), "paused");
         wait_for("all tasks of the old spec to run", SOON, || (running(&machine, name) == replicas).then_some(()));
     }
-    machine.skep(&["service", "update", "--env-add", "A=1", "--args", &format!("sh -c '{LOOP}'"), "first"]).ok();
+    let repaired = format!("sh -c '{LOOP}'");
+    machine
+        .skep(&["service", "update", "--update-monitor=100ms", "--env-add", "A=1", "--args", &repaired, "first"])
+        .ok();
     assert_eq!((update_state(&machine, "first").as_str(), running(&machine, "first")), ("completed", 2));
 }
 
@@ -120,7 +128,8 @@ fn node_chooses_an_unspecified_host_port() {
         let url = format!("http://{}:{port}/", machine.address);
         network.run(&["curl", "-s", "--max-time", "5", &url]).status.success()
     };
-    assert!(before[0] != before[1] && before.iter().all(answers), "{before:?}");
+    assert_ne!(before[0], before[1]);
+    wait_for("both ports to answer", SOON, || before.iter().all(answers).then_some(()));
     machine.kill();
     machine.start();
     wait_for("the ports to answer after a restart of the daemon", SOON, || {
@@ -163,6 +172,7 @@ fn new_image_with_the_same_name_causes_an_update() {
     import("old");
     let create = ["service", "create", "--name", "app", "--restart-delay", "100ms", "app:latest", "sh", "-c", &script];
     machine.skep(&create).ok();
+    wait_for("the output of the first task", SOON, || told().contains("content old").then_some(()));
     import("new");
     let (_, pid) = machine.container_pids().remove(0);
     machine.run(&["kill", "-9", &pid]);

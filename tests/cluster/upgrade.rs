@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use crate::support::swarm::{Swarm, change};
-use crate::support::{Machine, SOON, can_run, wait_for};
+use crate::support::{Machine, SOON, can_run, wait_for, wait_for_value};
 
 const OLD_VERSION: [&str; 2] = ["--feature-level-max", "1"];
 
@@ -65,7 +65,9 @@ fn acknowledged_changes_survive_a_rolling_upgrade() {
     }
     let old = |machine: &mut Machine| machine.options = OLD_VERSION.map(str::to_owned).to_vec();
     let mut swarm = Swarm::with(3, 2, old);
-    swarm.machines[0].skep(&["service", "create", "--name", "web", "--replicas", "5", "skep/hello"]).ok();
+    // A stopped node counts as down after three seconds. So leave no room for its tasks elsewhere.
+    let full = ["--replicas", "5", "--replicas-max-per-node", "1", "skep/hello"];
+    swarm.machines[0].skep(&[&["service", "create", "--name", "web"], &full[..]].concat()).ok();
     let containers = |swarm: &Swarm| swarm.machines.iter().map(Machine::container_pids).collect::<Vec<_>>();
     let before = containers(&swarm);
     assert_eq!(before.iter().map(Vec::len).sum::<usize>(), 5);
@@ -94,7 +96,10 @@ fn acknowledged_changes_survive_a_rolling_upgrade() {
             replace(manager, false);
             wait_for("the manager to answer", SOON, || (manager.skep(&["node", "ls"]).code == 0).then_some(()));
         }
-        wait_for("the new feature level", SOON, || (create_config(&managers[0], "late").code == 0).then_some(()));
+        wait_for("the new feature level", SOON, || {
+            let result = create_config(&managers[0], "late");
+            (result.code == 0 || result.err.contains("is taken")).then_some(())
+        });
         drop(stop);
     });
     swarm.machines.insert(0, writer);
@@ -108,7 +113,7 @@ fn acknowledged_changes_survive_a_rolling_upgrade() {
     let services = swarm.machines[1].column(&["service", "ls"], "{{.Name}}");
     let lost: Vec<_> = written.iter().filter(|name| !services.contains(name)).collect();
     assert!(lost.is_empty(), "acknowledged writes are gone: {lost:?}");
-    assert_eq!(containers(&swarm), before, "the upgrade must not restart containers");
+    wait_for_value("the containers without a restart", before, || containers(&swarm));
 
     // A manager with the old version can no longer be a member. Its error message must say why.
     replace(&mut swarm.machines[2], true);

@@ -3,29 +3,57 @@
 //!
 //! No test waits for a fixed time. [`wait_for`] repeats a check until it succeeds or its time limit
 //! has passed.
+//!
+//! Several tests share the processors and the disk, so any process can pause for seconds. Three
+//! measures keep such a pause from changing the result of a test:
+//! - A swarm has longer timeouts than by default ([`TEST_DEFAULTS`]). So a pause of three seconds
+//!   causes no election, and no node counts as down.
+//! - The files of a machine are in memory. So a test does not wait for the writes of other tests.
+//! - A test that measures time or memory runs alone ([`TestNetwork::alone`]).
 
 pub(crate) mod disk;
 pub(crate) mod swarm;
 
+use std::fmt::Debug;
 use std::fs;
 use std::io::{Seek, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
 /// Time limit for steps that normally take milliseconds. It is long, because the machine may be
 /// busy.
-pub(crate) const SOON: Duration = Duration::from_secs(30);
+pub(crate) const SOON: Duration = Duration::from_secs(60);
 
-/// Interval between two checks of a condition.
-const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// Minimum and maximum pause between two checks of a condition. Most checks start a process, so
+/// frequent checks during a long wait would take the processors away from the daemons.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(400);
+
+/// Options that a command gets unless the test sets them: the command, the option and its value.
+/// With these values, a node is down after 5.8 seconds without a heartbeat.
+const TEST_DEFAULTS: [([&str; 2], &str, &str); 3] = [
+    (["service", "create"], "--update-monitor", "1ms"),
+    (["swarm", "init"], "--raft-election", "4s"),
+    (["swarm", "init"], "--dispatcher-heartbeat", "2s"),
+];
+
+/// Size limit for the files of a machine. Only the used part needs memory.
+const MEMORY_DISK_MEGABYTES: u32 = 4_096;
+
+/// Address of the metrics on a machine that has called [`Machine::serve_metrics`].
+const METRICS: &str = "127.0.0.1:9100";
 
 /// The binary under test.
 pub(crate) const SKEP: &str = env!("CARGO_BIN_EXE_skep");
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
+
+/// Every network holds this lock. A network that must be alone holds it for writing.
+static PROCESSORS: RwLock<()> = RwLock::new(());
 
 /// Returns whether a test that needs root can run. If it cannot, prints SKIP with the reason, or
 /// panics if `SKEP_REQUIRE_ALL` is set.
@@ -42,15 +70,48 @@ pub(crate) fn can_run() -> bool {
 ///
 /// # Panics
 /// If the time limit has passed. The message contains `what`.
-pub(crate) fn wait_for<T>(what: &str, bound: Duration, mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + bound;
+#[track_caller]
+pub(crate) fn wait_for<T>(what: &str, bound: Duration, condition: impl FnMut() -> Option<T>) -> T {
+    poll(what, bound, PAUSE_MAX, condition)
+}
+
+/// Does the same as [`wait_for`], but always with the shortest pause. Use it if each call of `step`
+/// makes progress, or if the condition is true only for a short time.
+#[track_caller]
+pub(crate) fn repeat_until<T>(what: &str, bound: Duration, step: impl FnMut() -> Option<T>) -> T {
+    poll(what, bound, PAUSE_MIN, step)
+}
+
+#[track_caller]
+fn poll<T>(what: &str, bound: Duration, pause_max: Duration, mut condition: impl FnMut() -> Option<T>) -> T {
+    let begun = Instant::now();
     loop {
         if let Some(value) = condition() {
             return value;
         }
-        assert!(Instant::now() < deadline, "waited {bound:?} without success for: {what}");
-        thread::sleep(CHECK_INTERVAL);
+        assert!(begun.elapsed() < bound, "waited {bound:?} without success for: {what}");
+        thread::sleep((begun.elapsed() / 4).clamp(PAUSE_MIN, pause_max));
     }
+}
+
+/// Waits until `read` returns the expected value. A failure message shows the last value.
+#[track_caller]
+pub(crate) fn wait_for_value<T: PartialEq<E> + Debug, E: Debug>(what: &str, expected: E, mut read: impl FnMut() -> T) {
+    let begun = Instant::now();
+    wait_for(what, SOON * 2, || {
+        let value = read();
+        assert!(value == expected || begun.elapsed() < SOON, "{what}: {value:?} is not {expected:?}");
+        (value == expected).then_some(())
+    });
+}
+
+/// Writes an executable script. A child process writes the file. If this process opened it, a new
+/// child process of another test could inherit the descriptor, and the kernel would refuse to
+/// execute the file.
+pub(crate) fn write_script(path: &Path, text: &str) {
+    let status =
+        Command::new("sh").args(["-c", r#"printf %s "$1" >"$0" && chmod 755 "$0""#]).arg(path).arg(text).status();
+    assert!(status.expect("run sh").success());
 }
 
 /// A network of test machines. Each machine is a network namespace. A bridge in another namespace
@@ -59,18 +120,31 @@ pub(crate) fn wait_for<T>(what: &str, bound: Duration, mut condition: impl FnMut
 pub(crate) struct TestNetwork {
     name: String,
     machines: AtomicU32,
+    _shared: Option<RwLockReadGuard<'static, ()>>,
+    _alone: Option<RwLockWriteGuard<'static, ()>>,
 }
 
 impl TestNetwork {
-    /// Creates a network without machines.
+    /// Creates a network without machines. A test must have only one network at a time, because
+    /// the second one could wait for a test that waits for the first one.
     pub(crate) fn new() -> Self {
+        Self::holding(Some(PROCESSORS.read().unwrap_or_else(PoisonError::into_inner)), None)
+    }
+
+    /// Waits until no other test has a network, and creates one. The other tests wait until this
+    /// network is dropped.
+    pub(crate) fn alone() -> Self {
+        Self::holding(None, Some(PROCESSORS.write().unwrap_or_else(PoisonError::into_inner)))
+    }
+
+    fn holding(shared: Option<RwLockReadGuard<'static, ()>>, alone: Option<RwLockWriteGuard<'static, ()>>) -> Self {
         let name = format!("sktest-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         ip(&format!("netns add {name}"));
         ip(&format!("-n {name} link add br0 type bridge"));
         ip(&format!("-n {name} addr add 10.99.0.1/24 dev br0"));
         ip(&format!("-n {name} link set br0 up"));
         ip(&format!("-n {name} link set lo up"));
-        Self { name, machines: AtomicU32::new(0) }
+        Self { name, machines: AtomicU32::new(0), _shared: shared, _alone: alone }
     }
 
     /// Adds a machine with a running daemon.
@@ -91,10 +165,15 @@ impl TestNetwork {
             ip(&format!("-n {name} link set {device} up"));
         }
         ip(&format!("-n {name} route add default via 10.99.0.1"));
+        // Without these routes, each search for a missing image would wait for a name server.
+        for server in name_servers() {
+            ip(&format!("-n {name} route replace unreachable {server}"));
+        }
         let dir = tempfile::tempdir().expect("make a directory for the machine");
+        let memory = Some(disk::Disk::small(dir.path(), MEMORY_DISK_MEGABYTES));
         let (hostname, binary) = (format!("m{number}"), PathBuf::from(SKEP));
         let mut machine =
-            Machine { name, address, hostname, binary, options: Vec::new(), disk: None, dir, daemon: None };
+            Machine { name, address, hostname, binary, options: Vec::new(), disk: None, memory, dir, daemon: None };
         prepare(&mut machine);
         machine.start();
         machine
@@ -144,6 +223,8 @@ pub(crate) struct Machine {
     pub options: Vec<String>,
     /// File system for the data directory, if it is not the machine's normal disk.
     pub disk: Option<disk::Disk>,
+    /// File system in memory that covers `dir`.
+    memory: Option<disk::Disk>,
     dir: tempfile::TempDir,
     daemon: Option<Child>,
 }
@@ -160,6 +241,13 @@ pub(crate) struct CommandResult {
 }
 
 impl CommandResult {
+    /// Returns whether the command failed because the swarm had no leader, or because the leader
+    /// changed.
+    fn missed_the_leader(&self) -> bool {
+        let signs = ["the leader of the swarm", "try again in a moment", "contact with it was lost", "does not lead"];
+        self.code != 0 && signs.iter().any(|sign| self.err.contains(sign))
+    }
+
     /// Returns the output of a command that must have succeeded.
     #[track_caller]
     pub(crate) fn ok(self) -> String {
@@ -191,6 +279,27 @@ impl Machine {
     /// Returns the path of a temporary file.
     pub(crate) fn scratch(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
+    }
+
+    /// Keeps the machine's files on the real disk instead of in memory. Call it before the first
+    /// start.
+    pub(crate) fn use_real_disk(&mut self) {
+        self.memory = None;
+    }
+
+    /// Makes the daemon serve its metrics after its next start.
+    pub(crate) fn serve_metrics(&mut self) {
+        self.options.push(format!("--metrics-addr={METRICS}"));
+    }
+
+    /// Returns the index of the last log entry that this manager has applied. The daemon must serve
+    /// its metrics.
+    pub(crate) fn applied_index(&self) -> u64 {
+        wait_for("the applied index in the metrics", SOON, || {
+            let page = self.run(&["busybox", "wget", "-qO-", &format!("http://{METRICS}/metrics")]).stdout;
+            let page = String::from_utf8_lossy(&page);
+            page.lines().find_map(|line| line.strip_prefix("skep_raft_applied_index "))?.parse().ok()
+        })
     }
 
     /// Starts the daemon and waits until it answers.
@@ -279,18 +388,37 @@ impl Machine {
         self.skep_with(arguments, b"")
     }
 
-    /// Runs `skep` with this machine's daemon and this standard input. New services get a very
-    /// short monitor time unless the test sets one. Otherwise most tests would wait for five
-    /// seconds.
+    /// Runs `skep` with this machine's daemon. Repeats the command while it fails because of an
+    /// election. A second execution of the command must be harmless.
+    #[track_caller]
+    pub(crate) fn skep_during_election(&self, arguments: &[&str]) -> CommandResult {
+        let begun = Instant::now();
+        wait_for("a leader", SOON * 2, || {
+            Some(self.skep(arguments)).filter(|result| !result.missed_the_leader() || begun.elapsed() > SOON)
+        })
+    }
+
+    /// Returns a `skep` command for this machine's daemon, with the options of [`TEST_DEFAULTS`].
+    pub(crate) fn skep_command(&self, arguments: &[&str]) -> Command {
+        let (verb, rest) = arguments.split_at(arguments.len().min(2));
+        let mut command = Command::new(SKEP);
+        command.arg("-H").arg(format!("unix://{}", self.run_dir().join("skep.sock").display())).args(verb);
+        for (applies_to, option, value) in TEST_DEFAULTS {
+            // A forced new cluster keeps the settings of the old one.
+            let is_set = rest.iter().any(|word| word.starts_with(option) || *word == "--force-new-cluster");
+            if verb == applies_to && !is_set {
+                command.args([option, value]);
+            }
+        }
+        command.args(rest);
+        command
+    }
+
+    /// Runs `skep` with this machine's daemon and this standard input.
     pub(crate) fn skep_with(&self, arguments: &[&str], input: &[u8]) -> CommandResult {
-        let creates = arguments.starts_with(&["service", "create"]) && !arguments.contains(&"--update-monitor");
-        let watched: &[&str] = if creates { &["service", "create", "--update-monitor", "1ms"] } else { &[] };
-        let arguments = [watched, &arguments[if creates { 2 } else { 0 }..]].concat();
-        let host = format!("unix://{}", self.run_dir().join("skep.sock").display());
         let mut file = tempfile::tempfile().expect("make a file for the input");
         file.write_all(input).and_then(|()| file.rewind()).expect("write the input");
-        let output = Command::new(SKEP).args(["-H", &host]).args(arguments).stdin(file).output();
-        let output = output.expect("run skep");
+        let output = self.skep_command(arguments).stdin(file).output().expect("run skep");
         CommandResult {
             code: output.status.code().unwrap_or(-1),
             out: String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -308,11 +436,19 @@ impl Machine {
         self.skep(&["swarm", "init", "--advertise-addr", &self.address]).ok();
     }
 
-    /// Lets this machine join the swarm of `manager` as a worker.
+    /// Lets this machine join the swarm of `manager` as a worker. Waits until the node is ready.
     pub(crate) fn join(&self, manager: &Self) {
         let token = manager.skep(&["swarm", "join-token", "-q", "worker"]).ok();
         let remote = format!("{}:2377", manager.address);
         self.skep(&["swarm", "join", "--token", token.trim(), &remote]).ok();
+        self.wait_until_ready(manager);
+    }
+
+    /// Waits until `manager` lists this machine as ready. A join returns a moment earlier, when the
+    /// node cannot get tasks yet.
+    pub(crate) fn wait_until_ready(&self, manager: &Self) {
+        let line = format!("{} Ready", self.hostname);
+        wait_for(&line, SOON, || swarm::statuses(manager).iter().any(|node| node.starts_with(&line)).then_some(()));
     }
 
     /// Imports an image with a static busybox under the name `reference`.
@@ -324,10 +460,11 @@ impl Machine {
 
     /// Runs a listing command such as `service ls` with `template` as its `--format`. Returns the
     /// printed lines.
+    #[track_caller]
     pub(crate) fn column(&self, listing: &[&str], template: &str) -> Vec<String> {
         let mut arguments = listing.to_vec();
         arguments.extend(["--format", template]);
-        self.skep(&arguments).ok().lines().map(str::to_owned).collect()
+        self.skep_during_election(&arguments).ok().lines().map(str::to_owned).collect()
     }
 
     /// Returns the name and the process id of each running container on this machine, sorted by
@@ -373,6 +510,13 @@ fn in_namespace(name: &str, command: &[&str]) -> Command {
     let mut nsenter = Command::new("nsenter");
     nsenter.arg(format!("--net=/run/netns/{name}")).arg("--").args(command);
     nsenter
+}
+
+/// Returns the addresses of this computer's name servers, except for loopback addresses.
+fn name_servers() -> Vec<std::net::Ipv4Addr> {
+    let settings = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    let addresses = settings.lines().filter_map(|line| line.strip_prefix("nameserver")?.trim().parse().ok());
+    addresses.filter(|address: &std::net::Ipv4Addr| !address.is_loopback()).collect()
 }
 
 fn ip(arguments: &str) {

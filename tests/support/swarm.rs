@@ -23,7 +23,11 @@ impl Swarm {
 
     /// Creates a swarm. Calls `prepare` for each machine before the daemon of this machine starts.
     pub(crate) fn with(managers: usize, workers: usize, prepare: impl Fn(&mut Machine)) -> Self {
-        let network = TestNetwork::new();
+        Self::on(TestNetwork::new(), managers, workers, prepare)
+    }
+
+    /// Does the same as [`Self::with`] on the given network.
+    pub(crate) fn on(network: TestNetwork, managers: usize, workers: usize, prepare: impl Fn(&mut Machine)) -> Self {
         let machines: Vec<Machine> = (0..managers + workers).map(|_| network.machine_with(&prepare)).collect();
         machines[0].init();
         for manager in &machines[1..managers] {
@@ -46,6 +50,7 @@ impl Swarm {
 
     /// Waits until the output of `node ls` on any manager satisfies the predicate `holds`. Each
     /// line contains hostname, status and manager status.
+    #[track_caller]
     pub(crate) fn wait_until(&self, what: &str, holds: impl Fn(&[String]) -> bool) {
         wait_for(what, SOON, || {
             self.answering().map(statuses).any(|lines| !lines.is_empty() && holds(&lines)).then_some(())
@@ -53,6 +58,7 @@ impl Swarm {
     }
 
     /// Waits for a line of `node ls`, for example `m1 Ready Leader`.
+    #[track_caller]
     pub(crate) fn wait_for_line(&self, line: &str) {
         self.wait_until(line, |lines| lines.iter().any(|there| there == line));
     }
@@ -69,12 +75,18 @@ impl Swarm {
 
     /// Retries a write to the cluster through machine `at` until the write succeeds.
     pub(crate) fn change(&self, at: usize, name: &str) {
-        wait_for("a change to be made", SOON, || {
-            let result = change(&self.machines[at], name);
-            // An earlier try may have succeeded although its answer was lost.
-            (result.code == 0 || result.err.contains("is taken")).then_some(())
-        });
+        wait_for_change(&self.machines[at], name);
     }
+}
+
+/// Repeats a change until the swarm has accepted it.
+#[track_caller]
+pub(crate) fn wait_for_change(machine: &Machine, name: &str) {
+    wait_for("a change to be made", SOON, || {
+        let result = change(machine, name);
+        // An earlier try may have succeeded although its answer was lost.
+        (result.code == 0 || result.err.contains("is taken")).then_some(())
+    });
 }
 
 /// Returns hostname, status and manager status of every node, as reported by this manager. Returns

@@ -4,7 +4,7 @@ use std::fs;
 
 use crate::support::disk::Disk;
 use crate::support::swarm::{Swarm, join_as_manager, statuses, voters};
-use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
+use crate::support::{Machine, SOON, TestNetwork, can_run, repeat_until, wait_for};
 
 /// Creates a swarm of three managers. The first manager is the leader, and has its data on a
 /// separate file system. Returns `None` if `make` creates no file system.
@@ -22,6 +22,11 @@ fn with_disk(make: impl FnOnce(&Machine) -> Option<Disk>) -> Option<Swarm> {
     let swarm = Swarm { machines, network, hanging: None };
     swarm.wait_until("three managers", |lines| voters(lines) == 3 && lines.contains(&"m1 Ready Leader".to_owned()));
     Some(swarm)
+}
+
+/// Waits until the first manager votes again. It may also have become the leader again.
+fn wait_until_first_votes(swarm: &Swarm) {
+    swarm.wait_until("m1 to vote", |lines| voters(lines) == 3 && lines.iter().any(|line| line.starts_with("m1 Ready")));
 }
 
 fn first_disk(swarm: &Swarm) -> &Disk {
@@ -44,7 +49,7 @@ fn full_disk_of_the_leader_causes_an_election() {
     // The Raft log has reserved some space on the disk. Small writes succeed until this space is
     // also used up.
     let mut number = 0;
-    wait_for("another leader", SOON, || {
+    repeat_until("another leader", SOON, || {
         number += 1;
         let label = format!("{}={}", number, "x".repeat(64 << 10));
         let result = swarm.machines[1].skep(&["service", "update", "-d", "--label-add", &label, "web"]);
@@ -55,14 +60,16 @@ fn full_disk_of_the_leader_causes_an_election() {
     swarm.change(1, "while-full");
     let after: Vec<_> = swarm.machines.iter().map(Machine::container_pids).collect();
     assert_eq!(before, after, "no container may be restarted");
-    let info = swarm.machines[0].skep(&["info"]);
-    assert!(info.err.contains("this manager is read-only") && info.err.contains("No space left"), "{info:?}");
+    wait_for("the old leader to show its problem", SOON, || {
+        let warnings = swarm.machines[0].skep(&["info"]).err;
+        (warnings.contains("this manager is read-only") && warnings.contains("No space left")).then_some(())
+    });
     first_disk(&swarm).empty();
-    swarm.wait_for_line("m1 Ready Reachable");
+    wait_until_first_votes(&swarm);
     // The Raft log must still be readable at the next start.
     swarm.machines[0].kill();
     swarm.machines[0].start();
-    swarm.wait_for_line("m1 Ready Reachable");
+    wait_until_first_votes(&swarm);
     swarm.machines[1].kill();
     let names = wait_for("the two remaining managers to elect a leader", SOON, || {
         let result = swarm.machines[0].skep(&["service", "ls", "--format", "{{.Name}}"]);
@@ -93,7 +100,7 @@ fn service_that_filled_the_disk_can_be_removed() {
     // The Raft log has reserved some space on the disk. Small writes succeed until this space is
     // also used up.
     let mut number = 0;
-    let refused = wait_for("the disk to be full", SOON * 4, || {
+    let refused = repeat_until("the disk to be full", SOON * 3, || {
         number += 1;
         let label = format!("pad={number}{}", "x".repeat(14 << 10));
         let result = machine.skep(&["service", "update", "-d", "--label-add", &label, "hog"]);
@@ -181,7 +188,7 @@ fn hanging_disk_of_the_leader_causes_an_election() {
     assert_ne!(swarm.leader(), 0);
     first_disk(&swarm).thaw();
     swarm.hanging = None;
-    swarm.wait_for_line("m1 Ready Reachable");
+    wait_until_first_votes(&swarm);
     wait_for("the old leader to get the missing changes", SOON, || {
         let result = swarm.machines[0].skep(&["service", "ls", "--format", "{{.Name}}"]);
         (result.out.trim() == "while-it-hangs").then_some(())
@@ -196,38 +203,44 @@ fn manager_with_an_old_log_gets_the_missing_entries() {
     if !can_run() {
         return;
     }
-    let mut swarm = Swarm::new(3, 0);
+    let mut swarm = Swarm::with(3, 0, Machine::serve_metrics);
     let leader = swarm.leader();
-    let victim = (leader + 1) % 3;
+    let (victim, third) = ((leader + 1) % 3, (leader + 2) % 3);
     swarm.machines[victim].stop();
     let state = swarm.machines[victim].data_dir().join("manager");
     let copy = swarm.machines[victim].scratch("copy");
     copy_directory(&state, &copy);
     swarm.machines[victim].start();
-    swarm.wait_until("all managers to be reachable", |lines| voters(lines) == 3);
-    // Stop the third manager, so that every acknowledged entry is also on the victim.
-    let third = 3 - leader - victim;
-    swarm.machines[third].stop();
+    swarm.machines[victim].wait_until_ready(&swarm.machines[leader]);
     for number in 0..20 {
         swarm.change(leader, &format!("s{number}"));
     }
+    let index = swarm.machines[leader].applied_index();
+    wait_for("all managers to have all entries", SOON, || {
+        swarm.machines.iter().all(|machine| machine.applied_index() >= index).then_some(())
+    });
+
+    // The third manager continues to run, so the leader keeps its quorum.
     swarm.machines[victim].kill();
     fs::remove_dir_all(&state).unwrap();
     copy_directory(&copy, &state);
     swarm.machines[victim].start();
-    swarm.machines[third].start();
-    let words = "lost acknowledged log entries";
-    wait_for("the victim to detect the loss, or another leader to send all entries", SOON, || {
-        (swarm.machines[victim].log().contains(words) || swarm.leader() != leader).then_some(())
+    // Only a heartbeat of the same leader reveals the loss. If a write or an election adds an entry
+    // first, the victim catches up like any manager that is behind, and logs nothing.
+    wait_for("the victim to detect the loss, or a new entry", SOON, || {
+        let has_detected = swarm.machines[victim].log().contains("lost acknowledged log entries");
+        (has_detected || swarm.machines[leader].applied_index() > index).then_some(())
     });
-    swarm.wait_until("all managers to be reachable again", |lines| voters(lines) == 3);
-    // Only the victim and one other manager remain. They must have all acknowledged entries.
+
+    // Without the third manager, a write succeeds only if the victim has the whole log.
+    swarm.machines[third].kill();
+    swarm.change(leader, "last");
+    // The third manager lacks this write, so the victim must win the election and answer from its
+    // own state.
     swarm.machines[leader].kill();
-    let names = wait_for("the two managers to elect a leader", SOON, || {
-        let result = swarm.machines[victim].skep(&["service", "ls", "--format", "{{.Name}}"]);
-        (result.code == 0).then_some(result.out)
-    });
-    assert_eq!(names.lines().count(), 20, "{names}");
+    swarm.machines[third].start();
+    let names = swarm.machines[victim].column(&["service", "ls"], "{{.Name}}");
+    assert_eq!(names.len(), 21, "{names:?}");
     assert!(!swarm.machines[victim].log().contains("panicked"), "{}", swarm.machines[victim].log());
 }
 

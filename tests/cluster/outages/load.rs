@@ -7,7 +7,7 @@ use std::process::{Child, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 
-use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
+use crate::support::{Machine, SOON, TestNetwork, can_run, repeat_until, wait_for, wait_for_value};
 
 /// Returns the number of containers that have files on the machine's disk.
 fn kept_containers(machine: &Machine) -> usize {
@@ -30,13 +30,15 @@ fn crash_loop_does_not_fill_the_disk() {
         .skep(&[&["service", "create", "-d", "--name", "crash"], &without_backoff[..], &["box", "false"]].concat())
         .ok();
     let mut seen = BTreeSet::new();
-    wait_for("the program to crash often", SOON, || {
-        let tasks = machine.column(&["service", "ps", "--no-trunc", "crash"], "{{.ID}}");
-        // Five old tasks are kept. A few more may be waiting for their removal.
-        assert!(tasks.len() <= 10, "too many tasks are shown: {}", tasks.len());
-        assert!(kept_containers(&machine) <= 10, "too many containers are kept: {}", kept_containers(&machine));
-        seen.extend(tasks);
+    let tasks = || machine.column(&["service", "ps", "--no-trunc", "crash"], "{{.ID}}");
+    repeat_until("the program to crash often", SOON * 2, || {
+        seen.extend(tasks());
         (seen.len() >= 40).then_some(())
+    });
+    // Five old tasks are kept. The removal of the others can fall behind for a moment, but it must
+    // catch up while the program still crashes.
+    wait_for("old tasks and containers to be removed", SOON, || {
+        (tasks().len() <= 10 && kept_containers(&machine) <= 10).then_some(())
     });
     machine.skep(&["service", "create", "--name", "web", "skep/hello"]).ok();
     machine.skep(&["service", "rm", "crash"]).ok();
@@ -65,7 +67,7 @@ fn service_can_be_recreated_immediately_after_removal() {
     for (name, port) in [("web", "8080:80"), ("api", "8081:80")] {
         manager.skep(&["service", "create", "--name", name, "--replicas", "2", "-p", port, "skep/hello"]).ok();
     }
-    assert_eq!(manager.container_pids().len() + worker.container_pids().len(), 4);
+    wait_for_value("the running containers", 4, || manager.container_pids().len() + worker.container_pids().len());
     wait_for("all other containers to be removed", SOON, || {
         (kept_containers(&manager) + kept_containers(&worker) == 4).then_some(())
     });
@@ -143,7 +145,8 @@ fn service_update_loses_no_client_requests() {
     if !can_run() {
         return;
     }
-    let network = TestNetwork::new();
+    // The clients use all processors, and a stopping task waits only briefly for open connections.
+    let network = TestNetwork::alone();
     let machine = network.machine();
     machine.init();
     let first =
@@ -165,7 +168,7 @@ fn service_update_loses_no_client_requests() {
 /// Script of a container that answers each request after three seconds. After SIGTERM, it finishes
 /// the running requests and ends.
 const SLOW_ANSWERS: &str = "trap 'wait; exit 0' TERM; while true; do \
-    nc -l -p 80 -e sh -c 'while read line; do [ ${#line} -gt 1 ] || break; done; sleep 3; echo HTTP/1.0 200 OK; echo; echo $SKEP_TASK' \
+    nc -l -p 80 -e sh -c 'while read line; do [ ${#line} -gt 1 ] || break; done; : >/asked; sleep 3; echo HTTP/1.0 200 OK; echo; echo $SKEP_TASK' \
     & wait $!; done";
 
 /// A long request runs while its task is replaced. In other orchestrators, this interrupts the
@@ -188,14 +191,8 @@ fn update_does_not_interrupt_a_long_request() {
     // connections.
     let curl = ["curl", "-s", "--retry", "100", "--retry-connrefused", "--retry-delay", "0", url.as_str()];
     let asking = network.command(&curl).stdout(Stdio::piped()).stdin(Stdio::null()).spawn().expect("run curl");
-    wait_for("the request to be under way", SOON, || {
-        let pid = &old[0].1;
-        let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
-        let child = children.split_whitespace().next()?;
-        let command = fs::read(format!("/proc/{child}/cmdline")).unwrap_or_default();
-        // The `nc` process has accepted the request and has executed the answering script.
-        (!command.is_empty() && !command.starts_with(b"nc")).then_some(())
-    });
+    let asked = format!("/proc/{}/root/asked", old[0].1);
+    repeat_until("the request to be under way", SOON, || fs::metadata(&asked).ok());
     machine.skep(&["service", "update", "--force", "slow"]).ok();
     let answer = asking.wait_with_output().expect("an answer");
     let name = old[0].0.trim_start_matches('/');

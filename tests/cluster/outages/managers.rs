@@ -1,7 +1,7 @@
 //! Tests managers that die, leave, are replaced, and start in any order.
 
 use crate::support::swarm::{Swarm, change, join_as_manager, statuses, voters};
-use crate::support::{Machine, SOON, can_run, wait_for};
+use crate::support::{Machine, SOON, can_run, wait_for, wait_for_value};
 
 fn pids(swarm: &Swarm) -> Vec<Vec<(String, String)>> {
     swarm.machines.iter().map(Machine::container_pids).collect()
@@ -31,7 +31,7 @@ fn new_manager_is_refused_without_a_quorum() {
     swarm.machines[1].start();
     swarm.wait_until("two of the three managers to decide again", |lines| lines.len() == 3 && voters(lines) == 2);
     late.skep(&["swarm", "join", "--token", token.trim(), &remote]).ok();
-    swarm.machines[0].skep(&["node", "demote", "m3"]).ok();
+    swarm.machines[0].skep_during_election(&["node", "demote", "m3"]).ok();
     swarm.wait_for_line("m3 Down");
     swarm.machines[0].skep(&["node", "rm", "m3"]).ok();
     swarm.machines.push(late);
@@ -48,13 +48,18 @@ fn leader_can_be_demoted_during_a_promotion() {
     let swarm = Swarm::new(2, 2);
     for _ in 0..2 {
         let leader = swarm.leader();
-        let lines = statuses(&swarm.machines[leader]);
+        let lines = wait_for("a second manager that is ready", SOON, || {
+            let lines = statuses(&swarm.machines[leader]);
+            let is_settled = lines.iter().all(|line| line.contains(" Ready")) && voters(&lines) == 2;
+            is_settled.then_some(lines)
+        });
         let workers: Vec<&str> =
             lines.iter().filter_map(|line| line.strip_suffix(" Ready")).filter(|name| !name.contains(' ')).collect();
         let (promoted, demoted) = (workers[0].to_owned(), swarm.machines[leader].hostname.clone());
         // Use the other manager, because the old leader refuses commands after its demotion.
         let other = lines.iter().find_map(|line| line.strip_suffix(" Ready Reachable")).unwrap();
         let at = swarm.machines.iter().find(|machine| machine.hostname == other).unwrap();
+        wait_for("this manager to answer", SOON, || (!statuses(at).is_empty()).then_some(()));
         std::thread::scope(|scope| {
             let promoting = scope.spawn(|| at.skep(&["node", "promote", "-d", &promoted]));
             let demoting = scope.spawn(|| at.skep(&["node", "demote", "-d", &demoted]));
@@ -135,7 +140,9 @@ fn whole_swarm_can_restart_in_any_order() {
         return;
     }
     let mut swarm = Swarm::new(3, 2);
-    swarm.machines[0].skep(&["service", "create", "--name", "web", "--replicas", "10", "skep/hello"]).ok();
+    // A stopped node counts as down after three seconds. So leave no room for its tasks elsewhere.
+    let full = ["--replicas", "10", "--replicas-max-per-node", "2", "skep/hello"];
+    swarm.machines[0].skep(&[&["service", "create", "--name", "web"], &full[..]].concat()).ok();
     // With a long heartbeat period, no node is reported as lost while the machines start.
     swarm.machines[0].skep(&["swarm", "update", "--dispatcher-heartbeat", "20s"]).ok();
     let before = pids(&swarm);
@@ -154,7 +161,7 @@ fn whole_swarm_can_restart_in_any_order() {
                 swarm.machines[0].skep(&["service", "ls", "--filter", "name=web", "--format", "{{.Replicas}}"]);
             (result.code == 0 && result.out.trim() == "10/10").then_some(())
         });
-        assert_eq!(pids(&swarm), before, "no container may be restarted: order {order:?}");
+        wait_for_value(&format!("the containers after the order {order:?}"), before.clone(), || pids(&swarm));
         swarm.change(order[0].min(2), &format!("round-{round}"));
     }
 }

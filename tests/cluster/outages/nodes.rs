@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::support::swarm::{Swarm, statuses, voters};
-use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
+use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for, wait_for_value};
 
 fn replicas(manager: &Machine) -> String {
     let result = manager.skep(&["service", "ls", "--format", "{{.Replicas}}"]);
@@ -65,13 +65,15 @@ fn tasks_of_removed_nodes_disappear_from_all_lists() {
     let network = TestNetwork::new();
     let manager = network.machine();
     manager.init();
-    manager.skep(&["swarm", "update", "--dispatcher-heartbeat", "300ms"]).ok();
     manager.skep(&["service", "create", "--name", "all", "--mode", "global", "skep/hello"]).ok();
-    for _ in 0..4 {
+    let dead_workers = [(); 4].map(|()| {
         let mut worker = network.machine();
         worker.join(&manager);
         wait_for("the new node to run its task", SOON, || (worker.container_pids().len() == 1).then_some(()));
         worker.kill();
+        worker
+    });
+    for worker in &dead_workers {
         let down = format!("{} Down", worker.hostname);
         wait_for("the dead node to be down", SOON, || statuses(&manager).contains(&down).then_some(()));
         let logs = manager.skep(&["service", "logs", "all"]);
@@ -80,7 +82,7 @@ fn tasks_of_removed_nodes_disappear_from_all_lists() {
         manager.skep(&["node", "rm", &worker.hostname]).ok();
     }
     assert_eq!(statuses(&manager), ["m1 Ready Leader"]);
-    assert_eq!(replicas(&manager), "1/1");
+    wait_for_replicas(&manager, "1/1");
     wait_for("the tasks of removed nodes to disappear", SOON, || {
         (manager.column(&["service", "ps", "all"], "{{.Node}}") == ["m1"]).then_some(())
     });
@@ -119,7 +121,9 @@ fn swarm_survives_an_address_change_of_all_machines() {
         return;
     }
     let mut swarm = Swarm::new(3, 1);
-    swarm.machines[0].skep(&["service", "create", "--name", "web", "--replicas", "4", "skep/hello"]).ok();
+    // A stopped node counts as down after three seconds. So leave no room for its tasks elsewhere.
+    let full = ["--replicas", "4", "--replicas-max-per-node", "1", "skep/hello"];
+    swarm.machines[0].skep(&[&["service", "create", "--name", "web"], &full[..]].concat()).ok();
     // With a long heartbeat period, no node is reported as lost while the machines start.
     swarm.machines[0].skep(&["swarm", "update", "--dispatcher-heartbeat", "20s"]).ok();
     let pids = |swarm: &Swarm| swarm.machines.iter().map(Machine::container_pids).collect::<Vec<_>>();
@@ -135,7 +139,7 @@ fn swarm_survives_an_address_change_of_all_machines() {
         lines.iter().filter(|line| line.contains(" Ready")).count() == 4 && voters(lines) == 3
     });
     wait_for_replicas(&swarm.machines[1], "4/4");
-    assert_eq!(pids(&swarm), before, "no container may be restarted");
+    wait_for_value("the containers without a restart", before, || pids(&swarm));
     // The machines must remember the new addresses.
     for machine in &mut swarm.machines {
         machine.kill();
@@ -145,8 +149,8 @@ fn swarm_survives_an_address_change_of_all_machines() {
     swarm.wait_until("all nodes to be connected again", |lines| {
         lines.iter().filter(|line| line.contains(" Ready")).count() == 4 && voters(lines) == 3
     });
-    let addresses = swarm.machines[2].column(&["node", "inspect", "m1", "m2", "m3"], "{{.ManagerStatus.Addr}}");
-    assert_eq!(addresses, ["10.99.0.111:2377", "10.99.0.112:2377", "10.99.0.113:2377"]);
+    let addresses = || swarm.machines[2].column(&["node", "inspect", "m1", "m2", "m3"], "{{.ManagerStatus.Addr}}");
+    wait_for_value("the addresses", ["10.99.0.111:2377", "10.99.0.112:2377", "10.99.0.113:2377"], addresses);
     swarm.change(0, "after");
 }
 
