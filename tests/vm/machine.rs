@@ -12,9 +12,10 @@ use crate::archive::Archive;
 use crate::files::VmFiles;
 use crate::modules;
 
-/// Time limit for a whole run. On an idle machine, a run takes a third of this time. On a busy
-/// machine, the emulator is much slower.
-const RUN_TIME_MAX: Duration = Duration::from_secs(900);
+/// Maximum time between two lines of the machine. Each test prints a line, and the slowest one takes
+/// about a minute. The whole run has no limit here, because its time depends on the load of this
+/// computer.
+const SILENCE_MAX: Duration = Duration::from_secs(300);
 
 /// Memory of the virtual machine in MiB. During the boot, the memory holds three copies of the
 /// programs: in the archive, in the initramfs and in the final root filesystem.
@@ -86,13 +87,13 @@ fn write_root(files: &VmFiles, guest: &Guest<'_>, file: File) -> io::Result<()> 
     root.finish()
 }
 
-/// Reads the output until the emulator ends.
+/// Reads the output until the emulator ends. The record also gets the time of each line.
 fn listen(console: impl io::Read + Send + 'static, mut record: File) -> Transcript {
-    let (sender, lines) = mpsc::channel();
+    let (begun, (sender, lines)) = (Instant::now(), mpsc::channel());
     thread::spawn(move || {
         for line in BufReader::new(console).split(b'\n').map_while(Result::ok) {
             let line = String::from_utf8_lossy(&line).trim_end().to_owned();
-            let _ = writeln!(record, "{line}");
+            let _ = writeln!(record, "{:4} s  {line}", begun.elapsed().as_secs());
             let _ = sender.send(line);
         }
     });
@@ -100,14 +101,13 @@ fn listen(console: impl io::Read + Send + 'static, mut record: File) -> Transcri
 }
 
 fn collect(lines: &Receiver<String>) -> Transcript {
-    let deadline = Instant::now() + RUN_TIME_MAX;
     let mut transcript = Transcript(Vec::new());
     loop {
-        match lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+        match lines.recv_timeout(SILENCE_MAX) {
             Ok(line) => transcript.0.push(line),
             Err(RecvTimeoutError::Disconnected) => return transcript,
             Err(RecvTimeoutError::Timeout) => {
-                panic!("the machine did not finish within {RUN_TIME_MAX:?}: {transcript}")
+                panic!("the machine has printed nothing for {SILENCE_MAX:?}: {transcript}")
             }
         }
     }

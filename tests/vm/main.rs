@@ -4,8 +4,8 @@
 //! An emulator boots the kernel of a distribution. `prepare` downloads the emulator and the kernel.
 //! [`archive`] creates the first root filesystem: busybox, the kernel modules ([`modules`]), the
 //! program under test, and a shell script with tests (`guest/`). The machine prints a line for each
-//! test and switches itself off. [`machine`] reads these lines, and kills the emulator after a time
-//! limit.
+//! test and switches itself off. [`machine`] reads these lines, and kills the emulator if the
+//! machine is silent for too long.
 //!
 //! These tests cannot measure speed, because emulated processors are five to ten times slower.
 

@@ -8,7 +8,7 @@ use skep_runtime::{ContainerSpec, Runtime, RuntimeError};
 
 use crate::Test;
 use crate::streams::{ALL, OUTPUT, read_all, read_until, resize, write};
-use crate::support::{id, printed, shell, shims, spec, wait_for, with_env};
+use crate::support::{PATIENCE, id, printed, scaled, shell, shims, spec, wait_for, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("exec_returns_output_and_exit_code", exec_returns_output_and_exit_code),
@@ -59,7 +59,7 @@ fn sleeping() -> ContainerSpec {
 }
 
 async fn exit_code(exec: &mut RunningExec) -> i32 {
-    let exit = tokio::time::timeout(Duration::from_secs(20), exec.exit.wait_for(Option::is_some)).await;
+    let exit = tokio::time::timeout(PATIENCE, exec.exit.wait_for(Option::is_some)).await;
     exit.unwrap().unwrap().unwrap()
 }
 
@@ -102,7 +102,7 @@ fn failed_exec_gives_the_same_exit_code_as_in_a_shell() {
         }
         let long = command(&["true", &"x".repeat(200_000)]);
         assert!(matches!(runtime.exec(&id("a"), long, ALL).await, Err(RuntimeError::Execute { code: 126, .. })));
-        let huge = command(&["true", &"x".repeat(9_000_000)]);
+        let huge = command(&["true", &"x".repeat(scaled(9_000_000))]);
         assert!(matches!(runtime.exec(&id("a"), huge, ALL).await, Err(RuntimeError::Execute { code: 126, .. })));
     });
 }
@@ -167,7 +167,7 @@ fn container_never_sees_a_process_with_more_privileges() {
         for _ in 0..4 {
             let runtime = Arc::clone(&runtime);
             tasks.spawn(async move {
-                for _ in 0..50 {
+                for _ in 0..scaled(50) {
                     assert_eq!(exec(&runtime, command(&["true"])).await.0, 0);
                 }
             });
@@ -263,7 +263,7 @@ fn exec_refuses_a_working_directory_outside_of_the_container() {
     with_env(async |env| {
         let runtime = env.open().await;
         running(&runtime, sleeping()).await;
-        for number in 0..40 {
+        for number in 0..scaled(40) {
             for path in [format!("/proc/self/fd/{number}"), format!("/proc/1/fd/{number}/..")] {
                 let spec = ExecSpec { workdir: Some(path.clone()), ..command(&["true"]) };
                 assert!(runtime.exec(&id("a"), spec, OUTPUT).await.is_err(), "{path}");
@@ -311,13 +311,13 @@ fn two_hundred_exec_programs_can_run_at_the_same_time() {
         let runtime = env.open().await;
         running(&runtime, sleeping()).await;
         let mut tasks = tokio::task::JoinSet::new();
-        for number in 0..200 {
+        for number in 0..scaled(200) {
             let runtime = Arc::clone(&runtime);
             let text = format!("read x; echo {number}; exit {number}");
             tasks.spawn(async move { runtime.exec(&id("a"), script(&text), ALL).await.unwrap() });
         }
         let all = tasks.join_all().await;
-        assert_eq!(all.len(), 200, "all of them wait for their input now");
+        assert_eq!(all.len(), scaled(200), "all of them wait for their input now");
         let mut codes = Vec::new();
         for mut exec in all {
             write(&exec.streams.stdin, "go\n");
@@ -326,7 +326,7 @@ fn two_hundred_exec_programs_can_run_at_the_same_time() {
             assert_eq!(output.trim().parse::<i32>().unwrap(), codes[codes.len() - 1]);
         }
         codes.sort_unstable();
-        assert_eq!(codes, (0..200).collect::<Vec<i32>>());
+        assert_eq!(codes, (0..).take(scaled(200)).collect::<Vec<i32>>());
     });
 }
 
@@ -452,7 +452,7 @@ fn shim_frees_all_resources_of_ended_exec_programs() {
         };
         exec(&runtime, command(&["true"])).await;
         let before = descriptors();
-        for _ in 0..50 {
+        for _ in 0..scaled(50) {
             assert_eq!(exec(&runtime, command(&["true"])).await.0, 0);
             let terminal = ExecSpec { terminal: true, ..command(&["true"]) };
             let mut exec = runtime.exec(&id("a"), terminal, ALL).await.unwrap();

@@ -10,7 +10,7 @@ use skep_runtime::files::{ChangeKind, ContainerFiles, FilesError, WriteOptions};
 use skep_runtime::{ContainerSpec, Runtime};
 
 use crate::Test;
-use crate::support::{TestEnv, id, printed, shell, with_env};
+use crate::support::{PATIENCE, TestEnv, id, printed, shell, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     (
@@ -71,9 +71,10 @@ fn write(files: &ContainerFiles, path: &str, name: &str, text: &str) -> Result<(
 fn texts(archive: &[u8]) -> BTreeMap<String, String> {
     let mut archive = tar::Archive::new(archive);
     let text = |entry: std::io::Result<tar::Entry<'_, _>>| {
-        let entry = entry.unwrap();
+        let mut entry = entry.unwrap();
         let name = String::from_utf8(entry.path_bytes().into_owned()).unwrap();
-        let bytes: Vec<u8> = std::io::Read::bytes(entry).map(Result::unwrap).collect();
+        let mut bytes = Vec::new();
+        std::io::Read::read_to_end(&mut entry, &mut bytes).unwrap();
         (name, String::from_utf8_lossy(&bytes).into_owned())
     };
     archive.entries().unwrap().map(text).collect()
@@ -159,7 +160,7 @@ fn symlinks_in_a_container_cannot_redirect_the_daemon_to_host_files() {
         let files = start(&env, &runtime, shell(&script)).await;
         let (begun, mut found, mut written) = (Instant::now(), 0, 0);
         while begun.elapsed() < Duration::from_secs(3) || found == 0 || written == 0 {
-            assert!(begun.elapsed() < Duration::from_secs(60), "the directory was never found");
+            assert!(begun.elapsed() < PATIENCE, "the directory was never found");
             for path in ["/t", "/t/d/", "/t/d/secret"] {
                 let texts = read(&files, path).unwrap_or_default();
                 assert!(texts.values().all(|text| !text.contains("machine")), "{texts:?}");
@@ -189,7 +190,7 @@ fn files_of_an_ended_container_can_still_be_read_and_written() {
         // The kernel removes the mounts of the container shortly after the container has ended.
         let begun = Instant::now();
         while ended().is_err() {
-            assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", ended());
+            assert!(begun.elapsed() < PATIENCE, "{:?}", ended());
         }
         assert_eq!(
             (read(&files, "/own").unwrap()["own"].as_str(), read(&files, "/new").unwrap()["new"].as_str()),

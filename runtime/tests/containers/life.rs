@@ -6,7 +6,7 @@ use skep_runtime::logs::{LogQuery, Stream};
 use skep_runtime::{ContainerStatus, RuntimeError};
 
 use crate::Test;
-use crate::support::{id, lines, printed, run, shell, spec, with_env};
+use crate::support::{PATIENCE, id, lines, printed, run, scaled, shell, spec, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("container_returns_the_programs_exit_code", container_returns_the_programs_exit_code),
@@ -105,7 +105,7 @@ fn stop_sends_the_signal_from_the_spec() {
         runtime.create(id("a"), spec).await.unwrap();
         runtime.start(&id("a")).await.unwrap();
         printed(&runtime, "a", "ready").await;
-        assert_eq!(runtime.stop(&id("a"), Duration::from_secs(20)).await.unwrap().code, 3);
+        assert_eq!(runtime.stop(&id("a"), PATIENCE).await.unwrap().code, 3);
     });
 }
 
@@ -150,9 +150,9 @@ fn log_stream_ends_when_the_container_ends() {
 fn large_output_is_logged_completely() {
     with_env(async |env| {
         let runtime = env.open().await;
-        run(&runtime, "a", spec(&["seq", "1", "100000"])).await;
+        run(&runtime, "a", spec(&["seq", "1", &scaled(100_000).to_string()])).await;
         let seen = lines(&runtime, "a", LogQuery::default()).await;
-        assert_eq!(seen.len(), 100_000);
+        assert_eq!(seen.len(), scaled(100_000));
         assert!(seen.iter().enumerate().all(|(i, l)| l.bytes == (i + 1).to_string().as_bytes()));
     });
 }
@@ -186,7 +186,7 @@ fn fifty_containers_can_run_at_the_same_time() {
     with_env(async |env| {
         let runtime = env.open().await;
         let mut tasks = tokio::task::JoinSet::new();
-        for number in 0..50 {
+        for number in 0..scaled(50) {
             let runtime = runtime.clone();
             tasks.spawn(
                 async move { run(&runtime, &format!("c{number}"), shell(&format!("exit {number}"))).await.0.code },
@@ -194,7 +194,7 @@ fn fifty_containers_can_run_at_the_same_time() {
         }
         let mut codes = tasks.join_all().await;
         codes.sort_unstable();
-        assert_eq!(codes, (0..50).collect::<Vec<i32>>());
+        assert_eq!(codes, (0..).take(scaled(50)).collect::<Vec<i32>>());
     });
 }
 

@@ -11,7 +11,7 @@ use skep_runtime::container::{Mount, MountAccess, MountSource, Propagation};
 use skep_runtime::{ContainerSpec, Runtime};
 
 use crate::Test;
-use crate::support::{TestEnv, id, output, printed, run, shell, spec, with_env};
+use crate::support::{TestEnv, id, output, printed, run, scaled, shell, spec, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("container_can_write_to_a_mounted_directory", container_can_write_to_a_mounted_directory),
@@ -348,7 +348,11 @@ fn another_container_cannot_move_a_mount_point() {
         let runtime = env.open().await;
         let mounts = [bind(&data, "/data"), bind(&secret, "/data/dir")];
         let mut places = Vec::new();
-        for _ in 0..60 {
+        for attempt in 0.. {
+            if attempt >= scaled(60) && !places.is_empty() {
+                break;
+            }
+            assert!(attempt < 600, "the attack has prevented every creation");
             // The attack can make the creation of the container fail, but cannot move the mount
             // point.
             let Ok(info) = runtime.create(id("a"), with_mounts(&mounts, "true")).await else { continue };

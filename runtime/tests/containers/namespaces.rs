@@ -44,7 +44,7 @@ fn processes(text: &str) -> usize {
 fn container_without_network_has_a_loopback_interface() {
     with_env(async |env| {
         let none = Namespaces { network: NetworkMode::None, ..Namespaces::default() };
-        let script = "busybox ping -c 1 -W 2 127.0.0.1 > /dev/null && echo up; ls /sys/class/net";
+        let script = "busybox ping -c 1 -W 30 127.0.0.1 > /dev/null && echo up; ls /sys/class/net";
         assert_eq!(run(&env.open().await, "a", with_namespaces(none, script)).await.1, "up\nlo\n");
     });
 }
@@ -91,7 +91,7 @@ fn containers_can_share_a_network_namespace() {
         // The network namespace continues to exist after the container that created the namespace
         // has ended.
         runtime
-            .create(id("c"), with_namespaces(shared, "busybox ping -c 1 -W 2 127.0.0.1 > /dev/null && echo up"))
+            .create(id("c"), with_namespaces(shared, "busybox ping -c 1 -W 30 127.0.0.1 > /dev/null && echo up"))
             .await
             .unwrap();
         runtime.remove(&id("a")).await.unwrap();

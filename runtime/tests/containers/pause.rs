@@ -1,13 +1,12 @@
 //! Tests that paused containers do not run, and can be resumed, stopped and removed.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use skep_runtime::cgroup::{self, Version};
 use skep_runtime::{ContainerSpec, ContainerStatus, Runtime, RuntimeError};
 
 use crate::Test;
-use crate::support::{BUSYBOX, id, printed, shell, spec, wait_for, with_env};
+use crate::support::{BUSYBOX, PATIENCE, id, printed, shell, spec, wait_for, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("paused_container_does_not_run", paused_container_does_not_run),
@@ -34,12 +33,15 @@ fn paused_container_does_not_run() {
     with_env(async |env| {
         let runtime = env.open().await;
         start_paused(&runtime, shell("echo ready; while true; do :; done")).await;
-        let before = cpu_ns(&runtime).await;
-        for _ in 0..100 {
-            cpu_ns(&runtime).await;
-        }
-        // The kernel may report the processes as suspended a moment before they really stop.
-        let paused = cpu_ns(&runtime).await;
+        let read_often = async || {
+            for _ in 0..50 {
+                cpu_ns(&runtime).await;
+            }
+            cpu_ns(&runtime).await
+        };
+        // The kernel may report the processes as suspended a moment before they really stop. So the
+        // first readings do not count.
+        let (before, paused) = (read_often().await, read_often().await);
         assert!(paused - before < 500_000, "the program has run for {} ns", paused - before);
         runtime.unpause(&id("a")).await.unwrap();
         assert!(!runtime.inspect(&id("a")).unwrap().paused);
@@ -48,7 +50,7 @@ fn paused_container_does_not_run() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(10), continued).await.unwrap();
+        tokio::time::timeout(PATIENCE, continued).await.unwrap();
     });
 }
 
@@ -56,7 +58,7 @@ fn paused_container_can_be_stopped() {
     with_env(async |env| {
         let runtime = env.open().await;
         start_paused(&runtime, shell("trap 'exit 5' TERM; echo ready; while true; do sleep 0.05; done")).await;
-        let exit = runtime.stop(&id("a"), Duration::from_secs(20)).await.unwrap();
+        let exit = runtime.stop(&id("a"), PATIENCE).await.unwrap();
         assert_eq!(exit.code, 5);
         assert!(!runtime.inspect(&id("a")).unwrap().paused);
     });

@@ -1,7 +1,5 @@
 //! Tests the options that give a container more or fewer privileges.
 
-use std::time::Duration;
-
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 use skep_runtime::cgroup::device_access::{all_rules, parse_rule};
 use skep_runtime::cgroup::{self, DeviceProgram, Version};
@@ -9,7 +7,7 @@ use skep_runtime::container::{Device, SeccompProfile, Ulimit};
 use skep_runtime::{ContainerSpec, RuntimeError};
 
 use crate::Test;
-use crate::support::{BUSYBOX, id, printed, run, shell, spec, with_env};
+use crate::support::{BUSYBOX, PATIENCE, id, printed, run, shell, spec, wait_for, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("privileged_container_has_all_privileges", privileged_container_has_all_privileges),
@@ -244,7 +242,9 @@ fn user_of_a_container_gets_the_requested_groups() {
 fn init_process_forwards_signals_and_removes_orphans() {
     with_env(async |env| {
         let runtime = env.open().await;
-        let script = "trap 'exit 9' USR2; test $$ != 1 && (sleep 0.1 & ) && sleep 0.5; \
+        // An ended process stays in `/proc` until the init process has removed it.
+        let script = "trap 'exit 9' USR2; test $$ != 1 || exit; orphan=$(sleep 0.1 >/dev/null & echo $!); \
+                      while test -e /proc/$orphan; do sleep 0.05; done; \
                       grep -c '^State:.Z' /proc/[0-9]*/status | grep -v ':0$'; echo ready; while true; do sleep 0.05; done";
         for (name, user) in [("a", None), ("b", Some("app".to_owned()))] {
             let spec = ContainerSpec { init: true, user, stop_signal: Some("USR2".to_owned()), ..shell(script) };
@@ -252,8 +252,9 @@ fn init_process_forwards_signals_and_removes_orphans() {
             let pid = runtime.start(&id(name)).await.unwrap().pid.unwrap();
             printed(&runtime, name, "ready").await;
             assert_eq!(crate::support::output(&runtime, name).await, "ready\n", "no ended process is left");
-            assert_eq!(std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count(), 0, "it has no descriptors");
-            assert_eq!(runtime.stop(&id(name), Duration::from_secs(20)).await.unwrap().code, 9);
+            let descriptors = || std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count();
+            wait_for("the init process to close its descriptors", || descriptors() == 0);
+            assert_eq!(runtime.stop(&id(name), PATIENCE).await.unwrap().code, 9);
         }
         // The program cannot read the memory of the init process, which contains paths of the
         // machine.

@@ -5,14 +5,16 @@ use std::io::{Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use skep_runtime::container::{LogTarget, ProgramStreams, StdinMode, StreamSelection, TerminalSize};
 use skep_runtime::logs::{LogItem, LogQuery, Stream};
 use skep_runtime::{ContainerSpec, Exit, Runtime, RuntimeError};
 
 use crate::Test;
-use crate::support::{TestEnv, id, lines, output, printed, run, shell, shims, spec, wait_for, with_env};
+use crate::support::{
+    PATIENCE, TestEnv, id, lines, output, printed, run, scaled, shell, shims, spec, wait_for, with_env,
+};
 
 pub(crate) const TESTS: &[Test] = &[
     ("client_that_attaches_before_the_start_gets_all_output", client_that_attaches_before_the_start_gets_all_output),
@@ -40,7 +42,7 @@ pub(crate) const TESTS: &[Test] = &[
 pub(crate) const ALL: StreamSelection = StreamSelection { stdin: true, stdout: true, stderr: true };
 pub(crate) const OUTPUT: StreamSelection = StreamSelection { stdin: false, ..ALL };
 
-/// Reads a stream until its end. Panics after 20 seconds.
+/// Reads a stream until its end. Panics after [`PATIENCE`].
 pub(crate) async fn read_all(stream: Option<OwnedFd>) -> String {
     let mut stream = File::from(stream.unwrap());
     let read = tokio::task::spawn_blocking(move || {
@@ -48,11 +50,11 @@ pub(crate) async fn read_all(stream: Option<OwnedFd>) -> String {
         stream.read_to_end(&mut bytes).unwrap();
         String::from_utf8(bytes).unwrap()
     });
-    tokio::time::timeout(Duration::from_secs(20), read).await.unwrap().unwrap()
+    tokio::time::timeout(PATIENCE, read).await.unwrap().unwrap()
 }
 
 /// Reads a stream until the text that was read contains `wanted`. Returns this text. Panics after
-/// 20 seconds.
+/// [`PATIENCE`].
 pub(crate) async fn read_until(stream: &Option<OwnedFd>, wanted: &'static str) -> String {
     let mut stream = File::from(stream.as_ref().unwrap().try_clone().unwrap());
     let read = tokio::task::spawn_blocking(move || {
@@ -65,7 +67,7 @@ pub(crate) async fn read_until(stream: &Option<OwnedFd>, wanted: &'static str) -
         }
         String::from_utf8(bytes).unwrap()
     });
-    tokio::time::timeout(Duration::from_secs(20), read).await.unwrap().unwrap()
+    tokio::time::timeout(PATIENCE, read).await.unwrap().unwrap()
 }
 
 pub(crate) fn write(stream: &Option<OwnedFd>, text: &str) {
@@ -73,7 +75,7 @@ pub(crate) fn write(stream: &Option<OwnedFd>, text: &str) {
 }
 
 async fn ended(runtime: &Arc<Runtime>, name: &str) -> Exit {
-    tokio::time::timeout(Duration::from_secs(20), runtime.wait(&id(name))).await.unwrap().unwrap()
+    tokio::time::timeout(PATIENCE, runtime.wait(&id(name))).await.unwrap().unwrap()
 }
 
 async fn attached(runtime: &Arc<Runtime>, spec: ContainerSpec) -> ProgramStreams {
@@ -86,13 +88,14 @@ async fn attached(runtime: &Arc<Runtime>, spec: ContainerSpec) -> ProgramStreams
 fn client_that_attaches_before_the_start_gets_all_output() {
     with_env(async |env| {
         let runtime = env.open().await;
-        let streams = attached(&runtime, shell("echo one; echo two >&2; seq 1 50000")).await;
+        let count = scaled(50_000);
+        let streams = attached(&runtime, shell(&format!("echo one; echo two >&2; seq 1 {count}"))).await;
         assert!(streams.stdin.is_none(), "the program has no standard input");
         let (stdout, stderr) = tokio::join!(read_all(streams.stdout), read_all(streams.stderr));
-        assert_eq!((stdout.lines().count(), stderr.as_str()), (50_001, "two\n"));
-        assert!(stdout.starts_with("one\n1\n") && stdout.ends_with("\n50000\n"));
+        assert_eq!((stdout.lines().count(), stderr.as_str()), (count + 1, "two\n"));
+        assert!(stdout.starts_with("one\n1\n") && stdout.ends_with(&format!("\n{count}\n")));
         assert_eq!(ended(&runtime, "a").await.code, 0);
-        assert_eq!(lines(&runtime, "a", LogQuery::default()).await.len(), 50_002, "the log has all lines, too");
+        assert_eq!(lines(&runtime, "a", LogQuery::default()).await.len(), count + 2, "the log has all lines, too");
     });
 }
 
@@ -118,7 +121,9 @@ fn wait_until_blocked(env: &TestEnv) {
         unchanged = if logged() == before { unchanged + 1 } else { 0 };
         before = logged();
         std::thread::sleep(Duration::from_millis(20));
-        unchanged > 10
+        // The program cannot block before it has filled the client's pipe of 64 KiB. An earlier
+        // stop is only a pause.
+        unchanged > 10 && before > 64 << 10
     });
 }
 
@@ -292,7 +297,7 @@ fn shim_frees_all_resources_of_disconnected_clients() {
             runtime.attach(&id("a"), ALL).await.unwrap();
         }
         let (before, before_own) = (usage_of_shim(&env), own());
-        for _ in 0..1000 {
+        for _ in 0..scaled(1000) {
             runtime.attach(&id("a"), ALL).await.unwrap();
         }
         wait_for("the shim", || usage_of_shim(&env).0 <= before.0);
@@ -379,7 +384,7 @@ fn syslog_server_gets_the_output() {
         let runtime = env.open().await;
         let path = env.path().join("log.sock");
         let server = UnixDatagram::bind(&path).unwrap();
-        server.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        server.set_read_timeout(Some(PATIENCE)).unwrap();
         // The queue of a datagram socket can hold only a few lines, so the shim must wait for the
         // server.
         let received = std::thread::spawn(move || {
@@ -406,11 +411,11 @@ fn program_continues_if_the_syslog_server_does_not_answer() {
         let none = ContainerSpec { log: syslog(&path), ..spec(&["seq", "1", "3000"]) };
         assert_eq!(run(&runtime, "a", none).await.0.code, 0);
         let _stuck = UnixDatagram::bind(&path).unwrap();
-        let begun = Instant::now();
-        let stuck = ContainerSpec { log: syslog(&path), ..spec(&["seq", "1", "30000"]) };
+        // If the shim waited for the server at each line, this run would reach its time limit.
+        let stuck = ContainerSpec { log: syslog(&path), ..spec(&["seq", "1", &scaled(30_000).to_string()]) };
         let (exit, stored) = run(&runtime, "b", stuck).await;
-        assert_eq!((exit.code, stored.lines().count()), (0, 30_000));
-        assert!(begun.elapsed() < Duration::from_secs(15));
+        assert_eq!((exit.code, stored.lines().count()), (0, scaled(30_000)));
+
         let log =
             LogTarget::Syslog { address: "ftp://x".into(), facility: "".into(), format: "".into(), tag: "".into() };
         let error = runtime.create(id("c"), ContainerSpec { log, ..spec(&["true"]) }).await.unwrap_err();
@@ -435,7 +440,7 @@ fn log_stream_ends_at_the_requested_time() {
             }
             texts
         };
-        assert_eq!(tokio::time::timeout(Duration::from_secs(20), read).await.unwrap(), [b"one"]);
+        assert_eq!(tokio::time::timeout(PATIENCE, read).await.unwrap(), [b"one"]);
     });
 }
 

@@ -19,7 +19,16 @@ const APPLETS: [&str; 27] = [
     "head", "kill", "readlink", "stat", "mkdir", "unshare", "env", "seq", "mknod", "stty", "ln", "rm", "sort",
 ];
 
+/// Time limit for anything that must happen. It is long, because the machine may be busy or emulated.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+
 static COUNTER: AtomicU32 = AtomicU32::new(0);
+
+/// Returns `count`, or a tenth of it if `SKEP_TEST_EMULATED` is set. The virtual machine sets it,
+/// because it only has to show that each operation also works with cgroup v2.
+pub(crate) fn scaled(count: usize) -> usize {
+    if std::env::var_os("SKEP_TEST_EMULATED").is_some() { count / 10 } else { count }
+}
 
 /// The environment of one test.
 pub(crate) struct TestEnv {
@@ -142,7 +151,7 @@ pub(crate) fn shell(script: &str) -> ContainerSpec {
 pub(crate) async fn run(runtime: &Arc<Runtime>, name: &str, spec: ContainerSpec) -> (Exit, String) {
     runtime.create(id(name), spec).await.unwrap();
     runtime.start(&id(name)).await.unwrap();
-    let exit = tokio::time::timeout(Duration::from_secs(30), runtime.wait(&id(name))).await.unwrap().unwrap();
+    let exit = tokio::time::timeout(PATIENCE, runtime.wait(&id(name))).await.unwrap().unwrap();
     (exit, output(runtime, name).await)
 }
 
@@ -178,14 +187,14 @@ pub(crate) async fn printed(runtime: &Arc<Runtime>, name: &str, wanted: &str) {
         }
         false
     };
-    assert!(tokio::time::timeout(Duration::from_secs(20), found).await.unwrap(), "{name} never printed {wanted}");
+    assert!(tokio::time::timeout(PATIENCE, found).await.unwrap(), "{name} never printed {wanted}");
 }
 
-/// Waits until the condition is true. Panics after ten seconds.
+/// Waits until the condition is true. Panics after [`PATIENCE`].
 pub(crate) fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !condition() {
-        assert!(begin.elapsed() < Duration::from_secs(10), "timeout while waiting for {what}");
+        assert!(begin.elapsed() < PATIENCE, "timeout while waiting for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

@@ -4,14 +4,16 @@ use std::fs::File;
 use std::net::UdpSocket;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
 use nix::sys::stat::{Mode, SFlag, major, minor, mknod};
-use skep_runtime::Resources;
 use skep_runtime::container::{BlockLimit, BlockLimitKind};
+use skep_runtime::{Resources, Runtime};
 
 use crate::Test;
-use crate::support::{BUSYBOX, id, output, printed, shell, spec, with_env};
+use crate::support::{BUSYBOX, PATIENCE, id, output, printed, scaled, shell, spec, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("usage_of_a_container_is_measured", usage_of_a_container_is_measured),
@@ -19,12 +21,27 @@ pub(crate) const TESTS: &[Test] = &[
     ("only_a_running_container_reports_resource_usage", only_a_running_container_reports_resource_usage),
 ];
 
+/// Waits until the shell has started `sleep`, and both processes sleep.
+async fn wait_for_sleep(runtime: &Arc<Runtime>) {
+    let wait = async {
+        loop {
+            let processes = runtime.processes(&id("a")).await.unwrap();
+            let has_started = processes.iter().any(|process| process.command == "sleep 1000");
+            if has_started && processes.iter().all(|process| process.state == "S") {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, wait).await.unwrap();
+}
+
 fn usage_of_a_container_is_measured() {
     with_env(async |env| {
         let runtime = env.open().await;
         let script = "dd if=/dev/zero of=/data bs=4k count=25 oflag=direct 2>/dev/null || echo no disk; \
-                      for i in $(seq 20000); do :; done; echo ready; sleep 1000; true";
-        let mut spec = shell(script);
+                      for i in $(seq $rounds); do :; done; echo ready; sleep 1000; true";
+        let mut spec = shell(&format!("rounds={}; {script}", scaled(20_000)));
         // With cgroup v1, the kernel counts block I/O only if there is a limit.
         let block_limits: Vec<BlockLimit> = disk_limit(env.path()).into_iter().collect();
         let has_disk = !block_limits.is_empty();
@@ -35,6 +52,7 @@ fn usage_of_a_container_is_measured() {
         let pid = runtime.start(&id("a")).await.unwrap().pid.unwrap();
         printed(&runtime, "a", "ready").await;
         let has_interface = std::thread::spawn(move || use_interface(pid)).join().unwrap();
+        wait_for_sleep(&runtime).await;
         let usage = runtime.usage(&id("a")).await.unwrap();
         assert!(usage.cpu_ns > 0 && usage.cpu_ns >= usage.cpu_ns_each.iter().sum());
         assert!(usage.memory_bytes > 0 && usage.memory_bytes_max >= usage.memory_bytes, "{usage:?}");
@@ -94,6 +112,7 @@ fn processes_of_a_container_are_listed() {
         runtime.create(id("a"), spec).await.unwrap();
         let info = runtime.start(&id("a")).await.unwrap();
         printed(&runtime, "a", "ready").await;
+        wait_for_sleep(&runtime).await;
         let processes = runtime.processes(&id("a")).await.unwrap();
         let commands: Vec<&str> = processes.iter().map(|process| process.command.as_str()).collect();
         assert_eq!(commands, ["sh -c sleep 1000 & echo ready; wait", "sleep 1000"]);

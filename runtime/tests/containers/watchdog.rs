@@ -23,7 +23,8 @@ pub(crate) const TESTS: &[Test] = &[
 /// Refresh interval of a working daemon in these tests.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 
-const SHORT: Duration = Duration::from_secs(2);
+/// Timeout of the watchdog. A program must be able to start within this time on a busy machine.
+const SHORT: Duration = Duration::from_secs(4);
 
 fn with_watchdog(script: &str, after: Duration, grace: Duration) -> ContainerSpec {
     ContainerSpec { watchdog: Some(Watchdog { after, grace }), ..shell(script) }
@@ -56,7 +57,7 @@ fn expired_watchdog_sends_the_stop_signal() {
         let exit = runtime.wait(&id("a")).await.unwrap();
         assert!(uptime() >= refreshed + SHORT, "the watchdog must not stop it earlier");
         assert_eq!(exit.code, 5);
-        assert_eq!(exit.error.as_deref(), Some("the daemon did not refresh the container's watchdog for 2 s"));
+        assert_eq!(exit.error.as_deref(), Some("the daemon did not refresh the container's watchdog for 4 s"));
     });
 }
 
