@@ -9,7 +9,8 @@ use skep_runtime::network::NetworkError;
 use skep_runtime::{Protocol, PublishedPort};
 
 use crate::support::{
-    Container, Netns, call_tcp, call_udp, count_answers, enter_test_machine, network, run, tcp, udp, wait_for,
+    Container, Netns, call_tcp, call_udp, count_answers, enter_test_machine, enter_test_machine_alone, network,
+    probe_udp, run, tcp, udp, wait_for,
 };
 use crate::{GATEWAY, HOST, LOCALHOST, pair};
 
@@ -39,7 +40,10 @@ fn port_is_reachable_only_on_its_published_address() {
     let (a, b) = (Container::start(&network, "a"), Container::start(&network, "b"));
     network.publish(&a.id, a.lease, &[on(LOCALHOST, tcp(8080)), on(LOCALHOST, udp(8080))]).unwrap();
     network.publish(&b.id, b.lease, &[on(HOST, tcp(8080)), on(HOST, udp(8080))]).unwrap();
-    let udp_answer = |address: Ipv4Addr| call_udp(&UdpSocket::bind("0.0.0.0:0").unwrap(), address, 8080);
+    let udp_answer = |address: Ipv4Addr| {
+        let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+        if address == GATEWAY { probe_udp(&socket, address, 8080) } else { call_udp(&socket, address, 8080) }
+    };
     for (address, name) in [(LOCALHOST, Some("a")), (HOST, Some("b")), (GATEWAY, None)] {
         assert_eq!(call_tcp(address, 8080).as_deref(), name, "{address}");
         assert_eq!(udp_answer(address).as_deref(), name, "{address}");
@@ -82,7 +86,7 @@ fn neighbour_cannot_reach_a_port_on_the_loopback_address() {
 
 #[test]
 fn conflicting_or_missing_addresses_are_rejected() {
-    if !enter_test_machine() {
+    if !enter_test_machine_alone() {
         return;
     }
     let network = network();
@@ -109,7 +113,7 @@ fn conflicting_or_missing_addresses_are_rejected() {
 
 #[test]
 fn automatically_chosen_ports_are_freed_if_publishing_fails() {
-    if !enter_test_machine() {
+    if !enter_test_machine_alone() {
         return;
     }
     run("echo 40000 40003 > /proc/sys/net/ipv4/ip_local_port_range");
@@ -132,7 +136,7 @@ fn automatically_chosen_ports_are_freed_if_publishing_fails() {
 
 #[test]
 fn published_ports_answer_over_ipv6() {
-    if !enter_test_machine() {
+    if !enter_test_machine_alone() {
         return;
     }
     let (network, neighbour) = (network(), neighbour());

@@ -18,8 +18,8 @@ use std::os::fd::AsFd;
 use skep_runtime::network::{Network, NetworkError};
 use skep_runtime::{ContainerId, PublishedPort};
 use support::{
-    Container, Netns, call_tcp, call_udp, count_answers, enter_test_machine, network, open, read_name, run, tcp, udp,
-    wait_for,
+    Container, Netns, call_tcp, call_udp, count_answers, enter_test_machine, enter_test_machine_alone, network, open,
+    probe_udp, read_name, run, tcp, udp, wait_for,
 };
 
 const LOCALHOST: Ipv4Addr = Ipv4Addr::LOCALHOST;
@@ -143,14 +143,14 @@ fn container_reaches_its_own_published_port() {
 
 #[test]
 fn udp_client_always_reaches_a_current_backend() {
-    if !enter_test_machine() {
+    if !enter_test_machine_alone() {
         return;
     }
     let network = network();
     let client = UdpSocket::bind("0.0.0.0:0").unwrap();
     let (a, b) = (Container::start(&network, "a"), Container::start(&network, "b"));
     // The client sends its first packet before a container publishes the port.
-    assert_eq!(call_udp(&client, GATEWAY, 5300), None);
+    assert_eq!(probe_udp(&client, GATEWAY, 5300), None);
     network.publish(&a.id, a.lease, &[udp(5300)]).unwrap();
     assert_eq!(call_udp(&client, GATEWAY, 5300).as_deref(), Some("a"));
     network.publish(&b.id, b.lease, &[udp(5300)]).unwrap();
@@ -166,7 +166,7 @@ fn udp_client_always_reaches_a_current_backend() {
 
 #[test]
 fn port_used_by_a_host_process_cannot_be_published() {
-    if !enter_test_machine() {
+    if !enter_test_machine_alone() {
         return;
     }
     let network = network();
@@ -233,7 +233,7 @@ fn port_can_be_published_after_the_firewall_rules_were_deleted() {
 
 #[test]
 fn restarted_daemon_does_not_change_correct_firewall_rules() {
-    if !enter_test_machine() {
+    if !enter_test_machine_alone() {
         return;
     }
     let old = network();

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use skep_runtime::ContainerId;
 use skep_runtime::network::{Endpoint, EndpointSpec, Network, NetworkDriver, NetworkSpec, Subnet};
 
-use super::support::{Netns, call_tcp, call_udp, enter_test_machine, network, run, serve, tcp, wait_for};
+use super::support::{Netns, call_tcp, enter_test_machine, network, probe_udp, run, serve, tcp, wait_for};
 use super::{HOST, OUTSIDE};
 
 fn subnet(gateway: &str) -> Subnet {
@@ -58,7 +58,7 @@ impl Member {
 
     fn assert_cannot_reach(&self, address: impl Into<IpAddr>) {
         let address = address.into();
-        let answer = self.netns.inside(|| call_udp(&UdpSocket::bind("0.0.0.0:0").unwrap(), address, 80));
+        let answer = self.netns.inside(|| probe_udp(&UdpSocket::bind("0.0.0.0:0").unwrap(), address, 80));
         assert_eq!(answer, None, "{} reaches {address}", self.id);
     }
 }

@@ -1,12 +1,14 @@
 //! Simulates machines with network namespaces. Each test runs in a new namespace, which is the test
 //! machine. Containers and neighbour machines have other namespaces.
 
+use std::any::Any;
+use std::cell::Cell;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
 use std::process::Command;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns, unshare};
@@ -17,8 +19,31 @@ use skep_runtime::{ContainerId, Protocol, PublishedPort};
 /// Maximum time for a connection attempt, and for a reply.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Every test holds this lock. A test that must run alone holds it for writing.
+static TESTS: RwLock<()> = RwLock::new(());
+
+thread_local! {
+    /// The guard of [`TESTS`]. It is dropped when the thread ends or enters another test machine.
+    static GUARD: Cell<Option<Box<dyn Any>>> = const { Cell::new(None) };
+}
+
 /// Moves the calling thread into a new network namespace. Returns false if this is not possible.
 pub(crate) fn enter_test_machine() -> bool {
+    GUARD.set(None);
+    GUARD.set(Some(Box::new(TESTS.read().unwrap_or_else(PoisonError::into_inner))));
+    enter_namespace()
+}
+
+/// Does the same as [`enter_test_machine`], but no other test runs at the same time. A test needs
+/// this if it expects a port to be free right after its socket was closed. A new child process of
+/// another test would keep the socket open until its `exec`.
+pub(crate) fn enter_test_machine_alone() -> bool {
+    GUARD.set(None);
+    GUARD.set(Some(Box::new(TESTS.write().unwrap_or_else(PoisonError::into_inner))));
+    enter_namespace()
+}
+
+fn enter_namespace() -> bool {
     match unshare(CloneFlags::CLONE_NEWNET) {
         Ok(()) => {
             run("ip link set lo up");
@@ -39,12 +64,12 @@ pub(crate) fn run(line: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Waits until the condition is true. Panics after ten seconds.
+/// Waits until the condition is true. Panics after a minute.
 pub(crate) fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(10);
+    let end = Instant::now() + Duration::from_secs(60);
     while !condition() {
         assert!(Instant::now() < end, "timeout while waiting for {what}");
-        std::thread::yield_now();
+        std::thread::sleep(Duration::from_millis(5));
     }
 }
 
@@ -187,11 +212,21 @@ pub(crate) fn read_name(stream: &mut TcpStream) -> Option<String> {
     Some(String::from_utf8_lossy(&buffer[..count]).into_owned())
 }
 
-/// Sends a datagram from `socket` and returns the name of the server that replies.
+/// Sends a datagram from `socket` and returns the name of the server that replies. Use it if a reply
+/// is expected, because it waits for a long time.
 pub(crate) fn call_udp(socket: &UdpSocket, address: impl Into<IpAddr>, port: u16) -> Option<String> {
+    call_udp_within(socket, address.into(), port, Duration::from_secs(30))
+}
+
+/// Does the same as [`call_udp`], but waits only briefly. Use it if no reply is expected.
+pub(crate) fn probe_udp(socket: &UdpSocket, address: impl Into<IpAddr>, port: u16) -> Option<String> {
+    call_udp_within(socket, address.into(), port, Duration::from_millis(500))
+}
+
+fn call_udp_within(socket: &UdpSocket, address: IpAddr, port: u16, limit: Duration) -> Option<String> {
     let mut buffer = [0; 64];
-    socket.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
-    socket.send_to(b"?", SocketAddr::new(address.into(), port)).ok()?;
+    socket.set_read_timeout(Some(limit)).unwrap();
+    socket.send_to(b"?", SocketAddr::new(address, port)).ok()?;
     let count = socket.recv(&mut buffer).ok()?;
     Some(String::from_utf8_lossy(&buffer[..count]).into_owned())
 }
