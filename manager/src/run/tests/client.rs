@@ -31,7 +31,7 @@ use crate::run::{ManagerServer, ServerContext};
 use crate::store::{Change, Store, Transaction, testing};
 
 /// Time limit for each wait in the tests. The limit is sufficient on a busy machine.
-pub(super) const TIME_LIMIT: Duration = Duration::from_secs(20);
+pub(super) const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 pub(super) struct World {
     pub(super) store: Store,

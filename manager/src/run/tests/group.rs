@@ -1,6 +1,7 @@
 //! Tests of a Raft group of complete managers on the loopback interface.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use skep_proto::model::{
@@ -42,17 +43,36 @@ impl TestHost {
     }
 }
 
-/// Returns an address with a port that was free a moment ago.
+/// Returns an address with a free port that no other test gets. The port is below the range from
+/// which the kernel chooses ports, so it also stays free while its manager is stopped.
 pub(super) fn free_address() -> SocketAddr {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap()
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    let next = || {
+        // Processes that run at the same time start at different ports.
+        let offset = (std::process::id() % 100 * 200 + NEXT.fetch_add(1, Ordering::Relaxed)) % 20_000;
+        SocketAddr::from((Ipv4Addr::LOCALHOST, 10_000 + u16::try_from(offset).unwrap()))
+    };
+    // A test listener could stay open in a new child process of another test, so only connect.
+    std::iter::repeat_with(next).find(|address| TcpStream::connect(address).is_err()).unwrap()
+}
+
+/// Creates a directory for a manager, in memory if there is enough room. On a disk, the writes of
+/// other tests can delay a leader until the other managers elect a new one.
+fn manager_dir() -> tempfile::TempDir {
+    let has_room = rustix::fs::statvfs("/dev/shm").is_ok_and(|memory| memory.f_bavail * memory.f_frsize > 1 << 30);
+    let dir = if has_room { tempfile::tempdir_in("/dev/shm") } else { tempfile::tempdir() };
+    dir.unwrap()
 }
 
 pub(super) async fn new_cluster() -> TestHost {
-    new_cluster_with(ClusterSpec::default()).await
+    new_cluster_with(RaftTiming::default()).await
 }
 
-async fn new_cluster_with(spec: ClusterSpec) -> TestHost {
-    let (dir, listen) = (tempfile::tempdir().unwrap(), free_address());
+async fn new_cluster_with(raft: RaftTiming) -> TestHost {
+    // These nodes send no heartbeats. With the default period, the leader would mark them as down
+    // in the middle of a test.
+    let spec = ClusterSpec { raft, heartbeat: Duration::from_secs(60), ..ClusterSpec::default() };
+    let (dir, listen) = (manager_dir(), free_address());
     let new = NewCluster {
         state_dir: dir.path().join("raft"),
         listen,
@@ -95,7 +115,7 @@ pub(super) async fn manager_certificate(host: &TestHost) -> NodeIdentity {
 }
 
 pub(super) async fn join_host(host: &TestHost) -> TestHost {
-    let (dir, listen, identity) = (tempfile::tempdir().unwrap(), free_address(), manager_certificate(host).await);
+    let (dir, listen, identity) = (manager_dir(), free_address(), manager_certificate(host).await);
     let config = config(&dir, listen, identity, vec![host.config.advertise.clone()]);
     let manager = Manager::join(config.clone()).await.unwrap();
     TestHost { manager: Some(manager), config, _dir: dir }
@@ -196,7 +216,7 @@ async fn manager_that_leaves_is_removed_from_the_voters() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manager_with_an_unreachable_address_cannot_join() {
     let first = new_cluster().await;
-    let (dir, listen, identity) = (tempfile::tempdir().unwrap(), free_address(), manager_certificate(&first).await);
+    let (dir, listen, identity) = (manager_dir(), free_address(), manager_certificate(&first).await);
     let mut config = config(&dir, listen, identity, vec![first.config.advertise.clone()]);
     config.advertise = free_address().to_string();
     let error = Manager::join(config.clone()).await.unwrap_err().to_string();
@@ -295,8 +315,8 @@ async fn restarted_manager_notices_an_earlier_removal() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joining_manager_uses_the_raft_options_of_the_cluster() {
     let raft = RaftTiming { heartbeat: Duration::from_millis(40), election: Duration::from_millis(700) };
-    let first = new_cluster_with(ClusterSpec { raft, ..ClusterSpec::default() }).await;
-    let (dir, listen, identity) = (tempfile::tempdir().unwrap(), free_address(), manager_certificate(&first).await);
+    let first = new_cluster_with(raft).await;
+    let (dir, listen, identity) = (manager_dir(), free_address(), manager_certificate(&first).await);
     let config = config(&dir, listen, identity, vec![first.config.advertise.clone()]);
     let manager = Manager::start(StartMode::Join, &config, RaftOptions::default()).await.unwrap();
     manager.join_group().await.unwrap();

@@ -19,10 +19,6 @@ use crate::ca::run::generate_root;
 use crate::ca::token::{digest, trust_digest};
 use crate::net::leads_to;
 
-/// Interval between the heartbeats of an agent. This interval is much shorter than the time limit
-/// for a silent agent.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 
 /// A simulated agent that renews its credentials when the manager tells it to.
@@ -89,6 +85,15 @@ fn is_signed_by(leaf: &str, root: &str) -> bool {
     verifier.verify_client_cert(&read(leaf), &[], rustls_pki_types::UnixTime::now()).is_ok()
 }
 
+/// Lets a node join and stops its agent. Waits until the node is down.
+async fn stopped_node(world: &World) -> NodeCredentials {
+    let node = world.join().await;
+    let agent = world.open_session(&node).await;
+    agent.send(FromAgent::Goodbye(pb::Goodbye { leaving: false })).await;
+    world.wait_for_node(node.id, NodeState::Down).await;
+    node
+}
+
 async fn authority(world: &World) -> AuthorityClient<Channel> {
     AuthorityClient::new(world.connect(Some(&world.first_manager())).await)
 }
@@ -141,48 +146,32 @@ async fn nodes_trust_the_new_root_before_renewing_certificates() {
 
 #[tokio::test]
 async fn root_rotation_waits_until_a_down_node_is_abandoned() {
-    let world = World::new(Duration::from_millis(300)).await;
-    let absent = world.join().await;
-    drop(world.open_session(&absent).await);
-    world.wait_for_node(absent.id, NodeState::Down).await;
+    let world = World::new(LONG_HEARTBEAT).await;
+    let absent = stopped_node(&world).await;
     let mut first_manager = TestAgent::new(&world, world.first_manager()).await;
-    let sender = first_manager.agent.out.clone();
-    let heartbeats = async {
-        loop {
-            let heartbeat = Some(FromAgent::Heartbeat(pb::Heartbeat::default()));
-            let _ = sender.send(pb::AgentMessage { message: heartbeat }).await;
-            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-        }
-    };
-    let scenario = async {
-        let abandon_absent = pb::AbandonRequest { nodes: vec![absent.id.to_bytes()] };
-        let refused = authority(&world).await.abandon(abandon_absent.clone()).await.unwrap_err();
-        assert!(refused.message().contains("is not being replaced"), "{refused}");
-        authority(&world).await.rotate_root(pb::RotateRootRequest::default()).await.unwrap();
-        first_manager.accept_new_roots().await;
-        first_manager.renew_certificate(&world).await;
-        let is_waiting = |progress: &pb::RotationProgress| progress.certified == 1;
-        let waiting = follow(&world, is_waiting).await;
-        let named: Vec<_> = waiting.waiting.iter().map(|wait| (wait.node.clone(), wait.down)).collect();
-        assert_eq!((waiting.running, named), (true, vec![(absent.id.to_bytes(), true)]));
-        let abandon_running = pb::AbandonRequest { nodes: vec![world.first_manager.node.to_bytes()] };
-        let refused = authority(&world).await.abandon(abandon_running).await.unwrap_err();
-        assert!(refused.message().contains("it answers"), "{refused}");
-        authority(&world).await.abandon(abandon_absent).await.unwrap();
-        follow(&world, |progress| !progress.running).await;
-        let node = world.store.read().node(absent.id).cloned().unwrap();
-        assert!(node.status.message.contains("left behind"), "{:?}", node.status);
-        first_manager.accept_new_roots().await;
-        authority(&world).await.rotate_root(pb::RotateRootRequest::default()).await.unwrap();
-        first_manager.accept_new_roots().await;
-        first_manager.renew_certificate(&world).await;
-        let done = follow(&world, |progress| !progress.running).await;
-        assert_ne!(done.certificate, waiting.certificate, "the second rotation must not wait for the abandoned node");
-    };
-    tokio::select! {
-        () = heartbeats => {}
-        () = scenario => {}
-    }
+    let abandon_absent = pb::AbandonRequest { nodes: vec![absent.id.to_bytes()] };
+    let refused = authority(&world).await.abandon(abandon_absent.clone()).await.unwrap_err();
+    assert!(refused.message().contains("is not being replaced"), "{refused}");
+    authority(&world).await.rotate_root(pb::RotateRootRequest::default()).await.unwrap();
+    first_manager.accept_new_roots().await;
+    first_manager.renew_certificate(&world).await;
+    let is_waiting = |progress: &pb::RotationProgress| progress.certified == 1;
+    let waiting = follow(&world, is_waiting).await;
+    let named: Vec<_> = waiting.waiting.iter().map(|wait| (wait.node.clone(), wait.down)).collect();
+    assert_eq!((waiting.running, named), (true, vec![(absent.id.to_bytes(), true)]));
+    let abandon_running = pb::AbandonRequest { nodes: vec![world.first_manager.node.to_bytes()] };
+    let refused = authority(&world).await.abandon(abandon_running).await.unwrap_err();
+    assert!(refused.message().contains("it answers"), "{refused}");
+    authority(&world).await.abandon(abandon_absent).await.unwrap();
+    follow(&world, |progress| !progress.running).await;
+    let node = world.store.read().node(absent.id).cloned().unwrap();
+    assert!(node.status.message.contains("left behind"), "{:?}", node.status);
+    first_manager.accept_new_roots().await;
+    authority(&world).await.rotate_root(pb::RotateRootRequest::default()).await.unwrap();
+    first_manager.accept_new_roots().await;
+    first_manager.renew_certificate(&world).await;
+    let done = follow(&world, |progress| !progress.running).await;
+    assert_ne!(done.certificate, waiting.certificate, "the second rotation must not wait for the abandoned node");
 }
 
 #[tokio::test]
@@ -230,10 +219,8 @@ async fn invalid_root_certificate_is_rejected() {
 
 #[tokio::test]
 async fn abandoned_nodes_stay_abandoned_in_the_next_root_rotation() {
-    let world = World::new(Duration::from_millis(300)).await;
-    let absent = world.join().await;
-    drop(world.open_session(&absent).await);
-    world.wait_for_node(absent.id, NodeState::Down).await;
+    let world = World::new(LONG_HEARTBEAT).await;
+    let absent = stopped_node(&world).await;
     let mut authority = authority(&world).await;
     authority.rotate_root(pb::RotateRootRequest::default()).await.unwrap();
     authority.abandon(pb::AbandonRequest { nodes: vec![absent.id.to_bytes()] }).await.unwrap();

@@ -100,14 +100,15 @@ async fn agent_is_informed_of_each_role_change() {
 
 #[tokio::test]
 async fn silent_node_is_marked_as_down() {
-    let world = World::new(SHORT_HEARTBEAT).await;
+    // With this period, a pause of the test does not count as silence of both nodes.
+    let world = World::new(Duration::from_millis(1_200)).await;
     let (silent, beating) = (world.join().await, world.join().await);
-    let mut silent_agent = world.open_session(&silent).await;
     let beating_agent = world.open_session(&beating).await;
+    let mut silent_agent = world.open_session(&silent).await;
     world.wait_for_node(silent.id, NodeState::Ready).await;
     world.wait_for_node(beating.id, NodeState::Ready).await;
     let heartbeats = async {
-        let mut every = tokio::time::interval(SHORT_HEARTBEAT / 2);
+        let mut every = tokio::time::interval(SHORT_HEARTBEAT);
         loop {
             every.tick().await;
             beating_agent.send(FromAgent::Heartbeat(pb::Heartbeat::default())).await;
@@ -124,7 +125,7 @@ async fn silent_node_is_marked_as_down() {
     }
     let state = world.store.read();
     assert_eq!(state.node(beating.id).unwrap().status.state, NodeState::Ready);
-    assert!(state.node(silent.id).unwrap().status.message.contains("no heartbeat for 0.2 s"));
+    assert!(state.node(silent.id).unwrap().status.message.contains("no heartbeat for 3.4 s"));
 }
 
 #[tokio::test]
