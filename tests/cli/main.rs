@@ -79,9 +79,9 @@ fn quiet_or_detached_create_command_prints_only_the_id() {
 #[test]
 fn command_exits_with_code_4_after_its_timeout() {
     let fake = FakeDaemon::start(state(&[], vec![stuck()]));
-    let result = fake.run("service create --name web --timeout 100ms busybox");
+    let result = fake.run("service create --name web --timeout 3s busybox");
     assert_exit_code(&result, 4);
-    let wanted = "skep: failed to bring service web to its desired state within 100ms: 0 of 1 tasks are running; slot 1: no suitable node \
+    let wanted = "skep: failed to bring service web to its desired state within 3s: 0 of 1 tasks are running; slot 1: no suitable node \
                   (1 node: not enough memory); skep continues in the background: see `skep service ps web`\n";
     assert_eq!(result.err, wanted);
 }
@@ -147,7 +147,7 @@ fn removal_waits_until_all_tasks_have_stopped() {
     assert_eq!(result.err, "skep: failed to find service \"nosuch\": there is none\n");
     assert!(fake.state().services.is_empty());
     let slow = FakeDaemon::start(state(&["a"], vec![pb::ServiceProgress { leftover: 2, ..Default::default() }]));
-    let result = slow.run("service rm --timeout 100ms a");
+    let result = slow.run("service rm --timeout 3s a");
     assert_exit_code(&result, 4);
     assert!(result.err.contains("2 tasks have not stopped yet"), "{result:?}");
 }

@@ -115,7 +115,9 @@ fn log_options_select_the_printed_lines(env: &TestEnv) {
     env.run(&["run", "--name", "log", IMAGE, "sh", "-c", "echo one; echo two; echo err >&2; echo -n three"]);
     assert_eq!(env.run(&["logs", "log"]), "one\ntwo\nthree");
     assert_eq!(env.run_with_input(&["logs", "log"], "").1, "one\ntwo\nthreeerr");
-    assert_eq!(env.run(&["logs", "--tail", "1", "log"]), "three");
+    // The order of lines from different streams is not certain, so this container uses only one.
+    env.run(&["run", "--name", "plain", IMAGE, "sh", "-c", "echo one; echo two; echo -n three"]);
+    assert_eq!(env.run(&["logs", "--tail", "1", "plain"]), "three");
     assert_eq!(env.run(&["logs", "--follow", "log"]), "one\ntwo\nthree");
     let line = env.run(&["logs", "--timestamps", "log"]);
     let (time, text) = line.lines().next().unwrap().split_once(' ').unwrap();

@@ -67,12 +67,14 @@ fn restart_policy_restarts_a_failed_program() {
     });
 }
 
+#[expect(clippy::disallowed_methods, reason = "the test writes a file into its containers")]
 fn restarted_daemon_adopts_all_containers() {
     with_env(async |env| {
         let Daemon { containers, runtime } = env.open().await;
         run(&containers, "runs", shell("exec sleep 1000")).await;
-        run(&containers, "ends", shell("sleep 0.3; exit 5")).await;
-        run(&containers, "removed", ContainerConfig { auto_remove: true, ..shell("sleep 0.3") }).await;
+        let waits = || shell("until test -e /go; do sleep 0.05; done; exit 5");
+        run(&containers, "ends", waits()).await;
+        run(&containers, "removed", ContainerConfig { auto_remove: true, ..waits() }).await;
         let task = NewContainer {
             name: "task".into(),
             id: Some("task-0123456789".into()),
@@ -85,6 +87,9 @@ fn restarted_daemon_adopts_all_containers() {
         drop(containers);
         assert_eq!(Arc::strong_count(&runtime), 1, "the previous daemon has ended completely");
         drop(runtime);
+        for pid in [ends, removed] {
+            std::fs::write(format!("/proc/{pid}/root/go"), "").unwrap();
+        }
         let has_ended = |pid| !Path::new(&format!("/proc/{pid}")).exists();
         wait_for("the end of both programs", async || has_ended(ends) && has_ended(removed)).await;
 

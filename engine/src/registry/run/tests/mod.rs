@@ -40,7 +40,6 @@ impl Node {
     fn with(settings: RegistrySettings) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let images = ImageStore::open(directory.path(), directory.path()).unwrap();
-        let settings = settings.with_silence_max(Duration::from_millis(500));
         Self { registries: Registries::new(images, settings), directory }
     }
 
@@ -230,7 +229,8 @@ async fn pull_fails_after_too_many_redirects() {
 
 #[tokio::test]
 async fn interrupted_download_is_resumed() {
-    let (registry, node) = (FakeRegistry::start().await, Node::new());
+    let node = Node::with(RegistrySettings::default().with_silence_max(Duration::from_secs(4)));
+    let registry = FakeRegistry::start().await;
     let layers = registry.add_image("web", "latest", &[tar(1, 300_000)]);
     registry.fail(&layers[0], Fault::Break(50_000));
     registry.fail(&layers[0], Fault::Stall(100_000));
