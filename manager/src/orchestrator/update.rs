@@ -64,6 +64,8 @@ pub(super) struct Rollout<'a> {
     /// Number of slots that have failed in this update, and whose newest task has not run for the
     /// monitor time yet. These slots count as running, so that they do not block the update.
     failed: usize,
+    /// The failed slots whose new task has found no node before its deadline.
+    overdue: Vec<&'a SlotTasks<'a>>,
     /// The failure of the first failed slot.
     failure: Option<TaskFailure>,
     /// The next time at which a new task reaches its deadline, or at which a failed slot may have
@@ -109,9 +111,13 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    fn add_failed(&mut self, view: &PlannerView<'_>, tasks: &SlotTasks<'_>, phase: SlotPhase) {
+    fn add_failed(&mut self, view: &PlannerView<'_>, tasks: &'a SlotTasks<'a>, phase: SlotPhase) {
         self.running += 1;
         self.failed += 1;
+        let waits = tasks.head().is_some_and(|head| head.status.state == TaskState::Pending);
+        if waits && !failure::has_failed_task(view, tasks) && !drain::is_available(view, tasks) {
+            self.overdue.push(tasks);
+        }
         self.failure = self.failure.take().or_else(|| trial::last_failure(view, tasks));
         if let (SlotPhase::Settled { .. }, Some(head)) = (phase, tasks.head()) {
             self.recheck_by(trial::end(view, head));
@@ -156,14 +162,15 @@ impl<'a> Rollout<'a> {
     /// Checks the slots in `unplaced`. If a slot's new task fits on a node, the slot counts as
     /// starting.
     fn check_unplaced(&mut self, view: &PlannerView<'_>) {
-        if self.unplaced.is_empty() {
-            return;
-        }
+        // A displaced slot does not cause the failure action when it misses its deadline. If it
+        // counted as running, the update would stop one more task than its parallelism allows.
+        self.displaced = displaced::among(view, &self.overdue).len();
+        self.running -= self.displaced;
         let waits = |tasks: &SlotTasks<'_>| tasks.head().is_some_and(|head| room::will_get_node(view, tasks, head));
         let before = self.unplaced.len();
         self.unplaced.retain(|tasks| !waits(tasks));
         self.starting += before - self.unplaced.len();
-        self.displaced = displaced::among(view, &self.unplaced).len();
+        self.displaced += displaced::among(view, &self.unplaced).len();
     }
 
     fn wake_by(&mut self, at: Option<Moment>) {

@@ -31,7 +31,10 @@ impl InvariantChecker {
         let (Some(slots), Some(service)) = (self.updates.get_mut(&task.service), state.service(task.service)) else {
             return;
         };
-        if slots.down.remove(&task.slot).is_none() && !slots.down.is_empty() && is_current(state, service, task) {
+        // A task with an older spec counts only if it runs on the node of a stopped task.
+        let took_over = slots.down.values().any(|(node, _)| task.node == Some(*node));
+        let is_gain = took_over || is_current(state, service, task);
+        if slots.down.remove(&task.slot).is_none() && !slots.down.is_empty() && is_gain {
             slots.gained.insert(task.slot);
         }
         if slots.down.is_empty() {
@@ -64,11 +67,12 @@ impl InvariantChecker {
         }
         let stopped: Vec<&&Task> = stopped.iter().filter(|task| is_replaced(state, task)).collect();
         if stopped.is_empty() {
+            self.forget_lost_slots(state, service.id);
             self.updates.get_mut(&service.id).into_iter().for_each(|slots| slots.settle(state, service));
             return Ok(());
         }
         let slots = self.updates.entry(service.id).or_default();
-        for task in stopped {
+        for task in &stopped {
             if let (Some(node), Some(revision)) = (task.node, service.revisions.get(&task.spec_version)) {
                 slots.down.insert(task.slot, (node, Arc::clone(revision)));
                 slots.gained.remove(&task.slot);
@@ -78,7 +82,10 @@ impl InvariantChecker {
         let most = usize::try_from(service.rollout().parallelism).unwrap_or(usize::MAX);
         let down: Vec<Slot> =
             self.updates.get(&service.id).into_iter().flat_map(|slots| slots.down.keys().copied()).collect();
-        if most == 0 || down.len() <= most {
+        // The stop of a task on a lost node changes nothing. Other slots may still be down from an
+        // earlier update with a higher parallelism.
+        let has_grown = stopped.iter().any(|task| down.contains(&task.slot));
+        if most == 0 || down.len() <= most || !has_grown {
             return Ok(());
         }
         let details = format!("{down:?} of {} are down for an update that replaces {most} at once", service.id);

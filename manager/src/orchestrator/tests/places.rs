@@ -179,3 +179,23 @@ fn update_respects_its_parallelism_despite_a_slow_leader_clock() {
     run_without_scheduler(&mut world, service);
     assert_eq!(serving(&world, service), 2, "the new slot and one old slot");
 }
+
+#[test]
+fn missed_deadline_of_a_displaced_slot_stops_no_other_task() {
+    let mut world = World::new(3);
+    let service = world.create(one_on_each_node(1));
+    world.plan_all(service);
+    world.place();
+    world.run_agents();
+    assert_eq!(serving(&world, service), 3);
+    world.update(service, |spec| {
+        spec.task.placement.constraints.push(Constraint::new("node.hostname", true, "nowhere"));
+        spec.update.deadline = MINUTE;
+    });
+    for _ in 0..150 {
+        world.plan_all(service);
+        world.run_agents();
+        world.wait(Duration::from_secs(1));
+    }
+    assert_eq!(serving(&world, service), 2);
+}
