@@ -15,7 +15,9 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use skep_agent::executor::tunnel::GuestApi;
 use skep_docker::{DockerApi, Guest, NodeInfo, SwarmStatus};
-use tokio::net::{TcpListener, UnixListener};
+use skep_proto::model::TaskId;
+use skep_proto::pb;
+use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
@@ -71,12 +73,13 @@ pub(crate) struct DockerServer {
 /// through the returned sender.
 pub(super) fn guest_api() -> (watch::Sender<Option<DockerApi>>, GuestApi) {
     let (sender, receiver) = watch::channel(None::<DockerApi>);
-    let api = GuestApi(Arc::new(move |stream, task, user| {
+    let api = GuestApi(Arc::new(move |stream: UnixStream, offer: pb::TunnelOffer| {
         let mut receiver = receiver.clone();
         Box::pin(async move {
             let api = receiver.wait_for(Option::is_some).await.ok().and_then(|api| api.clone());
-            if let Some(api) = api {
-                api.serve_guest(stream, Guest { container: task.to_string(), user }).await;
+            if let Some((api, task)) = api.zip(TaskId::from_bytes(&offer.task).ok()) {
+                let pb::TunnelOffer { user, denies_privileges, .. } = offer;
+                api.serve_guest(stream, Guest { container: task.to_string(), user, denies_privileges }).await;
             }
         })
     }));

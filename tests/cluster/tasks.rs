@@ -37,6 +37,10 @@ fn remote_task_supports_secrets_and_exec() {
     assert_eq!(shown, "7 8 440\nweb.1 has first-hunter2");
     let piped = manager.skep_with(&["exec", "-i", "web.1", "sh", "-c", "cat; exit 3"], b"input");
     assert_eq!((piped.code, piped.out.as_str()), (3, "input"), "{piped:?}");
+    run(manager, "exec --privileged web.1 true", &[]);
+    run(manager, "swarm update --deny-option capabilities", &[]);
+    assert!(manager.skep(&["exec", "--privileged", "web.1", "true"]).refused(1).contains("denies privileged"));
+    run(manager, "exec web.1 true", &[]);
     assert!(manager.log().contains("a user connects to a task") && worker.log().contains("@m1"));
     assert!(manager.skep(&["secret", "rm", "key"]).refused(1).contains("web"));
     let searched = worker.run(&["grep", "-rls", "hunter2", &worker.data_dir().display().to_string()]);

@@ -1,11 +1,10 @@
 //! The two ends of a tunnel. A tunnel carries one connection between a user and the container of a
 //! task.
 
-use std::fmt;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use futures_util::future::BoxFuture;
-use skep_proto::model::TaskId;
 use skep_proto::pb;
 use skep_proto::pb::task_access_client::TaskAccessClient;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -27,9 +26,9 @@ const WAITING_PARTS_MAX: usize = 4;
 /// users of these tunnels get an error from the manager.
 const TUNNELS_MAX: usize = 128;
 
-/// Serves the Docker API on a connection, but only for the container of a task. The last argument
-/// is the user's name, which is written to the daemon's log.
-pub type ServeGuest = dyn Fn(UnixStream, TaskId, String) -> BoxFuture<'static, ()> + Send + Sync;
+/// Serves the connection of an offer. The user gets the Docker API, but only for the container of
+/// the task.
+pub type ServeGuest = dyn Fn(UnixStream, pb::TunnelOffer) -> BoxFuture<'static, ()> + Send + Sync;
 
 /// The Docker API of this node. The daemon provides the implementation, because the agent does not
 /// depend on the crate that implements the API.
@@ -59,12 +58,11 @@ pub(super) async fn listen(channel: &Channel, api: &GuestApi) -> Result<(), Stat
 }
 
 async fn accept(mut client: TaskAccessClient<Channel>, offer: pb::TunnelOffer, api: GuestApi) -> Result<(), Status> {
-    let task = TaskId::from_bytes(&offer.task).map_err(|error| Status::from_error(error.into()))?;
-    let (out, parts) = outgoing(pb::TunnelPart { id: offer.id, ..pb::TunnelPart::default() });
+    let (out, parts) = outgoing(pb::TunnelPart { id: offer.id.clone(), ..pb::TunnelPart::default() });
     let inbound = client.accept_tunnel(parts).await?.into_inner();
     let (mut near, far) = UnixStream::pair()?;
     let relaying = async move { relay(&mut near, out, inbound).await };
-    tokio::join!(relaying, (api.0)(far, task, offer.user)).0
+    tokio::join!(relaying, (api.0)(far, offer)).0
 }
 
 /// Returns the sender for [`relay`], and the stream for the gRPC call. The stream begins with
@@ -83,7 +81,7 @@ pub fn outgoing(first: pb::TunnelPart) -> (mpsc::Sender<pb::TunnelPart>, Receive
 /// separately, as in TCP. So a program can still send output after EOF on its input.
 ///
 /// # Errors
-/// If the tunnel ends before the other side has sent all its data.
+/// If the tunnel ends before the other side has sent all its data, or if the socket cannot be read.
 pub async fn relay(
     socket: &mut UnixStream,
     out: mpsc::Sender<pb::TunnelPart>,
@@ -94,7 +92,13 @@ pub async fn relay(
     let sending = async move {
         let mut buffer = vec![0; PART_BYTES_MAX];
         loop {
-            let length = reader.read(&mut buffer).await.unwrap_or(0);
+            let length = match reader.read(&mut buffer).await {
+                Ok(length) => length,
+                // The other end has closed the socket without reading all its input. The kernel
+                // reports this only after all its output.
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => 0,
+                Err(error) => return Status::from(error),
+            };
             let part = pb::TunnelPart { data: buffer[..length].to_vec(), end: length == 0, ..Default::default() };
             if out.send(part).await.is_err() || length == 0 {
                 break;
@@ -103,7 +107,7 @@ pub async fn relay(
         // Ending this stream closes the whole tunnel, so first wait for EOF in the other direction.
         let _ = has_end.await;
         drop(out);
-        std::future::pending().await
+        std::future::pending::<Status>().await
     };
     let receiving = async move {
         loop {
@@ -123,6 +127,6 @@ pub async fn relay(
     };
     tokio::select! {
         result = receiving => result,
-        never = sending => never,
+        failure = sending => Err(failure),
     }
 }

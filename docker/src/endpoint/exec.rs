@@ -33,6 +33,7 @@ async fn create(mut call: Call) -> Answer {
         return Err(ApiError::invalid("No exec command specified"));
     }
     DetachKeys::parse(&spec.detach_keys)?;
+    call.guest.iter().try_for_each(|guest| guest.admit_program(spec.privileged))?;
     let id = call.api.config.containers.create_exec(&call.name, spec, streams);
     // As in Docker, the message contains the name or id that the client has sent.
     let id = id.map_err(|error| match error {
@@ -48,6 +49,8 @@ async fn start(mut call: Call) -> Answer {
     let body: ExecStart = call.json_or_default().await?;
     let (containers, id, size) = (call.api.config.containers.clone(), call.name.clone(), body.terminal_size());
     let spec = containers.startable_exec(&id)?.spec;
+    // The program may be older than the restriction, or another client may have created it.
+    call.guest.iter().try_for_each(|guest| guest.admit_program(spec.privileged))?;
     if body.detach {
         containers.start_exec(&id, true, size).await?;
         return Ok(Reply::status(StatusCode::OK));

@@ -9,6 +9,7 @@ use skep_engine::registry::Credentials;
 
 use super::api::ApiState;
 use super::client::ClientConnection;
+use super::guest::Guest;
 use super::reply::Reply;
 use super::request_body::{ArchiveReader, RequestBody};
 use crate::error::ApiError;
@@ -30,6 +31,8 @@ pub(crate) struct Call {
     pub(crate) query: Query,
     pub(crate) headers: HeaderMap,
     pub(crate) body: RequestBody,
+    /// The restrictions of the client. `None` if it can control the whole machine.
+    pub(crate) guest: Option<Guest>,
 }
 
 impl Call {

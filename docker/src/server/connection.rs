@@ -64,10 +64,11 @@ async fn answer(
     takeovers: mpsc::Sender<Takeover>,
     guest: Option<Guest>,
 ) -> Result<Response<ReplyBody>, Infallible> {
-    let admitted = guest.map(|guest| guest.admit(&api.config.containers, request.method(), request.uri().path()));
+    let admitted =
+        guest.as_ref().map(|guest| guest.admit(&api.config.containers, request.method(), request.uri().path()));
     let reply = match admitted {
         Some(Err(error)) => Reply::error(&error),
-        Some(Ok(())) | None => dispatch(&api, request).await,
+        Some(Ok(())) | None => dispatch(&api, request, guest).await,
     };
     match reply.into_response() {
         Ok(response) => Ok(response),

@@ -7,6 +7,7 @@ use hyper::body::Incoming;
 
 use super::api::ApiState;
 use super::call::Call;
+use super::guest::Guest;
 use super::reply::Reply;
 use super::request_body::RequestBody;
 use crate::endpoint;
@@ -17,7 +18,7 @@ use crate::request::{NEWEST, Query, split_version};
 const SERVER: &str = concat!("Skep/", env!("CARGO_PKG_VERSION"), " (linux)");
 
 /// Answers a request.
-pub(super) async fn dispatch(api: &Arc<ApiState>, request: Request<Incoming>) -> Reply {
+pub(super) async fn dispatch(api: &Arc<ApiState>, request: Request<Incoming>, guest: Option<Guest>) -> Reply {
     let (head, body) = request.into_parts();
     let body = RequestBody::new(body, api.tasks.clone());
     let (version, path) = match split_version(head.uri.path()) {
@@ -29,7 +30,7 @@ pub(super) async fn dispatch(api: &Arc<ApiState>, request: Request<Incoming>) ->
         return Reply::error(&ApiError::not_found("page not found"));
     };
     let query = Query::parse(head.uri.query().unwrap_or_default());
-    let call = Call { api: Arc::clone(api), version, name, query, headers: head.headers, body };
+    let call = Call { api: Arc::clone(api), version, name, query, headers: head.headers, body, guest };
     // The call has its own task, so it continues if the client disconnects.
     let result = api.tasks.spawn(handler(call)).await;
     let result = result.unwrap_or_else(|error| {

@@ -20,9 +20,22 @@ pub struct Guest {
     pub container: String,
     /// The name of the client for the log.
     pub user: String,
+    /// Whether the client must not run privileged programs in the container.
+    pub denies_privileges: bool,
 }
 
 impl Guest {
+    /// Checks that the client may run a program in its container.
+    pub(crate) fn admit_program(&self, is_privileged: bool) -> Result<(), ApiError> {
+        if is_privileged && self.denies_privileges {
+            return Err(ApiError::forbidden(
+                "the swarm denies privileged programs in tasks; leave out --privileged, or run \
+                 `skep swarm update --allow-option privileged,capabilities`",
+            ));
+        }
+        Ok(())
+    }
+
     /// Checks and logs a call of the client.
     pub(super) fn admit(&self, containers: &Containers, method: &Method, path: &str) -> Result<(), ApiError> {
         let (_, path) = split_version(path)?;
@@ -50,7 +63,7 @@ mod tests {
 
     #[test]
     fn guest_can_use_only_its_own_container() {
-        let guest = Guest { container: "own".into(), user: "root@m1".into() };
+        let guest = Guest { container: "own".into(), user: "root@m1".into(), denies_privileges: false };
         let may_call = |method, path| guest.may_call(&method, path, |exec| exec.strip_prefix("in-").map(Into::into));
         for path in ["/containers/own/exec", "/containers/own/archive", "/exec/in-own/start"] {
             assert!(may_call(Method::POST, path), "{path}");

@@ -31,6 +31,10 @@ impl AttachmentRate {
     /// # Errors
     /// If the node has made too many calls.
     pub fn admit(&mut self, node: NodeId, now: Moment) -> Result<(), AccessError> {
+        if !self.clear_at.contains_key(&node) {
+            // A counter that is zero needs no entry. So removed nodes do not stay in the table.
+            self.clear_at.retain(|_, clear_at| *clear_at > now);
+        }
         let clear_at = self.clear_at.entry(node).or_default();
         // Without the upper bound, a backward jump of the clock would block the node for a long
         // time.
@@ -80,5 +84,7 @@ mod tests {
         assert_eq!(admitted(flooder, 5_000), 500);
         assert_eq!(admitted(NodeId::new(2), 5_000), 500);
         assert_eq!(admitted(flooder, 6_000), 50);
+        assert_eq!(admitted(NodeId::new(3), 60_000), 500);
+        assert_eq!(rate.clear_at.len(), 1, "nodes that make no calls are forgotten");
     }
 }

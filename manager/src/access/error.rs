@@ -58,6 +58,9 @@ pub enum AccessError {
         /// Maximum number of tunnels.
         max: usize,
     },
+    /// One end of a tunnel has disconnected before the end of its data, or this manager stops.
+    #[error("keep the tunnel open: it broke before all data had arrived")]
+    Broken,
     /// The node of the task has not accepted the tunnel.
     #[error("reach the task: its node {node} does not answer; see `skep node ls`")]
     Silent {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use skep_proto::model::danger::DangerousOption;
 use skep_proto::model::template::TaskValues;
 use skep_proto::model::{DesiredState, Node, NodeId, OnChange, Revision, Service, Slot, Task, TaskId, TaskState};
 use skep_proto::pb;
@@ -75,6 +76,14 @@ impl OwnTask {
         let mut data = files.content(position as usize, &values)?;
         Ok(pb::TaskFile { position, data: std::mem::take(&mut *data), signal })
     }
+}
+
+/// Returns whether the cluster denies privileged programs in tasks. Such a program belongs to the
+/// same groups of options as a privileged hook.
+#[must_use]
+pub fn denies_privileges(state: &State) -> bool {
+    let denied = state.cluster().map(|cluster| cluster.spec.denied).unwrap_or_default();
+    denied.iter().any(|option| matches!(option, DangerousOption::Privileged | DangerousOption::Capabilities))
 }
 
 /// Returns the task with this id or name. `SERVICE.SLOT` and `SERVICE.NODE` mean the newest running

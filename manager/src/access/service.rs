@@ -15,13 +15,12 @@ use skep_proto::pb::task_access_server::TaskAccess;
 use skep_proto::pb::tunnels_server::Tunnels;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::AccessError;
 use super::attachment::AttachmentRate;
-use super::rules::{OwnTask, target};
+use super::rules::{OwnTask, denies_privileges, target};
 use crate::caller::{Caller, ForwardedBy};
 use crate::limits::TUNNELS_MAX;
 use crate::store::{Change, Store, Topics, Transaction};
@@ -33,6 +32,9 @@ const ACCEPT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Delay before a tunnel is offered again, if the node is not listening for offers.
 const OFFER_DELAY: Duration = Duration::from_millis(100);
+
+/// Interval at which the stream of offers checks whether its node was removed.
+const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 type Replies<T> = BoxStream<'static, Result<T, Status>>;
 type Parts = Streaming<pb::TunnelPart>;
@@ -61,6 +63,43 @@ struct OfferedTunnel {
     from_user: Parts,
     /// Receives the stream of the node.
     accepted: oneshot::Sender<Parts>,
+}
+
+/// The offers for one node. The node's entry in the table is removed when this value is dropped.
+struct Listener {
+    table: Arc<Mutex<TunnelTable>>,
+    node: NodeId,
+    offers: mpsc::Receiver<pb::TunnelOffer>,
+}
+
+impl Listener {
+    /// Adds the node to the table. This drops the sender of its previous stream, which then ends.
+    fn new(table: &Arc<Mutex<TunnelTable>>, node: NodeId) -> Self {
+        let (sender, offers) = mpsc::channel(TUNNELS_MAX);
+        table.lock().listeners.insert(node, sender);
+        Self { table: Arc::clone(table), node, offers }
+    }
+
+    /// Waits for the next offer. Returns `None` if the node has a newer stream or was removed.
+    async fn next_offer(&mut self, is_member: impl Fn() -> bool) -> Option<pb::TunnelOffer> {
+        while is_member() {
+            if let Ok(offer) = timeout(MEMBER_CHECK_INTERVAL, self.offers.recv()).await {
+                return offer;
+            }
+        }
+        None
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.offers.close();
+        let mut table = self.table.lock();
+        // An open sender belongs to a newer stream of the node.
+        if table.listeners.get(&self.node).is_some_and(mpsc::Sender::is_closed) {
+            table.listeners.remove(&self.node);
+        }
+    }
 }
 
 impl AccessService {
@@ -102,7 +141,8 @@ impl AccessService {
         let user = format!("{}@{}", shorten(&start.user, NAME_BYTES_MAX), self.hostname(manager));
         let purpose = shorten(&start.purpose, NAME_BYTES_MAX);
         tracing::info!(?user, ?purpose, manager.id = %manager, service, task.id = %task, node.id = %node, "a user connects to a task");
-        Ok((node, pb::TunnelOffer { id: sys::random_bits().to_be_bytes().to_vec(), task: task.to_bytes(), user }))
+        let denies_privileges = denies_privileges(&self.store.read());
+        Ok((node, pb::TunnelOffer { task: task.to_bytes(), user, denies_privileges, ..new_offer() }))
     }
 
     /// Offers a tunnel to a node, and returns the stream of the node.
@@ -129,9 +169,30 @@ impl AccessService {
     }
 }
 
-/// Returns the data that one end of a tunnel sends, until the stream from that end closes or fails.
-fn relayed(parts: Parts) -> impl Stream<Item = pb::TunnelPart> + Send {
-    parts.take_while(|part| ready(part.is_ok())).filter_map(|part| ready(part.ok()))
+/// Returns an offer that has only a new id.
+fn new_offer() -> pb::TunnelOffer {
+    pb::TunnelOffer { id: sys::random_bits().to_be_bytes().to_vec(), ..pb::TunnelOffer::default() }
+}
+
+/// Returns the parts that one end of a tunnel sends. An error follows them if the stream ends,
+/// breaks or is stopped before this end has sent all its data.
+fn relayed<S>(parts: S, stop: &CancellationToken) -> Replies<pb::TunnelPart>
+where
+    S: Stream<Item = Result<pb::TunnelPart, Status>> + Send + 'static,
+{
+    let parts = parts.take_until(stop.clone().cancelled_owned()).boxed();
+    let relaying = stream::unfold(Some((parts, false)), |state| async move {
+        let (mut parts, is_complete) = state?;
+        match parts.next().await {
+            Some(Ok(part)) => {
+                let is_complete = is_complete || part.end;
+                Some((Ok(part), Some((parts, is_complete))))
+            }
+            _ if is_complete => None,
+            _ => Some((Err(Status::from(AccessError::Broken)), None)),
+        }
+    });
+    relaying.boxed()
 }
 
 #[tonic::async_trait]
@@ -198,11 +259,11 @@ impl TaskAccess for AccessService {
         request: Request<pb::Empty>,
     ) -> Result<Response<Self::ListenForTunnelsStream>, Status> {
         let node = self.calling_node(&request)?;
-        let (sender, offers) = mpsc::channel(TUNNELS_MAX);
-        // The insert drops the sender of the node's previous stream, which closes the previous
-        // stream.
-        self.tunnels.lock().listeners.insert(node, sender);
-        Ok(self.until_stopped(ReceiverStream::new(offers)))
+        let listening = (Listener::new(&self.tunnels, node), self.store.clone());
+        Ok(self.until_stopped(stream::unfold(listening, move |(mut listener, store)| async move {
+            let offer = listener.next_offer(|| store.read().node(node).is_some()).await?;
+            Some((offer, (listener, store)))
+        })))
     }
 
     async fn accept_tunnel(&self, request: Request<Parts>) -> Result<Response<Self::AcceptTunnelStream>, Status> {
@@ -210,7 +271,7 @@ impl TaskAccess for AccessService {
         let first = from_node.message().await?.ok_or(AccessError::NoStart)?;
         let tunnel = self.tunnels.lock().offered.remove(&(node, first.id)).ok_or(AccessError::NoStart)?;
         tunnel.accepted.send(from_node).map_err(|_| AccessError::NoStart)?;
-        Ok(self.until_stopped(relayed(tunnel.from_user)))
+        Ok(Response::new(relayed(tunnel.from_user, &self.stop)))
     }
 }
 
@@ -237,8 +298,45 @@ impl Tunnels for AccessService {
         let (node, offer) = self.admit(&start, manager)?;
         let from_node = self.connect(node, offer, from_user).await?;
         // The stream keeps the permit until the user's call ends.
-        Ok(self.until_stopped(relayed(from_node).inspect(move |_| {
+        let parts = relayed(from_node, &self.stop).inspect(move |_| {
             let _held = &permit;
-        })))
+        });
+        Ok(Response::new(parts.boxed()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn part(data: &[u8], end: bool) -> pb::TunnelPart {
+        pb::TunnelPart { data: data.to_vec(), end, ..pb::TunnelPart::default() }
+    }
+
+    #[tokio::test]
+    async fn tunnel_ends_with_an_error_unless_all_data_has_arrived() {
+        let stop = CancellationToken::new();
+        let successes = |parts: Vec<Result<pb::TunnelPart, Status>>| {
+            relayed(stream::iter(parts), &stop).map(|part| part.is_ok()).collect::<Vec<_>>()
+        };
+        let (data, end, lost) = (|| Ok(part(b"a", false)), || Ok(part(b"", true)), || Err(Status::unknown("lost")));
+        assert_eq!(successes(vec![data(), end()]).await, [true, true]);
+        assert_eq!(successes(vec![end(), lost()]).await, [true]);
+        assert_eq!(successes(vec![data()]).await, [true, false]);
+        assert_eq!(successes(vec![data(), lost(), end()]).await, [true, false]);
+        stop.cancel();
+        assert_eq!(successes(vec![data(), end()]).await, [false]);
+    }
+
+    #[tokio::test]
+    async fn node_is_in_the_table_of_listeners_only_while_its_newest_stream_is_open() {
+        let (table, node) = (Arc::<Mutex<TunnelTable>>::default(), NodeId::new(1));
+        let (mut old, mut new) = (Listener::new(&table, node), Listener::new(&table, node));
+        assert_eq!(old.next_offer(|| true).await, None);
+        drop(old);
+        assert_eq!(table.lock().listeners.len(), 1);
+        assert_eq!(new.next_offer(|| false).await, None, "the stream of a removed node ends");
+        drop(new);
+        assert!(table.lock().listeners.is_empty());
     }
 }

@@ -124,17 +124,24 @@ pub(super) async fn run(client: &DockerClient, flags: &ExecFlags) -> anyhow::Res
     };
     match attach(client, stream, &settings, &mut signals).await? {
         AttachEnd::Detached => Ok(Exit::Done),
-        AttachEnd::Closed => exit_code(client, &id).await,
+        AttachEnd::Closed => exit_code(client, &id, flags.tty).await,
     }
 }
 
-async fn exit_code(client: &DockerClient, id: &str) -> anyhow::Result<Exit> {
+/// Returns the result of a program whose connection the daemon has closed. With a terminal, the
+/// daemon also closes it after the detach keys.
+async fn exit_code(client: &DockerClient, id: &str, has_terminal: bool) -> anyhow::Result<Exit> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Ended {
         exit_code: Option<i64>,
+        #[serde(default)]
+        running: bool,
     }
     let ended: Ended = client.json(ApiRequest::get("/exec/{}/json", id)).await?;
+    if ended.running && !has_terminal {
+        anyhow::bail!("wait for the program: the connection ended while it was running, so its output is incomplete");
+    }
     Ok(match u8::try_from(ended.exit_code.unwrap_or_default() & 0xff) {
         Ok(0) | Err(_) => Exit::Done,
         Ok(code) => Exit::Program(code),
