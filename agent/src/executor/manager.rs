@@ -1,13 +1,14 @@
 //! Fetches the secrets, configs and registry logins of tasks from the connected manager.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_engine::registry::Credentials;
 use skep_proto::model::TaskId;
 use skep_proto::pb;
 use skep_proto::pb::task_access_client::TaskAccessClient;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use tokio::time::sleep;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -22,6 +23,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// loop, because older versions of the manager refuse every attempt.
 const LISTEN_DELAY: Duration = Duration::from_secs(5);
 
+/// Maximum number of notices about changed files that a task has not read yet. If more arrive, the
+/// task fetches its files without knowing whether they have changed.
+const NOTICES_MAX: usize = 64;
+
 /// The content of one secret or config of a task.
 pub(super) struct ReceivedFile {
     /// Position in [`ContainerSpec::files`](skep_proto::model::ContainerSpec::files).
@@ -30,17 +35,44 @@ pub(super) struct ReceivedFile {
     /// The signal to send to the program when the file changes. If the string is empty, no signal
     /// is sent.
     pub(super) signal: String,
+    /// Ids of the secrets and configs on which the content depends.
+    pub(super) sources: Vec<Vec<u8>>,
+}
+
+/// The notices about changed secrets and configs, for one task.
+pub(super) struct FileNotices(broadcast::Receiver<Arc<pb::FileChanges>>);
+
+impl FileNotices {
+    /// Waits until one of these objects may have changed. Without ids, every notice counts.
+    pub(super) async fn changed(&mut self, sources: &[Vec<u8>]) {
+        // The sender outlives all tasks, so an error means that notices were lost.
+        while let Ok(notice) = self.0.recv().await {
+            let is_unknown = sources.is_empty() || notice.objects.is_empty();
+            if is_unknown || notice.objects.iter().any(|id| sources.contains(id)) {
+                break;
+            }
+        }
+        // The next fetch also covers the notices that have already arrived.
+        self.0 = self.0.resubscribe();
+    }
 }
 
 /// The connection to the manager, while there is a session.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct ManagerLink {
     /// The connection of the newest session. It is valid only while `serve` runs for this session.
     session: watch::Sender<(u64, Option<Channel>)>,
     /// Whether a task of this node has ever waited for new versions of its files.
     has_followers: watch::Sender<bool>,
-    /// Changes whenever a secret or config may have a new version.
-    file_changes: watch::Sender<()>,
+    /// The notices about changed secrets and configs.
+    file_changes: broadcast::Sender<Arc<pb::FileChanges>>,
+}
+
+impl Default for ManagerLink {
+    fn default() -> Self {
+        let (session, has_followers) = Default::default();
+        Self { session, has_followers, file_changes: broadcast::Sender::new(NOTICES_MAX) }
+    }
 }
 
 /// Clears the connection when its session ends.
@@ -74,16 +106,17 @@ impl ManagerLink {
     async fn watch_files(&self, channel: &Channel) -> Result<(), Status> {
         drop(self.has_followers.subscribe().wait_for(|has| *has).await);
         let mut notices = TaskAccessClient::new(channel.clone()).watch_files(pb::Empty {}).await?.into_inner();
-        while notices.message().await?.is_some() {
-            self.file_changes.send_replace(());
+        while let Some(notice) = notices.message().await? {
+            // The call fails if no task follows its files at the moment.
+            drop(self.file_changes.send(Arc::new(notice)));
         }
         Ok(())
     }
 
-    /// Returns a receiver that changes whenever a secret or config may have a new version.
-    pub(super) fn file_changes(&self) -> watch::Receiver<()> {
+    /// Returns all future notices about changed secrets and configs.
+    pub(super) fn file_changes(&self) -> FileNotices {
         self.has_followers.send_replace(true);
-        self.file_changes.subscribe()
+        FileNotices(self.file_changes.subscribe())
     }
 
     pub(super) fn has_session(&self) -> bool {
@@ -95,8 +128,8 @@ impl ManagerLink {
         self.ask(|mut client| async move {
             let request = pb::TaskFilesRequest { task: task.to_bytes(), only_followed };
             let (mut stream, mut files) = (client.get_task_files(request).await?.into_inner(), Vec::new());
-            while let Some(pb::TaskFile { position, data, signal }) = stream.message().await? {
-                files.push(ReceivedFile { position, data: data.into(), signal });
+            while let Some(pb::TaskFile { position, data, signal, sources }) = stream.message().await? {
+                files.push(ReceivedFile { position, data: data.into(), signal, sources });
             }
             Ok(files)
         })
@@ -148,5 +181,29 @@ async fn repeat<F: Future<Output = Result<(), Status>>>(listen: impl Fn() -> F) 
             tracing::debug!(%status, "a stream from the manager has ended; will try again");
         }
         sleep(LISTEN_DELAY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn task_fetches_its_files_only_if_one_of_their_sources_may_have_changed() {
+        let link = ManagerLink::default();
+        let mut notices = link.file_changes();
+        let mut wakes = |objects: &[u8], count: usize| {
+            let notice = Arc::new(pb::FileChanges { objects: objects.iter().map(|id| vec![*id]).collect() });
+            for _ in 0..count {
+                link.file_changes.send(Arc::clone(&notice)).unwrap();
+            }
+            notices.changed(&[vec![1]]).now_or_never().is_some()
+        };
+        assert!(wakes(&[2, 1], 2));
+        assert!(!wakes(&[2], 1));
+        assert!(wakes(&[], 1), "a new session begins with a notice without ids");
+        assert!(wakes(&[2], NOTICES_MAX + 1), "a lost notice may have named the source");
     }
 }

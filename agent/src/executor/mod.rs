@@ -30,6 +30,7 @@ mod manager;
 pub mod options;
 pub mod run;
 mod supervisor;
+mod sys;
 mod task_dir;
 pub mod template;
 pub mod tunnel;

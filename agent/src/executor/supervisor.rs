@@ -32,6 +32,10 @@ use crate::sys::ExecError;
 /// task.
 const OUTPUT_SHOWN: usize = 200;
 
+/// Maximum time to wait until a task has closed a file that has a new version. After this time, the
+/// file is rewritten nevertheless, because some programs never close it.
+const READERS_WAIT_MAX: Duration = Duration::from_secs(2);
+
 /// The parts of the daemon that tasks need in addition to the engine.
 #[derive(Clone, Debug)]
 pub struct TaskSettings {
@@ -272,29 +276,32 @@ impl Supervisor {
         let mut changes = self.manager.file_changes();
         loop {
             let replaced = match self.manager.files(task, true).await {
-                Ok(files) => self.replace_files(task, &files).map_err(|error| error.to_string()),
+                Ok(files) => self.replace_files(task, files).await.map_err(|error| error.to_string()),
                 Err(status) => Err(status.message().to_owned()),
             };
-            if let Err(error) = replaced {
+            let sources = replaced.unwrap_or_else(|error| {
                 tracing::warn!(task.id = %task, error, "a task cannot get the new version of a secret or config");
-            }
+                Vec::new()
+            });
             self.send_signals(task).await;
-            // The sender is part of this component, so the channel never closes.
-            let _ = changes.changed().await;
+            changes.changed(&sources).await;
         }
     }
 
-    fn replace_files(&self, task: TaskId, files: &[ReceivedFile]) -> io::Result<()> {
-        for ReceivedFile { position, data, signal } in files {
+    /// Writes the files that have changed. Returns the ids of the objects on which the files depend.
+    async fn replace_files(&self, task: TaskId, files: Vec<ReceivedFile>) -> io::Result<Vec<Vec<u8>>> {
+        for ReceivedFile { position, data, signal, .. } in &files {
             let Some(file) = self.dir(task).open_if_changed(*position as usize, data)? else { continue };
             // Before the file changes, record which signal the program must get. Then the signal is
             // sent even if the daemon crashes.
             self.edit_notes(task, |notes| {
                 notes.signals.extend((!notes.signals.contains(signal)).then(|| signal.clone()))
             })?;
-            overwrite(file, data)?;
+            if !overwrite(file, data, READERS_WAIT_MAX).await? {
+                tracing::warn!(task.id = %task, position, "a secret or config was rewritten while the task had it open");
+            }
         }
-        Ok(())
+        Ok(files.into_iter().flat_map(|file| file.sources).collect())
     }
 
     async fn send_signals(&self, task: TaskId) {

@@ -12,12 +12,19 @@ use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use prost::Message;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use skep_proto::model::{FileReference, TaskId};
 use skep_proto::pb;
+use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
+
+use super::sys::take_write_lease;
+
+/// Delay between two checks whether all readers have closed a file.
+const LEASE_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Everything that the executor must know about a task after its container was created.
 #[derive(Clone, PartialEq, Message)]
@@ -130,13 +137,64 @@ impl TaskDir {
     }
 }
 
-/// Replaces the content of a file in place. A rename would not work, because the container has
-/// bind-mounted this inode.
-pub(super) fn overwrite(mut file: File, data: &[u8]) -> io::Result<()> {
+/// Replaces the content of a file in place, because the container has mounted this very file. A
+/// rename would not reach it.
+///
+/// Waits until no reader has the file open, and lets new readers wait during the write. So each
+/// reader gets one complete version. Returns `false` if the file was written without this
+/// protection, because it stayed open for `wait_max` or because the kernel has no leases.
+pub(super) async fn overwrite(mut file: File, data: &[u8], wait_max: Duration) -> io::Result<bool> {
+    let leasing = async {
+        loop {
+            match take_write_lease(&file) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(LEASE_RETRY_DELAY).await,
+                result => return result.is_ok(),
+            }
+        }
+    };
+    let is_protected = timeout(wait_max, leasing).await.unwrap_or(false);
     file.write_all(data)?;
-    file.set_len(data.len() as u64)
+    file.set_len(data.len() as u64)?;
+    Ok(is_protected)
 }
 
 fn create_private(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+
+    /// Returns a file with the content `old version`, opened for a reader and for the writer.
+    fn opened_twice(dir: &Path) -> (File, File) {
+        let path = dir.join("secret");
+        fs::write(&path, "old version").unwrap();
+        (File::open(&path).unwrap(), OpenOptions::new().write(true).open(&path).unwrap())
+    }
+
+    #[tokio::test]
+    async fn reader_that_has_begun_gets_the_whole_old_version() {
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let (mut reader, writer) = opened_twice(dir.path());
+        let reading = async move {
+            let mut text = String::new();
+            reader.read_to_string(&mut text).unwrap();
+            text
+        };
+        // The write is polled first, while the reader still has the file open.
+        let (is_protected, text) = tokio::join!(overwrite(writer, b"new", Duration::from_secs(60)), reading);
+        assert_eq!((is_protected.unwrap(), text.as_str()), (true, "old version"));
+        assert_eq!(fs::read(dir.path().join("secret")).unwrap(), b"new");
+    }
+
+    #[tokio::test]
+    async fn file_that_stays_open_gets_its_new_version_after_the_time_limit() {
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let (_reader, writer) = opened_twice(dir.path());
+        assert!(!overwrite(writer, b"new", Duration::from_millis(10)).await.unwrap());
+        assert_eq!(fs::read(dir.path().join("secret")).unwrap(), b"new");
+    }
 }

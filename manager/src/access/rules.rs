@@ -4,11 +4,17 @@ use std::sync::Arc;
 
 use skep_proto::model::danger::DangerousOption;
 use skep_proto::model::template::TaskValues;
-use skep_proto::model::{DesiredState, Node, NodeId, OnChange, Revision, Service, Slot, Task, TaskId, TaskState};
+use skep_proto::model::{
+    DesiredState, Node, NodeId, ObjectKind, OnChange, Revision, Service, Slot, Task, TaskId, TaskState,
+};
 use skep_proto::pb;
 
 use super::AccessError;
-use crate::store::{ContainerFiles, State};
+use crate::store::{ChangedObjects, ContainerFiles, State};
+
+/// Maximum number of ids in a notice about changed files. A larger change is sent without ids, and
+/// the nodes then check all their files.
+const CHANGED_FILES_MAX: usize = 1_000;
 
 /// A task that should run on the calling node. It can be used without holding the state lock.
 #[derive(Debug)]
@@ -74,8 +80,21 @@ impl OwnTask {
             slot: if let Slot::Replica(number) = self.slot { number } else { 0 },
         };
         let mut data = files.content(position as usize, &values)?;
-        Ok(pb::TaskFile { position, data: std::mem::take(&mut *data), signal })
+        let sources = if signal.is_empty() { Vec::new() } else { files.sources(position as usize) };
+        let sources = sources.into_iter().map(|id| id.to_bytes()).collect();
+        Ok(pb::TaskFile { position, data: std::mem::take(&mut *data), signal, sources })
     }
+}
+
+/// Returns the notice for the nodes about a change, or `None` if it concerns no secret or config.
+#[must_use]
+pub fn file_changes(changed: &ChangedObjects) -> Option<pb::FileChanges> {
+    let files = changed.objects.iter().filter(|(kind, _)| matches!(kind, ObjectKind::Secret | ObjectKind::Config));
+    let objects: Vec<Vec<u8>> = files.map(|(_, id)| id.to_bytes()).collect();
+    if changed.all || objects.len() > CHANGED_FILES_MAX {
+        return Some(pb::FileChanges::default());
+    }
+    (!objects.is_empty()).then_some(pb::FileChanges { objects })
 }
 
 /// Returns whether the cluster denies privileged programs in tasks. Such a program belongs to the
@@ -176,5 +195,17 @@ mod tests {
         }
         assert!(matches!(target(&world.state, &format!("{name}.2")), Err(AccessError::NoContainer { .. })));
         assert!(matches!(target(&world.state, "other.1"), Err(AccessError::NoTask { .. })));
+    }
+
+    #[test]
+    fn nodes_are_told_only_about_changed_secrets_and_configs() {
+        let id = ObjectId::new(1);
+        let notice = |kind, all| {
+            let changed = ChangedObjects { objects: [(kind, id)].into(), all, ..ChangedObjects::default() };
+            file_changes(&changed).map(|notice| notice.objects)
+        };
+        assert_eq!(notice(ObjectKind::Secret, false), Some(vec![id.to_bytes()]));
+        assert_eq!(notice(ObjectKind::Network, false), None);
+        assert_eq!(notice(ObjectKind::Secret, true), Some(Vec::new()));
     }
 }

@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::AccessError;
 use super::attachment::AttachmentRate;
-use super::rules::{OwnTask, denies_privileges, target};
+use super::rules::{OwnTask, denies_privileges, file_changes, target};
 use crate::caller::{Caller, ForwardedBy};
 use crate::limits::TUNNELS_MAX;
 use crate::store::{Change, Store, Topics, Transaction};
@@ -198,7 +198,7 @@ where
 #[tonic::async_trait]
 impl TaskAccess for AccessService {
     type GetTaskFilesStream = Replies<pb::TaskFile>;
-    type WatchFilesStream = Replies<pb::Empty>;
+    type WatchFilesStream = Replies<pb::FileChanges>;
     type ListenForTunnelsStream = Replies<pb::TunnelOffer>;
     type AcceptTunnelStream = Replies<pb::TunnelPart>;
 
@@ -217,10 +217,10 @@ impl TaskAccess for AccessService {
         self.calling_node(&request)?;
         let subscription = self.store.subscribe_to(Topics { objects: true, ..Topics::NONE });
         let changes = stream::unfold(subscription, |mut subscription| async move {
-            subscription.changed().await;
-            Some((pb::Empty {}, subscription))
+            let changed = subscription.changed().await;
+            Some((file_changes(&changed), subscription))
         });
-        Ok(self.until_stopped(stream::once(ready(pb::Empty {})).chain(changes)))
+        Ok(self.until_stopped(stream::once(ready(pb::FileChanges::default())).chain(changes.filter_map(ready))))
     }
 
     async fn get_registry_login(

@@ -93,7 +93,17 @@ impl ContainerFiles {
         self.files.iter().map(|(reference, _)| reference)
     }
 
-    /// Returns the content that one task gets for the file at this position.
+    /// Returns the objects on which the content of the file at this position depends. A template
+    /// can include every other file of the container.
+    #[must_use]
+    pub fn sources(&self, position: usize) -> Vec<ObjectId> {
+        match self.files.get(position) {
+            Some((_, object)) if !is_template(object) => vec![object.id],
+            _ => self.files.iter().map(|(_, object)| object.id).collect(),
+        }
+    }
+
+    /// Returns the content of the file at this position for one task.
     ///
     /// # Errors
     /// If the file is a template that cannot be expanded.

@@ -1,0 +1,45 @@
+//! Takes leases on files. No crate that Skep uses has a safe wrapper for them. *Source*: fcntl(2).
+#![expect(unsafe_code, reason = "calls fcntl for leases")]
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+
+use nix::libc::{self, c_int};
+
+/// The command that chooses the signal of a descriptor. *Source*: `asm-generic/fcntl.h`.
+const F_SETSIG: c_int = 10;
+
+/// Lets every other `open` of the file wait until `file` is closed. The kernel also ends the lease
+/// if this process dies.
+///
+/// # Errors
+/// [`io::ErrorKind::WouldBlock`] if the file is open elsewhere. Another error if the kernel has no
+/// leases.
+pub(super) fn take_write_lease(file: &File) -> io::Result<()> {
+    // The kernel sends a signal when another process opens the file. The default signal, SIGIO,
+    // would end the daemon. SIGURG is ignored.
+    for (command, argument) in [(F_SETSIG, libc::SIGURG), (libc::F_SETLEASE, libc::F_WRLCK)] {
+        // SAFETY: The descriptor is open, and both commands take an integer and access no memory.
+        if unsafe { libc::fcntl(file.as_raw_fd(), command, argument) } < 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::OpenOptions;
+    use std::os::unix::fs::OpenOptionsExt;
+
+    use super::*;
+
+    #[test]
+    fn reader_cannot_open_a_leased_file_and_does_not_end_the_holder() {
+        let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
+        take_write_lease(file.as_file()).unwrap();
+        let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(file.path());
+        assert_eq!(opened.unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    }
+}
