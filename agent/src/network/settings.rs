@@ -36,6 +36,8 @@ pub(super) enum TrafficSetting {
 pub(super) struct GivenSettings {
     data_path: Option<pb::DataPath>,
     pub(super) networks: BTreeSet<ObjectId>,
+    /// The networks that the runtime has failed to create. Their settings are given again.
+    pub(super) failed: BTreeSet<ObjectId>,
     ports: BTreeMap<ServiceId, Vec<(Protocol, u16)>>,
 }
 
@@ -52,7 +54,8 @@ impl GivenSettings {
         let peers =
             changed.peers.iter().filter_map(|number| Some((u16::try_from(*number).ok()?, view.peers.get(number))));
         settings.extend(peers.map(|(number, known)| TrafficSetting::Peer(number, known.and_then(peer))));
-        settings.extend(changed.networks.into_iter().filter_map(|id| self.network(view, id)));
+        let networks = &changed.networks | &self.failed;
+        settings.extend(networks.into_iter().filter_map(|id| self.network(view, id)));
         let services = changed.services.into_iter().filter(|(network, _)| view.networks.contains_key(network));
         settings.extend(services.map(|(network, service)| TrafficSetting::Service {
             network: network.to_string(),
@@ -65,14 +68,15 @@ impl GivenSettings {
         settings
     }
 
-    /// Returns the setting for a network that was added or removed. The settings of an existing
-    /// network never change.
+    /// Returns the setting for a network that is new, has failed or is gone. The settings of a
+    /// network are constant.
     fn network(&mut self, view: &NetworkView, id: ObjectId) -> Option<TrafficSetting> {
+        let has_failed = self.failed.remove(&id);
         let Some((content, spec)) = view.content(id).zip(view.network_spec(id)) else {
             return self.networks.remove(&id).then(|| TrafficSetting::NetworkLeft(id.to_string()));
         };
         let overlay = Overlay { vni: content.vni, bridge: spec.bridge(), is_encrypted: content.is_encrypted() };
-        self.networks.insert(id).then(|| TrafficSetting::Network(Box::new(spec), overlay))
+        (self.networks.insert(id) || has_failed).then(|| TrafficSetting::Network(Box::new(spec), overlay))
     }
 
     /// Returns one setting for each old or new port of these services. A port may have moved
@@ -98,4 +102,40 @@ fn local_peer(own: &pb::DataPath) -> Option<LocalPeer> {
 
 fn peer(peer: &pb::NetworkPeer) -> Option<Peer> {
     Some(Peer { address: peer.address.parse().ok()?, public_key: peer.public_key.as_slice().try_into().ok() })
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::pb::network_change::Change;
+    use skep_proto::pb::object_spec::Content;
+
+    use super::*;
+
+    const NETWORK: ObjectId = ObjectId::new(1);
+
+    fn receive(view: &mut NetworkView, change: Change) {
+        let changes = vec![pb::NetworkChange { change: Some(change) }];
+        view.receive(pb::NetworkUpdate { changes, ..Default::default() });
+    }
+
+    #[test]
+    fn failed_network_is_given_again_until_it_works_or_is_gone() {
+        let subnets = vec![pb::Subnet { cidr: "10.0.0.0/24".into(), ..Default::default() }];
+        let content = Some(Content::Network(pb::NetworkContent { subnets, ..Default::default() }));
+        let network = pb::Object {
+            meta: Some(pb::Meta { id: NETWORK.to_bytes(), ..Default::default() }),
+            spec: Some(pb::ObjectSpec { name: "back".into(), content, ..Default::default() }),
+            ..Default::default()
+        };
+        let (mut view, mut given, local) = (NetworkView::default(), GivenSettings::default(), LocalTasks::new());
+        receive(&mut view, Change::Network(network));
+        assert!(matches!(given.catch_up(&mut view, &local)[..], [TrafficSetting::Network(..)]));
+        given.failed.insert(NETWORK);
+        assert!(matches!(given.catch_up(&mut view, &local)[..], [TrafficSetting::Network(..)]));
+        assert!(given.catch_up(&mut view, &local).is_empty());
+        given.failed.insert(NETWORK);
+        receive(&mut view, Change::NetworkLeft(NETWORK.to_bytes()));
+        assert!(matches!(given.catch_up(&mut view, &local)[..], [TrafficSetting::NetworkLeft(_)]));
+        assert!(given.failed.is_empty());
+    }
 }

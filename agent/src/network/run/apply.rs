@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use prost::Message;
 use skep_proto::chain::chain;
-use skep_proto::model::TaskId;
+use skep_proto::model::{ObjectId, TaskId};
 use skep_proto::pb;
 use skep_runtime::Runtime;
 use skep_runtime::network::NetworkSpec;
@@ -21,6 +21,9 @@ use crate::network::settings::{GivenSettings, LocalTasks, TrafficSetting};
 /// After a change, the view is written to its file with this delay. One write then covers all
 /// changes made during the delay.
 const STORE_DELAY: Duration = Duration::from_millis(200);
+
+/// Delay before the next attempt to create a network.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The networks of this node's tasks. Clones share their state.
 #[derive(Clone, Debug)]
@@ -46,6 +49,7 @@ pub(super) struct WantedTraffic {
     /// then, the kernel's configuration is not changed.
     is_known: bool,
     is_apply_scheduled: bool,
+    is_retry_scheduled: bool,
     is_store_scheduled: bool,
 }
 
@@ -107,14 +111,29 @@ impl NodeNetworks {
     /// Applies all pending changes to the runtime in the background.
     pub(super) fn apply_soon(&self) {
         if !std::mem::replace(&mut self.0.wanted.lock().is_apply_scheduled, true) {
-            let shared = Arc::clone(&self.0);
-            tokio::task::spawn_blocking(move || shared.apply());
+            let networks = self.clone();
+            tokio::task::spawn_blocking(move || networks.apply_or_retry());
         }
     }
 
     /// Waits until all pending changes are applied to the kernel.
     pub(super) async fn apply(&self) {
-        self.blocking(SharedNetworks::apply).await;
+        let networks = self.clone();
+        self.blocking(move |_| networks.apply_or_retry()).await;
+    }
+
+    /// Gives all changes to the runtime, and schedules the next attempt for networks that have
+    /// failed. The mesh repeats its own failed parts. This function blocks.
+    fn apply_or_retry(&self) {
+        if self.0.apply() || std::mem::replace(&mut self.0.wanted.lock().is_retry_scheduled, true) {
+            return;
+        }
+        let networks = self.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep(RETRY_DELAY).await;
+            networks.0.wanted.lock().is_retry_scheduled = false;
+            networks.apply_soon();
+        });
     }
 
     /// Writes the pending changes of the view to its file. Call this before the daemon ends, so
@@ -153,18 +172,29 @@ impl NodeNetworks {
 }
 
 impl SharedNetworks {
-    fn apply(&self) {
+    /// Gives all changes to the runtime. Returns whether it has all networks.
+    fn apply(&self) -> bool {
         let mut applied = self.applied.lock();
         let mut wanted = self.wanted.lock();
         wanted.is_apply_scheduled = false;
         if !wanted.is_known {
-            return;
+            return true;
         }
         // The agent's loop locks `wanted`, too. So the lock is released before any call that waits.
         let WantedTraffic { view, local, .. } = &mut *wanted;
         let settings = applied.settings.catch_up(view, local);
         drop(wanted);
-        let failures: Vec<String> = settings.into_iter().filter_map(|setting| self.set(setting).err()).collect();
+        let mut failures = Vec::new();
+        for setting in settings {
+            let network: Option<ObjectId> = match &setting {
+                TrafficSetting::Network(spec, _) => spec.id.parse().ok(),
+                _ => None,
+            };
+            if let Err(failure) = self.set(setting) {
+                applied.settings.failed.extend(network);
+                failures.push(failure);
+            }
+        }
         let mesh = self.runtime.mesh();
         mesh.set_complete();
         let failure = failures.into_iter().next().or(mesh.apply().err().map(|error| chain(&error).to_string()));
@@ -172,6 +202,7 @@ impl SharedNetworks {
             tracing::warn!(error, "a part of the swarm's networks does not work on this node; will try again");
         }
         applied.failure = failure;
+        applied.settings.failed.is_empty()
     }
 
     fn set(&self, setting: TrafficSetting) -> Result<(), String> {
