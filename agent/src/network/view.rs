@@ -17,7 +17,7 @@ pub struct NetworkView {
     /// The number of ready tasks by service and peer.
     pub(super) targets: BTreeMap<ServiceId, BTreeMap<u32, u32>>,
     /// The pages of an update whose last page is still missing.
-    unfinished: pb::NetworkUpdate,
+    pub(super) unfinished: pb::NetworkUpdate,
     pub(super) changed: ChangedParts,
 }
 

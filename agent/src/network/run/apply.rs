@@ -1,12 +1,13 @@
 //! Applies the changes of the network view to the runtime, and stores the view.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the stored view, and applies it outside the agent's loop")]
 
-use std::path::PathBuf;
+use std::fs::OpenOptions;
+use std::io::Write;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use prost::Message;
 use skep_proto::chain::chain;
 use skep_proto::model::{ObjectId, TaskId};
 use skep_proto::pb;
@@ -16,6 +17,7 @@ use skep_runtime::network::NetworkSpec;
 use super::containers::ContainerAttachments;
 use crate::executor::container::runtime_protocol;
 use crate::network::NetworkView;
+use crate::network::journal::{JournalWrite, ViewJournal, read_view};
 use crate::network::settings::{GivenSettings, LocalTasks, TrafficSetting};
 
 /// After a change, the view is written to its file with this delay. One write then covers all
@@ -32,10 +34,10 @@ pub struct NodeNetworks(pub(super) Arc<SharedNetworks>);
 #[derive(Debug)]
 pub(super) struct SharedNetworks {
     pub(super) runtime: Arc<Runtime>,
-    /// The file with the stored view.
-    path: PathBuf,
+    /// The file with the stored view. Locked during each write, after `applied` and before `wanted`.
+    path: Mutex<PathBuf>,
     pub(super) wanted: Mutex<WantedTraffic>,
-    /// This lock is held during all I/O. Lock order: this mutex first, then `wanted`.
+    /// Locked during all calls of the runtime, and before `wanted`.
     applied: Mutex<AppliedTraffic>,
     pub(super) attachments: ContainerAttachments,
 }
@@ -45,8 +47,9 @@ pub(super) struct SharedNetworks {
 pub(super) struct WantedTraffic {
     pub(super) view: NetworkView,
     pub(super) local: LocalTasks,
-    /// Whether this daemon or an earlier one has received the networks from the managers. Until
-    /// then, the kernel's configuration is not changed.
+    journal: ViewJournal,
+    /// Whether the managers have described the networks, to this daemon or to an earlier one.
+    /// Until then, the kernel stays as it is.
     is_known: bool,
     is_apply_scheduled: bool,
     is_retry_scheduled: bool,
@@ -67,7 +70,7 @@ impl NodeNetworks {
     #[must_use]
     pub fn new(runtime: Arc<Runtime>, path: PathBuf) -> Self {
         let (wanted, applied, attachments) = Default::default();
-        Self(Arc::new(SharedNetworks { runtime, path, wanted, applied, attachments }))
+        Self(Arc::new(SharedNetworks { runtime, path: Mutex::new(path), wanted, applied, attachments }))
     }
 
     /// Continues with the view and the running tasks of an earlier daemon. A damaged file counts as
@@ -77,9 +80,9 @@ impl NodeNetworks {
         for task in running {
             self.add_local(task);
         }
-        let stored = std::fs::read(&self.0.path).ok().and_then(|bytes| pb::NetworkUpdate::decode(&bytes[..]).ok());
-        if let Some(stored) = stored.filter(|stored| stored.complete) {
-            self.take_page(stored);
+        let stored = std::fs::read(&*self.0.path.lock()).ok().and_then(|bytes| read_view(&bytes));
+        if let Some(stored) = stored {
+            self.take_page(stored.to_update());
             self.apply().await;
         }
     }
@@ -103,6 +106,7 @@ impl NodeNetworks {
 
     fn take_page(&self, page: pb::NetworkUpdate) -> bool {
         let mut wanted = self.0.wanted.lock();
+        wanted.journal.record(&page);
         let is_last = wanted.view.receive(page);
         wanted.is_known |= is_last;
         is_last
@@ -237,22 +241,23 @@ impl SharedNetworks {
     }
 
     fn store(&self) {
-        let _applied = self.applied.lock();
+        let path = self.path.lock();
         let mut wanted = self.wanted.lock();
         if !std::mem::take(&mut wanted.is_store_scheduled) {
             return;
         }
-        let update = wanted.view.to_update();
+        let WantedTraffic { view, journal, .. } = &mut *wanted;
+        let write = journal.next_write(view);
         drop(wanted);
-        let new = self.path.with_extension("new");
-        let result = std::fs::write(&new, update.encode_to_vec()).and_then(|()| std::fs::rename(&new, &self.path));
-        if let Err(error) = result {
+        if let Err(error) = write_view(&path, &write) {
+            self.wanted.lock().journal = ViewJournal::default();
             tracing::warn!(%error, "failed to store the networks of the swarm; the next daemon must wait for a leader");
         }
     }
 
     fn remove_all(&self) -> std::io::Result<()> {
         let mut applied = self.applied.lock();
+        let path = self.path.lock();
         self.attachments.clear();
         *self.wanted.lock() = WantedTraffic::default();
         self.runtime.mesh().remove_all().map_err(std::io::Error::other)?;
@@ -261,9 +266,17 @@ impl SharedNetworks {
             .map(|id| TrafficSetting::NetworkLeft(id.to_string()))
             .try_for_each(|left| self.set(left))
             .map_err(std::io::Error::other)?;
-        match std::fs::remove_file(&self.path) {
+        match std::fs::remove_file(&*path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
     }
+}
+
+fn write_view(path: &Path, write: &JournalWrite) -> std::io::Result<()> {
+    if !write.replaces {
+        return OpenOptions::new().append(true).open(path)?.write_all(&write.encode());
+    }
+    let new = path.with_extension("new");
+    std::fs::write(&new, write.encode()).and_then(|()| std::fs::rename(&new, path))
 }

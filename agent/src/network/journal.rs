@@ -1,0 +1,121 @@
+//! Decides what is written to the file with the stored view.
+//!
+//! The file contains a copy of the view, followed by the pages that have arrived since. Each page
+//! has its length in front. A new copy is written only when the pages are as large as the last
+//! copy. So the average cost of a change does not depend on the size of the view.
+
+use prost::Message;
+use skep_proto::pb;
+
+use super::view::NetworkView;
+
+/// The number of changes that can follow the copy of a small view.
+const ROOM_MIN: usize = 1_000;
+
+/// The pages that the file does not have yet.
+#[derive(Debug, Default)]
+pub(super) struct ViewJournal {
+    waiting: Vec<pb::NetworkUpdate>,
+    /// The number of changes that may still be appended. `None`: the file needs a new copy.
+    room: Option<usize>,
+}
+
+/// One write of the file.
+#[derive(Debug)]
+pub(super) struct JournalWrite {
+    /// Whether the pages replace the file. Otherwise they are appended.
+    pub(super) replaces: bool,
+    pages: Vec<pb::NetworkUpdate>,
+}
+
+impl ViewJournal {
+    /// Records a page that the view is about to receive.
+    pub(super) fn record(&mut self, page: &pb::NetworkUpdate) {
+        self.room = self.room.and_then(|room| room.checked_sub(page.changes.len().max(1)));
+        match self.room {
+            Some(_) => self.waiting.push(page.clone()),
+            None => self.waiting.clear(),
+        }
+    }
+
+    /// Returns the write after which the file describes `view`. If this write fails, the caller
+    /// must replace the journal with a new one.
+    pub(super) fn next_write(&mut self, view: &NetworkView) -> JournalWrite {
+        if self.room.is_some() {
+            return JournalWrite { replaces: false, pages: std::mem::take(&mut self.waiting) };
+        }
+        let copy = view.to_update();
+        self.room = Some(copy.changes.len().max(ROOM_MIN));
+        JournalWrite { replaces: true, pages: vec![copy, pb::NetworkUpdate { more: true, ..view.unfinished.clone() }] }
+    }
+}
+
+impl JournalWrite {
+    /// Returns the bytes for the file.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        self.pages.iter().map(Message::encode_length_delimited_to_vec).collect::<Vec<_>>().concat()
+    }
+}
+
+/// Returns the view in a file, or `None` if the file does not begin with a copy. A crash can leave
+/// a part of a page at the end, which is ignored.
+pub(super) fn read_view(mut bytes: &[u8]) -> Option<NetworkView> {
+    let mut pages = std::iter::from_fn(|| pb::NetworkUpdate::decode_length_delimited(&mut bytes).ok());
+    let copy = pages.next().filter(|copy| copy.complete && !copy.more)?;
+    let mut view = NetworkView::default();
+    for page in std::iter::once(copy).chain(pages) {
+        view.receive(page);
+    }
+    Some(view)
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::pb::network_change::Change;
+
+    use super::*;
+
+    #[derive(Default)]
+    struct StoredView {
+        view: NetworkView,
+        journal: ViewJournal,
+        file: Vec<u8>,
+        copies: usize,
+    }
+
+    impl StoredView {
+        /// Receives a page with one new peer, and writes the file.
+        fn add_peer(&mut self, number: u32, more: bool) {
+            let peer = pb::NetworkPeer { number, address: "192.0.2.1".into(), ..Default::default() };
+            let changes = vec![pb::NetworkChange { change: Some(Change::Peer(peer)) }];
+            let page = pb::NetworkUpdate { changes, more, complete: false };
+            self.journal.record(&page);
+            self.view.receive(page);
+            let write = self.journal.next_write(&self.view);
+            if write.replaces {
+                self.file.clear();
+                self.copies += 1;
+            }
+            self.file.extend(write.encode());
+        }
+    }
+
+    #[test]
+    fn view_is_copied_only_when_its_size_has_doubled() {
+        let mut stored = StoredView::default();
+        (0..5_000).for_each(|number| stored.add_peer(number, false));
+        assert_eq!(stored.copies, 4);
+        assert_eq!(read_view(&stored.file).unwrap().to_update(), stored.view.to_update());
+    }
+
+    #[test]
+    fn update_with_several_pages_is_restored_completely_or_not_at_all() {
+        let mut stored = StoredView::default();
+        stored.add_peer(1, true);
+        stored.add_peer(2, false);
+        let peers = |bytes: &[u8]| read_view(bytes).map(|view| view.peers.len());
+        assert_eq!(peers(&stored.file), Some(2));
+        assert_eq!(peers(&stored.file[..stored.file.len() - 1]), Some(0));
+        assert_eq!(peers(&[]), None);
+    }
+}
