@@ -6,6 +6,7 @@
 //! when the target of the link restarts with another address.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
 
 use parking_lot::Mutex;
@@ -26,9 +27,14 @@ pub(crate) struct ContainerNames {
 struct PublishedNames {
     /// The endpoints of running containers that have names or links.
     endpoints: BTreeMap<ContainerId, Vec<Endpoint>>,
-    /// The containers that have links.
-    linking: BTreeSet<ContainerId>,
+    /// The containers that have each name, with their addresses.
+    owners: BTreeMap<NetworkName, BTreeMap<ContainerId, Vec<IpAddr>>>,
+    /// The containers that have a link to each name.
+    linking: BTreeMap<NetworkName, BTreeSet<ContainerId>>,
 }
+
+/// The id of a network, and a name on this network.
+type NetworkName = (String, String);
 
 impl std::fmt::Debug for ContainerNames {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -66,7 +72,7 @@ impl ContainerNames {
             |e: &&Endpoint| e.network().has_names() && !(e.spec.names.is_empty() && e.spec.links.is_empty());
         let new: Vec<Endpoint> = endpoints.iter().filter(has_names).cloned().collect();
         let mut published = self.published.lock();
-        let old = published.endpoints.remove(id).unwrap_or_default();
+        let old = published.remove(id);
         if old.is_empty() && new.is_empty() {
             return;
         }
@@ -74,15 +80,12 @@ impl ContainerNames {
             self.server.set_records(&gone.network().id, id.as_str(), Vec::new());
         }
         new.iter().for_each(|endpoint| self.server.set_records(&endpoint.network().id, id.as_str(), records(endpoint)));
-        if new.iter().any(|endpoint| !endpoint.spec.links.is_empty()) {
-            published.linking.insert(id.clone());
-        } else if published.linking.remove(id) {
-            self.server.remove_network(&link_network(id));
+        let mut affected = published.linking_to(old.iter().chain(&new));
+        if old.iter().chain(&new).any(|endpoint| !endpoint.spec.links.is_empty()) {
+            affected.insert(id.clone());
         }
-        if !new.is_empty() {
-            published.endpoints.insert(id.clone(), new);
-        }
-        for id in &published.linking {
+        published.insert(id, new);
+        for id in &affected {
             self.server.set_records(&link_network(id), id.as_str(), published.link_records(id));
         }
     }
@@ -96,19 +99,62 @@ impl ContainerNames {
 }
 
 impl PublishedNames {
+    fn insert(&mut self, id: &ContainerId, endpoints: Vec<Endpoint>) {
+        for endpoint in &endpoints {
+            for name in own_names(endpoint) {
+                self.owners.entry(name).or_default().insert(id.clone(), endpoint.addresses().collect());
+            }
+            for target in link_targets(endpoint) {
+                self.linking.entry(target).or_default().insert(id.clone());
+            }
+        }
+        if !endpoints.is_empty() {
+            self.endpoints.insert(id.clone(), endpoints);
+        }
+    }
+
+    /// Forgets a container, and returns its endpoints.
+    fn remove(&mut self, id: &ContainerId) -> Vec<Endpoint> {
+        let endpoints = self.endpoints.remove(id).unwrap_or_default();
+        for name in endpoints.iter().flat_map(own_names) {
+            if self.owners.get_mut(&name).is_some_and(|owners| owners.remove(id).is_some() && owners.is_empty()) {
+                self.owners.remove(&name);
+            }
+        }
+        for target in endpoints.iter().flat_map(link_targets) {
+            if self.linking.get_mut(&target).is_some_and(|linking| linking.remove(id) && linking.is_empty()) {
+                self.linking.remove(&target);
+            }
+        }
+        endpoints
+    }
+
+    /// Returns the containers that have a link to a name of these endpoints.
+    fn linking_to<'a>(&self, endpoints: impl Iterator<Item = &'a Endpoint>) -> BTreeSet<ContainerId> {
+        endpoints.flat_map(own_names).filter_map(|name| self.linking.get(&name)).flatten().cloned().collect()
+    }
+
     fn link_records(&self, id: &ContainerId) -> Vec<NameRecord> {
         let own = self.endpoints.get(id).into_iter().flatten();
         let links = own.flat_map(|endpoint| endpoint.spec.links.iter().map(move |link| (endpoint.network(), link)));
         let records = links.map(|(network, link)| {
-            let is_target = |e: &&Endpoint| e.network().id == network.id && e.spec.names.contains(&link.target);
-            let addresses = self.endpoints.values().flatten().filter(is_target).flat_map(Endpoint::addresses).collect();
+            let owners = self.owners.get(&(network.id.clone(), link.target.clone()));
+            let addresses = owners.into_iter().flat_map(BTreeMap::values).flatten().copied().collect();
             NameRecord { name: link.alias.clone(), addresses, has_reverse: false }
         });
         records.filter(|record| !record.addresses.is_empty()).collect()
     }
 }
 
-/// Returns the DNS records of an endpoint. A reverse lookup returns the first name of the endpoint.
+fn own_names(endpoint: &Endpoint) -> impl Iterator<Item = NetworkName> {
+    endpoint.spec.names.iter().map(|name| (endpoint.network().id.clone(), name.clone()))
+}
+
+fn link_targets(endpoint: &Endpoint) -> impl Iterator<Item = NetworkName> {
+    endpoint.spec.links.iter().map(|link| (endpoint.network().id.clone(), link.target.clone()))
+}
+
+/// Returns the records of an endpoint. A reverse lookup returns its first name.
 fn records(endpoint: &Endpoint) -> Vec<NameRecord> {
     let record = |(position, name): (usize, &String)| NameRecord {
         name: name.clone(),
@@ -138,4 +184,39 @@ fn view(id: &ContainerId, spec: &ContainerSpec, endpoints: &[Endpoint]) -> DnsVi
         Upstreams::None
     };
     DnsView { networks: links.into_iter().chain(networks).collect(), upstreams }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::{EndpointSpec, NameLink, NetworkSpec};
+
+    fn endpoint(name: &str, host: u8, target: Option<&str>) -> Endpoint {
+        let link = |target: &str| NameLink { target: target.into(), alias: "alias".into() };
+        let spec = EndpointSpec {
+            network: NetworkSpec { id: "front".into(), ..NetworkSpec::default() },
+            names: vec![name.into()],
+            links: target.map(link).into_iter().collect(),
+            ..EndpointSpec::default()
+        };
+        Endpoint { spec, ipv4: [10, 0, 0, host].into(), ipv6: None, mac: [0; 6], interface: "eth0".into() }
+    }
+
+    #[test]
+    fn change_of_a_container_concerns_only_the_containers_that_link_to_it() {
+        let [web, db] = ["web", "db"].map(|id| ContainerId::new(id).unwrap());
+        let names = ContainerNames::default();
+        names.publish(&web, &[endpoint("web", 2, Some("db"))]);
+        let affected = |name| names.published.lock().linking_to([endpoint(name, 9, None)].iter());
+        assert_eq!((affected("db"), affected("other")), ([web.clone()].into(), [].into()));
+        for host in [3, 4] {
+            names.publish(&db, &[endpoint("db", host, None)]);
+            assert_eq!(names.published.lock().link_records(&web)[0].addresses, [IpAddr::from([10, 0, 0, host])]);
+        }
+        names.remove(&db);
+        assert!(names.published.lock().link_records(&web).is_empty());
+        names.remove(&web);
+        let published = names.published.lock();
+        assert!(published.endpoints.is_empty() && published.owners.is_empty() && published.linking.is_empty());
+    }
 }
