@@ -273,10 +273,9 @@ impl Executor for RuntimeExecutor {
     /// container already has a process that waits for the start. This process ends when the
     /// container is removed.
     async fn stop(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
-        self.networks.drain(task, grace).await;
-        let exit = self.stop_program(task, grace).await?;
-        // A container that was never started holds its generic resources until it is removed.
-        // Remove it now, because it has no logs to keep.
+        let rest = self.networks.drain(task, grace).await;
+        let exit = self.stop_program(task, rest).await?;
+        // A container that never started keeps its units until it is removed. It has no logs.
         if self.runtime.inspect(&container_id(task)).is_ok_and(|info| is_unstarted_with_units(&info)) {
             self.remove_container(task).await?;
         }

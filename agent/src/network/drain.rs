@@ -12,7 +12,16 @@ use super::sockets::TcpSocket;
 /// A connection counts as idle if the task has answered and then sent nothing for this time.
 const IDLE_AFTER: Duration = Duration::from_millis(500);
 
-/// The requests that were in flight when a task stopped getting new connections.
+/// Time that a program has after its stop signal even if the drain has used the whole grace period.
+/// It must be well below the margin after which the managers start the successor of a task.
+const EXIT_TIME_MIN: Duration = Duration::from_secs(5);
+
+/// Returns the time between the stop signal and the kill, after a drain that took `drained`.
+pub(super) fn rest_of_grace(grace: Duration, drained: Duration) -> Duration {
+    grace.saturating_sub(drained).max(grace.min(EXIT_TIME_MIN))
+}
+
+/// The requests that a task had when it stopped getting new connections.
 #[derive(Debug, Default)]
 pub(super) struct OpenRequests {
     /// For each connection: how many bytes the task had received when the agent first saw an
@@ -86,5 +95,11 @@ mod tests {
         for socket in others.into_iter().chain([connection((90, 700), (901, 900)), connection((0, 0), (900, 900))]) {
             assert_eq!(remain(&[socket]), [false], "{socket:?}");
         }
+    }
+
+    #[test]
+    fn drain_counts_towards_the_grace_period_but_leaves_time_to_exit() {
+        let rest = |grace, drained| rest_of_grace(Duration::from_secs(grace), Duration::from_secs(drained)).as_secs();
+        assert_eq!([rest(60, 0), rest(60, 20), rest(60, 61), rest(2, 2), rest(0, 1)], [60, 40, 5, 2, 0]);
     }
 }

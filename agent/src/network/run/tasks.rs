@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::apply::{NodeNetworks, SharedNetworks};
 use super::probe::SocketProbe;
 use crate::executor::container::{container_id, published, runtime_protocol, service_id, task_id};
-use crate::network::drain::OpenRequests;
+use crate::network::drain::{OpenRequests, rest_of_grace};
 use crate::network::routes::LocalTask;
 use crate::order::TaskOrder;
 
@@ -129,9 +129,17 @@ impl NodeNetworks {
         has_ports
     }
 
-    /// Removes a task from the targets of the ingress ports, and waits at most `grace` until the
-    /// task has answered its open requests. Does not wait if the task's service was removed.
-    pub(crate) async fn drain(&self, task: TaskId, grace: Duration) {
+    /// Takes a task out of the ingress ports, and waits until it has answered its open requests.
+    /// Returns after `grace` at the latest. Does not wait for the task of a removed service.
+    ///
+    /// Returns the time that the program has after its stop signal.
+    pub(crate) async fn drain(&self, task: TaskId, grace: Duration) -> Duration {
+        let begun = Instant::now();
+        self.finish_requests(task, grace).await;
+        rest_of_grace(grace, begun.elapsed())
+    }
+
+    async fn finish_requests(&self, task: TaskId, grace: Duration) {
         let Ok(info) = self.0.runtime.inspect(&container_id(task)) else { return };
         let Some((service, pid)) = service_id(&info).zip(info.pid).filter(|_| info.exit.is_none()) else { return };
         if !self.0.wanted.lock().view.leads_to(service) {
