@@ -269,9 +269,34 @@ pub(super) mod tests {
         assert_eq!(simple_dns::header_buffer::rcode(&refused), Ok(RCODE::FormatError));
     }
 
+    /// Returns any bytes, or a plausible header with records of any type and content. Random bytes
+    /// alone would almost never pass the checks of the header.
+    fn any_message() -> impl Strategy<Value = Vec<u8>> {
+        let bytes = |max: usize| prop::collection::vec(prop_oneof![0..16_u8, Just(0xc0_u8), any::<u8>()], 0..max);
+        let record = (0..70_u8, bytes(30)).prop_map(|(kind, data)| {
+            [vec![0xc0, 12, 0, kind, 0, 1, 0, 0, 0, 0, 0, u8::try_from(data.len()).unwrap()], data].concat()
+        });
+        let with_records = prop::collection::vec(record, 0..3).prop_map(|records| {
+            let mut message = query("tasks.many", TYPE::A);
+            message[11] = u8::try_from(records.len()).unwrap();
+            [message, records.concat()].concat()
+        });
+        let with_header = bytes(60).prop_map(|body| [&query("a", TYPE::A)[..HEADER_BYTES], &body[..]].concat());
+        prop_oneof![bytes(600), with_header, with_records]
+    }
+
     proptest! {
         #[test]
-        fn answer_to_a_corrupt_query_has_the_query_id_and_a_limited_size(
+        fn arbitrary_message_never_gives_an_oversized_or_foreign_answer(message in any_message()) {
+            for (transport, limit) in [(Transport::Udp, UDP_BYTES_MAX), (Transport::Tcp, u16::MAX)] {
+                if let Resolution::Answer(answer) = ask(&message, transport, 0) {
+                    prop_assert!(is_answer_to(&message, &answer) && answer.len() <= usize::from(limit));
+                }
+            }
+        }
+
+        #[test]
+        fn changed_query_never_gives_an_oversized_or_foreign_answer(
             changes in prop::collection::vec((0..40_usize, any::<u8>()), 0..6),
             tail in prop::collection::vec(any::<u8>(), 0..60),
         ) {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -32,6 +33,14 @@ const SOCKET_PORT: u16 = 61_053;
 /// Maximum number of in-flight UDP queries to upstream servers for one container. Further queries
 /// for unknown names fail immediately.
 const FORWARDED_MAX: usize = 256;
+
+/// Number of queries that each container can always have at upstream servers. So other containers
+/// cannot cut it off.
+const FORWARDED_RESERVED: usize = 4;
+
+/// Maximum number of further queries that all containers together have at upstream servers. Each
+/// one needs a socket of the daemon. At the limit, queries for unknown names fail at once.
+const FORWARDED_SHARED_MAX: usize = 1_024;
 
 /// Maximum number of TCP connections of one container. Further connections are closed at once.
 const CONNECTIONS_MAX: usize = 32;
@@ -70,9 +79,16 @@ pub enum Upstreams {
 pub struct DnsError(#[from] io::Error);
 
 /// The name server for all containers of a machine. Clones share the records.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct NameServer {
     records: Arc<RwLock<Records>>,
+    shared_permits: Arc<Semaphore>,
+}
+
+impl Default for NameServer {
+    fn default() -> Self {
+        Self { records: Arc::default(), shared_permits: Arc::new(Semaphore::new(FORWARDED_SHARED_MAX)) }
+    }
 }
 
 /// The DNS sockets of one container. The sockets are closed when this value is dropped.
@@ -88,6 +104,8 @@ struct Resolver {
     records: Arc<RwLock<Records>>,
     view: RwLock<DnsView>,
     namespace: Arc<OwnedFd>,
+    /// The permits for forwarded queries: first the container's own, then those of all containers.
+    permits: [Arc<Semaphore>; 2],
 }
 
 impl NameServer {
@@ -119,7 +137,9 @@ impl NameServer {
         let namespace = Arc::new(net_namespace.try_clone_to_owned()?);
         let (udp, tcp) = in_namespace(namespace.as_fd(), open_sockets)?;
         let (udp, tcp) = (UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?);
-        let resolver = Arc::new(Resolver { records: Arc::clone(&self.records), view: RwLock::new(view), namespace });
+        let permits = [Arc::new(Semaphore::new(FORWARDED_RESERVED)), Arc::clone(&self.shared_permits)];
+        let (records, view) = (Arc::clone(&self.records), RwLock::new(view));
+        let resolver = Arc::new(Resolver { records, view, namespace, permits });
         let mut tasks = JoinSet::new();
         tasks.spawn(serve_udp(Arc::clone(&resolver), Arc::new(udp)));
         tasks.spawn(serve_tcp(Arc::clone(&resolver), tcp));
@@ -143,7 +163,12 @@ impl Resolver {
         resolve(query, transport, &self.records.read(), &self.view.read().networks, rotation)
     }
 
+    fn take_permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.permits.iter().find_map(|permits| Arc::clone(permits).try_acquire_owned().ok())
+    }
+
     async fn forward(&self, query: &[u8], transport: Transport) -> Vec<u8> {
+        let Some(_permit) = self.take_permit() else { return error_answer(query, ErrorCode::ServerFailure) };
         let upstreams = self.view.read().upstreams.clone();
         upstream::forward(query, transport, upstreams, &self.namespace).await
     }

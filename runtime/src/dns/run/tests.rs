@@ -83,3 +83,20 @@ async fn dns_server_tolerates_faulty_upstream_servers_and_forged_answers() {
     upstream.send_to(&message, sender).await.unwrap();
     assert_eq!(next_datagram(&client).await.0, message);
 }
+
+#[tokio::test]
+async fn containers_share_one_limit_for_forwarded_queries_and_each_keeps_a_reserve() {
+    let (server, namespaces) = (NameServer::new(), [new_namespace(), new_namespace()]);
+    let view = DnsView { networks: Vec::new(), upstreams: Upstreams::Servers(vec!["127.0.0.3".parse().unwrap()]) };
+    let [flooder, other] = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone()).unwrap());
+    let take_all = |it: &DnsListener| std::iter::from_fn(|| it.resolver.take_permit()).collect::<Vec<_>>();
+    let (flood, reserve) = (take_all(&flooder), take_all(&other));
+    assert_eq!((flood.len(), reserve.len()), (FORWARDED_RESERVED + FORWARDED_SHARED_MAX, FORWARDED_RESERVED));
+
+    let (upstream, client) = (udp_socket(&namespaces[1], "127.0.0.3:53"), udp_socket(&namespaces[1], "0.0.0.0:0"));
+    client.send_to(&query("refused.example", TYPE::A), SERVER).await.unwrap();
+    assert!(is_server_failure(&next_datagram(&client).await.0));
+    drop(reserve);
+    client.send_to(&query("example.com", TYPE::A), SERVER).await.unwrap();
+    assert_eq!(next_datagram(&upstream).await.0, query("example.com", TYPE::A));
+}
