@@ -263,6 +263,22 @@ fn flood_of_node_descriptions_does_not_slow_down_the_managers() {
 }
 
 #[test]
+fn flood_of_attachments_from_a_worker_is_refused_and_other_workers_can_attach() {
+    if !can_run() {
+        return;
+    }
+    let mut test = AttackTest::new();
+    test.swarm.machines[0].skep(&["network", "create", "--driver", "overlay", "--attachable", "open"]).ok();
+    test.swarm.machines[3].import_busybox("box");
+    let (_, identity) = test.stolen_node("worker");
+    let attach = |swarm: &mut Swarm| {
+        let run = ["run", "--rm", "--network", "open", "box", "true"];
+        wait_for("a container on the network", SOON, || (swarm.machines[3].skep(&run).code == 0).then_some(()));
+    };
+    test.assert_withstands(async move |target| nodes::changing_attachments(target, &identity).await, attach);
+}
+
+#[test]
 fn unfinished_requests_from_a_worker_do_not_delay_other_workers() {
     if !can_run() {
         return;

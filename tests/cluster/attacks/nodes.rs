@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use rustls::ClientConfig;
 use skep_agent::client::{Connect, TlsConnect};
 use skep_agent::identity::Identity;
@@ -14,11 +15,13 @@ use skep_proto::pb::agent_message::Message as ToManager;
 use skep_proto::pb::dispatcher_client::DispatcherClient;
 use skep_proto::pb::manager_message::Message as ToAgent;
 use skep_proto::pb::membership_client::MembershipClient;
+use skep_proto::pb::task_access_client::TaskAccessClient;
 use skep_proto::tls;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
+use tonic::transport::Channel;
+use tonic::{Code, Streaming};
 
 use super::Target;
 use super::wire::{END_HEADERS, HEADERS, Wire, connect_as, frame, request};
@@ -163,4 +166,36 @@ pub(super) async fn changing_descriptions(target: Target, identity: &Identity) {
             () = describe => {}
         }
     }
+}
+
+/// Connects containers to the network `open` and disconnects them, with 16 calls at a time. The
+/// attack has its full strength when the leader has stored a call and has refused one for its rate.
+pub(super) async fn changing_attachments(target: Target, identity: &Identity) {
+    let connect = TlsConnect::new(identity).unwrap();
+    for manager in target.managers.iter().cycle() {
+        let Ok(channel) = connect.connect(&manager.to_string()).await else { continue };
+        let mut client = TaskAccessClient::new(channel);
+        // Only the leader stores a call.
+        if client.set_attachment(attachment(0, "open", false)).await.is_ok() {
+            // Calls for an unknown network need no write. So even a slow disk reaches the limit.
+            let networks = ["open", "unknown"].into_iter().cycle();
+            join_all((0..16).zip(networks).map(|(number, network)| toggle(&target, client.clone(), number, network))).await;
+        }
+    }
+}
+
+async fn toggle(target: &Target, mut client: TaskAccessClient<Channel>, container: usize, network: &str) {
+    for is_connected in [true, false].into_iter().cycle() {
+        match client.set_attachment(attachment(container, network, is_connected)).await.map_err(|it| it.code()) {
+            Err(Code::ResourceExhausted) => target.report_full_strength(),
+            Ok(_) | Err(Code::NotFound) => {}
+            Err(_) => return,
+        }
+    }
+}
+
+fn attachment(container: usize, network: &str, is_connected: bool) -> pb::AttachmentRequest {
+    let container_id = format!("container-{container}");
+    let names = is_connected.then(|| container_id.clone()).into_iter().collect();
+    pb::AttachmentRequest { container_id, network: network.to_owned(), names, addresses: Vec::new() }
 }
