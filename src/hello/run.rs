@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
-use hyper::header::{ACCEPT, CONTENT_TYPE};
+use hyper::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
@@ -36,7 +36,12 @@ const CONNECTIONS_MAX: u32 = 256;
 /// limit matters only for clients that connect but send nothing.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Idle timeout of a connection. Closing an idle connection allows a waiting client to connect.
+/// Time for which a keep-alive connection waits for one more request after the stop signal. The
+/// answer tells the client to connect again. A close without this notice could cross a request.
+const LAST_REQUEST_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Time after which a client that sends no request loses its connection, so that a waiting client
+/// can be served instead.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Serves on port 80 until SIGTERM or SIGINT.
@@ -104,14 +109,18 @@ impl Server {
     }
 
     /// Answers requests until the client disconnects, or until the server stops and has answered
-    /// the current request.
+    /// one more request.
     async fn answer(self, stream: TcpStream) {
-        let (requests, asked) = (self.requests, Notify::new());
+        let (Self { requests, stop }, asked) = (self, Notify::new());
         let service = service_fn(|request: Request<Incoming>| {
             asked.notify_one();
             let number = requests.fetch_add(1, Ordering::Relaxed) + 1;
             println!("{} {} (request {number})", request.method(), request.uri().path());
-            std::future::ready(Ok::<_, Infallible>(reply(&request, number)))
+            let mut response = reply(&request, number);
+            if stop.is_cancelled() {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            std::future::ready(Ok::<_, Infallible>(response))
         });
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
@@ -124,14 +133,17 @@ impl Server {
         // Ignore errors: a client may disconnect at any time.
         tokio::select! {
             _ = connection.as_mut() => return,
-            () = self.stop.cancelled() => {}
+            () = stop.cancelled() => {}
         }
         // Wait for the first request, because a client that has just connected will send it soon.
         tokio::select! {
             _ = connection.as_mut() => return,
-            () = asked.notified() => connection.as_mut().graceful_shutdown(),
+            () = asked.notified() => {}
         }
-        let _ = connection.await;
+        if tokio::time::timeout(LAST_REQUEST_TIME_MAX, connection.as_mut()).await.is_err() {
+            connection.as_mut().graceful_shutdown();
+            let _ = connection.await;
+        }
     }
 }
 
@@ -207,5 +219,16 @@ mod tests {
         serving.await.unwrap();
         assert_eq!(silent.read(&mut [0; 1]).await.unwrap(), 0, "its connection is closed");
         assert!(waiting(&listener).await.is_none(), "no other connection waits");
+    }
+
+    #[tokio::test]
+    async fn stopping_server_tells_a_keep_alive_client_to_connect_again() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let (mut client, server) = (TcpStream::connect(listener.local_addr().unwrap()).await.unwrap(), Server::default());
+        let serving = tokio::spawn(server.clone().answer(listener.accept().await.unwrap().0));
+        assert!(!first(&mut client).await.contains("connection: close"));
+        server.stop.cancel();
+        assert!(first(&mut client).await.contains("connection: close"));
+        serving.await.unwrap();
     }
 }
