@@ -15,6 +15,11 @@ pub trait NodeInfo: Send + Sync + fmt::Debug {
 
     /// Returns the path of the socket on which the daemon serves its gRPC services.
     fn control_socket(&self) -> PathBuf;
+
+    /// Returns the networks of the swarm on which this node has a container.
+    fn used_networks(&self) -> Vec<pb::Object> {
+        Vec::new()
+    }
 }
 
 /// The state and the role of a node in its swarm.

@@ -267,6 +267,10 @@ impl NodeInfo for SwarmInfo {
     fn control_socket(&self) -> PathBuf {
         self.membership.config().run_dir.join("skep.sock")
     }
+
+    fn used_networks(&self) -> Vec<pb::Object> {
+        self.membership.config().tasks.networks.objects()
+    }
 }
 
 #[cfg(test)]

@@ -56,6 +56,10 @@ fn services_are_reachable_across_nodes_by_name_and_published_port() {
     let (tasks, own) = (resolve(third, "client", "tasks.web"), resolve(third, "client", "www"));
     assert_eq!((tasks.len(), own), (2, ["10.1.0.2".to_owned()].into()), "{tasks:?}");
 
+    assert_eq!(third.column(&["network", "ls", "--filter", "driver=overlay"], "{{.Name}}"), ["back"]);
+    assert!(third.skep(&["network", "inspect", "back"]).ok().contains("client.1."));
+    assert!(third.skep(&["network", "rm", "back"]).refused(1).contains("not a swarm manager"));
+
     assert!(resolve(second, "stranger", "tasks.web").is_empty());
     for task in &tasks {
         assert_eq!(in_task(second, "stranger", &format!("nc -w 1 {task} 80 </dev/null")), "", "networks are isolated");

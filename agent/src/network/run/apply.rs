@@ -146,6 +146,12 @@ impl NodeNetworks {
         self.blocking(SharedNetworks::store).await;
     }
 
+    /// Returns the networks on which this node has a container.
+    #[must_use]
+    pub fn objects(&self) -> Vec<pb::Object> {
+        self.0.wanted.lock().view.networks.values().map(|network| pb::Object::from(&network.object)).collect()
+    }
+
     /// Returns this node's public key for encrypted networks.
     pub(crate) async fn public_key(&self) -> Option<[u8; 32]> {
         self.blocking(|shared| shared.runtime.mesh().public_key()).await

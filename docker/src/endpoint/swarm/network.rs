@@ -1,5 +1,5 @@
-//! Handles the networks of the swarm for the `/networks` calls. Only managers know these networks.
-//! The routes are in `endpoint/network.rs`, which calls this file.
+//! The part of the calls of `/networks` that concerns the networks of the swarm. A worker knows only
+//! the networks that it uses. `endpoint/network.rs` has the paths, and calls this file.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +11,11 @@ use tonic::Code;
 use super::daemon::{DaemonConnection, collect, is_manager, refusal};
 use crate::endpoint::Answer;
 use crate::error::ApiError;
+use crate::model::network_containers;
 use crate::model::swarm::body::OverlayBody;
 use crate::model::swarm::meta_id;
 use crate::model::swarm::network::{
-    built_in, containers, content, is_connected, overlay, services, wants_overlay, wants_overlays,
+    built_in, containers, content, find, is_connected, overlay, services, wants_overlay, wants_overlays,
 };
 use crate::model::swarm::task::NetworksById;
 use crate::request::{Filters, parse_moment};
@@ -49,8 +50,13 @@ fn not_found(call: &Call) -> ApiError {
 /// that local networks can be listed while the swarm has no leader. The exception is a client that
 /// explicitly filters for swarm networks by scope or driver.
 pub(in crate::endpoint) async fn list(call: &Call, filters: &Filters) -> Result<Vec<Value>, ApiError> {
-    if !wants_overlays(filters) || !is_manager(call) {
+    if !wants_overlays(filters) {
         return Ok(Vec::new());
+    }
+    if !is_manager(call) {
+        let wants_used = filters.flag("dangling")? != Some(true);
+        let used = call.api.config.node.used_networks();
+        return Ok(used.iter().filter(|it| wants_used && wants_overlay(filters, it)).map(overlay).collect());
     }
     match selected(call, filters).await {
         Err(error) if !filters.has("scope") && !filters.has("driver") => {
@@ -86,8 +92,11 @@ async fn selected(call: &Call, filters: &Filters) -> Result<Vec<Value>, ApiError
 /// Returns a network with the tasks of this node. With `verbose`, the result also lists all
 /// services on the network.
 pub(in crate::endpoint) async fn inspect(call: &Call) -> Answer {
-    if !is_manager(call) || call.query.text("scope") == "local" {
+    if call.query.text("scope") == "local" {
         return Err(not_found(call));
+    }
+    if !is_manager(call) {
+        return inspect_on_worker(call);
     }
     if let Some(network) = built_in(&call.name) {
         return Ok(Reply::json(&network));
@@ -102,6 +111,22 @@ pub(in crate::endpoint) async fn inspect(call: &Call) -> Answer {
         shown["Services"] = connected_services(&daemon, &id).await?;
     }
     Ok(Reply::json(&shown))
+}
+
+fn inspect_on_worker(call: &Call) -> Answer {
+    let network = used_network(call).ok_or_else(|| not_found(call))?;
+    if call.query.flag("verbose") {
+        return Err(refusal(call));
+    }
+    let mut shown = overlay(&network);
+    let name = network.spec.unwrap_or_default().name;
+    shown["Containers"] = json!(network_containers(&name, &call.api.config.containers.list()));
+    Ok(Reply::json(&shown))
+}
+
+/// Returns the network that the call names, if this node uses it.
+fn used_network(call: &Call) -> Option<pb::Object> {
+    find(&call.api.config.node.used_networks(), &call.name).cloned()
 }
 
 async fn connected_services(daemon: &DaemonConnection, network_id: &str) -> Result<Value, ApiError> {
@@ -136,7 +161,7 @@ pub(in crate::endpoint) async fn create(call: &Call, body: OverlayBody) -> Answe
 
 pub(in crate::endpoint) async fn remove(call: &Call) -> Answer {
     if !is_manager(call) {
-        return Err(not_found(call));
+        return Err(if used_network(call).is_some() { refusal(call) } else { not_found(call) });
     }
     let daemon = DaemonConnection::open(call).await?;
     daemon.control().remove_object(request(&call.name)).await.map_err(lookup_error("network", &call.name))?;

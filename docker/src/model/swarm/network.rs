@@ -67,6 +67,13 @@ pub(crate) fn built_in(name: &str) -> Option<Value> {
     Some(shown)
 }
 
+/// Returns the network with this name, or the only one whose id begins with `text`.
+pub(crate) fn find<'a>(networks: &'a [pb::Object], text: &str) -> Option<&'a pb::Object> {
+    let named = networks.iter().find(|it| it.spec.as_ref().is_some_and(|spec| spec.name == text));
+    let mut by_id = networks.iter().filter(|it| !text.is_empty() && meta_id(it.meta.as_ref()).starts_with(text));
+    named.or_else(|| by_id.next().filter(|_| by_id.next().is_none()))
+}
+
 /// Returns whether the filters can select any network of the swarm.
 pub(crate) fn wants_overlays(filters: &Filters) -> bool {
     filters.allows("driver", "overlay") && filters.allows("scope", "swarm") && filters.allows("type", "custom")
