@@ -78,6 +78,10 @@ pub const CONNECTION_WINDOW: u32 = 256 * CALL_WINDOW;
 /// or two.
 pub const TUNNELS_MAX: usize = 128;
 
+/// Maximum size in bytes of a node's report about its networks. A larger report is refused. The
+/// limit has room for about 10,000 devices, tables and ports.
+pub const NETWORK_REPORT_BYTES_MAX: usize = 1 << 20;
+
 /// Maximum size in bytes of a message in a tunnel. Both ends send at most 32 KiB at once.
 pub const TUNNEL_MESSAGE_BYTES_MAX: usize = 64 << 10;
 

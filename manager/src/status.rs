@@ -154,7 +154,7 @@ impl From<AccessError> for Status {
             AccessError::Write(error) => propose_code(error),
             AccessError::NoContainer { .. } => Code::OutOfRange,
             AccessError::Full { .. } | AccessError::TooFrequent => Code::ResourceExhausted,
-            AccessError::Silent { .. } | AccessError::Broken => Code::Unavailable,
+            AccessError::Silent { .. } | AccessError::NoReport { .. } | AccessError::Broken => Code::Unavailable,
         };
         status(code, &error)
     }

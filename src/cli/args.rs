@@ -81,7 +81,7 @@ enum Command {
 enum NetworkGroup {
     #[command(flatten)]
     Docker(NetworkCommand),
-    /// Check the connections of this node to the other nodes
+    /// Check the connections between the nodes
     Doctor(DoctorFlags),
 }
 

@@ -17,6 +17,7 @@ use skep_agent::executor::tunnel::GuestApi;
 use skep_docker::{DockerApi, Guest, NodeInfo, SwarmStatus};
 use skep_proto::model::TaskId;
 use skep_proto::pb;
+use skep_runtime::network::mesh::Mesh;
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
@@ -24,6 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::membership::Membership;
 use super::run::{delay_after_error, listen};
+use super::service::network::send_report;
 
 /// Maximum time for the TLS handshake of a client.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
@@ -68,14 +70,16 @@ pub(crate) struct DockerServer {
     _tasks: Vec<AbortOnDropHandle<()>>,
 }
 
-/// Returns the Docker API for users who connect to a task through a tunnel. The agent starts before
-/// the real Docker API exists. So tunnel connections wait until the caller sends the real API
-/// through the returned sender.
-pub(super) fn guest_api() -> (watch::Sender<Option<DockerApi>>, GuestApi) {
+/// Returns the Docker API for users who connect to a task, and the sender that provides it. The
+/// agent starts before the API exists, so its first guests wait.
+pub(super) fn guest_api(mesh: Mesh) -> (watch::Sender<Option<DockerApi>>, GuestApi) {
     let (sender, receiver) = watch::channel(None::<DockerApi>);
     let api = GuestApi(Arc::new(move |stream: UnixStream, offer: pb::TunnelOffer| {
-        let mut receiver = receiver.clone();
+        let (mut receiver, mesh) = (receiver.clone(), mesh.clone());
         Box::pin(async move {
+            if offer.wants_network_report {
+                return send_report(stream, mesh).await;
+            }
             let api = receiver.wait_for(Option::is_some).await.ok().and_then(|api| api.clone());
             if let Some((api, task)) = api.zip(TaskId::from_bytes(&offer.task).ok()) {
                 let pb::TunnelOffer { user, denies_privileges, .. } = offer;

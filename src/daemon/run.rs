@@ -126,7 +126,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
     let engine = Engine::open(options, &runtime, registries.clone()).await?;
     let docker = options.docker.listen(&options.run_dir).await?;
     let gate = Gate::closed("this daemon is starting");
-    let (publish_api, api) = guest_api();
+    let (publish_api, api) = guest_api(runtime.mesh().clone());
     let networks = NodeNetworks::new(Arc::clone(&runtime), options.run_dir.join("swarm-networks"));
     engine.containers.set_cluster_networks(Arc::new(networks.clone()));
     let config = MembershipConfig {

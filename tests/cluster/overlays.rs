@@ -75,6 +75,11 @@ fn services_are_reachable_across_nodes_by_name_and_published_port() {
     (0..3).for_each(|index| expect_port(&swarm, index));
     assert!(first.skep(&["network", "rm", "back"]).refused(1).contains("client, web"));
 
+    wait_for("reports without faults from all nodes", SOON, || {
+        let doctor = first.skep(&["network", "doctor", "--all", "--format", "{{.Node}} {{.Complete}}"]);
+        (doctor.code == 0 && doctor.out == "m1 true\nm2 true\nm3 true\n").then_some(())
+    });
+
     let delete = "ip -o link show type vxlan | cut -d: -f2 | xargs -n 1 ip link delete";
     assert!(third.run(&["sh", "-c", delete]).status.success());
     expect_answers(third, "web", &["m1", "m2"]);

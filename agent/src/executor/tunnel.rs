@@ -27,7 +27,7 @@ const WAITING_PARTS_MAX: usize = 4;
 const TUNNELS_MAX: usize = 128;
 
 /// Serves the connection of an offer. The user gets the Docker API, but only for the container of
-/// the task.
+/// the task, or the report about this node's networks.
 pub type ServeGuest = dyn Fn(UnixStream, pb::TunnelOffer) -> BoxFuture<'static, ()> + Send + Sync;
 
 /// The Docker API of this node. The daemon provides the implementation, because the agent does not

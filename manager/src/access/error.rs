@@ -61,8 +61,14 @@ pub enum AccessError {
     /// One end of a tunnel has disconnected before the end of its data, or this manager stops.
     #[error("keep the tunnel open: it broke before all data had arrived")]
     Broken,
-    /// The node of the task has not accepted the tunnel.
-    #[error("reach the task: its node {node} does not answer; see `skep node ls`")]
+    /// A node has accepted the request for its network report, but has not sent a valid one.
+    #[error("get the report of node {node}: it is incomplete or too large; run `skep network doctor` on that node")]
+    NoReport {
+        /// Hostname of the node.
+        node: String,
+    },
+    /// The node has not accepted the tunnel.
+    #[error("reach node {node}: it does not answer; see `skep node ls`")]
     Silent {
         /// Hostname of the node.
         node: String,

@@ -1,6 +1,7 @@
 //! The RPCs for the data of tasks, and the two ends of a tunnel.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,13 +9,15 @@ use std::time::Duration;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use parking_lot::Mutex;
+use prost::Message;
 use skep_proto::model::text::{NAME_BYTES_MAX, shorten};
 use skep_proto::model::{NodeId, TaskId};
 use skep_proto::pb;
 use skep_proto::pb::task_access_server::TaskAccess;
 use skep_proto::pb::tunnels_server::Tunnels;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -22,7 +25,7 @@ use super::AccessError;
 use super::attachment::AttachmentRate;
 use super::rules::{OwnTask, denies_privileges, file_changes, target};
 use crate::caller::{Caller, ForwardedBy};
-use crate::limits::TUNNELS_MAX;
+use crate::limits::{NETWORK_REPORT_BYTES_MAX, TUNNELS_MAX};
 use crate::store::{Change, Store, Topics, Transaction};
 use crate::sys;
 
@@ -35,6 +38,10 @@ const OFFER_DELAY: Duration = Duration::from_millis(100);
 
 /// Interval at which the stream of offers checks whether its node was removed.
 const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Maximum time for the report of a node about its networks. Its test packets need up to six
+/// seconds.
+const REPORT_TIME_MAX: Duration = Duration::from_secs(30);
 
 type Replies<T> = BoxStream<'static, Result<T, Status>>;
 type Parts = Streaming<pb::TunnelPart>;
@@ -58,11 +65,16 @@ struct TunnelTable {
 }
 
 /// A tunnel that waits for its node.
-#[derive(Debug)]
 struct OfferedTunnel {
-    from_user: Parts,
+    from_user: Replies<pb::TunnelPart>,
     /// Receives the stream of the node.
     accepted: oneshot::Sender<Parts>,
+}
+
+impl fmt::Debug for OfferedTunnel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OfferedTunnel").finish_non_exhaustive()
+    }
 }
 
 /// The offers for one node. The node's entry in the table is removed when this value is dropped.
@@ -125,6 +137,10 @@ impl AccessService {
         Response::new(replies.map(Ok).take_until(self.stop.clone().cancelled_owned()).boxed())
     }
 
+    fn take_permit(&self) -> Result<OwnedSemaphorePermit, AccessError> {
+        Arc::clone(&self.permits).try_acquire_owned().map_err(|_| AccessError::Full { max: TUNNELS_MAX })
+    }
+
     fn hostname(&self, node: NodeId) -> String {
         self.store.read().node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
     }
@@ -146,7 +162,7 @@ impl AccessService {
     }
 
     /// Offers a tunnel to a node, and returns the stream of the node.
-    async fn connect(&self, node: NodeId, offer: pb::TunnelOffer, from_user: Parts) -> Result<Parts, AccessError> {
+    async fn connect(&self, node: NodeId, offer: pb::TunnelOffer, from_user: Replies<pb::TunnelPart>) -> Result<Parts, AccessError> {
         let (accepted, from_node) = oneshot::channel();
         let key = (node, offer.id.clone());
         {
@@ -193,6 +209,22 @@ where
         }
     });
     relaying.boxed()
+}
+
+/// Reads the report that a node sends through a tunnel. Returns `None` if it is incomplete,
+/// malformed or too large.
+async fn read_report(mut parts: Replies<pb::TunnelPart>) -> Option<pb::NetworkReport> {
+    let mut bytes = Vec::new();
+    loop {
+        let part = parts.next().await?.ok()?;
+        bytes.extend(part.data);
+        if bytes.len() > NETWORK_REPORT_BYTES_MAX {
+            return None;
+        }
+        if part.end {
+            return pb::NetworkReport::decode(&bytes[..]).ok();
+        }
+    }
 }
 
 #[tonic::async_trait]
@@ -285,18 +317,34 @@ impl Tunnels for AccessService {
         Ok(Response::new(pb::TunnelTarget { task: task.to_bytes() }))
     }
 
+    async fn get_network_report(
+        &self,
+        request: Request<pb::NetworkReportRequest>,
+    ) -> Result<Response<pb::NetworkReport>, Status> {
+        self.require_manager(&request)?;
+        let node = NodeId::from_bytes(&request.get_ref().node).map_err(AccessError::Id)?;
+        let _permit = self.take_permit()?;
+        // The tunnel closes when the sender is dropped.
+        let (_sender, rest) = mpsc::channel(1);
+        let end = pb::TunnelPart { end: true, ..pb::TunnelPart::default() };
+        let to_node = stream::once(ready(Ok(end))).chain(ReceiverStream::new(rest)).boxed();
+        let offer = pb::TunnelOffer { wants_network_report: true, ..new_offer() };
+        let from_node = self.connect(node, offer, to_node).await?;
+        let report = timeout(REPORT_TIME_MAX, read_report(relayed(from_node, &self.stop))).await.ok().flatten();
+        Ok(Response::new(report.ok_or_else(|| AccessError::NoReport { node: self.hostname(node) })?))
+    }
+
     async fn open_tunnel(&self, request: Request<Parts>) -> Result<Response<Self::OpenTunnelStream>, Status> {
         self.require_manager(&request)?;
         let manager = match (Caller::of(request.extensions()), ForwardedBy::of(request.extensions())) {
             (Caller::Node(caller), _) => caller.node,
             (_, via) => via.map_or(self.own, |via| via.0),
         };
-        let permit =
-            Arc::clone(&self.permits).try_acquire_owned().map_err(|_| AccessError::Full { max: TUNNELS_MAX })?;
+        let permit = self.take_permit()?;
         let mut from_user = request.into_inner();
         let start = from_user.message().await?.and_then(|part| part.start).ok_or(AccessError::NoStart)?;
         let (node, offer) = self.admit(&start, manager)?;
-        let from_node = self.connect(node, offer, from_user).await?;
+        let from_node = self.connect(node, offer, from_user.boxed()).await?;
         // The stream keeps the permit until the user's call ends.
         let parts = relayed(from_node, &self.stop).inspect(move |_| {
             let _held = &permit;
@@ -338,5 +386,15 @@ mod tests {
         assert_eq!(new.next_offer(|| false).await, None, "the stream of a removed node ends");
         drop(new);
         assert!(table.lock().listeners.is_empty());
+    }
+
+    #[tokio::test]
+    async fn report_of_a_node_counts_only_if_it_is_complete_and_not_too_large() {
+        let read = |parts: Vec<pb::TunnelPart>| read_report(stream::iter(parts).map(Ok).boxed());
+        let report = pb::NetworkReport { is_complete: true, ..pb::NetworkReport::default() };
+        let bytes = report.encode_to_vec();
+        assert_eq!(read(vec![part(&bytes[..1], false), part(&bytes[1..], true)]).await, Some(report));
+        assert_eq!(read(vec![part(&bytes, false)]).await, None);
+        assert_eq!(read(vec![part(&bytes.repeat(NETWORK_REPORT_BYTES_MAX), true)]).await, None);
     }
 }

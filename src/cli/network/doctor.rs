@@ -1,8 +1,9 @@
-//! `skep network doctor`: checks the connections from this node to the other nodes.
+//! `skep network doctor`: shows whether the connections between the nodes work.
 
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 use skep_proto::model::Moment;
 use skep_proto::pb;
@@ -11,9 +12,13 @@ use crate::cli::connect::Daemon;
 use crate::cli::error::CommandError;
 use crate::cli::format::inspect::{InspectFormat, render};
 use crate::cli::format::table::align;
-use crate::cli::format::units::{ago, short_id};
+use crate::cli::format::units::{ago, natural_cmp, short_id};
+use crate::cli::list::collect;
 use crate::cli::output::{now, print};
 use crate::exit::Exit;
+
+/// Number of nodes that are examined at the same time. Each one needs a tunnel of the leader.
+const PARALLEL_MAX: usize = 32;
 
 /// Flags of `network doctor`.
 #[derive(Args, Clone, Debug, Default)]
@@ -21,21 +26,71 @@ pub(crate) struct DoctorFlags {
     /// Format the output: 'json' or a template
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
+    /// Check all nodes of the swarm (only on a manager)
+    #[arg(short, long, conflicts_with = "nodes")]
+    all: bool,
+    /// Check these nodes instead of this one (only on a manager)
+    #[arg(value_name = "NODE")]
+    nodes: Vec<String>,
 }
 
-/// Prints the report of this node.
+/// The hostname of a node, with its report or the reason why there is none.
+type NodeReport = (String, Result<pb::NetworkReport, String>);
+
+/// Prints the report of this node, or the reports of the chosen nodes.
 ///
 /// # Errors
-/// If the daemon returns an error, or if the report contains a fault.
+/// If the daemon returns an error, or if a report contains a fault.
 pub(crate) async fn doctor(host: &str, flags: &DoctorFlags) -> anyhow::Result<Exit> {
     let format = InspectFormat::parse(flags.format.as_deref())?;
-    let report = Daemon::connect(host).await?.local().examine_network(pb::Empty {}).await?.into_inner();
-    print(&if format == InspectFormat::Array { page(&report, now()) } else { render(&[object(&report)], &format)? })?;
-    let faults = faults(&report);
+    let daemon = Daemon::connect(host).await?;
+    let (text, objects, faults) = if flags.all || !flags.nodes.is_empty() {
+        summary(&examine_nodes(&daemon, flags.nodes.clone()).await?, now())
+    } else {
+        let report = daemon.local().examine_network(pb::Empty {}).await?.into_inner();
+        (page(&report, now()), vec![object(&report)], faults(&report))
+    };
+    print(&if format == InspectFormat::Array { text } else { render(&objects, &format)? })?;
     if faults.is_empty() {
         return Ok(Exit::Done);
     }
     Err(CommandError { exit: Exit::Failed, message: faults.join("\n") }.into())
+}
+
+/// Returns the reports of these nodes in the order of their hostnames. No names mean all nodes.
+async fn examine_nodes(daemon: &Daemon, refs: Vec<String>) -> anyhow::Result<Vec<NodeReport>> {
+    let entries = collect(daemon.control().list_nodes(pb::ListNodesRequest { refs }).await?.into_inner()).await?;
+    let examining = entries.into_iter().filter_map(|entry| entry.node).map(|node| examine_node(daemon, node));
+    let mut reports: Vec<NodeReport> = stream::iter(examining).buffer_unordered(PARALLEL_MAX).collect().await;
+    reports.sort_by(|a, b| natural_cmp(&a.0, &b.0));
+    Ok(reports)
+}
+
+async fn examine_node(daemon: &Daemon, node: pb::Node) -> NodeReport {
+    let hostname = node.description.unwrap_or_default().hostname;
+    if node.status.is_some_and(|status| status.state() == pb::NodeState::Down) {
+        return (hostname, Err("failed to examine the node: it is down; see `skep node ls`".to_owned()));
+    }
+    let request = pb::NetworkReportRequest { node: node.meta.unwrap_or_default().id };
+    let reply = daemon.tunnels().get_network_report(request).await;
+    (hostname, reply.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned()))
+}
+
+/// Returns the text, the JSON objects and the faults of several nodes.
+fn summary(reports: &[NodeReport], now: Moment) -> (String, Vec<Value>, Vec<String>) {
+    let (mut pages, mut objects, mut all_faults) = (Vec::new(), Vec::new(), Vec::new());
+    for (node, report) in reports {
+        let (text, mut shown, found) = match report {
+            Ok(report) => (page(report, now), object(report), faults(report)),
+            Err(why) => ("There is no report.\n".to_owned(), object(&pb::NetworkReport::default()), vec![why.clone()]),
+        };
+        shown["Node"] = json!(node);
+        shown["Error"] = json!(report.as_ref().err().map_or("", String::as_str));
+        pages.push(format!("Node {node}:\n{text}"));
+        objects.push(shown);
+        all_faults.extend(found.iter().map(|fault| format!("{node}: {fault}")));
+    }
+    (pages.join("\n"), objects, all_faults)
 }
 
 /// Returns one sentence for each fault.
@@ -162,5 +217,14 @@ mod tests {
         let faults = faults(&report(&[0, 1450, 1350]));
         assert_eq!(faults.len(), 2);
         assert!(faults[0].contains("does not answer on 4789/udp") && faults[1].contains("by 100 bytes"), "{faults:?}");
+    }
+
+    #[test]
+    fn faults_of_the_cluster_name_their_node_and_a_missing_report_is_a_fault() {
+        let reports = [("a", Ok(report(&[1450]))), ("b", Ok(report(&[0]))), ("c", Err("it is down".to_owned()))];
+        let (text, objects, faults) = summary(&reports.map(|(node, report)| (node.to_owned(), report)), Moment(0));
+        assert!(text.starts_with("Node a:\nPART") && text.ends_with("Node c:\nThere is no report.\n"), "{text}");
+        assert_eq!((&objects[2]["Node"], &objects[2]["Error"]), (&json!("c"), &json!("it is down")));
+        assert!(faults.len() == 2 && faults[0].starts_with("b: failed to reach") && faults[1] == "c: it is down");
     }
 }

@@ -2,9 +2,12 @@
 
 use std::time::UNIX_EPOCH;
 
+use prost::Message;
 use skep_proto::model::moment::millis;
 use skep_proto::pb;
 use skep_runtime::network::mesh::{Mesh, MeshPart, MeshRepair, PeerPath};
+use tokio::io::AsyncWriteExt;
+use tokio::net::UnixStream;
 use tonic::Status;
 
 use super::status::mesh_status;
@@ -24,6 +27,18 @@ pub(crate) async fn examine(mesh: Mesh) -> Result<pb::NetworkReport, Status> {
         repairs: report.repairs.into_iter().map(repair).collect(),
         paths: report.paths.iter().map(path).collect(),
     })
+}
+
+/// Sends the report of this machine through a tunnel to a manager. A failure becomes a part of the
+/// report.
+pub(crate) async fn send_report(mut tunnel: UnixStream, mesh: Mesh) {
+    let report = examine(mesh).await.unwrap_or_else(|status| {
+        let (name, problem) = ("test packets".to_owned(), status.message().to_owned());
+        let parts = vec![pb::NetworkPart { name, problem, ..pb::NetworkPart::default() }];
+        pb::NetworkReport { is_complete: true, parts, ..pb::NetworkReport::default() }
+    });
+    // The write fails only if the tunnel has broken. The manager then reports that.
+    let _ = tunnel.write_all(&report.encode_to_vec()).await;
 }
 
 fn part(MeshPart { name, network_id, wanted, found, problem }: MeshPart) -> pb::NetworkPart {
