@@ -33,11 +33,13 @@ mod tests {
     use std::fs::OpenOptions;
     use std::os::unix::fs::OpenOptionsExt;
 
+    use tempfile::NamedTempFile;
+
     use super::*;
 
     #[test]
     fn reader_cannot_open_a_leased_file_and_does_not_end_the_holder() {
-        let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
+        let file = NamedTempFile::new_in("/dev/shm").or_else(|_| NamedTempFile::new()).unwrap();
         take_write_lease(file.as_file()).unwrap();
         let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(file.path());
         assert_eq!(opened.unwrap_err().kind(), io::ErrorKind::WouldBlock);

@@ -177,7 +177,7 @@ mod tests {
 
     #[tokio::test]
     async fn reader_that_has_begun_gets_the_whole_old_version() {
-        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let (mut reader, writer) = opened_twice(dir.path());
         let reading = async move {
             let mut text = String::new();
@@ -192,7 +192,7 @@ mod tests {
 
     #[tokio::test]
     async fn file_that_stays_open_gets_its_new_version_after_the_time_limit() {
-        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let (_reader, writer) = opened_twice(dir.path());
         assert!(!overwrite(writer, b"new", Duration::from_millis(10)).await.unwrap());
         assert_eq!(fs::read(dir.path().join("secret")).unwrap(), b"new");
