@@ -70,8 +70,9 @@ pub(crate) struct DockerServer {
     _tasks: Vec<AbortOnDropHandle<()>>,
 }
 
-/// Returns the Docker API for users who connect to a task, and the sender that provides it. The
-/// agent starts before the API exists, so its first guests wait.
+/// Returns the Docker API for users who connect to a task through a tunnel. The agent starts before
+/// the real Docker API exists. So tunnel connections wait until the caller sends the real API
+/// through the returned sender.
 pub(super) fn guest_api(mesh: Mesh) -> (watch::Sender<Option<DockerApi>>, GuestApi) {
     let (sender, receiver) = watch::channel(None::<DockerApi>);
     let api = GuestApi(Arc::new(move |stream: UnixStream, offer: pb::TunnelOffer| {

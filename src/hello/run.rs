@@ -40,8 +40,7 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(2);
 /// answer tells the client to connect again. A close without this notice could cross a request.
 const LAST_REQUEST_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Time after which a client that sends no request loses its connection, so that a waiting client
-/// can be served instead.
+/// Idle timeout of a connection. Closing an idle connection allows a waiting client to connect.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Serves on port 80 until SIGTERM or SIGINT.
@@ -224,7 +223,8 @@ mod tests {
     #[tokio::test]
     async fn stopping_server_tells_a_keep_alive_client_to_connect_again() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let (mut client, server) = (TcpStream::connect(listener.local_addr().unwrap()).await.unwrap(), Server::default());
+        let (mut client, server) =
+            (TcpStream::connect(listener.local_addr().unwrap()).await.unwrap(), Server::default());
         let serving = tokio::spawn(server.clone().answer(listener.accept().await.unwrap().0));
         assert!(!first(&mut client).await.contains("connection: close"));
         server.stop.cancel();

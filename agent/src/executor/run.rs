@@ -275,7 +275,8 @@ impl Executor for RuntimeExecutor {
     async fn stop(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
         let rest = self.networks.drain(task, grace).await;
         let exit = self.stop_program(task, rest).await?;
-        // A container that never started keeps its units until it is removed. It has no logs.
+        // A container that was never started holds its generic resources until it is removed.
+        // Remove it now, because it has no logs to keep.
         if self.runtime.inspect(&container_id(task)).is_ok_and(|info| is_unstarted_with_units(&info)) {
             self.remove_container(task).await?;
         }

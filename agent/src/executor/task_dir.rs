@@ -137,8 +137,8 @@ impl TaskDir {
     }
 }
 
-/// Replaces the content of a file in place, because the container has mounted this very file. A
-/// rename would not reach it.
+/// Replaces the content of a file in place. A rename would not work, because the container has
+/// bind-mounted this inode.
 ///
 /// Waits until no reader has the file open, and lets new readers wait during the write. So each
 /// reader gets one complete version. Returns `false` if the file was written without this

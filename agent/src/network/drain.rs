@@ -21,7 +21,7 @@ pub(super) fn rest_of_grace(grace: Duration, drained: Duration) -> Duration {
     grace.saturating_sub(drained).max(grace.min(EXIT_TIME_MIN))
 }
 
-/// The requests that a task had when it stopped getting new connections.
+/// The requests that were in flight when a task stopped getting new connections.
 #[derive(Debug, Default)]
 pub(super) struct OpenRequests {
     /// For each connection: how many bytes the task had received when the agent first saw an

@@ -10,12 +10,13 @@
 //!   nodes that are not down. An update with several pages is applied atomically, so a new session
 //!   does not interrupt traffic.
 //! - **Local tasks.** The node itself decides which of its tasks get connections from ingress
-//!   ports. So a task that crashes gets none, even while there is no leader.
-//! - **Draining.** The managers remove a stopping task from the other nodes at the same time as
-//!   they tell its own node to stop it. This node waits until no new connections arrive, and then
-//!   until the open requests are answered (`drain.rs`). Only then does the program get its signal.
-//! - **Crash and leader change.** The kernel keeps carrying traffic without the daemon. The view is
-//!   stored in the run directory (`journal.rs`), so the next daemon answers names before it finds a
+//!   ports. So a crashed task stops getting connections even while there is no leader.
+//! - **Draining.** When a task must stop, the managers tell the task's node. At the same time, they
+//!   tell the other nodes to send no more connections to the task. The task's node waits until no
+//!   new connections arrive, and then until the in-flight requests are answered (`drain.rs`). After
+//!   that, the program gets its stop signal.
+//! - **Crash and leader change.** The kernel keeps forwarding traffic without the daemon. The view
+//!   is stored in the run directory, so the next daemon can answer DNS queries before it finds a
 //!   leader.
 //! - **Why do the nodes not acknowledge the removal of a task?** Each stop would cost a message from
 //!   every node, and one slow node would delay all updates. The task's own sockets show whether any

@@ -68,8 +68,8 @@ impl GivenSettings {
         settings
     }
 
-    /// Returns the setting for a network that is new, has failed or is gone. The settings of a
-    /// network are constant.
+    /// Returns the setting for a network that was added, has failed or was removed. The settings of
+    /// an existing network never change.
     fn network(&mut self, view: &NetworkView, id: ObjectId) -> Option<TrafficSetting> {
         let has_failed = self.failed.remove(&id);
         let Some((content, spec)) = view.content(id).zip(view.network_spec(id)) else {

@@ -3,11 +3,11 @@
 //! - **Owns** the open tunnels. A tunnel carries one connection between a user and the Docker API
 //!   of the node of a task. The managers only copy its bytes. A tunnel can also carry the report
 //!   of a node for `network doctor`.
-//! - **Input and output.** A node asks for the secrets and configs of a task, or for its registry
-//!   login, at the moment when it needs them. A user opens a tunnel, the node gets an offer on its
-//!   permanent stream, and it accepts the offer with a new stream.
-//! - **Attachable networks.** A node also asks for the addresses of its users' containers on these
-//!   networks ([`attachment`]). The store keeps them.
+//! - **Input and output.** A node asks for the secrets, configs or registry login of a task when it
+//!   needs them. When a user opens a tunnel, the node gets an offer on a stream that it keeps open.
+//!   The node accepts the offer by opening a new stream.
+//! - **Attachable networks.** When a user connects a container to an attachable network, the node
+//!   asks for the container's addresses ([`attachment`]). The store keeps these addresses.
 //! - **Invariants.** A node gets data only for a task that is assigned to it, should run, and has
 //!   not ended. Each tunnel is logged with its user. A slow tunnel delays no other stream.
 //! - **Crash and leader change.** This component has no files. Nodes ask the next leader again.

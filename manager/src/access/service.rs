@@ -162,7 +162,12 @@ impl AccessService {
     }
 
     /// Offers a tunnel to a node, and returns the stream of the node.
-    async fn connect(&self, node: NodeId, offer: pb::TunnelOffer, from_user: Replies<pb::TunnelPart>) -> Result<Parts, AccessError> {
+    async fn connect(
+        &self,
+        node: NodeId,
+        offer: pb::TunnelOffer,
+        from_user: Replies<pb::TunnelPart>,
+    ) -> Result<Parts, AccessError> {
         let (accepted, from_node) = oneshot::channel();
         let key = (node, offer.id.clone());
         {

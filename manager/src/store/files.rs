@@ -103,7 +103,7 @@ impl ContainerFiles {
         }
     }
 
-    /// Returns the content of the file at this position for one task.
+    /// Returns the content that one task gets for the file at this position.
     ///
     /// # Errors
     /// If the file is a template that cannot be expanded.

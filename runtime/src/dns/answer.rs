@@ -287,7 +287,7 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_message_never_gives_an_oversized_or_foreign_answer(message in any_message()) {
+        fn answer_to_an_arbitrary_message_has_its_id_and_a_limited_size(message in any_message()) {
             for (transport, limit) in [(Transport::Udp, UDP_BYTES_MAX), (Transport::Tcp, u16::MAX)] {
                 if let Resolution::Answer(answer) = ask(&message, transport, 0) {
                     prop_assert!(is_answer_to(&message, &answer) && answer.len() <= usize::from(limit));
@@ -296,7 +296,7 @@ pub(super) mod tests {
         }
 
         #[test]
-        fn changed_query_never_gives_an_oversized_or_foreign_answer(
+        fn answer_to_a_corrupt_query_has_the_query_id_and_a_limited_size(
             changes in prop::collection::vec((0..40_usize, any::<u8>()), 0..6),
             tail in prop::collection::vec(any::<u8>(), 0..60),
         ) {

@@ -17,8 +17,8 @@
 //!   upstream server delays neither known names nor other containers.
 //! - All containers together have a limit for forwarded queries, too. A few queries of each
 //!   container do not count, so a flood from other containers cannot cut it off.
-//! - A container can use port 53 itself. The sockets have another port, and two firewall rules in
-//!   the namespace translate it (`network/port_alias.rs`).
+//! - A container can use port 53 itself. The server's sockets use another port, and two firewall
+//!   rules in the namespace redirect the queries to that port (`network/port_alias.rs`).
 //!
 //! **Crash and restart.** Containers cannot resolve names while the daemon does not run. The next
 //! daemon opens the sockets again, and the owners set their records again.

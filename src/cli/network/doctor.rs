@@ -1,4 +1,4 @@
-//! `skep network doctor`: shows whether the connections between the nodes work.
+//! `skep network doctor`: checks the connections between the nodes.
 
 use std::time::Duration;
 

@@ -179,7 +179,8 @@ pub(super) async fn changing_attachments(target: Target, identity: &Identity) {
         if client.set_attachment(attachment(0, "open", false)).await.is_ok() {
             // Calls for an unknown network need no write. So even a slow disk reaches the limit.
             let networks = ["open", "unknown"].into_iter().cycle();
-            join_all((0..16).zip(networks).map(|(number, network)| toggle(&target, client.clone(), number, network))).await;
+            join_all((0..16).zip(networks).map(|(number, network)| toggle(&target, client.clone(), number, network)))
+                .await;
         }
     }
 }

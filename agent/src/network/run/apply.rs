@@ -34,10 +34,10 @@ pub struct NodeNetworks(pub(super) Arc<SharedNetworks>);
 #[derive(Debug)]
 pub(super) struct SharedNetworks {
     pub(super) runtime: Arc<Runtime>,
-    /// The file with the stored view. Locked during each write, after `applied` and before `wanted`.
+    /// The file with the stored view. This lock is held during each write of the file.
     path: Mutex<PathBuf>,
     pub(super) wanted: Mutex<WantedTraffic>,
-    /// Locked during all calls of the runtime, and before `wanted`.
+    /// This lock is held during all calls of the runtime. Lock order: this mutex, `path`, `wanted`.
     applied: Mutex<AppliedTraffic>,
     pub(super) attachments: ContainerAttachments,
 }
@@ -48,8 +48,8 @@ pub(super) struct WantedTraffic {
     pub(super) view: NetworkView,
     pub(super) local: LocalTasks,
     journal: ViewJournal,
-    /// Whether the managers have described the networks, to this daemon or to an earlier one.
-    /// Until then, the kernel stays as it is.
+    /// Whether this daemon or an earlier one has received the networks from the managers. Until
+    /// then, the kernel's configuration is not changed.
     is_known: bool,
     is_apply_scheduled: bool,
     is_retry_scheduled: bool,

@@ -129,8 +129,8 @@ impl NodeNetworks {
         has_ports
     }
 
-    /// Takes a task out of the ingress ports, and waits until it has answered its open requests.
-    /// Returns after `grace` at the latest. Does not wait for the task of a removed service.
+    /// Removes a task from the targets of the ingress ports, and waits at most `grace` until the
+    /// task has answered its open requests. Does not wait if the task's service was removed.
     ///
     /// Returns the time that the program has after its stop signal.
     pub(crate) async fn drain(&self, task: TaskId, grace: Duration) -> Duration {

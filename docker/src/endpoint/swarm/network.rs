@@ -1,5 +1,5 @@
-//! The part of the calls of `/networks` that concerns the networks of the swarm. A worker knows only
-//! the networks that it uses. `endpoint/network.rs` has the paths, and calls this file.
+//! Handles the networks of the swarm for the `/networks` calls. A worker knows only the networks
+//! that it uses. The routes are in `endpoint/network.rs`, which calls this file.
 
 use std::collections::BTreeSet;
 

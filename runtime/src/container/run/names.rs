@@ -154,7 +154,7 @@ fn link_targets(endpoint: &Endpoint) -> impl Iterator<Item = NetworkName> {
     endpoint.spec.links.iter().map(|link| (endpoint.network().id.clone(), link.target.clone()))
 }
 
-/// Returns the records of an endpoint. A reverse lookup returns its first name.
+/// Returns the DNS records of an endpoint. A reverse lookup returns the first name of the endpoint.
 fn records(endpoint: &Endpoint) -> Vec<NameRecord> {
     let record = |(position, name): (usize, &String)| NameRecord {
         name: name.clone(),
