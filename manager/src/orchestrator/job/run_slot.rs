@@ -50,9 +50,11 @@ impl<'a> RunSlot<'a> {
         self.tasks.all.iter().copied().filter(|task| task.job_iteration == self.iteration)
     }
 
-    /// Returns whether the slot counts towards the limit of concurrent tasks.
+    /// Returns whether the slot counts towards the limit of concurrent tasks. A slot that has
+    /// succeeded can still have a replacement that waits for a node. This task counts until it is
+    /// stopped, because the scheduler may assign it first, and the store then refuses the stop.
     pub(super) fn is_busy(&self, view: &PlannerView<'_>) -> bool {
-        matches!(self.state, RunSlotState::Active(_)) || self.own().any(|task| may_run(view, task))
+        matches!(self.state, RunSlotState::Active(_)) || self.own().any(|task| task.is_live() || may_run(view, task))
     }
 
     /// Returns a failed task whose failure was not counted yet. If a task was rejected before its

@@ -148,7 +148,10 @@ impl<'a> RunPlanner<'a> {
                 self.end(RunState::Failed, format!("{what}; the back-off limit of {limit} allows no further attempt"))
             }
             None => {
-                changes.extend(failed.iter().filter_map(|(slot, task)| slot.successor(self.view, task, draft)));
+                // The store refuses a task for a removed node, and with it the whole transaction.
+                let eligible =
+                    failed.iter().filter(|(slot, _)| self.eligibility(slot.tasks.slot) != Eligibility::Ineligible);
+                changes.extend(eligible.filter_map(|(slot, task)| slot.successor(self.view, task, draft)));
                 self.run.clone()
             }
         };

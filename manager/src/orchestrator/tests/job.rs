@@ -6,10 +6,11 @@ use std::time::Duration;
 use proptest::prelude::*;
 use skep_proto::model::{
     Availability, ConcurrencyPolicy, Constraint, DesiredState, JobRun, JobStatus, MissedRuns, Mode, Moment, NodeState,
-    RestartCondition, RunState, Schedule, ServiceId, ServiceSpec, Slot, Task, TaskId, TaskState, Zone,
+    RestartCondition, RunState, Schedule, Seed, ServiceId, ServiceSpec, Slot, Task, TaskId, TaskState, Zone,
 };
 
 use super::super::job::read_slots;
+use super::super::plan::plan;
 use super::super::view::PlannerView;
 use crate::api::service_progress::JobCount;
 use crate::fixture::{World, node_id, spec};
@@ -209,6 +210,38 @@ fn replacement_stops_if_the_lost_task_turns_out_to_be_complete() {
     world.report(old, TaskState::Complete);
     world.settle(service);
     assert_eq!((world.last_run(service).state, world.running(service).len()), (RunState::Complete, 0));
+}
+
+#[test]
+fn next_slot_waits_until_the_needless_replacement_of_a_successful_task_is_stopped() {
+    let (mut world, service) = start(2, job(1, 2));
+    let old = world.head(service, 1).id;
+    world.set_node_state(1, NodeState::Down);
+    world.plan_all(service);
+    world.set_node_state(1, NodeState::Ready);
+    world.report(old, TaskState::Complete);
+    let late = plan(&world.state, service, (world.now, world.led_since), Seed::new(7));
+    assert!(world.place(), "the replacement gets a node before the plan is applied");
+    let results = world.state.apply(world.state.index() + 1, late.transactions, &mut world.changed);
+    assert!(results[0].is_err());
+    assert_eq!(world.live_slots(service), [1]);
+    world.settle(service);
+    assert_eq!(world.live_slots(service), [2]);
+}
+
+#[test]
+fn global_job_continues_if_a_node_is_removed_after_its_task_has_failed() {
+    for failure in [TaskState::Failed, TaskState::Rejected] {
+        let (mut world, service) = start(2, spec(Mode::GlobalJob));
+        let tasks: Vec<TaskId> = world.state.tasks().map(|task| task.id).collect();
+        tasks.into_iter().for_each(|task| world.report(task, failure));
+        world.remove_node(2);
+        world.settle(service);
+        world.pass_time(service, MINUTE);
+        world.end_running(service, TaskState::Complete);
+        let run = world.last_run(service);
+        assert_eq!((run.state, run.completed, run.failures), (RunState::Complete, 1, 2), "{failure:?}");
+    }
 }
 
 /// Swarm rule 57. Unlike in Swarm, the job also runs on a node that returns.
