@@ -78,11 +78,7 @@ impl Engine {
         let mut config = request.config;
         self.add_volumes_from(&mut config)?;
         defaults::add(&mut config, &image.config);
-        // Create the volumes that the image declares, except for swarm tasks. Tasks use normal
-        // directories instead, because new volumes would have to be synced to disk.
-        if !request.is_transient {
-            mounts::add_image_volumes(&mut config, &image.config.volumes);
-        }
+        mounts::add_image_volumes(&mut config, &image.config.volumes);
         self.check_networks(&mut config)?;
         mounts::check(&config)?;
         defaults::check(&config, request.is_transient, &image.config)?;

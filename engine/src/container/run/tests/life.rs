@@ -243,6 +243,24 @@ async fn task_container_is_prepared_in_the_runtime_when_created() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn image_volume_of_a_swarm_task_is_removed_with_the_task_and_after_a_reboot() {
+    let bed = TestBed::new(1);
+    bed.world.state.lock().image = ImageConfig { volumes: vec!["/data".into()], ..ImageConfig::default() };
+    let containers = bed.open().await;
+    for id in ["task-1", "task-2"] {
+        let task = NewContainer { name: id.into(), id: Some(id.into()), config: config("sleep"), is_transient: true };
+        let mounts = containers.create(task).await.unwrap().mounts;
+        assert_eq!(mounts.iter().map(|mount| mount.target.as_str()).collect::<Vec<_>>(), ["/data"]);
+        containers.start(id).await.unwrap();
+    }
+    assert_eq!(bed.world.state.lock().volumes.len(), 2);
+    containers.remove("task-1", FORCE).await.unwrap();
+    assert_eq!(bed.world.state.lock().volumes.len(), 1);
+    bed.reboot().await;
+    assert!(bed.world.state.lock().volumes.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn renamed_container_keeps_its_new_name_after_a_reboot() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
