@@ -24,6 +24,7 @@ pub mod disk;
 pub mod dns;
 pub mod files;
 pub mod image;
+pub mod kernel;
 pub mod logs;
 pub mod network;
 pub mod rootfs;

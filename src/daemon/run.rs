@@ -78,6 +78,8 @@ pub(crate) fn main(options: &DaemonOptions) -> anyhow::Result<Exit> {
     if !nix::unistd::geteuid().is_root() {
         bail!("run a node: namespaces and cgroups need root; run it as root, or with sudo");
     }
+    let system = nix::sys::utsname::uname().context("read the version of the kernel")?;
+    skep_runtime::kernel::check_release(&system.release().to_string_lossy())?;
     if options.background {
         // Detach from the terminal's session, so that the node survives when the terminal closes.
         // `setsid` fails only for a process group leader, and such a process has already detached.

@@ -29,8 +29,7 @@ pub struct Overlay {
 /// since version 6.5. `release` is a kernel release such as `6.1.0-56-amd64`.
 #[must_use]
 pub fn supports_lowerdir_append(release: &str) -> bool {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|n| n.parse::<u32>().ok());
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= (6, 5)
+    crate::kernel::version(release) >= (6, 5)
 }
 
 /// Options for the root filesystem.
