@@ -32,6 +32,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         // Box this large field, because only one chunk of a snapshot uses it. The box keeps the
         // other chunks small.
         .boxed(".skep.v1.SnapshotChunk.cluster")
+        .boxed(".skep.v1.TunnelPart.copy")
         .boxed(".skep.v1.AgentMessage.message.hello")
         .boxed(".skep.v1.BackupPart.part.chunk")
         // A log entry can have thousands of small changes. Each one would be as large as these.

@@ -82,6 +82,18 @@ pub const TUNNELS_MAX: usize = 128;
 /// limit has room for about 10,000 devices, tables and ports.
 pub const NETWORK_REPORT_BYTES_MAX: usize = 1 << 20;
 
+/// Maximum number of images that are copied between nodes at the same time. All their bytes pass
+/// the leader. Further nodes wait. The copies fit into [`CONNECTION_WINDOW`] beside the tunnels.
+pub const IMAGE_COPIES_MAX: usize = 32;
+
+/// Maximum number of images that one node receives at the same time. An agent copies one image after
+/// the other, but its last copy may still be counted.
+pub const IMAGE_COPIES_PER_NODE_MAX: usize = 2;
+
+/// Maximum duration of the copy of an image. It allows 4 GB at 10 Mbit/s. Then the copy breaks, so
+/// that a sender cannot delay a task for ever.
+pub const IMAGE_COPY_TIME_MAX: Duration = Duration::from_secs(3_600);
+
 /// Maximum size in bytes of a message in a tunnel. Both ends send at most 32 KiB at once.
 pub const TUNNEL_MESSAGE_BYTES_MAX: usize = 64 << 10;
 
@@ -183,6 +195,10 @@ pub const REFUSAL_PRICE: Duration = Duration::from_millis(100);
 /// call writes a Raft log entry. These calls have their own cost counter, and are refused while it
 /// is above [`ALLOWANCE`]. This cost allows a burst of 500 calls, and then 50 a second.
 pub const ATTACHMENT_PRICE: Duration = Duration::from_millis(20);
+
+/// Cost of a request for the sources of an image, or for a copy. Each copy writes a line to the log.
+/// These calls have their own counter. It allows 100 calls at once, and then 10 a second.
+pub const IMAGE_REQUEST_PRICE: Duration = Duration::from_millis(100);
 
 // Limits on the objects that users create. A list of objects is a stream with one message for each
 // object, and gRPC limits a message to 4 MiB.

@@ -149,6 +149,8 @@ impl From<AccessError> for Status {
             AccessError::Id(_) | AccessError::NoStart => Code::InvalidArgument,
             AccessError::File(_) | AccessError::NotOnNode { .. } => Code::FailedPrecondition,
             AccessError::NoTask { .. } => Code::NotFound,
+            AccessError::OtherImage { .. } => Code::FailedPrecondition,
+            AccessError::TooManyCopies => Code::ResourceExhausted,
             AccessError::NoNetwork => Code::NotFound,
             AccessError::Attachment => Code::InvalidArgument,
             AccessError::Write(error) => propose_code(error),

@@ -210,6 +210,32 @@ fn nodes_pull_the_images_of_their_tasks() {
 }
 
 #[test]
+fn node_gets_an_image_from_another_node_if_the_registry_is_down() {
+    if !can_run_registry() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let mut registry = Registry::start(&network);
+    let (manager, worker) = (machine(&network), machine(&network));
+    manager.init();
+    worker.join(&manager);
+    let name = format!("{REGISTRY}/team/box:1");
+    let pinned = format!("{REGISTRY}/team/box@{}", Registry::digest(&network, "team/box:1"));
+    manager.skep(&["pull", "-q", &name]).ok();
+    registry.stop();
+    let create = |service: &str, image: &str| {
+        let flags = "--update-monitor 100ms --stop-grace-period 100ms --constraint node.role==worker";
+        let line = format!("service create --name {service} {flags} {image} sleep 1000");
+        manager.skep(&line.split(' ').collect::<Vec<_>>())
+    };
+    create("box", &name).ok();
+    assert_eq!(worker.container_pids().len(), 1);
+    assert_eq!(worker.skep(&["inspect", "--format", "{{index .RepoDigests 0}}", &pinned]).ok().trim(), pinned);
+    let missing = create("gone", &format!("{REGISTRY}/team/box@sha256:{}", "0".repeat(64))).refused(1);
+    assert!(missing.contains("no other node has sent it"), "{missing}");
+}
+
+#[test]
 fn unencrypted_registry_must_be_allowed_explicitly() {
     if !can_run_registry() {
         return;

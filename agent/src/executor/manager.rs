@@ -8,6 +8,7 @@ use skep_engine::registry::Credentials;
 use skep_proto::model::TaskId;
 use skep_proto::pb;
 use skep_proto::pb::task_access_client::TaskAccessClient;
+use skep_runtime::image::ImageStore;
 use tokio::sync::{broadcast, watch};
 use tokio::time::sleep;
 use tonic::transport::Channel;
@@ -88,7 +89,7 @@ impl Drop for SessionGuard<'_> {
 impl ManagerLink {
     /// Uses the connection of a session for all calls to the manager. Runs until the caller drops
     /// the future.
-    pub(super) async fn serve(&self, channel: Channel, api: &GuestApi) -> Infallible {
+    pub(super) async fn serve(&self, channel: Channel, api: &GuestApi, images: &ImageStore) -> Infallible {
         let mut number = 0;
         self.session.send_modify(|session| {
             number = session.0 + 1;
@@ -96,7 +97,7 @@ impl ManagerLink {
         });
         let _guard = SessionGuard(self, number);
         tokio::select! {
-            never = repeat(|| tunnel::listen(&channel, api)) => never,
+            never = repeat(|| tunnel::listen(&channel, api, images)) => never,
             never = repeat(|| self.watch_files(&channel)) => never,
         }
     }
@@ -148,7 +149,7 @@ impl ManagerLink {
     }
 
     /// Retries a call until a manager answers it or refuses it permanently.
-    async fn ask<T, F>(&self, call: impl Fn(TaskAccessClient<Channel>) -> F) -> Result<T, Status>
+    pub(super) async fn ask<T, F>(&self, call: impl Fn(TaskAccessClient<Channel>) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {

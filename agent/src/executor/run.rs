@@ -1,5 +1,7 @@
 //! An executor that runs tasks as containers of the engine.
 
+mod images;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,13 +10,12 @@ use crate::network::run::ConnectTaskError;
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use skep_engine::container::{ContainerConfig, ContainerError, Containers, NewContainer, RemoveRequest, StopRequest};
-use skep_engine::registry::{PullRequest, Registries, RegistryError};
-use skep_image_reference::ImageReference;
+use skep_engine::registry::Registries;
 use skep_proto::model::spec::STOP_GRACE_DEFAULT;
 use skep_proto::model::{ContainerSpec, Moment, MountKind, NodeDescription, TaskId};
 use skep_proto::pb;
 use skep_runtime::container::LogTarget;
-use skep_runtime::image::{ImageError, parse_reference};
+use skep_runtime::image::parse_reference;
 use skep_runtime::logs::{self, LogQuery, Stream};
 use skep_runtime::{ContainerStatus, Runtime, RuntimeError};
 use tokio_stream::wrappers::ReceiverStream;
@@ -22,6 +23,7 @@ use tonic::transport::Channel;
 
 use super::container::{container_id, exited, recovered, spec, started, task_id};
 use super::describe::{describe, read_machine_facts};
+use super::image_copy::ImageReceiver;
 use super::supervisor::{Supervisor, TaskSettings};
 use super::units::is_unstarted_with_units;
 use crate::order::{Exited, FaultKind, Recovered, Started, TaskOrder};
@@ -39,6 +41,7 @@ pub struct RuntimeExecutor {
     containers: Containers,
     runtime: Arc<Runtime>,
     registries: Registries,
+    receiver: ImageReceiver,
     hostname: Option<String>,
     supervisor: Supervisor,
     networks: NodeNetworks,
@@ -56,7 +59,8 @@ impl RuntimeExecutor {
         let runtime = Arc::clone(containers.runtime());
         let networks = settings.networks.clone();
         let supervisor = Supervisor::new(containers.clone(), settings);
-        Self { containers, runtime, registries, hostname, supervisor, networks }
+        let receiver = ImageReceiver::new(runtime.images().clone());
+        Self { containers, runtime, registries, receiver, hostname, supervisor, networks }
     }
 
     fn hostname(&self) -> Result<String, ExecError> {
@@ -93,42 +97,6 @@ impl RuntimeExecutor {
             Ok(()) | Err(ContainerError::NotFound { .. }) => Ok(()),
             Err(error) => Err(container_failed("remove the container", error)),
         }
-    }
-
-    /// Makes sure that this node has one of the images of a task. If the image is already present,
-    /// the registry is not contacted. If the pull fails, falls back to an older local image with
-    /// the same name.
-    async fn fetch_one_image(&self, task: TaskId, container: &ContainerSpec) -> Result<(), ExecError> {
-        let images = self.runtime.images();
-        let has_name = images.contains(&container.image);
-        let Some(name) = image_to_pull(container, has_name) else { return Ok(()) };
-        if images.contains(&container.image_digest) {
-            return Ok(());
-        }
-        let failed = |kind, source| ExecError { action: "pull the image", kind, source };
-        let name = name.map_err(|error| failed(FaultKind::Task, Box::new(error)))?;
-        tracing::info!(task.id = %task, image = %name, "this node has no such image; pulling it");
-        match self.pull(task, name).await {
-            Ok(()) => Ok(()),
-            Err(error) if has_name => {
-                let error = skep_proto::chain::chain(&error).to_string();
-                tracing::warn!(task.id = %task, %error, "the image cannot be pulled; using the local one with the same name");
-                Ok(())
-            }
-            Err(error) => Err(failed(FaultKind::Node, Box::new(MissingImage(error)))),
-        }
-    }
-
-    /// Pulls an image with the newest registry login of the task's service. Without a session,
-    /// first tries an anonymous pull, so that a public image needs no manager.
-    async fn pull(&self, task: TaskId, name: ImageReference) -> Result<(), RegistryError> {
-        let manager = &self.supervisor.manager;
-        let pull = |credentials| self.registries.pull(PullRequest { name: name.clone(), platform: None, credentials });
-        if !manager.has_session() && pull(None).finish().await.is_ok() {
-            return Ok(());
-        }
-        let credentials = manager.login(task, name.registry()).await;
-        pull(credentials).finish().await.map(drop)
     }
 
     /// Runs the pre-stop hooks of a task, and sends the stop signal to the task's program.
@@ -177,23 +145,6 @@ impl RuntimeExecutor {
         Exited { error: Some(reason), ..self.exit(task).await }
     }
 }
-
-/// Returns the name of the image to pull for a container. If the specification pins a digest, the
-/// node needs exactly that image. Otherwise, any image with the right name is sufficient, so the
-/// result is `None` if the node already has such an image (`has_name`).
-fn image_to_pull(container: &ContainerSpec, has_name: bool) -> Option<Result<ImageReference, ImageError>> {
-    let from_registry = ImageReference::parse(&container.image_digest).ok().filter(|name| name.digest().is_some());
-    match from_registry {
-        Some(name) => Some(Ok(name)),
-        None if has_name => None,
-        None => Some(parse_reference(&container.image)),
-    }
-}
-
-/// The image of a task is missing and cannot be pulled.
-#[derive(Debug, thiserror::Error)]
-#[error("this node has no such image")]
-struct MissingImage(#[source] RegistryError);
 
 /// Returns the current description of the machine.
 fn machine() -> Result<NodeDescription, ExecError> {
@@ -290,9 +241,10 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn serve_session(&self, channel: Channel) {
+        let (api, images) = (&self.supervisor.settings.api, self.runtime.images());
         tokio::select! {
             never = self.networks.serve_attachments(channel.clone()) => match never {},
-            never = self.supervisor.manager.serve(channel, &self.supervisor.settings.api) => match never {},
+            never = self.supervisor.manager.serve(channel, api, images) => match never {},
         }
     }
 
@@ -402,28 +354,6 @@ mod tests {
         let spawn = RuntimeError::Spawn { id: id.clone(), source: io::Error::other("again") };
         assert_eq!(failed("create", spawn).kind, FaultKind::Temporary);
         assert_eq!(failed("stop", RuntimeError::NotFound { id }).kind, FaultKind::Node);
-    }
-
-    #[test]
-    fn image_is_pulled_by_digest_if_the_digest_is_known() {
-        let digest = format!("sha256:{}", "0".repeat(64));
-        let pulled = |image: &str, image_digest: &str, has_name| {
-            let container =
-                ContainerSpec { image: image.into(), image_digest: image_digest.into(), ..ContainerSpec::default() };
-            image_to_pull(&container, has_name).map(|name| name.unwrap().to_string())
-        };
-        let content = format!("reg.io/web@{digest}");
-        let exact = Some(format!("reg.io/web:latest@{digest}"));
-        assert_eq!(pulled("reg.io/web:1", &content, true), exact);
-        assert_eq!(pulled("reg.io/web:1", &content, false), exact);
-        for loaded in ["", digest.as_str()] {
-            assert_eq!(
-                pulled("web:1", loaded, true),
-                None,
-                "an image without a registry digest is pulled only if its name is missing"
-            );
-            assert_eq!(pulled("web:1", loaded, false).as_deref(), Some("web:1"));
-        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::{fmt, io};
 use futures_util::future::BoxFuture;
 use skep_proto::pb;
 use skep_proto::pb::task_access_client::TaskAccessClient;
+use skep_runtime::image::ImageStore;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
@@ -43,14 +44,17 @@ impl fmt::Debug for GuestApi {
 
 /// Accepts the tunnels that are offered by the manager. When the stream of offers ends, the
 /// function closes all tunnels and returns.
-pub(super) async fn listen(channel: &Channel, api: &GuestApi) -> Result<(), Status> {
+pub(super) async fn listen(channel: &Channel, api: &GuestApi, images: &ImageStore) -> Result<(), Status> {
     let mut client = TaskAccessClient::new(channel.clone());
     let mut offers = client.listen_for_tunnels(pb::Empty {}).await?.into_inner();
     let mut tunnels = JoinSet::new();
     while let Some(offer) = offers.message().await? {
         while tunnels.try_join_next().is_some() {}
         if tunnels.len() < TUNNELS_MAX {
-            let accepting = accept(client.clone(), offer, api.clone());
+            let accepting: BoxFuture<'static, Result<(), Status>> = match offer.image_digest.is_empty() {
+                true => Box::pin(accept(client.clone(), offer, api.clone())),
+                false => Box::pin(super::image_copy::send(client.clone(), offer, images.clone())),
+            };
             tunnels.spawn(async { accepting.await.inspect_err(|status| tracing::debug!(%status, "a tunnel broke")) });
         }
     }

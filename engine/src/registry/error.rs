@@ -157,6 +157,17 @@ impl RegistryError {
         matches!(self, Self::Image(ImageError::NoSpace { .. } | ImageError::Disk { .. }))
     }
 
+    /// Returns whether the registry gave no usable answer. It has then neither denied access nor
+    /// said that the image is missing.
+    #[must_use]
+    pub fn is_unavailable(&self) -> bool {
+        match self {
+            Self::Pull { source, .. } => source.is_unavailable(),
+            Self::Unreachable { .. } => true,
+            other => other.is_temporary(),
+        }
+    }
+
     /// Returns whether the registry said that the image does not exist or that a login is needed.
     #[must_use]
     pub fn is_not_found(&self) -> bool {

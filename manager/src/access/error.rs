@@ -58,6 +58,15 @@ pub enum AccessError {
         /// Maximum number of tunnels.
         max: usize,
     },
+    /// The task does not name an image with the requested digest.
+    #[error("copy an image for task {task}: the task has no image with this digest")]
+    OtherImage {
+        /// The task.
+        task: TaskId,
+    },
+    /// Too many images are being copied, or the node has asked too often.
+    #[error("copy the image: there are too many copies just now; try again in a few seconds")]
+    TooManyCopies,
     /// One end of a tunnel has disconnected before the end of its data, or this manager stops.
     #[error("keep the tunnel open: it broke before all data had arrived")]
     Broken,

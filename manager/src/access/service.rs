@@ -1,5 +1,7 @@
 //! The RPCs for the data of tasks, and the two ends of a tunnel.
 
+mod copies;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::ready;
@@ -23,6 +25,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::AccessError;
 use super::attachment::AttachmentRate;
+use super::images::CopyLimits;
 use super::rules::{OwnTask, denies_privileges, file_changes, target};
 use crate::caller::{Caller, ForwardedBy};
 use crate::limits::{NETWORK_REPORT_BYTES_MAX, TUNNELS_MAX};
@@ -56,6 +59,7 @@ pub struct AccessService {
     permits: Arc<Semaphore>,
     tunnels: Arc<Mutex<TunnelTable>>,
     attachments: Arc<Mutex<AttachmentRate>>,
+    copies: Arc<Mutex<CopyLimits>>,
 }
 
 #[derive(Debug, Default)]
@@ -119,7 +123,7 @@ impl AccessService {
     #[must_use]
     pub fn new(store: Store, own: NodeId, stop: CancellationToken) -> Self {
         let permits = Arc::new(Semaphore::new(TUNNELS_MAX));
-        Self { store, own, stop, permits, tunnels: Arc::default(), attachments: Arc::default() }
+        Self { store, own, stop, permits, tunnels: Arc::default(), attachments: Arc::default(), copies: Arc::default() }
     }
 
     fn calling_node<T>(&self, request: &Request<T>) -> Result<NodeId, AccessError> {
@@ -237,6 +241,7 @@ impl TaskAccess for AccessService {
     type GetTaskFilesStream = Replies<pb::TaskFile>;
     type WatchFilesStream = Replies<pb::FileChanges>;
     type ListenForTunnelsStream = Replies<pb::TunnelOffer>;
+    type CopyImageStream = Replies<pb::TunnelPart>;
     type AcceptTunnelStream = Replies<pb::TunnelPart>;
 
     async fn get_task_files(
@@ -268,6 +273,15 @@ impl TaskAccess for AccessService {
         let task = TaskId::from_bytes(&request.task).map_err(AccessError::Id)?;
         let login = OwnTask::find(&self.store.read(), node, task)?.login(&request.registry);
         Ok(Response::new(pb::TaskLoginReply { login }))
+    }
+
+    async fn list_image_sources(&self, request: Request<pb::TaskImage>) -> Result<Response<pb::ImageSources>, Status> {
+        Ok(Response::new(self.image_sources(self.calling_node(&request)?, request.get_ref())?))
+    }
+
+    async fn copy_image(&self, request: Request<Parts>) -> Result<Response<Self::CopyImageStream>, Status> {
+        let node = self.calling_node(&request)?;
+        self.open_copy(node, request.into_inner()).await
     }
 
     async fn set_attachment(

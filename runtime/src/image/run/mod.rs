@@ -4,13 +4,14 @@
 //! from `load.rs` (saved images, which `archive_contents.rs` reads), `receive.rs` (registries),
 //! `commit_layer.rs` (containers) and `builtin.rs` (`skep/hello`). They go to `archive.rs` (saved
 //! images) and `send.rs` (registries). `describe.rs` returns details, and `remove.rs` removes
-//! images.
+//! images. `copy.rs` copies an image between the stores of two machines.
 
 mod archive;
 mod archive_contents;
 mod builtin;
 mod commit;
 mod commit_layer;
+mod copy;
 mod describe;
 mod load;
 mod receive;

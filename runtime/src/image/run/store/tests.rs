@@ -12,6 +12,7 @@ use crate::image::ArchiveRefusal;
 
 mod archives;
 mod committing;
+mod copying;
 mod hostile;
 mod loading;
 mod mutations;

@@ -1,0 +1,170 @@
+//! Gets an image from another node if its registry is unavailable, and sends images to other nodes.
+//! A tunnel through the leader carries the bytes. The image store verifies them.
+
+use std::convert::Infallible;
+use std::io;
+use std::os::unix::net::UnixStream as BlockingStream;
+use std::time::Duration;
+
+use skep_image_reference::ImageReference;
+use skep_proto::chain::chain;
+use skep_proto::model::TaskId;
+use skep_proto::pb;
+use skep_proto::pb::task_access_client::TaskAccessClient;
+use skep_runtime::image::{Digest, ImageError, ImageStore};
+use tokio::net::UnixStream;
+use tokio::sync::{Mutex, mpsc};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
+
+use super::manager::ManagerLink;
+use super::tunnel::{outgoing, relay};
+
+/// Maximum time in which the leader or the other node sends nothing, or reads nothing. Then the
+/// copy fails.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// Delay before the next request while the leader has too many copies.
+const BUSY_DELAY: Duration = Duration::from_secs(2);
+
+/// Maximum number of requests while the leader has too many copies. After these ten minutes, the
+/// task fails.
+const BUSY_ATTEMPTS_MAX: u32 = 300;
+
+/// The reason why this node did not get an image from another node.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CopyError {
+    #[error("none of the {asked} nodes that were asked has it")]
+    Missing { asked: usize },
+    #[error("{}", .0.message())]
+    Manager(#[from] Status),
+    #[error("receive it from {node}: {}", chain(.cause))]
+    Receive { node: String, cause: ImageError },
+}
+
+impl CopyError {
+    /// Returns whether a copy from any other node would fail, too.
+    fn is_final(&self) -> bool {
+        match self {
+            Self::Manager(status) => matches!(status.code(), Code::FailedPrecondition | Code::ResourceExhausted),
+            Self::Receive { cause, .. } => matches!(cause, ImageError::NoSpace { .. } | ImageError::Disk { .. }),
+            Self::Missing { .. } => false,
+        }
+    }
+}
+
+/// Receives images from other nodes.
+#[derive(Debug)]
+pub(super) struct ImageReceiver {
+    images: ImageStore,
+    /// Held during a copy. So several tasks with the same image cause only one copy.
+    turn: Mutex<()>,
+}
+
+impl ImageReceiver {
+    pub(super) fn new(images: ImageStore) -> Self {
+        Self { images, turn: Mutex::default() }
+    }
+
+    /// Asks one node after the other for an image of a task. `name` must contain a digest.
+    pub(super) async fn fetch(&self, manager: &ManagerLink, task: TaskId, name: &ImageReference) -> Result<(), CopyError> {
+        let _turn = self.turn.lock().await;
+        if self.images.contains(&name.to_string()) {
+            return Ok(());
+        }
+        let image = &pb::TaskImage { task: task.to_bytes(), digest: name.digest().unwrap_or_default().to_owned() };
+        let reply = manager.ask(|mut client| async move { client.list_image_sources(image.clone()).await }).await?;
+        let sources = reply.into_inner().sources;
+        let mut failure = CopyError::Missing { asked: sources.len() };
+        for pb::ImageSource { node, hostname } in sources {
+            let start = pb::ImageCopyStart { image: Some(image.clone()), source: node };
+            match self.receive(manager, start, name, &hostname).await {
+                Ok(true) => {
+                    tracing::info!(task.id = %task, image = %name, node = %hostname, "another node has sent the image");
+                    return Ok(());
+                }
+                Ok(false) => {}
+                Err(error) if error.is_final() => return Err(error),
+                Err(error) => {
+                    tracing::warn!(task.id = %task, image = %name, %error, "the copy of an image has failed");
+                    failure = error;
+                }
+            }
+        }
+        Err(failure)
+    }
+
+    /// Receives an image from one node. Returns whether this node had the image.
+    async fn receive(
+        &self,
+        manager: &ManagerLink,
+        start: pb::ImageCopyStart,
+        name: &ImageReference,
+        hostname: &str,
+    ) -> Result<bool, CopyError> {
+        let (out, inbound) = open(manager, start).await?;
+        let (mut near, far) = socket_pair().map_err(Status::from)?;
+        let (images, name) = (self.images.clone(), name.clone());
+        let receiving = spawn_blocking(move || images.receive_copy(&name, far));
+        let relaying = async move {
+            // The thread reports a broken tunnel, because it reads the end of its socket too early.
+            let _ = relay(&mut near, out, inbound).await;
+            drop(near);
+            std::future::pending::<Infallible>().await
+        };
+        let received = tokio::select! {
+            received = receiving => received.map_err(|error| Status::internal(error.to_string()))?,
+            never = relaying => match never {},
+        };
+        received.map(|image| image.is_some()).map_err(|cause| CopyError::Receive { node: hostname.to_owned(), cause })
+    }
+}
+
+/// Opens a tunnel to the sender. Waits while the leader has too many copies.
+async fn open(
+    manager: &ManagerLink,
+    start: pb::ImageCopyStart,
+) -> Result<(mpsc::Sender<pb::TunnelPart>, Streaming<pb::TunnelPart>), Status> {
+    let mut attempts = 0;
+    loop {
+        let mut client = manager.ask(|client| std::future::ready(Ok(client))).await?;
+        let (out, parts) = outgoing(pb::TunnelPart { copy: Some(Box::new(start.clone())), ..Default::default() });
+        let reply = timeout(SILENCE_MAX, client.copy_image(parts)).await;
+        attempts += 1;
+        match reply.map_err(|_| Status::unavailable("the manager does not answer"))? {
+            Err(status) if status.code() == Code::ResourceExhausted && attempts < BUSY_ATTEMPTS_MAX => {}
+            reply => return Ok((out, reply?.into_inner())),
+        }
+        sleep(BUSY_DELAY).await;
+    }
+}
+
+/// Accepts a tunnel, and sends the image that the leader names in its offer.
+pub(super) async fn send(
+    mut client: TaskAccessClient<Channel>,
+    offer: pb::TunnelOffer,
+    images: ImageStore,
+) -> Result<(), Status> {
+    let digest = Digest::parse(&offer.image_digest).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let (out, parts) = outgoing(pb::TunnelPart { id: offer.id, ..Default::default() });
+    let inbound = client.accept_tunnel(parts).await?.into_inner();
+    let (mut near, far) = socket_pair()?;
+    let sending = spawn_blocking(move || images.send_copy(&digest, far));
+    let relayed = relay(&mut near, out, inbound).await;
+    drop(near);
+    if let Ok(Err(error)) = sending.await {
+        tracing::warn!(digest = %offer.image_digest, node = %offer.user, %error, "an image could not be sent to another node");
+    }
+    relayed
+}
+
+/// Returns the socket for the tunnel, and the connected socket for the thread of the image store.
+fn socket_pair() -> io::Result<(UnixStream, BlockingStream)> {
+    let (near, far) = BlockingStream::pair()?;
+    far.set_read_timeout(Some(SILENCE_MAX))?;
+    far.set_write_timeout(Some(SILENCE_MAX))?;
+    near.set_nonblocking(true)?;
+    Ok((UnixStream::from_std(near)?, far))
+}

@@ -1,0 +1,108 @@
+//! Gets the images of a task: from this node, from their registry, or from another node.
+
+use skep_engine::registry::{PullRequest, RegistryError};
+use skep_image_reference::ImageReference;
+use skep_proto::model::{ContainerSpec, TaskId};
+use skep_runtime::image::{ImageError, parse_reference};
+
+use super::RuntimeExecutor;
+use crate::executor::image_copy::CopyError;
+use crate::order::FaultKind;
+use crate::sys::ExecError;
+
+impl RuntimeExecutor {
+    /// Makes sure that this node has one of the images of a task. If the image is already present,
+    /// the registry is not contacted. If the pull fails, falls back to an older local image with
+    /// the same name.
+    pub(super) async fn fetch_one_image(&self, task: TaskId, container: &ContainerSpec) -> Result<(), ExecError> {
+        let images = self.runtime.images();
+        let has_name = images.contains(&container.image);
+        let Some(name) = image_to_pull(container, has_name) else { return Ok(()) };
+        if images.contains(&container.image_digest) {
+            return Ok(());
+        }
+        let failed = |kind, source| ExecError { action: "pull the image", kind, source };
+        let name = name.map_err(|error| failed(FaultKind::Task, Box::new(error)))?;
+        tracing::info!(task.id = %task, image = %name, "this node has no such image; pulling it");
+        match self.pull_or_copy(task, name).await {
+            Ok(()) => Ok(()),
+            Err(error) if has_name => {
+                let error = skep_proto::chain::chain(&error).to_string();
+                tracing::warn!(task.id = %task, %error, "the image cannot be pulled; using the local one with the same name");
+                Ok(())
+            }
+            Err(error) => Err(failed(FaultKind::Node, Box::new(error))),
+        }
+    }
+
+    /// Pulls an image. If the registry is unavailable, gets the image from another node. This needs a
+    /// digest, because other nodes are not trusted.
+    async fn pull_or_copy(&self, task: TaskId, name: ImageReference) -> Result<(), MissingImage> {
+        let Err(source) = self.pull(task, name.clone()).await else { return Ok(()) };
+        if !source.is_unavailable() || name.digest().is_none() {
+            return Err(MissingImage::Registry(source));
+        }
+        let copied = Box::pin(self.receiver.fetch(&self.supervisor.manager, task, &name)).await;
+        copied.map_err(|copy| MissingImage::Nodes { copy: Box::new(copy), source })
+    }
+
+    /// Pulls an image with the newest registry login of the task's service. Without a session,
+    /// first tries an anonymous pull, so that a public image needs no manager.
+    async fn pull(&self, task: TaskId, name: ImageReference) -> Result<(), RegistryError> {
+        let manager = &self.supervisor.manager;
+        let pull = |credentials| self.registries.pull(PullRequest { name: name.clone(), platform: None, credentials });
+        if !manager.has_session() && pull(None).finish().await.is_ok() {
+            return Ok(());
+        }
+        let credentials = manager.login(task, name.registry()).await;
+        pull(credentials).finish().await.map(drop)
+    }
+}
+
+/// Returns the name of the image to pull for a container. If the specification pins a digest, the
+/// node needs exactly that image. Otherwise, any image with the right name is sufficient, so the
+/// result is `None` if the node already has one (`has_name`).
+fn image_to_pull(container: &ContainerSpec, has_name: bool) -> Option<Result<ImageReference, ImageError>> {
+    let from_registry = ImageReference::parse(&container.image_digest).ok().filter(|name| name.digest().is_some());
+    match from_registry {
+        Some(name) => Some(Ok(name)),
+        None if has_name => None,
+        None => Some(parse_reference(&container.image)),
+    }
+}
+
+/// The image of a task is missing and cannot be pulled.
+#[derive(Debug, thiserror::Error)]
+enum MissingImage {
+    #[error("this node has no such image")]
+    Registry(#[source] RegistryError),
+    #[error("this node has no such image, and no other node has sent it ({copy})")]
+    Nodes { copy: Box<CopyError>, source: RegistryError },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn image_is_pulled_by_digest_if_the_digest_is_known() {
+        let digest = format!("sha256:{}", "0".repeat(64));
+        let pulled = |image: &str, image_digest: &str, has_name| {
+            let container =
+                ContainerSpec { image: image.into(), image_digest: image_digest.into(), ..ContainerSpec::default() };
+            image_to_pull(&container, has_name).map(|name| name.unwrap().to_string())
+        };
+        let content = format!("reg.io/web@{digest}");
+        let exact = Some(format!("reg.io/web:latest@{digest}"));
+        assert_eq!(pulled("reg.io/web:1", &content, true), exact);
+        assert_eq!(pulled("reg.io/web:1", &content, false), exact);
+        for loaded in ["", digest.as_str()] {
+            assert_eq!(
+                pulled("web:1", loaded, true),
+                None,
+                "an image without a registry digest is pulled only if its name is missing"
+            );
+            assert_eq!(pulled("web:1", loaded, false).as_deref(), Some("web:1"));
+        }
+    }
+}

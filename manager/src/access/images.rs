@@ -1,0 +1,172 @@
+//! Decides which images a node may get from other nodes, which nodes it asks, and when.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_proto::model::{ContainerSpec, Moment, MountKind, NodeId, Task, TaskId, TaskState};
+use skep_proto::pb;
+
+use super::AccessError;
+use super::rules::OwnTask;
+use crate::limits::{ALLOWANCE, IMAGE_COPIES_MAX, IMAGE_COPIES_PER_NODE_MAX, IMAGE_REQUEST_PRICE};
+use crate::store::State;
+
+/// Maximum number of nodes that a node asks for one image. Then its task fails.
+const SOURCES_MAX: usize = 8;
+
+/// Maximum number of sources that are chosen because of their tasks. The other places are for
+/// managers and other nodes, because an operator may have pulled the image there.
+const USERS_MAX: usize = 4;
+
+/// Maximum number of tasks, and of nodes, that one search reads.
+const SEARCHED_MAX: usize = 2_000;
+
+/// Returns whether a container names the image with this registry digest.
+fn uses(container: &ContainerSpec, digest: &str) -> bool {
+    let mounted = container.mounts.iter().filter(|mount| mount.kind == MountKind::Image).map(|mount| &mount.source);
+    let mut names = [&container.image_digest, &container.image].into_iter().chain(mounted);
+    names.any(|name| name.rsplit_once('@').is_some_and(|(_, named)| named == digest))
+}
+
+fn container<'a>(state: &'a State, task: &Task) -> Option<&'a ContainerSpec> {
+    Some(&state.service(task.service)?.revision_of(task)?.task.container)
+}
+
+/// Returns the task for which a node may get an image.
+///
+/// # Errors
+/// If the task should not run on this node, or does not name the image.
+pub fn permit<'a>(state: &'a State, node: NodeId, image: &pb::TaskImage) -> Result<&'a Task, AccessError> {
+    let id = TaskId::from_bytes(&image.task)?;
+    OwnTask::find(state, node, id)?;
+    let names_image = |task: &&Task| container(state, task).is_some_and(|spec| uses(spec, &image.digest));
+    state.task(id).filter(names_image).ok_or(AccessError::OtherImage { task: id })
+}
+
+/// Returns the nodes that may have an image of a task. The managers do not know the images of nodes.
+/// So nodes that have run the service with this image come first, then managers, then other nodes.
+#[must_use]
+pub fn sources(state: &State, task: &Task, digest: &str) -> Vec<NodeId> {
+    let platform = task.node.and_then(|id| state.node(id)).map(|node| &node.description.platform);
+    let can_send = |id: &NodeId| {
+        let is_similar = state.node(*id).is_some_and(|it| it.has_contact() && Some(&it.description.platform) == platform);
+        is_similar && Some(*id) != task.node
+    };
+    let has_used = |other: &&Task| {
+        let has_started = other.status.state == TaskState::Running || !other.status.container_id.is_empty();
+        has_started && container(state, other).is_some_and(|spec| uses(spec, digest))
+    };
+    let users = state.tasks_of(task.service).take(SEARCHED_MAX).filter(has_used).filter_map(|other| other.node);
+    let mut users: Vec<NodeId> = users.filter(can_send).collect();
+    // Each task gets another order, so that many receivers do not ask the same sender.
+    users.sort_unstable_by_key(|id| id.bits() ^ task.id.bits());
+    users.dedup();
+    let others = state.managers().chain(state.nodes().take(SEARCHED_MAX)).map(|node| node.id).filter(can_send);
+    let mut seen = BTreeSet::new();
+    users.into_iter().take(USERS_MAX).chain(others).filter(|id| seen.insert(*id)).take(SOURCES_MAX).collect()
+}
+
+/// Limits the copies that run at the same time, and how often each node asks.
+#[derive(Debug, Default)]
+pub struct CopyLimits {
+    /// The receiver of each running copy.
+    running: Vec<NodeId>,
+    /// The time at which the cost counter of each node is zero again.
+    clear_at: BTreeMap<NodeId, Moment>,
+}
+
+impl CopyLimits {
+    /// Counts one call of a node.
+    ///
+    /// # Errors
+    /// If the node has made too many calls.
+    pub fn admit(&mut self, node: NodeId, now: Moment) -> Result<(), AccessError> {
+        let clear_at = self.clear_at.entry(node).or_default();
+        *clear_at = (*clear_at).clamp(now, now + ALLOWANCE);
+        if clear_at.since(now) + IMAGE_REQUEST_PRICE > ALLOWANCE {
+            return Err(AccessError::TooManyCopies);
+        }
+        *clear_at = *clear_at + IMAGE_REQUEST_PRICE;
+        Ok(())
+    }
+
+    /// Counts a copy to a node, until [`Self::end`] is called.
+    ///
+    /// # Errors
+    /// If this node or all nodes together receive too many images.
+    pub fn begin(&mut self, node: NodeId) -> Result<(), AccessError> {
+        let own = self.running.iter().filter(|other| **other == node).count();
+        if own >= IMAGE_COPIES_PER_NODE_MAX || self.running.len() >= IMAGE_COPIES_MAX {
+            return Err(AccessError::TooManyCopies);
+        }
+        self.running.push(node);
+        Ok(())
+    }
+
+    /// Ends one copy to a node.
+    pub fn end(&mut self, node: NodeId) {
+        if let Some(position) = self.running.iter().position(|other| *other == node) {
+            self.running.swap_remove(position);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::model::{DesiredState, Mode, NodeState, Slot};
+
+    use super::*;
+    use crate::fixture::{World, node_id, spec};
+
+    const DIGEST: &str = "sha256:aa";
+
+    /// Returns a cluster with twelve nodes, and a task on each of the nodes 1, 9 and 10.
+    fn world() -> (World, [TaskId; 3]) {
+        let (mut world, mut spec) = (World::new(12), spec(Mode::Global));
+        world.create_cluster(5);
+        spec.task.container.image_digest = format!("reg.io/web@{DIGEST}");
+        let service = world.create(spec);
+        let tasks = [1, 9, 10].map(|number| world.task(service, Slot::Node(node_id(number))));
+        world.place();
+        (world, tasks)
+    }
+
+    #[test]
+    fn node_may_get_only_the_image_of_its_own_living_task() {
+        let (mut world, [task, ..]) = world();
+        let ask = |world: &World, node, digest: &str| {
+            let image = pb::TaskImage { task: task.to_bytes(), digest: digest.to_owned() };
+            permit(&world.state, node_id(node), &image).map(|task| task.id)
+        };
+        assert_eq!(ask(&world, 1, DIGEST), Ok(task));
+        for other in ["sha256:bb", "aa", ""] {
+            assert_eq!(ask(&world, 1, other), Err(AccessError::OtherImage { task }));
+        }
+        assert_eq!(ask(&world, 9, DIGEST), Err(AccessError::NotOnNode { task }));
+        world.set_desired(task, DesiredState::Shutdown);
+        assert_eq!(ask(&world, 1, DIGEST), Err(AccessError::NotOnNode { task }));
+    }
+
+    #[test]
+    fn node_that_runs_the_image_is_asked_first_and_unsuitable_nodes_are_not_asked() {
+        let (mut world, [task, _, running]) = world();
+        world.report(running, TaskState::Running);
+        world.set_node_state(2, NodeState::Down);
+        world.edit_node(3, |node| node.description.platform.architecture = "aarch64".into());
+        let found = sources(&world.state, world.state.task(task).unwrap(), DIGEST);
+        assert_eq!((found[0], found.len()), (node_id(10), SOURCES_MAX));
+        assert!([1, 2, 3].iter().all(|number| !found.contains(&node_id(*number))), "{found:?}");
+    }
+
+    #[test]
+    fn one_node_cannot_use_up_the_copies_of_other_nodes() {
+        let mut limits = CopyLimits::default();
+        let begun = |limits: &mut CopyLimits, node| (0..9).filter(|_| limits.begin(node_id(node)).is_ok()).count();
+        assert_eq!(begun(&mut limits, 1), IMAGE_COPIES_PER_NODE_MAX);
+        let others: usize = (2..100).map(|node| begun(&mut limits, node)).sum();
+        assert_eq!(others, IMAGE_COPIES_MAX - IMAGE_COPIES_PER_NODE_MAX);
+        limits.end(node_id(1));
+        assert_eq!(begun(&mut limits, 200), 1);
+        let mut admitted = |node| (0..1_000).filter(|_| limits.admit(node_id(node), Moment(5_000)).is_ok()).count();
+        assert_eq!((admitted(1), admitted(2)), (100, 100));
+    }
+}

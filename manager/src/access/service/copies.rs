@@ -1,0 +1,60 @@
+//! The RPCs with which a node gets an image from another node.
+
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use parking_lot::Mutex;
+use skep_proto::model::NodeId;
+use skep_proto::pb;
+use tokio::time::sleep;
+use tonic::{Response, Status};
+
+use super::{AccessService, Parts, Replies, new_offer, relayed};
+use crate::access::AccessError;
+use crate::access::images::{CopyLimits, permit, sources};
+use crate::limits::IMAGE_COPY_TIME_MAX;
+use crate::sys;
+
+/// A copy to a node. It is counted until this value is dropped.
+struct RunningCopy(Arc<Mutex<CopyLimits>>, NodeId);
+
+impl Drop for RunningCopy {
+    fn drop(&mut self) {
+        self.0.lock().end(self.1);
+    }
+}
+
+impl AccessService {
+    pub(super) fn image_sources(&self, node: NodeId, image: &pb::TaskImage) -> Result<pb::ImageSources, AccessError> {
+        self.copies.lock().admit(node, sys::now())?;
+        let found = {
+            let state = self.store.read();
+            sources(&state, permit(&state, node, image)?, &image.digest)
+        };
+        let source = |id: NodeId| pb::ImageSource { node: id.to_bytes(), hostname: self.hostname(id) };
+        Ok(pb::ImageSources { sources: found.into_iter().map(source).collect() })
+    }
+
+    /// Connects `node` with the sender that its first message names. The offer to the sender contains
+    /// the checked digest, so the receiver cannot ask for another image in the tunnel.
+    pub(super) async fn open_copy(
+        &self,
+        node: NodeId,
+        mut from_receiver: Parts,
+    ) -> Result<Response<Replies<pb::TunnelPart>>, Status> {
+        self.copies.lock().admit(node, sys::now())?;
+        let start = from_receiver.message().await?.and_then(|part| part.copy).ok_or(AccessError::NoStart)?;
+        let source = NodeId::from_bytes(&start.source).map_err(AccessError::Id)?;
+        let image = start.image.ok_or(AccessError::NoStart)?;
+        let task = permit(&self.store.read(), node, &image)?.id;
+        self.copies.lock().begin(node)?;
+        let running = RunningCopy(Arc::clone(&self.copies), node);
+        tracing::info!(digest = %image.digest, task.id = %task, node.id = %node, source.id = %source, "a node asks another node for an image");
+        let offer = pb::TunnelOffer { user: self.hostname(node), image_digest: image.digest, ..new_offer() };
+        let from_source = self.connect(source, offer, from_receiver.boxed()).await?;
+        let parts = relayed(from_source.take_until(sleep(IMAGE_COPY_TIME_MAX)), &self.stop).inspect(move |_| {
+            let _held = &running;
+        });
+        Ok(Response::new(parts.boxed()))
+    }
+}
