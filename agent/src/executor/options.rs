@@ -86,6 +86,7 @@ fn add_privileges(spec: &mut ContainerSpec, wanted: &Privileges) {
     (namespaces.pid, namespaces.ipc) = (mode(wanted.host_pid), mode(wanted.host_ipc));
     (namespaces.uts, namespaces.cgroup) = (mode(wanted.host_uts), mode(wanted.host_cgroup));
     (spec.privileged, spec.no_new_privileges) = (wanted.privileged, wanted.no_new_privileges);
+    spec.apparmor.clone_from(&wanted.apparmor);
     spec.seccomp = match wanted.seccomp.as_str() {
         "" => SeccompProfile::Default,
         UNCONFINED => SeccompProfile::Unconfined,

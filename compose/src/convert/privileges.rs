@@ -29,7 +29,7 @@ impl Converter<'_> {
         let text = field.text()?;
         match text.split_once(['=', ':']).unwrap_or((&text, "true")) {
             ("no-new-privileges", value @ ("true" | "false")) => privileges.no_new_privileges = value == "true",
-            ("apparmor", "docker-default") | ("seccomp", "builtin") => {}
+            ("seccomp", "builtin") => {}
             ("apparmor", profile) => profile.clone_into(&mut privileges.apparmor),
             ("seccomp", "unconfined") => "unconfined".clone_into(&mut privileges.seccomp),
             ("seccomp", path) => {

@@ -203,7 +203,7 @@ pub struct Privileges {
     pub no_new_privileges: bool,
     /// A profile in Docker's JSON format, or [`UNCONFINED`]. Empty for the default profile.
     pub seccomp: String,
-    /// Empty or [`UNCONFINED`].
+    /// Name of an AppArmor profile that is loaded on the nodes. Empty or [`UNCONFINED`]: no profile.
     pub apparmor: String,
     /// Devices of the node that the container can use.
     pub devices: Vec<Device>,

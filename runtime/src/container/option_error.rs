@@ -69,6 +69,14 @@ pub enum OptionError {
         /// Why the filter is not valid.
         reason: String,
     },
+    /// The AppArmor profile cannot be used.
+    #[error("use the AppArmor profile {name:?}: {reason}")]
+    AppArmor {
+        /// Name of the profile.
+        name: String,
+        /// The reason.
+        reason: &'static str,
+    },
     /// The value `oom_score_adj` for the out-of-memory killer is not valid.
     #[error("set the preference of the out-of-memory killer to {value}: it must be between -1000 and 1000")]
     OomScore {

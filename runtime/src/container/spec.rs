@@ -147,6 +147,9 @@ pub struct ContainerSpec {
     pub no_new_privileges: bool,
     /// The system call filter.
     pub seccomp: SeccompProfile,
+    /// Name of an AppArmor profile that is loaded in the kernel. Empty or `unconfined`: no profile.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub apparmor: String,
     /// Whether the container can access the paths in `/proc` and `/sys` that Docker normally hides
     /// or protects.
     pub show_system_paths: bool,

@@ -25,6 +25,9 @@ pub struct ShimOptions {
     pub no_new_privileges: bool,
     /// The system call filter.
     pub filter: FilterChoice,
+    /// The AppArmor profile of the program and of exec programs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub apparmor: Option<String>,
     /// Limits for each process that differ from the defaults.
     pub limits: Vec<ProcessLimit>,
     /// Value that the kernel adds to the out-of-memory score of the program. If no memory is left,
@@ -115,6 +118,7 @@ impl ShimOptions {
         has_init: false,
         no_new_privileges: false,
         filter: FilterChoice::Default,
+        apparmor: None,
         limits: Vec::new(),
         oom_score_adj: 0,
     };

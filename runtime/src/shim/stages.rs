@@ -16,6 +16,9 @@ pub enum InitStage {
     /// Sets the parent death signal: the kernel then kills this process when the shim ends. This
     /// comes before all slow steps, so that the process never continues without its shim.
     SetDeathSignal,
+    /// Chooses the AppArmor profile that `execve` applies. This comes before `pivot_root`, because a
+    /// container could replace the files of its own `/proc`. *Source:* CVE-2019-16884.
+    ChooseProfile,
     /// Joins the namespaces of other containers. This step needs the machine's `/proc`, so it comes
     /// before `pivot_root`.
     JoinNamespaces,
@@ -76,11 +79,12 @@ pub enum InitStage {
 }
 
 /// All steps, in the order in which they run.
-pub const INIT_STAGES: [InitStage; 23] = [
+pub const INIT_STAGES: [InitStage; 24] = [
     InitStage::JoinCgroups,
     InitStage::UnshareCgroups,
     InitStage::Detach,
     InitStage::SetDeathSignal,
+    InitStage::ChooseProfile,
     InitStage::JoinNamespaces,
     InitStage::Hostname,
     InitStage::OpenMounts,
@@ -111,6 +115,7 @@ impl InitStage {
             Self::JoinCgroups
             | Self::Detach
             | Self::SetDeathSignal
+            | Self::ChooseProfile
             | Self::EnterRoot
             | Self::FindUser
             | Self::PrepareStreams
@@ -143,6 +148,7 @@ impl InitStage {
             Self::UnshareCgroups => "create a cgroup namespace",
             Self::Detach => "create a session",
             Self::SetDeathSignal | Self::SetDeathSignalAgain => "set the parent death signal",
+            Self::ChooseProfile => "use the AppArmor profile",
             Self::JoinNamespaces => "join the namespaces of the container",
             Self::Hostname => "set the hostname",
             Self::EnterRoot => "mount the root filesystem",
@@ -221,6 +227,7 @@ mod tests {
     fn image_files_are_used_only_after_the_root_directory_is_changed() {
         assert!(at(InitStage::EnterRoot) < at(InitStage::MountFilesystems));
         assert!(at(InitStage::EnterRoot) < at(InitStage::FindUser));
+        assert!(at(InitStage::ChooseProfile) < at(InitStage::EnterRoot));
         assert!(at(InitStage::MountFilesystems) < at(InitStage::PrepareStreams));
     }
 

@@ -6,6 +6,7 @@
 #![expect(clippy::disallowed_methods, clippy::unwrap_used, reason = "tests touch files and wait; the runner prints")]
 
 mod adoption;
+mod apparmor;
 mod exec;
 mod files;
 mod home;
@@ -56,6 +57,7 @@ fn main() -> ExitCode {
         mounts::TESTS,
         namespaces::TESTS,
         privileges::TESTS,
+        apparmor::TESTS,
         home::TESTS,
         files::TESTS,
     ];

@@ -60,7 +60,7 @@ struct PrivilegeFlags {
     /// Give extended privileges to the containers
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     privileged: Option<bool>,
-    /// Security options: no-new-privileges[=false], seccomp=unconfined|builtin|FILE
+    /// Security options: no-new-privileges[=false], seccomp=unconfined|builtin|FILE, apparmor=PROFILE|unconfined
     #[arg(long, value_name = "OPTION", value_parser = parse_security_option)]
     security_opt: Vec<SecurityOption>,
     /// PID namespace to use
@@ -126,7 +126,8 @@ fn parse_security_option(text: &str) -> Result<SecurityOption, String> {
             SecurityOption::Seccomp(fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))?)
         }
         ("apparmor", profile) => SecurityOption::AppArmor(profile.to_owned()),
-        _ => return Err("the option must be no-new-privileges, seccomp=PROFILE or apparmor=unconfined".to_owned()),
+        ("label", _) => return Err("this version of Skep supports no SELinux labels".to_owned()),
+        _ => return Err("the option must be no-new-privileges, seccomp=PROFILE or apparmor=PROFILE".to_owned()),
     })
 }
 

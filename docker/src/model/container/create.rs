@@ -179,6 +179,7 @@ fn add_isolation(spec: &mut ContainerSpec, body: &ContainerBody, context: &Creat
     spec.namespaces = isolation.namespaces;
     spec.no_new_privileges = isolation.no_new_privileges;
     spec.seccomp = isolation.seccomp;
+    spec.apparmor = isolation.apparmor;
     spec.show_system_paths = isolation.show_system_paths;
     spec.cap_add = capabilities("CapAdd", host.cap_add.as_deref())?;
     spec.cap_drop = capabilities("CapDrop", host.cap_drop.as_deref())?;

@@ -32,7 +32,7 @@ pub(crate) struct ContainerInspect {
     platform: &'static str,
     mount_label: &'static str,
     process_label: &'static str,
-    app_armor_profile: &'static str,
+    app_armor_profile: String,
     #[serde(rename = "ExecIDs")]
     exec_ids: Option<Vec<String>>,
     host_config: HostConfig,
@@ -146,7 +146,7 @@ impl ContainerInspect {
             platform: "linux",
             mount_label: "",
             process_label: "",
-            app_armor_profile: "",
+            app_armor_profile: container.config.spec.apparmor.clone(),
             exec_ids: Some(container.execs.clone()).filter(|execs| !execs.is_empty()),
             host_config,
             graph_driver: GraphDriver { data: BTreeMap::from([("UpperDir", upper)]), name: "overlay2" },

@@ -12,6 +12,7 @@ pub(super) struct Isolation {
     pub(super) namespaces: Namespaces,
     pub(super) no_new_privileges: bool,
     pub(super) seccomp: SeccompProfile,
+    pub(super) apparmor: String,
     pub(super) show_system_paths: bool,
 }
 
@@ -42,9 +43,9 @@ fn add_option(isolation: &mut Isolation, option: &str) -> Result<(), &'static st
             isolation.seccomp = SeccompProfile::Custom(profile.to_owned());
         }
         ("systempaths", "unconfined") => isolation.show_system_paths = true,
-        // Containers never have an AppArmor profile or an SELinux label.
-        ("apparmor", "unconfined") | ("label", "disable") => {}
-        ("apparmor", _) => return Err(": this version of Skep supports no AppArmor profiles"),
+        ("apparmor", profile) if !profile.is_empty() => profile.clone_into(&mut isolation.apparmor),
+        // Containers never get an SELinux label.
+        ("label", "disable") => {}
         ("label", _) => return Err(": this version of Skep supports no SELinux labels"),
         _ => return Err(""),
     }
@@ -153,6 +154,8 @@ mod tests {
         let options = |options: &str| translate(&format!(r#"{{"HostConfig":{{"SecurityOpt":[{options}]}}}}"#));
         let isolation = options(r#""no-new-privileges","seccomp=unconfined","label:disable""#).unwrap();
         assert!(isolation.no_new_privileges && isolation.seccomp == SeccompProfile::Unconfined);
+        assert_eq!(options(r#""apparmor=web""#).unwrap().apparmor, "web");
+        assert!(options(r#""label=type:web_t""#).unwrap_err().ends_with("no SELinux labels"));
         let custom = options(r#""seccomp={\"defaultAction\":\"SCMP_ACT_ALLOW\"}""#).unwrap().seccomp;
         assert_eq!(custom, SeccompProfile::Custom(r#"{"defaultAction":"SCMP_ACT_ALLOW"}"#.to_owned()));
         assert_eq!(options(r#""nope=1""#).unwrap_err(), "invalid --security-opt 1: \"nope=1\"");

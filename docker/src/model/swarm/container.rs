@@ -168,6 +168,7 @@ fn privileges(part: &pb::Privileges) -> Value {
         "SELinuxContext": part.selinux_disabled.then(|| json!({"Disable": true})),
         "Seccomp": seccomp,
         "AppArmor": if part.apparmor == UNCONFINED { json!({"Mode": "disabled"}) } else { Value::Null },
+        "AppArmorProfile": if part.apparmor == UNCONFINED { Value::Null } else { text_or_null(&part.apparmor) },
         "Privileged": true_or_null(part.privileged),
         "Devices": each_or_null(&part.devices, device),
         "DeviceCgroupRules": or_null(part.device_rules.clone()),

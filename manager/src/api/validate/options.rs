@@ -74,8 +74,8 @@ fn ulimit(limit: &Ulimit) -> Result<(), Invalid> {
 
 fn privileges(spec: &ContainerSpec) -> Result<(), Invalid> {
     let Privileges { seccomp, apparmor, devices, device_rules, host_uts, .. } = &spec.privileges;
-    if !matches!(apparmor.as_str(), "" | UNCONFINED) {
-        return refuse("the AppArmor profile", apparmor, "this version of Skep supports no AppArmor profiles");
+    if apparmor.len() > 255 || apparmor.contains(char::is_control) {
+        return refuse("the AppArmor profile", apparmor, "a name has at most 255 printable characters");
     }
     if !matches!(seccomp.as_str(), "" | UNCONFINED) && !seccomp.trim_start().starts_with('{') {
         return refuse("the seccomp profile", seccomp, "give unconfined, or a profile in Docker's JSON format");
@@ -173,6 +173,7 @@ mod tests {
             spec.sysctls = [("net.core.somaxconn".into(), "1".into()), ("kernel.shmmax".into(), "1".into())].into();
             spec.ulimits = vec![Ulimit { name: "memlock".into(), soft: 5, hard: -1 }];
             spec.privileges.device_rules = vec!["c 10:* rw".into()];
+            spec.privileges.apparmor = "strict".into();
             spec.cgroup = CgroupSettings { cpuset_cpus: "0-2,5".into(), memory_swap_bytes: -1, ..Default::default() };
             spec.log_driver.options = [("max-size".into(), "1m".into())].into();
         };
@@ -186,7 +187,7 @@ mod tests {
             (|spec| spec.ulimits = vec![Ulimit { name: "nofile".into(), soft: -1, hard: 5 }], "soft limit"),
             (|spec| spec.ulimits = vec![Ulimit { name: "files".into(), soft: 1, hard: 1 }], "no such limit"),
             (|spec| spec.dns_search = vec!["a\nnameserver 10.0.0.1".into()], "one word"),
-            (|spec| spec.privileges.apparmor = "strict".into(), "AppArmor"),
+            (|spec| spec.privileges.apparmor = "strict\0".into(), "AppArmor"),
             (|spec| spec.privileges.seccomp = "profile.json".into(), "JSON"),
             (|spec| spec.privileges.device_rules = vec!["c 10 rwm".into()], "device rule"),
             (|spec| spec.cgroup.memory_swap_bytes = 1 << 30, "memory limit"),

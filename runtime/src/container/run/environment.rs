@@ -81,6 +81,7 @@ impl Environment {
             has_init: spec.init && namespaces.pid == SharedNamespace::Own,
             no_new_privileges: spec.no_new_privileges,
             filter: filter(spec, capabilities)?,
+            apparmor: apparmor(spec)?,
             limits: limits(spec)?,
             oom_score_adj: oom_score_adj(spec)?,
             namespaces,
@@ -266,6 +267,20 @@ fn filter(spec: &ContainerSpec, capabilities: CapabilitySet) -> Result<FilterCho
             FilterChoice::Custom(program.map_err(|e| OptionError::Seccomp { reason: e.to_string() })?)
         }
     })
+}
+
+/// Returns the AppArmor profile of the container, if it has one.
+fn apparmor(spec: &ContainerSpec) -> Result<Option<String>, OptionError> {
+    let name = &spec.apparmor;
+    let is_enabled = || fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|text| text.starts_with(b"Y"));
+    let reason = match name.as_str() {
+        "" | "unconfined" => return Ok(None),
+        // The kernel would read only the beginning of such a name.
+        _ if name.len() > 255 || name.contains(char::is_control) => "a name has at most 255 printable characters",
+        _ if !is_enabled() => "AppArmor is not enabled in the kernel of this machine; enable it, or remove the option",
+        _ => return Ok(Some(name.clone())),
+    };
+    Err(OptionError::AppArmor { name: name.clone(), reason })
 }
 
 fn limits(spec: &ContainerSpec) -> Result<Vec<ProcessLimit>, OptionError> {

@@ -155,6 +155,7 @@ impl Init {
             InitStage::SetDeathSignal | InitStage::SetDeathSignalAgain => {
                 Ok(rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?)
             }
+            InitStage::ChooseProfile => options::choose_profile(options),
             InitStage::JoinNamespaces => options::join_namespaces(options),
             InitStage::Hostname if options.namespaces.has_host_uts => Ok(()),
             InitStage::Hostname => Ok(nix::unistd::sethostname(&config.hostname)?),

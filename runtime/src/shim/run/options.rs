@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd, IntoRawFd, OwnedFd};
 use std::path::Path;
 
@@ -128,6 +128,19 @@ pub(super) fn set_limits(options: &ShimOptions) -> io::Result<()> {
         rustix::thread::set_no_new_privs(true)?;
     }
     security::sys::set_limits(options.limits.iter().filter_map(ProcessLimit::for_kernel))
+}
+
+/// Makes the kernel apply the container's AppArmor profile at the next `execve` of this process or
+/// of its children.
+pub(super) fn choose_profile(options: &ShimOptions) -> io::Result<()> {
+    let Some(name) = &options.apparmor else { return Ok(()) };
+    let mut request = File::options().write(true).open("/proc/self/attr/apparmor/exec")?;
+    request.write_all(format!("exec {name}").as_bytes()).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => {
+            io::Error::other(format!("this machine has no profile {name:?}; load it with apparmor_parser"))
+        }
+        _ => error,
+    })
 }
 
 /// Returns the system call filter of the container, or `None` if it has none.

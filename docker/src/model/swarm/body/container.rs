@@ -172,7 +172,11 @@ impl PrivilegesBody {
             }
         };
         let modes = [("default", ""), ("disabled", UNCONFINED)];
-        choice("AppArmor mode", &self.app_armor.mode, &modes)?.clone_into(&mut privileges.apparmor);
+        let apparmor = choice("AppArmor mode", &self.app_armor.mode, &modes)?;
+        // Docker's API has no field for the name of a profile, so an update keeps a stored name.
+        if apparmor == UNCONFINED || privileges.apparmor == UNCONFINED {
+            apparmor.clone_into(&mut privileges.apparmor);
+        }
         privileges.no_new_privileges = self.no_new_privileges;
         Ok(())
     }

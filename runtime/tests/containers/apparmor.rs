@@ -1,0 +1,64 @@
+//! Tests AppArmor profiles. On a kernel without AppArmor, the test checks the refusal. `tests/vm`
+//! has AppArmor.
+
+use std::fs;
+use std::path::Path;
+
+use skep_runtime::ContainerSpec;
+use skep_runtime::container::ExecSpec;
+
+use crate::Test;
+use crate::streams::{OUTPUT, read_all};
+use crate::support::{id, run, spec, with_env};
+
+pub(crate) const TESTS: &[Test] = &[("apparmor_profile_is_applied_or_refused", apparmor_profile_is_applied_or_refused)];
+
+/// The directory through which profiles are loaded and removed.
+const CONTROL: &str = "/sys/kernel/security/apparmor";
+
+/// The command that prints its own profile.
+const SHOW: [&str; 2] = ["cat", "/proc/self/attr/current"];
+
+/// Returns a compiled profile without rules in complain mode, which allows everything. So the test
+/// needs no `apparmor_parser`. *Source:* `security/apparmor/policy_unpack.c` in Linux.
+fn compiled_profile(name: &str) -> Vec<u8> {
+    let text = |kind: u8, text: &str| {
+        [&[kind][..], &u16::try_from(text.len() + 1).unwrap().to_le_bytes(), text.as_bytes(), &[0]].concat()
+    };
+    let number = |value: u32| [&[2][..], &value.to_le_bytes()].concat();
+    let structure = |name: &str, content: Vec<u8>| [text(4, name), vec![7], content, vec![8]].concat();
+    // The flags are: not a hat, complain mode, no audit.
+    let flags = structure("flags", [0, 1, 0].map(number).concat());
+    let capabilities = [0; 4].map(number).concat();
+    [text(4, "version"), number(5), structure("profile", [text(5, name), flags, capabilities].concat())].concat()
+}
+
+fn apparmor_profile_is_applied_or_refused() {
+    with_env(async |env| {
+        let runtime = env.open().await;
+        let name = env.config.cgroup_parent.clone();
+        let confined = |command: &[&str]| ContainerSpec { apparmor: name.clone(), ..spec(command) };
+        let unconfined = ContainerSpec { apparmor: "unconfined".to_owned(), ..spec(&["true"]) };
+        assert_eq!(run(&runtime, "unconfined", unconfined).await.0.code, 0);
+        let refusal = runtime.create(id("missing"), confined(&SHOW)).await.unwrap_err().to_string();
+        if !Path::new(CONTROL).exists() {
+            assert!(std::env::var_os("SKEP_REQUIRE_APPARMOR").is_none(), "this test needs AppArmor");
+            assert!(refusal.contains("use the AppArmor profile"), "{refusal}");
+            return;
+        }
+        assert!(refusal.contains("load it with apparmor_parser"), "{refusal}");
+        fs::write(format!("{CONTROL}/.replace"), compiled_profile(&name)).unwrap();
+        let expected = format!("{name} (complain)\n");
+        assert_eq!(run(&runtime, "plain", confined(&SHOW)).await.1, expected);
+        let user = Some("app".to_owned());
+        let restricted = ContainerSpec { user, init: true, no_new_privileges: true, ..confined(&SHOW) };
+        assert_eq!(run(&runtime, "restricted", restricted).await.1, expected);
+        assert_eq!(run(&runtime, "default", spec(&SHOW)).await.1, "unconfined\n");
+        runtime.create(id("entered"), confined(&["sleep", "1000"])).await.unwrap();
+        runtime.start(&id("entered")).await.unwrap();
+        let show = ExecSpec { command: SHOW.map(str::to_owned).to_vec(), ..ExecSpec::default() };
+        let mut exec = runtime.exec(&id("entered"), show, OUTPUT).await.unwrap();
+        assert_eq!(read_all(exec.streams.stdout.take()).await, expected);
+        fs::write(format!("{CONTROL}/.remove"), &name).unwrap();
+    });
+}
