@@ -11,7 +11,7 @@ use skep_proto::model::mount::{BindOptions, TmpfsOptions};
 use skep_proto::model::template::TemplateError;
 use skep_proto::model::{self, MountKind};
 use skep_runtime::container::{
-    Device, Mount, MountAccess, MountSource, NamespaceMode, Propagation, SeccompProfile, StdinMode, Ulimit,
+    BlockLimit, BlockLimitKind, Device, Mount, MountAccess, MountSource, NamespaceMode, Propagation, SeccompProfile, StdinMode, Ulimit,
 };
 use skep_runtime::{ContainerSpec, Resources};
 
@@ -109,6 +109,17 @@ fn add_cgroup(resources: &mut Resources, wanted: &CgroupSettings) {
     resources.memory_swappiness = wanted.memory_swappiness.map(Into::into);
     resources.block_weight = wanted.blkio_weight;
     resources.oom_kill_disable = wanted.oom_kill_disable;
+    (resources.cpu_quota_us, resources.cpu_period_us) = (wanted.cpu_quota_us, wanted.cpu_period_us);
+    for (kind, limits) in [
+        (BlockLimitKind::Weight, &wanted.device_weights),
+        (BlockLimitKind::ReadBytes, &wanted.device_read_bps),
+        (BlockLimitKind::WriteBytes, &wanted.device_write_bps),
+        (BlockLimitKind::ReadOperations, &wanted.device_read_iops),
+        (BlockLimitKind::WriteOperations, &wanted.device_write_iops),
+    ] {
+        let limits = limits.iter().map(|(path, value)| BlockLimit { device: path.into(), kind, value: *value });
+        resources.block_limits.extend(limits);
+    }
 }
 
 fn health(wanted: &model::HealthCheck) -> HealthCheck {
@@ -222,6 +233,19 @@ mod tests {
         });
         let access = MountAccess::ReadOnly;
         assert_eq!(seen.collect::<Vec<_>>(), [("/files/0", "/run/secrets/key", access), ("/files/1", "/site", access)]);
+    }
+
+    #[test]
+    fn container_gets_the_quota_the_disk_limits_and_the_profile_of_its_task() {
+        let config = config(|spec| {
+            (spec.cgroup.cpu_quota_us, spec.cgroup.cpu_period_us) = (5_000, 20_000);
+            spec.cgroup.device_write_bps = [("/dev/sda".into(), 7)].into();
+            spec.privileges.apparmor = "web".into();
+        });
+        let (resources, kind) = (&config.spec.resources, BlockLimitKind::WriteBytes);
+        assert_eq!((resources.cpu_quota_us, resources.cpu_period_us), (5_000, 20_000));
+        assert_eq!(resources.block_limits, [BlockLimit { device: "/dev/sda".into(), kind, value: 7 }]);
+        assert_eq!(config.spec.apparmor, "web");
     }
 
     #[test]

@@ -211,6 +211,13 @@ impl TryFrom<pb::CgroupSettings> for CgroupSettings {
             memory_swappiness: part.memory_swappiness,
             blkio_weight: u16::try_from(part.blkio_weight).expect("the weight is at most 1,000"),
             oom_kill_disable: part.oom_kill_disable,
+            cpu_quota_us: part.cpu_quota_us,
+            cpu_period_us: part.cpu_period_us,
+            device_weights: part.device_weights,
+            device_read_bps: part.device_read_bps,
+            device_write_bps: part.device_write_bps,
+            device_read_iops: part.device_read_iops,
+            device_write_iops: part.device_write_iops,
         })
     }
 }
@@ -225,6 +232,13 @@ impl From<CgroupSettings> for pb::CgroupSettings {
             memory_swappiness: part.memory_swappiness,
             blkio_weight: part.blkio_weight.into(),
             oom_kill_disable: part.oom_kill_disable,
+            cpu_quota_us: part.cpu_quota_us,
+            cpu_period_us: part.cpu_period_us,
+            device_weights: part.device_weights,
+            device_read_bps: part.device_read_bps,
+            device_write_bps: part.device_write_bps,
+            device_read_iops: part.device_read_iops,
+            device_write_iops: part.device_write_iops,
         }
     }
 }

@@ -250,6 +250,20 @@ pub struct CgroupSettings {
     /// If `true`, the kernel suspends the container's processes at the memory limit instead of
     /// killing a process.
     pub oom_kill_disable: bool,
+    /// CPU time in microseconds that the container can use in each period.
+    pub cpu_quota_us: u64,
+    /// Length of this period in microseconds.
+    pub cpu_period_us: u64,
+    /// Weight for individual disks, from 10 to 1000, by the path of the device on the node.
+    pub device_weights: BTreeMap<String, u64>,
+    /// Limit in bytes per second for reading from each disk.
+    pub device_read_bps: BTreeMap<String, u64>,
+    /// Limit in bytes per second for writing to each disk.
+    pub device_write_bps: BTreeMap<String, u64>,
+    /// Limit in operations per second for reading from each disk.
+    pub device_read_iops: BTreeMap<String, u64>,
+    /// Limit in operations per second for writing to each disk.
+    pub device_write_iops: BTreeMap<String, u64>,
 }
 
 /// The place to which a container's output is written. Names and options are the same as in Docker.

@@ -97,6 +97,27 @@ struct CgroupFlags {
     /// Block IO (relative weight), between 10 and 1000, or 0 to disable
     #[arg(long, value_name = "NUMBER")]
     blkio_weight: Option<u16>,
+    /// CPU time that each container can use in each period (0: no limit)
+    #[arg(long, value_name = "MICROSECONDS")]
+    cpu_quota: Option<u64>,
+    /// Length of the period for --cpu-quota (0: 100000)
+    #[arg(long, value_name = "MICROSECONDS")]
+    cpu_period: Option<u64>,
+    /// Block IO weight for one disk (0 removes the setting)
+    #[arg(long, value_name = "PATH:WEIGHT", value_parser = parse_disk_count)]
+    blkio_weight_device: Vec<(String, u64)>,
+    /// Limit the bytes per second read from a disk (0 removes the setting)
+    #[arg(long, value_name = "PATH:BYTES", value_parser = parse_disk_size)]
+    device_read_bps: Vec<(String, u64)>,
+    /// Limit the bytes per second written to a disk (0 removes the setting)
+    #[arg(long, value_name = "PATH:BYTES", value_parser = parse_disk_size)]
+    device_write_bps: Vec<(String, u64)>,
+    /// Limit the read operations per second of a disk (0 removes the setting)
+    #[arg(long, value_name = "PATH:NUMBER", value_parser = parse_disk_count)]
+    device_read_iops: Vec<(String, u64)>,
+    /// Limit the write operations per second of a disk (0 removes the setting)
+    #[arg(long, value_name = "PATH:NUMBER", value_parser = parse_disk_count)]
+    device_write_iops: Vec<(String, u64)>,
     /// Suspend a container at its memory limit instead of killing a process
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     oom_kill_disable: Option<bool>,
@@ -207,7 +228,29 @@ impl CgroupFlags {
         set(&mut cgroup.memory_swappiness, self.memory_swappiness.map(|value| value.try_into().ok()));
         set(&mut cgroup.blkio_weight, self.blkio_weight);
         set(&mut cgroup.oom_kill_disable, self.oom_kill_disable);
+        set(&mut cgroup.cpu_quota_us, self.cpu_quota);
+        set(&mut cgroup.cpu_period_us, self.cpu_period);
+        for (limits, given) in [
+            (&mut cgroup.device_weights, &self.blkio_weight_device),
+            (&mut cgroup.device_read_bps, &self.device_read_bps),
+            (&mut cgroup.device_write_bps, &self.device_write_bps),
+            (&mut cgroup.device_read_iops, &self.device_read_iops),
+            (&mut cgroup.device_write_iops, &self.device_write_iops),
+        ] {
+            limits.extend(given.iter().cloned());
+            limits.retain(|_, value| *value > 0);
+        }
     }
+}
+
+fn parse_disk_size(text: &str) -> Result<(String, u64), &'static str> {
+    let read = |(path, size): (&str, &str)| Some((path.to_owned(), parse_size(size).ok()?));
+    text.rsplit_once(':').and_then(read).ok_or("write a device and a size, as in /dev/sda:10m")
+}
+
+fn parse_disk_count(text: &str) -> Result<(String, u64), &'static str> {
+    let read = |(path, count): (&str, &str)| Some((path.to_owned(), count.parse::<u64>().ok()?));
+    text.rsplit_once(':').and_then(read).ok_or("write a device and a number, as in /dev/sda:100")
 }
 
 fn set<T>(place: &mut T, given: Option<T>) {
@@ -243,6 +286,15 @@ mod tests {
         assert_eq!(spec.pre_stop[0].command, ["sleep", "1"]);
         apply(&mut spec, "--no-healthcheck --pre-stop ''");
         assert_eq!((&spec.health.test, spec.health.retries, spec.pre_stop.len()), (&HealthTest::None, 0, 0));
+    }
+
+    #[test]
+    fn disk_limit_changes_only_its_own_disk_and_zero_removes_it() {
+        let mut spec = ContainerSpec::default();
+        apply(&mut spec, "--device-read-bps /dev/sda:1k --device-read-bps /dev/sdb:2k --cpu-quota 5000");
+        apply(&mut spec, "--device-read-bps /dev/sda:0 --device-write-iops /dev/sda:7");
+        assert_eq!(Vec::from_iter(spec.cgroup.device_read_bps), [("/dev/sdb".to_owned(), 2_048)]);
+        assert_eq!((spec.cgroup.device_write_iops["/dev/sda"], spec.cgroup.cpu_quota_us), (7, 5_000));
     }
 
     #[test]

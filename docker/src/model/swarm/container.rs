@@ -180,6 +180,7 @@ fn privileges(part: &pb::Privileges) -> Value {
 }
 
 fn cgroup(part: &pb::CgroupSettings) -> Value {
+    let disks = |limits: &std::collections::BTreeMap<String, u64>| (!limits.is_empty()).then(|| json!(limits));
     object_or_null(json!({
         "CpuShares": number_or_null(part.cpu_shares),
         "CpusetCpus": text_or_null(&part.cpuset_cpus),
@@ -187,6 +188,13 @@ fn cgroup(part: &pb::CgroupSettings) -> Value {
         "MemorySwap": (part.memory_swap_bytes != 0).then_some(part.memory_swap_bytes),
         "MemorySwappiness": part.memory_swappiness,
         "BlkioWeight": number_or_null(part.blkio_weight.into()),
+        "BlkioWeightDevice": disks(&part.device_weights),
+        "BlkioDeviceReadBps": disks(&part.device_read_bps),
+        "BlkioDeviceWriteBps": disks(&part.device_write_bps),
+        "BlkioDeviceReadIOps": disks(&part.device_read_iops),
+        "BlkioDeviceWriteIOps": disks(&part.device_write_iops),
+        "CpuQuota": number_or_null(part.cpu_quota_us),
+        "CpuPeriod": number_or_null(part.cpu_period_us),
         "OomKillDisable": true_or_null(part.oom_kill_disable),
     }))
 }

@@ -11,6 +11,9 @@ use super::invalid::Invalid;
 /// Maximum number of hooks of one container. They run one after the other.
 const HOOKS_MAX: usize = 32;
 
+/// Maximum number of disks that have a limit of one kind.
+const DISKS_MAX: usize = 64;
+
 /// Names of the limits of a process. *Source:* getrlimit(2).
 const ULIMITS: &str =
     "as core cpu data fsize locks memlock msgqueue nice nofile nproc rss rtprio rttime sigpending stack";
@@ -41,6 +44,8 @@ pub(super) fn options(task: &TaskSpec) -> Result<(), Invalid> {
     spec.ulimits.iter().try_for_each(ulimit)?;
     privileges(spec)?;
     cgroup(&spec.cgroup, task.limits.memory_bytes)?;
+    cpu_quota(&spec.cgroup, task.limits.nano_cpus)?;
+    disk_limits(&spec.cgroup)?;
     log_driver(&spec.log_driver)?;
     at_most("hooks", spec.post_start.len() + spec.pre_stop.len(), HOOKS_MAX)?;
     spec.post_start.iter().chain(&spec.pre_stop).try_for_each(hook)
@@ -123,6 +128,37 @@ fn cgroup(settings: &CgroupSettings, memory_bytes: u64) -> Result<(), Invalid> {
     Ok(())
 }
 
+fn cpu_quota(settings: &CgroupSettings, nano_cpus: u64) -> Result<(), Invalid> {
+    let (quota, period) = (settings.cpu_quota_us, settings.cpu_period_us);
+    let (field, value, rule) = match () {
+        () if quota > 0 && nano_cpus > 0 => ("the CPU quota", quota, "0 if the service has a limit in CPUs"),
+        () if period > 0 && nano_cpus > 0 => ("the CPU period", period, "0 if the service has a limit in CPUs"),
+        () if (1..1_000).contains(&quota) => ("the CPU quota", quota, "at least 1000 microseconds"),
+        () if (1..1_000).contains(&period) || period > 1_000_000 => {
+            ("the CPU period", period, "between 1000 and 1000000 microseconds")
+        }
+        () => return Ok(()),
+    };
+    Err(Invalid::Number { field, value: value.to_string(), rule })
+}
+
+fn disk_limits(settings: &CgroupSettings) -> Result<(), Invalid> {
+    let CgroupSettings { device_weights, device_read_bps, device_write_bps, device_read_iops, device_write_iops, .. } =
+        settings;
+    for limits in [device_weights, device_read_bps, device_write_bps, device_read_iops, device_write_iops] {
+        at_most("disks with a limit", limits.len(), DISKS_MAX)?;
+        if let Some(path) = limits.keys().find(|it| !it.starts_with("/dev/") || it.len() > 255 || it.contains('\0')) {
+            return refuse("a disk with a limit", path, "give the path of its device, as in /dev/sda");
+        }
+    }
+    match device_weights.values().find(|weight| !(10..=1_000).contains(*weight)) {
+        Some(weight) => {
+            Err(Invalid::Number { field: "the weight for a disk", value: weight.to_string(), rule: "between 10 and 1000" })
+        }
+        None => Ok(()),
+    }
+}
+
 fn log_driver(driver: &LogDriver) -> Result<(), Invalid> {
     let (known, rule) = match driver.name.as_str() {
         "" | "json-file" | "local" => (
@@ -178,6 +214,27 @@ mod tests {
             spec.log_driver.options = [("max-size".into(), "1m".into())].into();
         };
         assert_eq!(with(usual), Ok(()));
+    }
+
+    #[test]
+    fn cpu_quota_and_disk_limits_are_checked() {
+        let usual: Edit = |spec| {
+            (spec.cgroup.cpu_quota_us, spec.cgroup.cpu_period_us) = (5_000, 20_000);
+            spec.cgroup.device_weights = [("/dev/sda".into(), 10)].into();
+        };
+        assert_eq!(with(usual), Ok(()));
+        let cases: [(Edit, &str); 4] = [
+            (|spec| spec.cgroup.cpu_quota_us = 999, "CPU quota"),
+            (|spec| spec.cgroup.cpu_period_us = 1_000_001, "CPU period"),
+            (|spec| spec.cgroup.device_weights = [("/dev/sda".into(), 9)].into(), "weight for a disk"),
+            (|spec| spec.cgroup.device_write_iops = [("sda".into(), 9)].into(), "/dev/sda"),
+        ];
+        for (edit, reason) in cases {
+            let error = with(edit).unwrap_err().to_string();
+            assert!(error.contains(reason), "{error}");
+        }
+        let quota = CgroupSettings { cpu_quota_us: 5_000, ..Default::default() };
+        assert!(cpu_quota(&quota, 1).unwrap_err().to_string().contains("limit in CPUs"));
     }
 
     #[test]
