@@ -110,7 +110,8 @@ fn daemon_refuses_an_old_kernel() {
     let dir = files.path().join("node").display().to_string();
     // With this option, the kernel reports a version 2.6 to the program.
     let old = ["timeout", "60", "setarch", std::env::consts::ARCH, "--uname-2.6"];
-    let output = network.run(&[&old[..], &[crate::support::SKEP, "daemon", "--data-dir", &dir, "--run-dir", &dir]].concat());
+    let output =
+        network.run(&[&old[..], &[crate::support::SKEP, "daemon", "--data-dir", &dir, "--run-dir", &dir]].concat());
     let sentence = String::from_utf8_lossy(&output.stderr);
     assert!(sentence.contains("on Linux 2.6.") && sentence.contains("needs Linux 6.1 or newer"), "{output:?}");
     assert_eq!((output.status.code(), files.path().read_dir().unwrap().count()), (Some(1), 0));

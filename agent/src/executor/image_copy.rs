@@ -69,7 +69,12 @@ impl ImageReceiver {
     }
 
     /// Asks one node after the other for an image of a task. `name` must contain a digest.
-    pub(super) async fn fetch(&self, manager: &ManagerLink, task: TaskId, name: &ImageReference) -> Result<(), CopyError> {
+    pub(super) async fn fetch(
+        &self,
+        manager: &ManagerLink,
+        task: TaskId,
+        name: &ImageReference,
+    ) -> Result<(), CopyError> {
         let _turn = self.turn.lock().await;
         if self.images.contains(&name.to_string()) {
             return Ok(());

@@ -11,7 +11,8 @@ use skep_proto::model::mount::{BindOptions, TmpfsOptions};
 use skep_proto::model::template::TemplateError;
 use skep_proto::model::{self, MountKind};
 use skep_runtime::container::{
-    BlockLimit, BlockLimitKind, Device, Mount, MountAccess, MountSource, NamespaceMode, Propagation, SeccompProfile, StdinMode, Ulimit,
+    BlockLimit, BlockLimitKind, Device, Mount, MountAccess, MountSource, NamespaceMode, Propagation, SeccompProfile,
+    StdinMode, Ulimit,
 };
 use skep_runtime::{ContainerSpec, Resources};
 

@@ -48,7 +48,8 @@ pub fn permit<'a>(state: &'a State, node: NodeId, image: &pb::TaskImage) -> Resu
 pub fn sources(state: &State, task: &Task, digest: &str) -> Vec<NodeId> {
     let platform = task.node.and_then(|id| state.node(id)).map(|node| &node.description.platform);
     let can_send = |id: &NodeId| {
-        let is_similar = state.node(*id).is_some_and(|it| it.has_contact() && Some(&it.description.platform) == platform);
+        let is_similar =
+            state.node(*id).is_some_and(|it| it.has_contact() && Some(&it.description.platform) == platform);
         is_similar && Some(*id) != task.node
     };
     let has_used = |other: &&Task| {

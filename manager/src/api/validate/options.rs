@@ -143,8 +143,9 @@ fn cpu_quota(settings: &CgroupSettings, nano_cpus: u64) -> Result<(), Invalid> {
 }
 
 fn disk_limits(settings: &CgroupSettings) -> Result<(), Invalid> {
-    let CgroupSettings { device_weights, device_read_bps, device_write_bps, device_read_iops, device_write_iops, .. } =
-        settings;
+    let CgroupSettings {
+        device_weights, device_read_bps, device_write_bps, device_read_iops, device_write_iops, ..
+    } = settings;
     for limits in [device_weights, device_read_bps, device_write_bps, device_read_iops, device_write_iops] {
         at_most("disks with a limit", limits.len(), DISKS_MAX)?;
         if let Some(path) = limits.keys().find(|it| !it.starts_with("/dev/") || it.len() > 255 || it.contains('\0')) {
@@ -152,9 +153,11 @@ fn disk_limits(settings: &CgroupSettings) -> Result<(), Invalid> {
         }
     }
     match device_weights.values().find(|weight| !(10..=1_000).contains(*weight)) {
-        Some(weight) => {
-            Err(Invalid::Number { field: "the weight for a disk", value: weight.to_string(), rule: "between 10 and 1000" })
-        }
+        Some(weight) => Err(Invalid::Number {
+            field: "the weight for a disk",
+            value: weight.to_string(),
+            rule: "between 10 and 1000",
+        }),
         None => Ok(()),
     }
 }

@@ -85,7 +85,11 @@ impl ImageStore {
     /// # Errors
     /// If `name` has no digest, if the sender sends other content, if the connection breaks, or if
     /// the disk is full. The store is then unchanged.
-    pub fn receive_copy(&self, name: &ImageReference, mut peer: impl Read + Write) -> Result<Option<Image>, ImageError> {
+    pub fn receive_copy(
+        &self,
+        name: &ImageReference,
+        mut peer: impl Read + Write,
+    ) -> Result<Option<Image>, ImageError> {
         let digest = Digest::of_reference(name).ok_or_else(|| inconsistent(&name.to_string(), "it has no digest"))?;
         let mut read = || read_frame(&mut peer, self.inner.limits.json_bytes).map_err(ImageError::input);
         let (index, manifest, config) = (read()?, read()?, read()?);
