@@ -31,8 +31,9 @@ impl InvariantChecker {
         let (Some(slots), Some(service)) = (self.updates.get_mut(&task.service), state.service(task.service)) else {
             return;
         };
-        // A task with an older spec counts only if it runs on the node of a stopped task.
-        let took_over = slots.down.values().any(|(node, _)| task.node == Some(*node));
+        // A task with an older spec counts only if its slot has moved to the node of a stopped task.
+        let has_moved = state.slot(task.service, task.slot).all(|other| other.id == task.id || other.node != task.node);
+        let took_over = has_moved && slots.down.values().any(|(node, _)| task.node == Some(*node));
         let is_gain = took_over || is_current(state, service, task);
         if slots.down.remove(&task.slot).is_none() && !slots.down.is_empty() && is_gain {
             slots.gained.insert(task.slot);
