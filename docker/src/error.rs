@@ -2,8 +2,8 @@
 
 use http::StatusCode;
 
-/// The answer to a failed call. The message must match Docker's message where one exists, because
-/// some clients search it for certain words.
+/// The answer to a failed call. If Docker has a message for the same error, use the same text,
+/// because some clients search messages for certain words.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ApiError {
     pub(crate) status: StatusCode,

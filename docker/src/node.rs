@@ -33,17 +33,17 @@ pub struct SwarmStatus {
     pub node_address: String,
     /// Whether the node is a manager and can answer calls about the swarm.
     pub is_manager: bool,
-    /// The reason why the node does not work in the swarm. Empty if it works.
+    /// The error that prevents the node from working in the swarm. Empty if there is no error.
     pub error: String,
     /// The managers that this node knows.
     pub managers: Vec<ManagerAddress>,
     /// Number of nodes in the swarm. 0 on a worker, because only managers know the number.
     pub nodes: usize,
-    /// The cluster without its keys. `None` on a worker, because only managers know it.
+    /// The description of the cluster, without its keys. `None` on a worker.
     pub cluster: Option<pb::Cluster>,
 }
 
-/// Whether a node is a member of a swarm, and whether it works there.
+/// The state of a node's membership in a swarm.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SwarmState {
     /// The node belongs to no swarm.

@@ -23,7 +23,8 @@ use tonic::{Code, Status};
 
 use crate::error::ApiError;
 
-/// The beginning of Docker's message for a program that cannot be executed. The reason follows.
+/// The prefix of Docker's message for a program that cannot be executed. The cause of the failure
+/// is appended.
 const CANNOT_EXECUTE: &str = "failed to create task for container: failed to create shim task: OCI runtime create failed: runc create failed: unable to start container process";
 
 /// Returns the answer to an error for which Docker has no message.

@@ -1,10 +1,10 @@
 //! Manages the containers, images and volumes of one machine for its users.
 //!
 //! The crate builds on [`skep_runtime`], which stores layers and runs processes. The engine adds
-//! the functions that users expect: durable records of containers with names, restart policies and
-//! health checks; volumes; images from registries; and events. It knows nothing of clusters. The
-//! agent runs tasks with it, and the daemon serves the commands of users with it, so the same rules
-//! apply to tasks and to the containers of users.
+//! the features that users expect: durable records of containers with names, restart policies and
+//! health checks; volumes; images from registries; and events. The engine does not know about
+//! clusters. The agent uses the engine for tasks, and the daemon uses the engine for the commands
+//! of users. So the same rules apply to all containers.
 //!
 //! Read next: [`container`] for the life of a container, [`volume`], [`network`], [`image`],
 //! [`registry`], and [`event`].

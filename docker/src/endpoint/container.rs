@@ -125,7 +125,7 @@ async fn update(mut call: Call) -> Answer {
     let update = UpdateRequest {
         resources: Some(resources(host, cpus)?),
         restart: if has_policy { Some(restart_policy(host)?) } else { None },
-        // A container that was not created through this API has no stored request to update.
+        // Only containers that were created through this API have a stored request.
         api_data: Some(request.text()).filter(|_| !container.config.api_data.is_empty()),
     };
     containers.update(&call.name, update).await?;

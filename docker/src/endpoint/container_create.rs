@@ -37,8 +37,8 @@ async fn create(mut call: Call) -> Answer {
     Ok(Reply::json_with(StatusCode::CREATED, &ContainerCreated { id: container.id, warnings }))
 }
 
-/// Returns a warning if none of a container's networks supports published ports. This is not an
-/// error, because the container can be connected to another network later.
+/// Returns a warning if the container publishes ports, but none of its networks supports that. This
+/// is not an error, because the container can be connected to another network later.
 fn port_warning(api: &ApiConfig, config: &ContainerConfig) -> Option<String> {
     let requests = config.networks.as_ref().filter(|_| !config.spec.ports.is_empty())?;
     let is_closed = |name: &str| {

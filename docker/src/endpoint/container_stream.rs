@@ -59,7 +59,8 @@ struct LogRequest {
     query: LogQuery,
     since_ns: u64,
     timestamps: bool,
-    /// The labels and variables that precede each line. Empty if the client does not want them.
+    /// The labels and environment variables that are printed before each line. Empty if the client
+    /// did not ask for these details.
     details: String,
     has_frames: bool,
 }
@@ -86,7 +87,7 @@ impl LogRequest {
         })
     }
 
-    /// Returns a log line in the wanted format, or `None` if it is older than the client wants.
+    /// Formats a log line. Returns `None` if the line was written before the requested start time.
     fn line(&self, line: &LogLine) -> Option<Vec<u8>> {
         if line.at_ns() < self.since_ns {
             return None;
@@ -184,7 +185,8 @@ impl Attachment {
         let container = self.container;
         let streams = match streams {
             Ok(streams) => streams,
-            // Only log the error. The client gets it from its own start call.
+            // Only log the error. The client receives the same error in the answer to its start
+            // call.
             Err(error) => return tracing::debug!(%error, container = container.id, "a client was not attached"),
         };
         match attach(connection, streams, self.options, ready(()), &self.stop).await {

@@ -1,4 +1,4 @@
-//! The calls for exec programs in containers (`docker exec`).
+//! The calls that run additional programs in a container (`docker exec`).
 
 use std::time::Duration;
 

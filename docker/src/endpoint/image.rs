@@ -35,8 +35,8 @@ pub(super) fn parse_name(text: &str) -> Result<ImageReference, ApiError> {
     ImageReference::parse(text).map_err(|_| bad_reference(text))
 }
 
-/// Joins the query parameters `repo` and `tag` to an image name. `tag` can also be a digest. If
-/// `repository` already has a tag, `tag` replaces it.
+/// Builds an image name from the query parameters `repo` and `tag`. `tag` can also be a digest. If
+/// `repository` already contains a tag, that tag is replaced.
 pub(super) fn join_name(repository: &str, tag: &str) -> Result<String, ApiError> {
     let name = parse_name(repository)?;
     if tag.is_empty() {
@@ -102,7 +102,7 @@ async fn remove(call: Call) -> Answer {
     Ok(Reply::json(&removed.into_iter().map(DeletedItem::from).collect::<Vec<_>>()))
 }
 
-/// Removes the images that no container uses. Keeps images with a name unless the client sends the
+/// Removes the images that no container uses. Named images are removed only if the client sends the
 /// filter `dangling=false`.
 async fn prune(call: Call) -> Answer {
     let filters = call.query.filters(&PRUNE_FILTERS)?;
@@ -118,7 +118,8 @@ async fn prune(call: Call) -> Answer {
     Ok(Reply::json(&ImagesPruned { images_deleted, space_reclaimed }))
 }
 
-/// Sends an archive of the image that the path names, or of all images that the query names.
+/// Sends an archive with the requested images. The URL has either one image name in its path, or
+/// several in its query.
 async fn save(call: Call) -> Answer {
     let names: Vec<String> = if call.name.is_empty() {
         // The `docker` command repeats the parameter `names`. Other clients send it once, with

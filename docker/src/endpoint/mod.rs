@@ -60,7 +60,7 @@ pub(crate) struct Route {
     pub(crate) handler: Handler,
 }
 
-/// The tables of all files.
+/// The `ROUTES` tables of all files in this folder.
 const TABLES: &[&[Route]] = &[
     system::ROUTES,
     container_list::ROUTES,

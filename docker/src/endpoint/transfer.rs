@@ -77,8 +77,8 @@ async fn report<T>(
     }
 }
 
-/// Waits until the progress changes, and then for [`REPORT_INTERVAL`]. So the client does not get
-/// too many reports.
+/// Waits until the progress changes, and then sleeps for [`REPORT_INTERVAL`]. This limits the
+/// number of reports to the client.
 async fn changed(progress: &mut watch::Receiver<PullProgress>) {
     if progress.changed().await.is_err() {
         std::future::pending::<()>().await;
@@ -108,7 +108,7 @@ async fn import(mut call: Call) -> Answer {
     Ok(Reply::json(&ProgressLine::status(image.id)))
 }
 
-/// Sends one tag of a repository to its registry, or all tags if the client names none.
+/// Pushes one tag of a repository to its registry. If the client gives no tag, pushes all tags.
 async fn push(call: Call) -> Answer {
     let repository = parse_name(&call.name)?.repository();
     let images = call.api.config.images.clone();

@@ -59,8 +59,8 @@ async fn remove(call: Call) -> Answer {
     Ok(Reply::status(StatusCode::NO_CONTENT))
 }
 
-/// Removes the volumes that no container uses. Since version 1.42 of the API, volumes with a name
-/// stay unless the client sets the filter `all`.
+/// Removes the volumes that no container uses. Since API version 1.42, named volumes are removed
+/// only if the client sets the filter `all`.
 async fn prune(call: Call) -> Answer {
     let filters = call.query.filters(&["all", "label", "label!"])?;
     let all = match filters.values("all").next() {

@@ -88,8 +88,8 @@ fn wants_action(filters: &Filters, action: &str) -> bool {
     filters.allows("event", action) || filters.values("event").any(is_short)
 }
 
-/// Returns whether the event belongs to an image that the filter `image` names, or to a container
-/// of this image. The tag may be omitted in the filter.
+/// Returns whether the event is about an image in the filter `image`, or about a container of such
+/// an image. The tag may be omitted in the filter.
 fn wants_image(filters: &Filters, event: &Event) -> bool {
     let attribute = if event.kind == EventKind::Image { "name" } else { "image" };
     let name = event.attributes.get(attribute).map_or("", String::as_str);

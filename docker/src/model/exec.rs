@@ -1,4 +1,4 @@
-//! The JSON formats for exec programs in containers (`docker exec`).
+//! The JSON formats for `docker exec`, which runs an additional program in a container.
 
 use serde::{Deserialize, Serialize};
 use skep_engine::container::ExecDetails;

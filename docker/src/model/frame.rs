@@ -17,7 +17,8 @@ const RAW: &str = "application/vnd.docker.raw-stream";
 pub(crate) enum OutputStream {
     Stdout = 1,
     Stderr = 2,
-    /// Not output of the program, but the reason why the daemon ends the stream.
+    /// An error message that explains why the daemon ends the stream. It is not output of the
+    /// program.
     DaemonError = 3,
 }
 

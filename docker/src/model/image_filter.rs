@@ -27,11 +27,11 @@ pub(crate) struct ImageFilter {
 }
 
 impl ImageFilter {
-    /// `created` returns the creation time of an image in Unix seconds. The filters `before` and
-    /// `since` name an image, and compare other images with its creation time.
+    /// Parses the filters. The value of the filter `before` or `since` is an image name. `created`
+    /// returns the creation time of that image in Unix seconds.
     ///
     /// # Errors
-    /// If a value is invalid, or if a filter names an image that does not exist.
+    /// If a value is invalid, or if a filter refers to an image that does not exist.
     pub(crate) fn new(
         filters: Filters,
         now_ns: u64,
@@ -59,8 +59,8 @@ impl ImageFilter {
             && self.since_s.is_none_or(|since| created > since)
     }
 
-    /// Returns an image for a list, or `None` if the filters do not select it. If there is a filter
-    /// `reference`, the returned image has only the names that match this filter.
+    /// Returns the image if it passes the filters. If the filter `reference` is set, image names
+    /// that do not match are removed from the result.
     pub(crate) fn select(&self, mut image: Image) -> Option<Image> {
         if !self.references.is_empty() {
             image.references.retain(|name| self.has_reference(name));

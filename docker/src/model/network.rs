@@ -113,7 +113,7 @@ pub(crate) struct NetworkContainer {
 }
 
 impl Network {
-    /// `created_ns` is the start time of the daemon, which creates these networks.
+    /// Describes a predefined network. `created_ns` is the start time of the daemon.
     pub(crate) fn new(network: Predefined, settings: &DaemonSettings, created_ns: u64) -> Self {
         let address = settings.bridge_address;
         let (subnet, gateway) = (address.trunc().to_string(), address.addr().to_string());
@@ -196,7 +196,7 @@ impl Network {
     }
 }
 
-/// Returns the containers that run on the network with this name, by id.
+/// Returns the containers that run on the network `name`. The keys are container ids.
 pub(crate) fn network_containers(name: &str, all: &[ContainerDetails]) -> BTreeMap<String, NetworkContainer> {
     let is_member = |container: &&ContainerDetails| {
         matches!(container.state, ContainerState::Running | ContainerState::Paused)

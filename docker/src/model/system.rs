@@ -91,7 +91,7 @@ impl Version {
     }
 }
 
-/// Returns the name of this processor architecture in Go, for example `amd64`.
+/// Returns the name that Go uses for this machine's processor architecture, for example `amd64`.
 fn go_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -67,8 +67,8 @@ pub(crate) fn wants_volume(filters: &Filters, dangling: Option<bool>, volume: &s
         && filters.allows_labels(&volume.labels)
 }
 
-/// Returns whether `docker volume prune` removes a volume. It always keeps volumes that a container
-/// uses. It keeps volumes with a name unless `all` is set.
+/// Returns whether `docker volume prune` removes a volume. A volume that a container uses is never
+/// removed. A named volume is removed only if `all` is set.
 pub(crate) fn is_prunable(filters: &Filters, all: bool, volume: &skep_engine::volume::Volume) -> bool {
     volume.users.is_empty() && (all || volume.labels.contains_key(ANONYMOUS)) && filters.allows_labels(&volume.labels)
 }

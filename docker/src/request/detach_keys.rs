@@ -1,5 +1,5 @@
-//! The keys with which a user detaches from a program without ending it, for example
-//! `ctrl-p,ctrl-q`.
+//! The key sequence that detaches a user from a program, for example `ctrl-p,ctrl-q`. The program
+//! keeps running.
 
 use crate::error::ApiError;
 
@@ -16,7 +16,8 @@ impl DetachKeys {
     /// Parses the names of the keys, separated by commas. An empty text means `ctrl-p,ctrl-q`.
     ///
     /// # Errors
-    /// If a name is neither one character nor `ctrl-` with a letter or one of `@[\]^_`.
+    /// If a key name is invalid. A valid name is a single character, or `ctrl-` followed by a
+    /// letter or by one of `@[\]^_`.
     pub(crate) fn parse(text: &str) -> Result<Self, ApiError> {
         let text = if text.is_empty() { "ctrl-p,ctrl-q" } else { text };
         let keys = text.split(',').map(|name| match *name.as_bytes() {
@@ -29,8 +30,8 @@ impl DetachKeys {
         Ok(Self { keys: keys.ok_or_else(invalid)?, pressed: 0 })
     }
 
-    /// Searches the next input for the detach keys. Returns the input for the program, and whether
-    /// the user has pressed all detach keys.
+    /// Searches the next piece of input for the detach keys. Returns the bytes to pass to the
+    /// program, and whether the user has pressed the whole key sequence.
     pub(crate) fn filter(&mut self, input: &[u8]) -> (Vec<u8>, bool) {
         let mut output = Vec::with_capacity(input.len() + self.pressed);
         for &byte in input {

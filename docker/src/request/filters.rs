@@ -75,18 +75,20 @@ impl Filters {
         }
     }
 
-    /// Returns whether the filter is missing or one of its values is equal to `value`.
+    /// Returns true if the filter `name` is not set, or if one of its values equals `value`.
     pub(crate) fn allows(&self, name: &str, value: &str) -> bool {
         !self.has(name) || self.values(name).any(|wanted| wanted == value)
     }
 
-    /// Returns whether the filter is missing or one of its values is a prefix of this text.
+    /// Returns true if the filter `name` is not set, or if `text` begins with one of the filter's
+    /// values.
     pub(crate) fn allows_prefix_of(&self, name: &str, text: &str) -> bool {
         !self.has(name) || self.values(name).any(|wanted| text.starts_with(wanted))
     }
 
-    /// Returns whether the filter is missing or one of its values matches this text. Each value is
-    /// an unanchored regular expression. An invalid expression matches only the identical text.
+    /// Returns true if the filter `name` is not set, or if one of its values matches `text`. Each
+    /// value is an unanchored regular expression. An invalid expression is compared as a plain
+    /// string.
     pub(crate) fn allows_pattern(&self, name: &str, text: &str) -> bool {
         let is_match =
             |wanted: &str| wanted == text || Pattern::regex(wanted).is_some_and(|pattern| pattern.is_match(text));

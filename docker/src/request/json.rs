@@ -23,7 +23,8 @@ use crate::error::ApiError;
 /// Parses the body of a request.
 ///
 /// # Errors
-/// If the JSON is malformed, or if a value has the wrong type. The error names the field.
+/// If the JSON is malformed, or if a value has the wrong type. The error contains the name of the
+/// field.
 pub(crate) fn parse_json<T: DeserializeOwned>(text: &[u8]) -> Result<T, ApiError> {
     if text.trim_ascii().is_empty() {
         return Err(ApiError::invalid("invalid JSON: got EOF while reading request body"));
@@ -44,7 +45,7 @@ pub(crate) fn parse_json<T: DeserializeOwned>(text: &[u8]) -> Result<T, ApiError
 /// The error for a value with the wrong type.
 #[derive(Debug)]
 struct WrongValue {
-    /// The names of the fields that lead to the wrong value, innermost first.
+    /// The path to the wrong value, as field names. The innermost field comes first.
     path: Vec<String>,
     reason: String,
 }
@@ -176,8 +177,8 @@ impl<'de> IntoDeserializer<'de, WrongValue> for Lenient {
     }
 }
 
-/// Returns the expected fields that are not null, under their expected names. If a field occurs in
-/// several spellings that differ only in case, the exact match is used.
+/// Returns the fields that the struct expects, with the names spelled as in the struct. Null fields
+/// are skipped. If several JSON keys differ only in case, the exact match is used.
 fn known_fields(fields: serde_json::Map<String, Value>, names: &[&str]) -> BTreeMap<String, Value> {
     let mut known = BTreeMap::new();
     for (key, value) in fields {

@@ -45,9 +45,8 @@ fn decode(text: &str) -> Option<Vec<u8>> {
     decode(&URL_SAFE).or_else(|| decode(&STANDARD))
 }
 
-/// Returns the credentials in a value of the header `X-Registry-Auth`. As in Docker, an invalid
-/// value has the same meaning as a missing one. If the registry needs credentials, it then refuses
-/// the request.
+/// Parses a value of the header `X-Registry-Auth`. As in Docker, an invalid value is treated as "no
+/// credentials". A registry that needs credentials then refuses the request.
 pub(crate) fn registry_credentials(header: &str) -> Option<Credentials> {
     parse_json::<AuthConfig>(&decode(header)?).ok()?.credentials()
 }

@@ -45,8 +45,8 @@ pub(crate) fn parse_event_time(text: &str) -> Result<Option<u64>, ApiError> {
     Ok(Some(seconds.map_or(0, |seconds| seconds.saturating_mul(1_000_000_000).saturating_add(nanos))))
 }
 
-/// Parses the filter `until`: a duration before now such as `24h`, a time in RFC 3339, or Unix
-/// seconds. Returns Unix nanoseconds.
+/// Parses the filter `until`, and returns Unix nanoseconds. The value is a duration (`24h` means 24
+/// hours ago), a time in RFC 3339, or Unix seconds.
 ///
 /// # Errors
 /// If the text has none of these forms.

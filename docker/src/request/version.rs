@@ -6,8 +6,8 @@ use http::StatusCode;
 
 use crate::error::ApiError;
 
-/// The newest supported version. The API sends it to clients in a header. A path without a version
-/// means this version.
+/// The newest supported version. The API sends it to clients in a header. It is also the default if
+/// a request has no version in its path.
 pub(crate) const NEWEST: ApiVersion = ApiVersion(1, 51);
 /// The oldest supported version, as in Docker 28.5. Old client libraries use it.
 pub(crate) const OLDEST: ApiVersion = ApiVersion(1, 24);

@@ -1,7 +1,8 @@
 //! Connects a client with the streams of a program.
 //!
 //! Input and output are independent, so a client can send all its input before it reads. When the
-//! client closes its sending side, the program gets EOF on its input, but its output continues.
+//! client closes its sending side, the program gets EOF on its input. The program's output is still
+//! forwarded.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -20,15 +21,15 @@ use super::client::ClientConnection;
 use crate::model::{FRAME_HEADER_BYTES, OutputStream, frame_header};
 use crate::request::DetachKeys;
 
-/// Maximum number of bytes in one read. A pipe can usually hold twice as many.
+/// Maximum number of bytes in one read. This is half of the usual capacity of a pipe.
 const READ_BYTES_MAX: usize = 32 << 10;
 
 /// Maximum number of bytes for one write to a terminal. The kernel accepts this number of bytes
 /// without blocking if the terminal has any free space.
 const TERMINAL_WRITE_BYTES_MAX: usize = 512;
 
-/// Time between two checks whether a full terminal has free space again. A terminal is full only if
-/// its program does not read the input.
+/// Polling interval while the input buffer of a terminal is full. The buffer is full only if the
+/// program does not read its input.
 const TERMINAL_PAUSE: Duration = Duration::from_millis(20);
 
 /// The options for the connection between a client and a program.
@@ -45,8 +46,8 @@ pub(crate) struct AttachOptions {
 /// The reason why an attachment has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AttachEnd {
-    /// The program has closed its output. For a client that attached only to the input, this means
-    /// that the client has closed the input.
+    /// The program has closed its output. Or the client was attached only to the input, and has
+    /// closed the input.
     Finished,
     /// The user has pressed the detach keys.
     Detached,
@@ -162,7 +163,8 @@ async fn forward_input(
 /// The standard input of a program.
 enum ProgramInput {
     Pipe(pipe::Sender),
-    /// The shim shares this open file description, so the terminal must stay in blocking mode.
+    /// A terminal. It must stay in blocking mode, because the shim shares this open file
+    /// description.
     Terminal(OwnedFd),
 }
 

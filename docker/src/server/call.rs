@@ -23,8 +23,7 @@ const JSON_BYTES_MAX: usize = 8 << 20;
 /// A call of a client.
 pub(crate) struct Call {
     pub(crate) api: Arc<ApiState>,
-    /// The version of the API that the client uses. The answer must have the fields of this
-    /// version.
+    /// The API version that the client uses. It decides which fields the answer must have.
     pub(crate) version: ApiVersion,
     /// The name or id in the path, decoded. Empty if the path has none.
     pub(crate) name: String,
@@ -47,8 +46,8 @@ impl Call {
         parse_json(&self.body.collect(JSON_BYTES_MAX).await?)
     }
 
-    /// Parses the same JSON body as two types. Use this when the content of the body decides which
-    /// type applies.
+    /// Parses the same JSON body twice, as type `A` and as type `B`. Use this function when the
+    /// content of the body decides which type applies.
     ///
     /// # Errors
     /// If there is no body, or if it is not JSON of both types.
@@ -98,9 +97,9 @@ impl Call {
         Some(self.header(UPGRADE.as_str())).filter(|protocol| wants && !protocol.is_empty())
     }
 
-    /// Sends the response head, and then hands the connection to `run`, which forwards the streams
-    /// of a program. A client that has not requested a protocol upgrade gets the same data, and
-    /// reads until EOF.
+    /// Sends the response head, and then passes the connection to `run`, which forwards the streams
+    /// of a program. If the client did not request a protocol upgrade, it gets the same data as a
+    /// response body that ends at EOF.
     pub(crate) fn hijack<F, Run>(&self, has_frames: bool, run: F) -> Reply
     where
         F: FnOnce(ClientConnection) -> Run + Send + 'static,

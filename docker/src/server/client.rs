@@ -16,14 +16,14 @@ use tokio_rustls::server::TlsStream;
 
 use super::sys::{is_everything_read, watch_writes};
 
-/// Time between two checks whether a client has closed its socket.
+/// Interval for checking whether a client has closed its socket.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time between two checks whether a client has read the head of the answer.
+/// Interval for checking whether a client has read the response head.
 const HEAD_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Maximum number of checks whether a client has read the response head. After the last check, the
-/// output is sent anyway.
+/// How many times the server checks whether a client has read the response head. After the last
+/// check, the server sends the program's output anyway.
 const HEAD_CHECKS_MAX: usize = 1000;
 
 /// Idle time before the kernel sends TCP keepalive probes. Without these probes, the daemon would
@@ -104,7 +104,7 @@ impl ClientConnection {
 /// not count, because the client still waits for the answer. Over TCP, a full close looks like a
 /// half-close until the next write or keepalive probe fails.
 pub(super) fn hang_up(socket: BorrowedFd<'_>) -> impl Future<Output = ()> + Send + use<> {
-    // Sockets that are not TCP refuse these options and do not need them.
+    // Ignore errors: only TCP sockets support and need these options.
     let _ = rustix::net::sockopt::set_socket_keepalive(socket, true);
     let _ = rustix::net::sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE);
     let copy = socket.try_clone_to_owned().and_then(watch_writes);

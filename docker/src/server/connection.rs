@@ -18,8 +18,8 @@ use super::dispatch::dispatch;
 use super::guest::Guest;
 use super::reply::{Reply, ReplyBody, Takeover};
 
-/// Timeout for the head of the next request. It closes idle connections, as in Docker. Clients then
-/// reconnect automatically.
+/// Maximum time to wait for the head of the next request. As in Docker, an idle connection is
+/// closed after this time. Clients then reconnect automatically.
 const HEAD_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Maximum time for which a connection stays open after the API has begun to close. Only a client
@@ -43,7 +43,7 @@ pub(super) async fn serve(api: Arc<ApiState>, stream: impl ClientStream, guest: 
         () = gone => return,
         () = api.stop.cancelled() => {
             std::pin::Pin::new(&mut connection).graceful_shutdown();
-            // The streams end now, and the calls in progress can finish.
+            // Streams stop now, but calls that are in progress can still finish.
             tokio::select! {
                 result = connection => log_end(result),
                 _ = taken.recv() => {}

@@ -14,7 +14,8 @@ use crate::endpoint;
 use crate::error::ApiError;
 use crate::request::{NEWEST, Query, split_version};
 
-/// The value of the response header `Server`. Docker's clients only check whether it names Windows.
+/// The value of the response header `Server`. Docker's clients use it only to detect a daemon on
+/// Windows.
 const SERVER: &str = concat!("Skep/", env!("CARGO_PKG_VERSION"), " (linux)");
 
 /// Answers a request.
@@ -26,7 +27,8 @@ pub(super) async fn dispatch(api: &Arc<ApiState>, request: Request<Incoming>, gu
         Err(error) => return with_headers(Reply::error(&error)),
     };
     let Some((handler, name)) = endpoint::find(&head.method, path) else {
-        // Omit the API's own headers. Clients recognise an unknown path by their absence.
+        // Omit the API's own headers. If these headers are missing, clients know that the path is
+        // unknown.
         return Reply::error(&ApiError::not_found("page not found"));
     };
     let query = Query::parse(head.uri.query().unwrap_or_default());

@@ -7,10 +7,10 @@ use skep_engine::container::Containers;
 use crate::error::ApiError;
 use crate::request::{match_path, split_version};
 
-/// The calls that `exec`, `attach`, `logs` and `cp` make about a container.
+/// The API calls for a container that the commands `exec`, `attach`, `logs` and `cp` need.
 const CONTAINER_CALLS: [&str; 8] = ["json", "logs", "archive", "exec", "attach", "wait", "resize", "kill"];
 
-/// The calls about a program that `exec` runs.
+/// The API calls for a program that was started with `exec`.
 const EXEC_CALLS: [&str; 3] = ["start", "resize", "json"];
 
 /// A client that may use only one container.
@@ -18,7 +18,7 @@ const EXEC_CALLS: [&str; 3] = ["start", "resize", "json"];
 pub struct Guest {
     /// The full id of the container.
     pub container: String,
-    /// The name of the client for the log.
+    /// The name of the client in the daemon's log.
     pub user: String,
     /// Whether the client must not run privileged programs in the container.
     pub denies_privileges: bool,

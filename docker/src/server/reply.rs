@@ -34,7 +34,8 @@ enum Content {
 pub(super) struct Takeover {
     /// The head of the HTTP response, which the server sends first.
     pub(super) head: String,
-    /// The function that then uses the connection. The connection closes when this function ends.
+    /// The function that uses the connection after the head was sent. The connection closes when
+    /// this function ends.
     pub(super) run: Box<dyn FnOnce(ClientConnection) -> BoxFuture<'static, ()> + Send>,
 }
 

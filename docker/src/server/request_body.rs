@@ -15,9 +15,9 @@ use crate::error::ApiError;
 /// hyper stops reading while the queue is full.
 const PIECES_MAX: usize = 4;
 
-/// Maximum number of unneeded body bytes that the server reads and discards. The server drains the
-/// body because many clients read the answer only after they have sent everything. Beyond this
-/// limit, the server closes the connection.
+/// Maximum number of unneeded body bytes that the server reads and discards. The server must read
+/// them, because many clients read the answer only after sending the whole body. Beyond this limit,
+/// the server closes the connection.
 const IGNORED_BYTES_MAX: usize = 1 << 30;
 
 /// The body of a request. If this value is dropped early, the server reads and ignores the rest of
@@ -70,7 +70,7 @@ impl RequestBody {
                 Err(error) => return Some(Err(io::Error::other(error))),
                 Ok(frame) => match frame.into_data() {
                     Ok(data) => return Some(Ok(data)),
-                    // Trailers have no meaning here.
+                    // Ignore HTTP trailers.
                     Err(_) => continue,
                 },
             }

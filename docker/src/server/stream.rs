@@ -143,11 +143,11 @@ impl Call {
         self.begin(JSON, produce).await
     }
 
-    /// Like [`Self::progress`], but for a tar archive. An error after the first data breaks the
-    /// connection.
+    /// Like [`Self::progress`], but for a tar archive. If an error occurs after some data was sent,
+    /// the connection is aborted.
     ///
     /// # Errors
-    /// If `produce` fails before its first data.
+    /// If `produce` fails before it has sent any data.
     pub(crate) async fn archive<F, Work>(&self, produce: F) -> Result<Reply, ApiError>
     where
         F: FnOnce(StreamSender) -> Work,

@@ -8,9 +8,8 @@ use rustix::ioctl::{Getter, Opcode, ioctl};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// The request for the number of sent bytes that the other side has not read yet. *Source:*
-/// `SIOCOUTQ` in unix(7) and `linux/sockios.h`. This constant has the same value on amd64 and
-/// arm64.
+/// The ioctl that returns how many sent bytes the other side has not read yet. *Source:* `SIOCOUTQ`
+/// in unix(7) and `linux/sockios.h`. This constant has the same value on amd64 and arm64.
 const SIOCOUTQ: Opcode = 0x5411;
 
 /// Returns whether the other side of a Unix socket has read everything that was sent.
@@ -20,7 +19,7 @@ const SIOCOUTQ: Opcode = 0x5411;
 pub(super) fn is_everything_read(socket: BorrowedFd<'_>) -> io::Result<bool> {
     // SAFETY: the kernel answers SIOCOUTQ with an `int`.
     let unread = unsafe { Getter::<SIOCOUTQ, i32>::new() };
-    // SAFETY: this request only writes its answer, and `Getter` has room for it.
+    // SAFETY: this ioctl only writes one `int`, and `Getter` provides the memory for it.
     Ok(unsafe { ioctl(socket, unread) }? == 0)
 }
 

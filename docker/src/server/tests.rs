@@ -70,8 +70,8 @@ async fn late_error(call: Call) -> Answer {
     call.progress(work).await
 }
 
-/// Sends 1 MiB of an archive, and then fails. hyper buffers less than 1 MiB, so it sends the
-/// beginning before it sees the error.
+/// Sends 1 MiB of an archive, and then fails. hyper buffers less than 1 MiB, so the client receives
+/// some data before the error.
 async fn broken_archive(call: Call) -> Answer {
     let work = |sender: StreamSender| async move {
         let mut writer = sender.writer();
@@ -356,8 +356,8 @@ async fn output_is_sent_after_the_client_has_read_the_response_head() {
     let mut session = Session::begin().await;
     session.send(post("/test/attach", "Connection: Upgrade\r\nUpgrade: tcp\r\n", "")).await;
     session.client.readable().await.unwrap();
-    // The program has already written its first line. The server can run many times here, but it must
-    // not send the line yet.
+    // The program has already written its first line. This loop gives the server many chances to
+    // run, but the server must not send the line yet.
     for _ in 0..10_000 {
         tokio::task::yield_now().await;
     }

@@ -34,16 +34,17 @@ const CLOSE: u8 = 8;
 const PING: u8 = 9;
 const PONG: u8 = 10;
 
-/// The bit `LAST` marks the last part of a message. The bit `MASKED` says that the data of a
-/// message are masked, as clients must do.
+/// The bit `LAST` marks the last part of a message. The bit `MASKED` says that the payload is
+/// masked. Clients must mask all their messages.
 const LAST: u8 = 0x80;
 const MASKED: u8 = 0x80;
 
 /// Returns the head of the answer that opens a WebSocket.
 ///
 /// # Errors
-/// If the request does not ask for a WebSocket, or if it is a cross-origin request. A browser lets
-/// any web page open a WebSocket to any server, and presents the user's client certificate there.
+/// If the request does not ask for a WebSocket, or if it is a cross-origin request. Cross-origin
+/// requests are dangerous: any web page can make the browser open a WebSocket to any server, using
+/// the user's client certificate.
 pub(crate) fn websocket_head(headers: &HeaderMap) -> Result<String, ApiError> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let (key, origin, host) = (text(SEC_WEBSOCKET_KEY), text(ORIGIN), text(HOST));

@@ -1,4 +1,4 @@
-//! Tests `docker exec`, which starts exec programs in containers.
+//! Tests `docker exec`, which runs an additional program in a container.
 
 use crate::Test;
 use crate::support::TestEnv;
@@ -33,8 +33,8 @@ fn exec_runs_programs(env: &TestEnv) {
     crate::containers::wait_for(env, &["exec", "up", "sh", "-c", "cat /done 2>/dev/null || true"], "done");
 }
 
-/// docker-py creates a program with a terminal, but leaves out `Tty` when it starts the program. It
-/// then expects frames.
+/// docker-py creates an exec with a terminal, but omits `Tty` from the start request. docker-py
+/// then expects the output in frames.
 fn exec_output_has_frames_if_the_client_expects_them(env: &TestEnv) {
     env.import(IMAGE);
     env.run(&["run", "--detach", "--name", "up", IMAGE, "sleep", "1000"]);

@@ -1,4 +1,4 @@
-//! Tests networks that users create, and the names of their containers.
+//! Tests user-defined networks, and the DNS names of containers on these networks.
 
 use super::Test;
 use super::support::TestEnv;
@@ -13,7 +13,7 @@ pub(crate) const TESTS: &[Test] = &[
     ),
 ];
 
-/// Returns the IPv4 addresses that the name server gives a container for a name.
+/// Resolves a DNS name inside a container, and returns the IPv4 addresses.
 fn resolve(env: &TestEnv, container: &str, name: &str) -> String {
     let script = format!("busybox nslookup -type=a {name}. | busybox grep -A1 ^Name: | busybox grep ^Address; true");
     env.run(&["exec", container, "sh", "-c", &script]).replace("Address: ", "")

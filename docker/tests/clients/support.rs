@@ -30,8 +30,8 @@ fn docker() -> PathBuf {
     if prepared.exists() { prepared } else { PathBuf::from("docker") }
 }
 
-/// Moves this process into its own network namespace, and checks that the machine has everything
-/// that the tests need. If not, returns what is missing.
+/// Moves this process into its own network namespace, and checks the requirements of the tests.
+/// Returns an error that describes a missing requirement.
 pub(crate) fn prepare() -> Result<(), &'static str> {
     if !nix::unistd::geteuid().is_root() || unshare(CloneFlags::CLONE_NEWNET).is_err() {
         return Err("root and a network namespace");
@@ -170,9 +170,9 @@ impl TestEnv {
         (output.status.code().unwrap(), String::from_utf8_lossy(&text).trim().to_owned())
     }
 
-    /// Runs a `docker` command in a terminal. Each step has a text that the terminal must show
-    /// first, and the input that the user then types. Returns the exit code and the whole output of
-    /// the terminal.
+    /// Runs a `docker` command in a terminal. For each pair in `steps`, waits until the terminal
+    /// shows the first string, and then types the second string. Returns the exit code and the
+    /// whole output of the terminal.
     pub(crate) fn run_in_terminal(&self, args: &[&str], steps: &[(&str, &str)]) -> (i32, String) {
         let command = self.command(args);
         let words = [command.get_program()].into_iter().chain(command.get_args());

@@ -17,8 +17,8 @@ use crate::support::TestEnv;
 pub(crate) const TESTS: &[Test] =
     &[("client_needs_a_client_certificate_to_connect_over_tls", client_needs_a_client_certificate_to_connect_over_tls)];
 
-/// Writes the certificate of a new CA to `ca.pem`. Also writes certificates of this CA for the
-/// server and for a client, with their keys.
+/// Creates a CA and writes its certificate to `ca.pem`. Also writes a server certificate and a
+/// client certificate that this CA has signed, and their keys.
 fn write_certificates(dir: &Path) {
     let ca_key = KeyPair::generate().unwrap();
     let mut ca = CertificateParams::new(Vec::new()).unwrap();

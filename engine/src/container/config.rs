@@ -17,8 +17,9 @@ pub struct NewContainer {
     pub id: Option<String>,
     /// Configuration of the container.
     pub config: ContainerConfig,
-    /// Whether the container runs only once and is removed by a reboot, such as the container of a
-    /// swarm task. A reboot also removes containers with `auto_remove`.
+    /// Whether the container is transient: it runs only once, and a reboot removes it. The
+    /// containers of swarm tasks are transient. A reboot also removes containers with
+    /// `auto_remove`.
     pub is_transient: bool,
 }
 
@@ -35,8 +36,8 @@ pub struct ContainerConfig {
     /// Names or ids of other containers. Their volumes and bind mounts are also mounted in this
     /// container. The suffix `:ro` makes these mounts read-only.
     pub volumes_from: Vec<String>,
-    /// Networks of this machine to which the container is connected. They replace the endpoints of
-    /// `spec`. `None` means that `spec` alone decides.
+    /// The local networks to which the container is connected. They replace the endpoints in
+    /// `spec`. If this is `None`, the endpoints in `spec` are used.
     pub networks: Option<Vec<NetworkRequest>>,
     /// Decides whether the container starts again after its program has ended.
     pub restart: RestartPolicy,
@@ -90,14 +91,15 @@ pub enum RestartPolicy {
         /// Maximum number of restarts in a row. 0 means no limit.
         tries: u32,
     },
-    /// Always, except after `docker stop`. A reboot starts even a stopped container.
+    /// Always, except after `docker stop`. After a reboot, the container starts even if a user had
+    /// stopped it.
     Always,
-    /// Always, except after `docker stop`. A reboot does not start a stopped container.
+    /// Always, except after `docker stop`. A stopped container stays stopped after a reboot.
     UnlessStopped,
 }
 
-/// A command that regularly checks whether a container works. A duration of 0 means the default of
-/// Docker.
+/// A command that regularly checks whether a container works. If a duration field is 0, Docker's
+/// default is used.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HealthCheck {
@@ -108,11 +110,13 @@ pub struct HealthCheck {
     /// Maximum duration of a check. A check that takes longer has failed. The default is 30
     /// seconds.
     pub timeout: Duration,
-    /// Time after the start of the container in which failed checks do not count. The default is 0.
+    /// Grace period after the start of the container. Checks that fail in this period do not count.
+    /// The default is 0.
     pub start_period: Duration,
     /// Time between two checks during `start_period`. The default is 5 seconds.
     pub start_interval: Duration,
-    /// Number of consecutive failures after which the container is unhealthy. 0 means 3.
+    /// Number of consecutive failures after which the container is unhealthy. 0 selects the
+    /// default, which is 3.
     pub retries: u32,
 }
 

@@ -15,20 +15,20 @@ use super::ContainerConfig;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ContainerState {
-    /// It was never started.
+    /// The container was never started.
     #[default]
     Created,
-    /// Its program runs.
+    /// The container's program is running.
     Running,
-    /// Its processes are suspended.
+    /// The container's processes are suspended.
     Paused,
-    /// Its program has ended, and the restart policy waits before the next start.
+    /// The container's program has ended, and the container waits for an automatic restart.
     Restarting,
-    /// It is being removed.
+    /// The container is being removed.
     Removing,
-    /// Its program has ended.
+    /// The container's program has ended.
     Exited,
-    /// Its removal has failed. The removal can be repeated.
+    /// Removing the container has failed. A user can try again.
     Dead,
 }
 
@@ -67,7 +67,7 @@ pub struct ContainerDetails {
     /// Whether `docker restart` has stopped the container and will start it again. Meanwhile, the
     /// container has the state `Running`.
     pub is_restarting_by_user: bool,
-    /// Process id of the first process on the machine, or 0.
+    /// Process id of the container's first process, as the host sees it, or 0.
     pub pid: u32,
     /// Last exit code.
     pub exit_code: i32,
@@ -85,11 +85,13 @@ pub struct ContainerDetails {
     pub restarts: u32,
     /// Result of the health checks. `None` if the container has no health check.
     pub health: Option<HealthState>,
-    /// Address to which the published ports lead, while the container runs.
+    /// The container's address to which published ports are forwarded. Set only while the container
+    /// runs.
     pub address: Option<Ipv4Addr>,
     /// The connections to networks, while the container runs.
     pub endpoints: Vec<Endpoint>,
-    /// Published ports with their chosen numbers, while the container runs.
+    /// The published ports, with the host port numbers that were chosen. Set only while the
+    /// container runs.
     pub ports: Vec<PublishedPort>,
     /// All mounts that the user or the image has requested.
     pub mounts: Vec<MountPoint>,
@@ -191,8 +193,8 @@ pub struct WaitedExit {
     pub error: String,
 }
 
-/// An exec program in a container (`docker exec`). The engine keeps these details until five
-/// minutes after the end of the program.
+/// A program that `docker exec` runs in a container. The engine keeps these details for five
+/// minutes after the program has ended.
 #[derive(Clone, Debug, Default)]
 pub struct ExecDetails {
     /// Id with 64 hex digits.
@@ -208,6 +210,6 @@ pub struct ExecDetails {
     pub is_running: bool,
     /// Process id on the machine, or 0.
     pub pid: u32,
-    /// Exit code after the end.
+    /// Exit code. `None` until the program has ended.
     pub exit_code: Option<i32>,
 }

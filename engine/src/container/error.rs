@@ -17,7 +17,7 @@ pub enum ContainerError {
         /// The name or id that the caller has given.
         reference: String,
     },
-    /// Several ids begin with this text.
+    /// Several container ids begin with the given prefix.
     #[error("find container {reference}: several ids begin with these characters; give more of them")]
     Ambiguous {
         /// The name or id that the caller has given.
@@ -76,7 +76,7 @@ pub enum ContainerError {
         /// Id of the container.
         id: String,
     },
-    /// Another call or the end of the daemon has interrupted the operation.
+    /// The operation was interrupted by another call, or by the shutdown of the daemon.
     #[error("{action} container {id}: {cause}")]
     Interrupted {
         /// The operation.

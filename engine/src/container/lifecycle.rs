@@ -31,12 +31,12 @@ pub(super) enum EndReason {
     Restart,
 }
 
-/// The situation of a container at the time of a call that ends its run.
+/// What a container was doing when a user asked to stop, kill or restart it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RunFound {
     /// The container was not running, and no restart was pending.
     None,
-    /// The container was between two runs, so the caller has no program to stop.
+    /// The container was waiting to restart, so the caller has no program to stop.
     BetweenRuns,
     /// The program runs. The caller must end it.
     Running,
@@ -71,7 +71,8 @@ pub(super) struct Lifecycle {
     pub(super) finished_ns: u64,
     /// Number of restarts by the policy since a user has started the container.
     pub(super) restarts: u32,
-    /// Delay before the last start by the policy. 0 if a user has started the container.
+    /// The delay that the restart policy applied before the last start. 0 if a user has started the
+    /// container.
     pub(super) delay: Duration,
     /// Whether a user has ended the last run.
     pub(super) was_stopped: bool,
@@ -107,9 +108,9 @@ impl Lifecycle {
         if self.is_restarting_by_user() { ContainerState::Running } else { self.state }
     }
 
-    /// Records that a user wants to end the run. If there are several calls, the last `stop` or
-    /// `restart` decides whether the container starts again. A later `kill` does not override that
-    /// decision.
+    /// Records that a user wants to end the run. If there are several such requests, the last
+    /// `stop` or `restart` decides whether the container starts again. A later `kill` does not
+    /// override that decision.
     pub(super) fn request_end(&mut self, reason: EndReason) -> RunFound {
         match self.state {
             ContainerState::Running | ContainerState::Paused => {
@@ -149,7 +150,8 @@ impl Lifecycle {
         }
     }
 
-    /// Records that a start by the restart policy has failed. This counts like an exit.
+    /// Records that an automatic restart has failed. The failure is treated like an exit of the
+    /// program.
     pub(super) fn restart_failed(&mut self, exit_code: i32, error: String, policy: RestartPolicy) -> NextStep {
         (self.exit_code, self.error) = (exit_code, error);
         self.follow_policy(policy, Duration::ZERO)
@@ -212,8 +214,8 @@ impl Lifecycle {
         now_ns: u64,
     ) -> NextStep {
         if matches!(self.state, ContainerState::Removing | ContainerState::Dead) {
-            // The previous daemon ended during the removal, before it told a client that the
-            // container was removed. So the container stays, and a user can remove it again.
+            // The previous daemon ended while it was removing the container. No client was told
+            // that the removal succeeded. So the container stays, and a user can remove it again.
             (self.state, self.was_stopped) = (ContainerState::Exited, true);
         }
         match run.map(|run| (run.status, run.paused)) {

@@ -1,5 +1,5 @@
-//! Reads Docker's log drivers and their options. Containers of users and of tasks share these
-//! rules.
+//! Parses Docker's log drivers and their options. The same rules apply to the containers of users
+//! and of swarm tasks.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,12 @@ const DETAILS: [&str; 2] = ["labels", "env"];
 /// Docker's driver `json-file`.
 const FILES: u64 = 1;
 
-/// Returns the place to which a container with this driver writes its output. The options can
-/// select labels and variables of `spec`.
+/// Returns the log destination for a container with this log driver. The options can select labels
+/// and environment variables from `spec`.
 ///
 /// # Errors
-/// If the driver or an option is unknown, or if a value is invalid. The texts are Docker's.
+/// If the driver or an option is unknown, or if a value is invalid. The error messages are the same
+/// as in Docker.
 pub fn log_target(
     driver: &str,
     options: &BTreeMap<String, String>,

@@ -38,8 +38,9 @@
 //!   power loss.
 //! - After a `stop`, a container does not start again by itself. The only exception, as in Docker:
 //!   a reboot starts containers with the policy `always`.
-//! - Waiting clients learn of each exit, even if the container starts again at once.
-//! - Between two events `start`, there is exactly one event `die`.
+//! - Clients that wait for a container are notified of each exit, even if the container starts
+//!   again at once.
+//! - Between two `start` events, there is exactly one `die` event.
 //! - A damaged record is skipped with a warning. The files of its container stay.
 //!
 //! **Difference from Docker.** A restart can fail, for example because a required container does

@@ -20,8 +20,8 @@ pub(super) fn clean(path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
-/// Returns the number of parts of a path. The engine mounts paths with fewer parts first, because a
-/// later mount can be inside an earlier one.
+/// Returns the number of components of a path. The engine mounts paths with fewer components first,
+/// because one mount can be inside another.
 pub(super) fn depth(path: &str) -> usize {
     clean(path).matches('/').count()
 }
@@ -74,8 +74,8 @@ pub(super) fn parse_volumes_from(entry: &str) -> (&str, bool) {
     }
 }
 
-/// Adds the volumes and bind mounts of another container, except at paths where the container has
-/// its own mount.
+/// Adds the volumes and bind mounts of another container to `config`. Skips paths at which `config`
+/// already has a mount.
 pub(super) fn add_volumes_from(config: &mut ContainerConfig, other: &ContainerConfig, read_only: bool) {
     let access = |access| if read_only { MountAccess::ReadOnly } else { access };
     for volume in &other.volumes {

@@ -39,7 +39,8 @@ impl ContainerConfig {
     }
 }
 
-/// Returns the DNS names of a container on a network, in Docker's order. The first is its name.
+/// Returns the DNS names of a container on a network, in Docker's order. The container's name comes
+/// first.
 #[must_use]
 pub fn dns_names(name: &str, id: &str, config: &ContainerConfig, request: &NetworkRequest) -> Vec<String> {
     let short_id = id.chars().take(SHORT_ID).collect();
@@ -47,9 +48,9 @@ pub fn dns_names(name: &str, id: &str, config: &ContainerConfig, request: &Netwo
     std::iter::once(name.to_owned()).chain(aliases).chain([short_id]).chain(config.spec.hostname.clone()).collect()
 }
 
-/// Applies a link on the default network, which has no DNS. Adds to `spec` an `/etc/hosts` line for
-/// `target`, and environment variables with the ports and the environment of `target`. *Source:*
-/// Docker.
+/// Applies a link (`--link`) to the container `target` on the default network, which has no DNS.
+/// Adds an `/etc/hosts` line for `target` to `spec`. Also adds environment variables that describe
+/// the ports and the environment of `target`. *Source:* Docker.
 pub(super) fn add_link(spec: &mut ContainerSpec, alias: &str, target: &Record, address: Ipv4Addr) {
     let hostname = target.config.spec.hostname.clone().unwrap_or_else(|| target.id.chars().take(SHORT_ID).collect());
     spec.hosts.push(format!("{address} {alias} {hostname} {}", target.name));

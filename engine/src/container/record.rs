@@ -1,5 +1,5 @@
-//! The stored record of a container. The descriptions of the container for the runtime and for
-//! events are made from this record.
+//! The stored record of a container. The spec for the runtime and the attributes of events are
+//! built from this record.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -33,8 +33,8 @@ pub(super) struct Record {
     pub(super) shell: Vec<String>,
     /// Number of the signal that stops the program.
     pub(super) stop_signal: i32,
-    /// Directories with the files of the volumes, in the order of `config.volumes`. They are not
-    /// stored, because the daemon looks them up again at each start.
+    /// Directories with the files of the volumes, in the order of `config.volumes`. This field is
+    /// not stored, because the daemon looks up the directories again at each start.
     #[serde(skip)]
     pub(super) volume_dirs: Vec<PathBuf>,
     /// Generated names of the container's anonymous volumes.
@@ -73,9 +73,9 @@ impl Record {
         self.config.health.as_ref()?.command(&self.shell)
     }
 
-    /// Returns the description of the next run for the runtime. `volume_dirs` are the directories
-    /// of the volumes, in the order of `config.volumes`. The mounts are sorted, so that a mount at
-    /// `/srv` comes before a mount at `/srv/data`.
+    /// Returns the runtime's spec for the next run. `volume_dirs` are the directories of the
+    /// volumes, in the order of `config.volumes`. The mounts are sorted, so that a mount at `/srv`
+    /// comes before a mount at `/srv/data`.
     pub(super) fn run_spec(&self, home: Option<PathBuf>, volume_dirs: Vec<PathBuf>) -> ContainerSpec {
         let mut spec = self.config.spec.clone();
         spec.name.clone_from(&self.name);
@@ -107,7 +107,8 @@ impl Record {
         self.is_transient && !self.config.auto_remove
     }
 
-    /// Returns the name of each volume and the attributes of its event `mount` or `unmount`.
+    /// Returns the data for the events `mount` or `unmount`: the name of each volume, and the
+    /// attributes of its event.
     pub(super) fn volume_events(&self, is_mount: bool) -> Vec<(String, BTreeMap<String, String>)> {
         let event = |volume: &VolumeMount| {
             let driver = if volume.driver.is_empty() { "local" } else { &volume.driver };

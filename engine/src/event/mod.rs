@@ -5,7 +5,8 @@
 //! returns the kept events since a given time, and then new events without a gap.
 //!
 //! **Invariants**: all subscribers see the events in the same order, with increasing times. A slow
-//! subscriber never blocks a publisher. Instead, it loses events, and the daemon logs a warning.
+//! subscriber never blocks a publisher. Instead, the subscriber loses events, and the daemon logs a
+//! warning.
 //!
 //! **Crash**: events are only in memory, as in Docker.
 

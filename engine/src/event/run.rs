@@ -11,8 +11,8 @@ use tokio::sync::broadcast;
 
 use super::{Event, EventKind, KEPT_EVENTS_MAX};
 
-/// Maximum number of events that wait for a slow subscriber. If there are more, it loses the oldest
-/// events.
+/// Maximum number of events that are queued for a slow subscriber. If the queue is full, the
+/// subscriber loses the oldest events.
 const WAITING_EVENTS_MAX: usize = 4096;
 
 /// The events of this machine. All clones have the same events.
@@ -63,8 +63,9 @@ impl Events {
         self.publish(EventKind::Image, action, id, attributes);
     }
 
-    /// Returns a subscription to the kept events since `since_ns` (Unix nanoseconds) and to all new
-    /// events. If `since_ns` is `None`, the subscription starts with the next new event.
+    /// Subscribes to events. The subscriber first gets the stored events since `since_ns` (Unix
+    /// nanoseconds), and then all new events. If `since_ns` is `None`, the subscriber gets only new
+    /// events.
     #[must_use]
     pub fn subscribe(&self, since_ns: Option<u64>) -> EventSubscription {
         let log = self.inner.lock();
@@ -88,7 +89,8 @@ pub struct EventSubscription {
 }
 
 impl EventSubscription {
-    /// Returns the next kept event without waiting, or `None` if the client has seen all of them.
+    /// Returns the next stored event without waiting, or `None` if the client has seen all stored
+    /// events.
     pub fn next_kept(&mut self) -> Option<Arc<Event>> {
         self.kept.pop_front()
     }

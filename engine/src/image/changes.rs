@@ -26,11 +26,11 @@ pub struct ChangeError {
     pub reason: &'static str,
 }
 
-/// Returns the configuration after all instructions. Each element of `changes` can have several
-/// lines.
+/// Applies the Dockerfile instructions in `changes` to `config`. Each string in `changes` can have
+/// several lines.
 ///
 /// # Errors
-/// If an instruction is invalid. The error names the first invalid instruction.
+/// If an instruction is invalid. The error contains the first invalid instruction.
 pub fn apply(config: ImageConfig, changes: &[String]) -> Result<ImageConfig, ChangeError> {
     let mut changed = ChangedConfig { config, has_command: false };
     for line in logical_lines(changes) {
@@ -39,8 +39,8 @@ pub fn apply(config: ImageConfig, changes: &[String]) -> Result<ImageConfig, Cha
     Ok(changed.config)
 }
 
-/// Returns the instructions. If a line ends with a backslash, its instruction continues on the next
-/// line.
+/// Splits `changes` into instructions. If a line ends with a backslash, the instruction continues
+/// on the next line.
 fn logical_lines(changes: &[String]) -> Vec<String> {
     let (mut lines, mut open) = (Vec::new(), String::new());
     for line in changes.iter().flat_map(|change| change.lines()).map(str::trim) {
@@ -169,8 +169,7 @@ impl ChangedConfig {
     }
 }
 
-/// Returns the elements if the text is a JSON list of strings, or `None` if the text is not a JSON
-/// list.
+/// Parses a JSON list of strings. Returns `None` if the text is not a JSON list.
 fn json_list(text: &str) -> Result<Option<Vec<String>>, &'static str> {
     match serde_json::from_str::<Vec<serde_json::Value>>(text) {
         Err(_) => Ok(None),

@@ -4,12 +4,12 @@ use skep_runtime::image::{StoredImage, unix_seconds};
 
 use super::ImageHistoryEntry;
 
-/// Text in place of the image id, if this machine does not have the image of a step. *Source:*
+/// The placeholder for the image id of a build step whose image is not on this machine. *Source:*
 /// `docker history`.
 const MISSING: &str = "<missing>";
 
-/// Returns the steps that have created an image, newest first. `parents` lists the ancestors of the
-/// image, nearest first. Each ancestor is the result of one earlier step.
+/// Returns the build steps of an image, newest first. `parents` contains the ancestors of the
+/// image, nearest first. Each ancestor is the result of one earlier build step.
 pub(super) fn history(image: &StoredImage, parents: &[StoredImage]) -> Vec<ImageHistoryEntry> {
     let mut sizes = image.layers.iter().map(|(_, size_bytes)| *size_bytes);
     let steps = image.history.iter().map(|step| ImageHistoryEntry {
@@ -21,7 +21,8 @@ pub(super) fn history(image: &StoredImage, parents: &[StoredImage]) -> Vec<Image
         comment: step.comment.clone(),
     });
     let mut steps: Vec<ImageHistoryEntry> = steps.collect();
-    // Some build tools write no history. Then add a step without a description for each layer.
+    // Some build tools write no history. In that case, add one build step for each layer, without a
+    // description.
     steps.extend(sizes.map(|size_bytes| ImageHistoryEntry {
         id: MISSING.to_owned(),
         created_s: image.image.created_s(),

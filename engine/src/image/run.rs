@@ -17,8 +17,8 @@ use crate::registry::{Credentials, PullProgress, PushedImage, Registries, Regist
 /// Time between two checks of the free disk space.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Maximum number of parents whose ids the history of an image shows. Each parent is read from the
-/// disk.
+/// Maximum number of parent images that are looked up for the history of an image. Each parent is
+/// read from the disk.
 const PARENTS_MAX: usize = 128;
 
 /// The images of this machine. All clones have the same images. Most calls block while they wait
@@ -43,7 +43,7 @@ pub struct ImageDetails {
     pub tagged_s: u64,
 }
 
-/// One step of the creation of an image.
+/// One build step in the history of an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageHistoryEntry {
     /// Id of the image that the step has created, or `<missing>` if this machine does not have it.
@@ -115,7 +115,7 @@ impl Images {
         Ok(history(&image, &parents))
     }
 
-    /// Returns the disk space that the images use, and the number of their containers.
+    /// Returns the disk space that the images use, and the number of containers of each image.
     #[must_use]
     pub fn disk_usage(&self) -> ImageDiskUsage {
         self.store.usage()
@@ -187,7 +187,8 @@ impl Images {
         Ok(())
     }
 
-    /// Publishes the events of a removal. `before` are the images that existed before the removal.
+    /// Publishes the events for removed images. `before` lists the images that existed before the
+    /// removal.
     fn publish_removal(&self, before: &[Image], removed: &[RemovedImage]) {
         for item in removed {
             let image = before.iter().find(|image| match item {
@@ -248,8 +249,8 @@ impl Images {
         self.events.publish_image(action, id, id, &labels);
     }
 
-    /// Sends an image to the registry that `name` contains. `progress` gets the state of the
-    /// layers.
+    /// Pushes the image `name` to the registry that is part of this name. `progress` gets the state
+    /// of the layers.
     ///
     /// # Errors
     /// If the image does not exist, or if the registry refuses the image.
@@ -294,8 +295,8 @@ mod tests {
         images.import(&mut &tar.into_inner().unwrap()[..], name, config).unwrap()
     }
 
-    /// Returns the events so far. Each text has the action, the attribute `name` without the tag,
-    /// and the label `k`.
+    /// Returns the events that were published so far. Each string contains the action, the
+    /// attribute `name` without the tag, and the label `k`.
     fn events(images: &Images) -> Vec<String> {
         let mut events = images.events.subscribe(Some(0));
         let text = |event: std::sync::Arc<crate::event::Event>| {

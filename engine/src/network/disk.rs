@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use super::model::RECORD_VERSION;
 use super::{LocalNetwork, NetworksError};
 
-/// The directory with one file for each network. It is created together with the first record.
+/// The directory that contains one file for each network. The directory is created when the first
+/// record is written.
 #[derive(Debug)]
 pub(super) struct NetworksDir(PathBuf);
 
@@ -17,7 +18,8 @@ impl NetworksDir {
         Self(data_dir.join("networks"))
     }
 
-    /// Reads all records. A record that is damaged or from a newer version is skipped and kept.
+    /// Reads all records. A record that is damaged or from a newer version is skipped, but its file
+    /// is not deleted.
     pub(super) fn read_all(&self) -> Result<Vec<LocalNetwork>, NetworksError> {
         let entries = match fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

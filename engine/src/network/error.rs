@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use ipnet::IpNet;
 use skep_runtime::network::NetworkError;
 
-/// An error of a call for networks.
+/// An error from an operation on networks.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NetworksError {
@@ -16,13 +16,13 @@ pub enum NetworksError {
         /// The text that the caller has given.
         reference: String,
     },
-    /// Several ids begin with the text.
+    /// Several network ids begin with the given prefix.
     #[error("find network {reference}: several ids begin with these characters; give more of them")]
     Ambiguous {
         /// The text that the caller has given.
         reference: String,
     },
-    /// Another network has the name.
+    /// Another network already has this name.
     #[error("create network {name}: a network with this name exists")]
     NameInUse {
         /// Name of the network.
@@ -42,7 +42,7 @@ pub enum NetworksError {
         /// What is wrong, and what the user can do.
         reason: String,
     },
-    /// The subnet has addresses that are used for something else.
+    /// The subnet overlaps with another network or with a route.
     #[error("use subnet {subnet}: it overlaps with {other}; choose another subnet")]
     Overlap {
         /// The requested subnet.
@@ -53,7 +53,7 @@ pub enum NetworksError {
     /// The pool has no free subnet.
     #[error("choose a subnet: all subnets of the pool are in use; remove unused networks, or give a subnet")]
     PoolExhausted,
-    /// Containers run on the network.
+    /// The network is in use by running containers.
     #[error("remove network {name}: containers run on it ({}); stop or disconnect them first", users.join(", "))]
     InUse {
         /// Name of the network.

@@ -17,13 +17,15 @@ pub struct NewNetwork {
     pub name: String,
     /// `bridge`, `macvlan` or `ipvlan`. An empty text means `bridge`.
     pub driver: String,
-    /// At most one subnet for each address family. The engine chooses the missing ones.
+    /// At most one subnet for each address family. If a needed subnet is missing, the engine
+    /// chooses one.
     pub subnets: Vec<WantedSubnet>,
     /// Whether the network has IPv6, even if `subnets` has no IPv6 subnet.
     pub has_ipv6: bool,
     /// Whether the network blocks traffic to and from the outside.
     pub is_internal: bool,
-    /// Docker's flag for networks across nodes. Containers can always connect to a local network.
+    /// Docker's flag `attachable`. It matters only for networks across nodes, because containers
+    /// can always connect to a local network.
     pub is_attachable: bool,
     /// Options of the driver, with Docker's names.
     pub options: BTreeMap<String, String>,
@@ -42,7 +44,7 @@ pub struct WantedSubnet {
     pub gateway: Option<IpAddr>,
     /// The part of the subnet from which addresses are leased.
     pub range: Option<IpNet>,
-    /// Addresses that no container gets, each with a name.
+    /// Addresses that are never given to containers. The keys are names for these addresses.
     pub reserved: BTreeMap<String, IpAddr>,
 }
 

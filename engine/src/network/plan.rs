@@ -23,7 +23,7 @@ const POOL: [(Ipv4Addr, u8); 5] = [
 ];
 
 /// Prefix length of the subnets from the pool. A bridge has at most 1,023 ports, so a larger subnet
-/// would be wasted. Docker uses 16 bits, and so has room for only 31 networks.
+/// would be wasted. Docker uses the prefix length 16, so its pool is enough for only 31 networks.
 const POOL_PREFIX: u8 = 22;
 
 /// Maximum length of a name in bytes. DNS cannot carry longer names.
@@ -153,8 +153,8 @@ fn ipv4_pool() -> impl Iterator<Item = IpNet> {
     parts.flatten().map(IpNet::V4)
 }
 
-/// Returns the subnets of a unique local prefix, whose 40 random bits come from the network's id.
-/// *Source:* RFC 4193.
+/// Returns the pool of IPv6 subnets for a network. They share a unique local prefix, whose 40
+/// random bits come from the network's id. *Source:* RFC 4193.
 fn ipv6_pool(id: &str) -> impl Iterator<Item = IpNet> + use<> {
     let random = id.get(..10).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or_default();
     let prefix = Ipv6Net::new(Ipv6Addr::from_bits((0xfd << 120) | (random << 80)), 48);

@@ -8,7 +8,7 @@ use skep_runtime::network::{DEFAULT_NETWORK, EndpointSpec, NameLink, NetworkDriv
 
 use super::plan::DOCKER_OPTIONS;
 
-/// The option that names the interface in the container. *Source:* Docker.
+/// The option that sets the name of the interface in the container. *Source:* Docker.
 const INTERFACE_OPTION: &str = "com.docker.network.endpoint.ifname";
 
 /// The settings for connecting a container to a network.
@@ -30,7 +30,7 @@ pub struct NetworkRequest {
     pub mac: Option<[u8; 6]>,
     /// Further DNS names of the container on this network.
     pub aliases: Vec<String>,
-    /// Names for other containers, which only this container can resolve.
+    /// Additional DNS names for other containers. Only this container can resolve these names.
     pub links: Vec<NameLink>,
     /// Options of the driver, with Docker's names.
     pub options: BTreeMap<String, String>,
@@ -57,7 +57,7 @@ impl NetworkRequest {
     /// Returns the endpoint for the runtime. `names` are the DNS names of the container.
     ///
     /// # Errors
-    /// If the request does not fit the network.
+    /// If the request is not valid for this network.
     pub(crate) fn endpoint(&self, network: NetworkSpec, names: Vec<String>) -> Result<EndpointSpec, NetworkError> {
         let invalid = |reason: String| Err(NetworkError::Invalid { network: network.name.clone(), reason });
         let is_default = network.id == DEFAULT_NETWORK;

@@ -57,12 +57,13 @@ struct NetworkStore {
     events: Events,
     /// The networks by name. This lock is never held during I/O.
     by_name: Mutex<BTreeMap<String, LocalNetwork>>,
-    /// Held during a creation or a removal, so that two networks never get the same subnet.
+    /// This lock is held while a network is created or removed, so that two networks never get the
+    /// same subnet.
     change: Mutex<()>,
 }
 
 impl Networks {
-    /// Reads the records, and creates the bridges that are missing. Blocks.
+    /// Reads the records, and creates the missing bridges. This function blocks.
     pub(crate) fn open(data_dir: &Path, host: Arc<dyn NetworkHost>, events: Events) -> Result<Self, NetworksError> {
         let dir = NetworksDir::new(data_dir);
         let networks = dir.read_all()?;
@@ -138,7 +139,7 @@ impl Networks {
         Ok(())
     }
 
-    /// Returns the description of a network for the runtime. `reference` can also name the default
+    /// Returns the runtime's spec of a network. `reference` can also be the name of the default
     /// network. If `user` is the id of a container, the network cannot be removed until
     /// [`Self::release`] is called.
     pub(crate) fn resolve(&self, reference: &str, user: Option<&str>) -> Result<NetworkSpec, NetworksError> {

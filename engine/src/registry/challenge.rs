@@ -1,6 +1,6 @@
 //! Parses the header `WWW-Authenticate`, with which a registry says how to authenticate.
 
-/// A method to authenticate.
+/// An authentication method.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Challenge {
     /// Each request contains the user name and the password.
@@ -15,9 +15,9 @@ pub(super) enum Challenge {
     },
 }
 
-/// Returns the authentication methods in `headers` that Skep supports, the best one first. A token
-/// is better than a password, because the password is then sent only to the token service.
-/// Malformed parts of a header are skipped.
+/// Returns the supported authentication methods in `headers`, the best one first. Token
+/// authentication is preferred, because it sends the password only to the token service. Malformed
+/// parts of a header are skipped.
 ///
 /// *Source*: RFC 9110, section 11.6.1.
 pub(super) fn parse<'a>(headers: impl Iterator<Item = &'a str>) -> Vec<Challenge> {

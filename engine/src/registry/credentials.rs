@@ -1,4 +1,4 @@
-//! Credentials for registries, and the content of Docker's file in which they are stored.
+//! Credentials for registries, and the format of Docker's `config.json`, which stores them.
 
 use std::fmt;
 
@@ -11,8 +11,7 @@ use skep_runtime::image::{Digest, ImageError, parse_reference, printable};
 
 use super::settings::DOCKER_HUB;
 
-/// Key of Docker's registry in the file with credentials. It is a URL of an older registry
-/// protocol.
+/// The key for Docker Hub in `config.json`. It is a URL of an older registry protocol.
 const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
 /// User name that marks a secret as an identity token.
 const TOKEN_USER: &str = "<token>";
@@ -171,7 +170,8 @@ impl DockerConfig {
 /// An empty name means Docker's registry.
 ///
 /// # Errors
-/// If the name is not a valid registry in an image name. Credentials for it could never be used.
+/// If the name cannot be the registry part of an image name. Credentials for such a name could
+/// never be used.
 pub fn registry_name(server: &str) -> Result<String, ImageError> {
     let registry = if server.is_empty() { DOCKER_HUB } else { host(server) };
     let name = parse_reference(&format!("{registry}/x"))?;
@@ -199,8 +199,8 @@ fn is_key_of(key: &str, registry: &str) -> bool {
     host(key).eq_ignore_ascii_case(registry)
 }
 
-/// Returns the registry in a server name. The server name can be a URL, because older versions of
-/// Docker stored URLs.
+/// Extracts the registry from a server name. The server name can be a URL, because older versions
+/// of Docker stored URLs.
 fn host(server: &str) -> &str {
     let rest = server.strip_prefix("https://").or_else(|| server.strip_prefix("http://")).unwrap_or(server);
     match rest.split('/').next().unwrap_or_default() {

@@ -69,7 +69,7 @@ pub enum RegistryError {
         /// The error message of the registry in parentheses, or an empty text.
         detail: String,
     },
-    /// The registry temporarily refuses all requests, because there were too many.
+    /// The registry's rate limit was reached, so it temporarily refuses all requests.
     #[error("ask {server}: it accepts no more requests{}; log in for a higher limit, or use a mirror", wait(*.retry_after))]
     TooManyRequests {
         /// Name of the server.
@@ -143,7 +143,7 @@ impl RegistryError {
         }
     }
 
-    /// Returns the delay that the registry demands.
+    /// Returns how long the registry wants the client to wait before a retry.
     pub(super) fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::TooManyRequests { retry_after, .. } => *retry_after,

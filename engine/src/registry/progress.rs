@@ -28,19 +28,21 @@ pub struct LayerProgress {
 /// States of a layer. The last four appear only in pushes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LayerState {
-    /// The layer waits until other layers are complete.
+    /// The layer is queued until other layers are complete.
     Waiting,
-    /// This number of bytes has arrived. The layer is unpacked while it arrives.
+    /// The layer is being downloaded and unpacked. The value is the number of bytes received so
+    /// far.
     Downloading(u64),
     /// All bytes have arrived, and the last ones are being unpacked.
     Unpacking,
     /// The layer is complete.
     Done,
-    /// The layer was already there: on this machine in a pull, and in the repository in a push.
+    /// The layer needs no transfer. In a pull, this machine already has the layer. In a push, the
+    /// repository already has it.
     Exists,
     /// The layer is being compressed, or the registry is asked whether it has the layer.
     Preparing,
-    /// This number of bytes was sent.
+    /// The layer is being uploaded. The value is the number of bytes sent so far.
     Pushing(u64),
     /// The registry has stored the layer.
     Pushed,

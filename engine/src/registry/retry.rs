@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-/// Maximum number of consecutive attempts without progress. With the delays below, they take about
-/// eight seconds. After this time, the caller gets the error, because a user or a task waits for
-/// the image.
+/// Maximum number of consecutive attempts without progress. These attempts take about eight seconds
+/// in total. The limit is low because a user or a task is waiting for the image.
 const ATTEMPTS_MAX: u32 = 5;
 
 /// Delay before the second attempt. Each further delay is twice as long.
@@ -46,7 +45,7 @@ pub(super) fn retry_after(header: &str) -> Option<Duration> {
     header.trim().parse().ok().map(Duration::from_secs)
 }
 
-/// Returns whether a request may succeed later although the registry answered with this status.
+/// Returns whether this HTTP status means a temporary failure, so that a retry may succeed.
 pub(super) fn is_temporary(status: u16) -> bool {
     matches!(status, 408 | 429 | 500 | 502..=504)
 }

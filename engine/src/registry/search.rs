@@ -21,8 +21,8 @@ const ATTESTATION: (&str, &str) = ("vnd.docker.reference.type", "attestation-man
 pub(super) enum SearchStep {
     /// Fetch this document, and pass it to [`ManifestSearch::read`].
     Fetch(Descriptor),
-    /// The document that was read last is the manifest of an image with this configuration. If the
-    /// configuration is for another platform, the caller must continue with
+    /// The last document is an image manifest, and the value describes the image's configuration.
+    /// If the configuration is for another platform, the caller must continue with
     /// [`ManifestSearch::reject`].
     Found(Descriptor),
 }
@@ -104,8 +104,8 @@ impl ManifestSearch {
         }
     }
 
-    /// Continues the search after [`SearchStep::Found`], because the configuration is for another
-    /// platform.
+    /// Rejects the result of [`SearchStep::Found`] and continues the search. Call this function if
+    /// the found configuration is for another platform.
     ///
     /// # Errors
     /// If there is no other document to read.
@@ -185,8 +185,8 @@ mod tests {
             self.add(&json!({"schemaVersion": 2, "config": config, "layers": []}))
         }
 
-        /// Returns the `number` of the found manifest, which is the size of its configuration, and
-        /// the number of documents that were read.
+        /// Runs a search. Returns the `number` of the found manifest, and how many documents were
+        /// read. The `number` is stored as the size of the manifest's configuration.
         fn search(&self, first: &Digest, wanted: &str) -> Result<(u64, usize), SearchError> {
             let mut search = ManifestSearch::new(Platform::parse(wanted).unwrap());
             let mut step = search.read(&self.0[first])?;

@@ -21,8 +21,8 @@ const CERTIFICATE_DIRS: [&str; 2] = ["/etc/docker/certs.d", "/etc/skep/certs.d"]
 /// mirror may first have to fetch the image from another registry.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// Size in bytes of the parts in which a file is sent to registries that refuse longer requests.
-/// Common limits of proxies are 100 MB and more.
+/// Size in bytes of one upload part. A file is split into parts if the registry refuses large
+/// requests. Proxies commonly allow requests of 100 MB or more.
 const PART_BYTES: u64 = 32 << 20;
 
 /// The settings of an operator for registries.
@@ -39,8 +39,7 @@ pub struct RegistrySettings {
     pub certificate_dirs: Vec<PathBuf>,
     /// Maximum time to wait for the next data from a server. Tests use a shorter time.
     pub(super) silence_max: Duration,
-    /// Size in bytes of the parts in which a file is sent to registries that refuse longer
-    /// requests. Tests use smaller parts.
+    /// Size in bytes of one upload part, see `PART_BYTES`. Tests use smaller parts.
     pub(super) part_bytes: u64,
 }
 
@@ -81,8 +80,8 @@ impl Default for RegistrySettings {
 }
 
 impl RegistrySettings {
-    /// Returns the settings for these mirrors (URLs) and insecure registries (HOST, HOST:PORT or
-    /// networks). A mirror with `http://` may be unencrypted.
+    /// Creates the settings. `mirrors` contains URLs; a mirror with `http://` may be unencrypted.
+    /// `insecure` lists the insecure registries as HOST, HOST:PORT or networks.
     ///
     /// # Errors
     /// If a mirror or an insecure registry is malformed.

@@ -16,8 +16,8 @@ use super::url::{is_encrypted, same_host};
 /// Specification" of the distribution project.
 const LIFETIME_DEFAULT: Duration = Duration::from_secs(60);
 
-/// A token counts as expired this long before its real expiry. The margin allows for clock skew and
-/// for the duration of a request.
+/// A token is treated as expired slightly early, by this margin. The margin allows for clock skew
+/// and for the duration of a request.
 const MARGIN: Duration = Duration::from_secs(10);
 
 /// Maximum number of cached tokens. Each token has a few kilobytes. A full cache evicts the token
@@ -38,7 +38,7 @@ pub(super) struct TokenRequest {
 }
 
 /// Returns whether a token service may receive the credentials of a registry. `registry` is the URL
-/// of the registry that named the service.
+/// of the registry that has referred the client to this service.
 ///
 /// If the registry uses TLS, the service must use TLS, too. Otherwise, the service must be on the
 /// same host as the registry, and must also be unencrypted. Without TLS, an attacker in the network

@@ -25,7 +25,7 @@ const TRASH: &str = ".trash";
 pub(super) struct VolumesDir {
     root: PathBuf,
     remover: BackgroundRemover,
-    /// Number in the name that the next removed volume gets in the trash.
+    /// A counter that gives each volume in the trash a unique name.
     discarded: AtomicU64,
 }
 
@@ -48,8 +48,8 @@ impl VolumesDir {
         Ok(Self { root, remover, discarded: AtomicU64::new(0) })
     }
 
-    /// Reads the records of all volumes. If the creation of a volume was interrupted, removes the
-    /// volume, unless it contains files.
+    /// Reads the records of all volumes. Removes a volume whose creation was interrupted, unless
+    /// the volume contains files.
     pub(super) fn read_all(&self) -> Result<BTreeMap<String, VolumeRecord>, VolumeError> {
         let mut volumes = BTreeMap::new();
         let listed = fs::read_dir(&self.root).map_err(file_error("list", &self.root))?;
@@ -111,8 +111,8 @@ impl VolumesDir {
             file.sync_all()
         });
         written.map_err(file_error("write", &path))?;
-        // Sync the directories too. Most filesystems have already written them with the file, but
-        // not all.
+        // Sync the directories too. Most filesystems write them together with the file, but some
+        // filesystems do not.
         sync_directory(&volume).and_then(|()| sync_directory(&self.root))
     }
 

@@ -81,7 +81,7 @@ pub enum VolumeError {
         #[source]
         source: io::Error,
     },
-    /// The kernel did not mount the volume.
+    /// The kernel refused to mount the volume.
     #[error("mount volume {name}: mount the {filesystem} filesystem {device}")]
     Mount {
         /// Name of the volume.

@@ -38,7 +38,7 @@ struct VolumesInner {
 #[derive(Debug, Default)]
 struct VolumesState {
     volumes: BTreeMap<String, StoredVolume>,
-    /// Names of volumes on which an operation runs.
+    /// Names of the volumes that are locked by an operation in progress.
     locked: BTreeSet<String>,
 }
 
@@ -65,8 +65,8 @@ impl StoredVolume {
     }
 }
 
-/// While this value exists, no other thread can change the volume with this name. The volume does
-/// not need to exist yet.
+/// A lock on one volume name. While this value exists, no other thread can change the volume. The
+/// volume does not need to exist yet.
 struct VolumeLock<'a> {
     inner: &'a VolumesInner,
     name: String,
@@ -153,9 +153,9 @@ impl Volumes {
         }
     }
 
-    /// Removes unused anonymous volumes, and with `all` also unused named volumes. Keeps the
-    /// volumes for which `keep` returns true. Returns the names of the removed volumes and the
-    /// number of freed bytes. If a volume cannot be removed, logs a warning and continues.
+    /// Removes unused anonymous volumes. If `all` is set, also removes unused named volumes. Keeps
+    /// the volumes for which `keep` returns true. If a volume cannot be removed, logs a warning and
+    /// continues. Returns the names of the removed volumes and the number of freed bytes.
     ///
     /// # Errors
     /// This function does not return errors yet.
@@ -171,8 +171,8 @@ impl Volumes {
                     removed.push(volume.name);
                     freed += bytes;
                 }
-                // A race: since the listing, a container has begun to use the volume, or another
-                // client has removed it.
+                // After the volumes were listed, a container has begun to use this volume, or
+                // another client has removed it.
                 Err(VolumeError::InUse { .. } | VolumeError::NotFound { .. }) => {}
                 Err(error) => {
                     tracing::warn!(volume = volume.name, %error, source = ?std::error::Error::source(&error), "an unused volume cannot be removed");
@@ -184,8 +184,8 @@ impl Volumes {
         Ok((removed, freed))
     }
 
-    /// Returns the number of bytes that the files of a volume use. For a volume with options, this
-    /// is 0 while no container uses it.
+    /// Returns the disk usage of a volume in bytes. For a volume with mount options, the result is
+    /// 0 while no container uses the volume.
     ///
     /// # Errors
     /// If the volume does not exist or cannot be read.

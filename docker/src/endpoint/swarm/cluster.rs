@@ -60,8 +60,8 @@ async fn init(mut call: Call) -> Answer {
     Ok(Reply::json(&id_text(&reply.node_id)))
 }
 
-/// Tries the managers in the order of the request. A member may join its own swarm again, to learn
-/// the address of a manager.
+/// Joins a swarm. Tries the managers in the order in which the request lists them. A node may join
+/// its own swarm again, to learn the address of a manager.
 async fn join(mut call: Call) -> Answer {
     let requests = call.json::<JoinBody>().await?.into_requests()?;
     let daemon = DaemonConnection::open(&call).await?;

@@ -113,7 +113,7 @@ pub(super) async fn collect<T>(mut entries: Streaming<T>) -> Result<Vec<T>, ApiE
     Ok(all)
 }
 
-/// Returns the answer with one object.
+/// Returns an answer whose body is one JSON object.
 pub(super) fn object_reply(object: Value) -> Answer {
     Ok(Reply::json(&without_nulls(object)))
 }

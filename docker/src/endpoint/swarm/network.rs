@@ -22,7 +22,7 @@ use crate::request::{Filters, parse_moment};
 use crate::server::{Call, Reply, now_ns};
 use crate::status::lookup_error;
 
-/// Returns all networks of the swarm. Managers of an older version refuse this kind of object.
+/// Returns all networks of the swarm. Managers of an older version reject this request.
 pub(super) async fn all(daemon: &DaemonConnection) -> Result<NetworksById, ApiError> {
     let request = pb::ListObjectsRequest { kind: pb::ObjectKind::Network.into(), ..Default::default() };
     let entries = match daemon.control().list_objects(request).await {
@@ -47,8 +47,8 @@ fn not_found(call: &Call) -> ApiError {
 }
 
 /// Returns the networks of the swarm that pass the filters. Errors of the managers are ignored, so
-/// that local networks can be listed while the swarm has no leader. The exception is a client that
-/// explicitly filters for swarm networks by scope or driver.
+/// that local networks can be listed while the swarm has no leader. But if the client explicitly
+/// filters for swarm networks by scope or driver, the error is returned.
 pub(in crate::endpoint) async fn list(call: &Call, filters: &Filters) -> Result<Vec<Value>, ApiError> {
     if !wants_overlays(filters) {
         return Ok(Vec::new());
@@ -89,8 +89,8 @@ async fn selected(call: &Call, filters: &Filters) -> Result<Vec<Value>, ApiError
     Ok(networks.iter().map(overlay).collect())
 }
 
-/// Returns a network with the tasks of this node. With `verbose`, the result also lists all
-/// services on the network.
+/// Describes a network, including the tasks that use it on this node. With `verbose`, the result
+/// also lists all services on the network.
 pub(in crate::endpoint) async fn inspect(call: &Call) -> Answer {
     if call.query.text("scope") == "local" {
         return Err(not_found(call));

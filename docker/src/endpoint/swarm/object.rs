@@ -31,7 +31,7 @@ routes! {
     POST "/configs/{}/update" => update::<CONFIG>,
 }
 
-/// Returns the kind of object and its name in messages.
+/// Returns the kind of object (secret or config), and the word for this kind in messages.
 fn kind(is_secret: bool) -> (pb::ObjectKind, &'static str) {
     if is_secret { (pb::ObjectKind::Secret, "secret") } else { (pb::ObjectKind::Config, "config") }
 }

@@ -51,7 +51,8 @@ async fn list(call: Call) -> Answer {
     .await
 }
 
-/// Returns a service. A stored spec contains all defaults except those of the rollback.
+/// Describes a service. A stored spec already contains all default values, except for the rollback
+/// settings.
 async fn inspect(call: Call) -> Answer {
     let daemon = DaemonConnection::to_manager(&call).await?;
     let stored = get(&daemon, &call.name).await?;
@@ -63,7 +64,7 @@ async fn inspect(call: Call) -> Answer {
 }
 
 async fn create(mut call: Call) -> Answer {
-    // The name ends with a number, so that it is almost certainly free.
+    // A generated name ends with a number, so it is very unlikely to be in use.
     let mut spec = pb::ServiceSpec { name: generated_name(now_ns(), u32::MAX), ..Default::default() };
     call.json::<ServiceBody>().await?.apply(&mut spec)?;
     let name = spec.name.clone();

@@ -76,8 +76,8 @@ async fn logs(call: &Call, daemon: &DaemonConnection, id: String, format: Servic
     }))
 }
 
-/// Sends all log lines. Returns the reason if some lines are missing. The reason must be sent last,
-/// because a Docker client stops reading after an error.
+/// Sends all log lines. If some lines are missing, returns a message that explains why. The caller
+/// must send this message last, because a Docker client stops reading after an error.
 async fn send_lines(
     mut replies: Streaming<pb::ServiceLogsReply>,
     format: &ServiceLogFormat,

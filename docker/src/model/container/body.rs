@@ -9,17 +9,16 @@ use skep_runtime::image::ImageHealthCheck;
 
 use super::HostConfig;
 
-/// An empty JSON object. Docker writes a set as an object: its keys are the elements, and each
-/// value is an empty object.
+/// An empty JSON object. Docker encodes a set of strings like this: `{"a": {}, "b": {}}`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Empty {}
 
-/// A set of texts in Docker's JSON format, see [`Empty`].
+/// A set of strings in Docker's JSON format, see [`Empty`].
 pub(crate) type TextSet = BTreeMap<String, Empty>;
 
-/// A request to create a container. Without its last two fields, it is also the field `Config` in
-/// the answer of `docker inspect`.
+/// A request to create a container. `docker inspect` shows the same struct as `Config`, without the
+/// last two fields.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ContainerBody {

@@ -18,7 +18,8 @@ use crate::error::ApiError;
 /// Docker.
 const HEALTH_TIME_MIN: Duration = Duration::from_millis(1);
 
-/// Data about the machine, its images and its containers that is needed to translate a request.
+/// The data that is needed to translate a request: facts about the machine, its images and its
+/// containers.
 pub(crate) struct CreateContext<'a> {
     /// Address of the machine in the container network.
     pub(crate) gateway: Ipv4Addr,
@@ -268,7 +269,7 @@ pub(super) mod tests {
     use super::*;
     use crate::request::parse_json;
 
-    /// Calls a function with the context of a machine that has two CPUs, the container `web` and
+    /// Calls `function` with a test context. The test machine has two CPUs, the container `web` and
     /// the file `/exists`.
     pub(in super::super) fn with_context<T>(function: impl FnOnce(&CreateContext<'_>) -> T) -> T {
         let image = ImageConfig { cmd: vec!["sh".to_owned()], ..ImageConfig::default() };

@@ -13,8 +13,9 @@ use crate::error::ApiError;
 pub(crate) const PRIVATE_NETWORK: &str =
     "container cannot be connected to multiple networks with one of the networks in private (none) mode";
 
-/// Returns the networks of a new container, or `None` if the network mode alone describes them. The
-/// network that the mode names comes first. The request must contain names, not ids.
+/// Returns the networks of a new container, or `None` if the field `NetworkMode` is enough to
+/// describe them. The network in `NetworkMode` comes first. The request must contain network names,
+/// not ids.
 pub(super) fn network_requests(body: &ContainerBody) -> Result<Option<Vec<NetworkRequest>>, ApiError> {
     let (host, endpoints) = (&body.host_config, &body.networking_config.endpoints_config);
     let is_default = |name: &str| matches!(name, "" | "default");
@@ -24,7 +25,7 @@ pub(super) fn network_requests(body: &ContainerBody) -> Result<Option<Vec<Networ
         requests.push(config.request(if is_default(name) { DEFAULT_NETWORK } else { name })?);
     }
     requests.sort_by_key(|request| request.network != mode);
-    // Docker leaves out the default network if the request names only other ones.
+    // Docker leaves out the default network if the request lists only other networks.
     if requests.is_empty() || (requests[0].network != mode && mode != DEFAULT_NETWORK) {
         requests.insert(0, NetworkRequest::named(mode));
     }

@@ -62,7 +62,7 @@ impl ContainerFilter {
     /// Checks the values in the filters of a request.
     ///
     /// # Errors
-    /// If a value is invalid, or if a filter names a container that does not exist.
+    /// If a value is invalid, or if a filter refers to a container that does not exist.
     pub(crate) fn new(filters: Filters, context: &FilterContext<'_>) -> Result<Self, ApiError> {
         check_values(&filters, "status", "state", &STATES)?;
         check_values(&filters, "health", "health", &HEALTH_STATES)?;

@@ -109,7 +109,7 @@ pub(super) fn devices(host: &HostConfig) -> Vec<Device> {
 /// Translates the restart policy.
 ///
 /// # Errors
-/// If the policy is unknown, or if the request sets an invalid number of tries for it.
+/// If the policy is unknown, or if the maximum retry count is invalid for this policy.
 pub(crate) fn restart_policy(host: &HostConfig) -> Result<RestartPolicy, ApiError> {
     let invalid = |reason: &str| Err(ApiError::invalid(format!("invalid restart policy: {reason}")));
     let tries = host.restart_policy.maximum_retry_count;

@@ -60,7 +60,7 @@ fn invalid(text: &str) -> ApiError {
     ApiError::invalid(format!("invalid port specification: {text:?}"))
 }
 
-/// Returns the exposed ports of a request. A range becomes one element for each of its ports.
+/// Returns the exposed ports of a request. A port range is expanded into single ports.
 pub(super) fn exposed(body: &ContainerBody) -> Result<Vec<String>, ApiError> {
     let mut exposed = Vec::new();
     for text in body.exposed_ports.keys() {
@@ -70,9 +70,9 @@ pub(super) fn exposed(body: &ContainerBody) -> Result<Vec<String>, ApiError> {
     Ok(exposed)
 }
 
-/// Returns the published ports of a request. As in Docker, only exposed ports are published. `used`
-/// contains the host ports that other containers have published. These ports are skipped if the
-/// client sends a range of host ports.
+/// Returns the published ports of a request. As in Docker, only exposed ports are published. If the
+/// client sends a range of host ports, the ports in `used` are skipped, because other containers
+/// have published them.
 pub(super) fn published(
     body: &ContainerBody,
     image_ports: &[String],

@@ -132,7 +132,7 @@ impl StoredRequest {
 }
 
 /// Adds the default values of the image, except its labels, ports and health check. The engine adds
-/// those, see [`StoredRequest::of`].
+/// these three, see [`StoredRequest::of`].
 fn add_image(body: &mut ContainerBody, image: &ImageConfig) {
     if body.entrypoint.as_ref().is_none_or(Vec::is_empty) {
         if body.cmd.as_ref().is_none_or(Vec::is_empty) {

@@ -121,7 +121,7 @@ const USERS: [(&str, Column); 11] = [
 const SHORT: [(&str, Column); 4] =
     [("PID", Column::Pid), ("TTY", Column::Terminal), ("TIME", Column::Time), ("CMD", Column::Command)];
 
-/// Returns the titles and columns for the options of `ps`.
+/// Returns the columns that the given `ps` options select, with their titles.
 fn columns(arguments: &str) -> Result<Vec<(String, Column)>, ApiError> {
     let (mut named, mut preset) = (Vec::new(), None);
     let mut words = arguments.split_whitespace();
@@ -137,8 +137,8 @@ fn columns(arguments: &str) -> Result<Vec<(String, Column)>, ApiError> {
             match flag {
                 'f' if has_dash => preset = Some(&FULL[..]),
                 'u' if !has_dash => preset = Some(&USERS[..]),
-                // These options select processes or allow longer lines, but do not change the
-                // columns.
+                // These `ps` options do not change the columns. They only select processes or allow
+                // longer lines.
                 'e' | 'A' | 'a' | 'x' | 'w' => {}
                 _ => return Err(unknown(word)),
             }
@@ -221,8 +221,8 @@ fn value(column: Column, process: &ProcessInfo, context: &TopContext) -> String 
     }
 }
 
-/// Returns the start time of a process as the time of the day, or as the date if the process is
-/// older than a day.
+/// Formats the start time of a process: as a time of day, or as a date if the process is older than
+/// a day.
 fn start_text(started_ms: u64, context: &TopContext) -> String {
     let at = i64::try_from(started_ms).ok().and_then(|at| Timestamp::from_millisecond(at).ok()).unwrap_or_default();
     let is_old = context.now_ms.saturating_sub(started_ms) >= 24 * 3600 * 1000;

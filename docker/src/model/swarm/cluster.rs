@@ -51,7 +51,7 @@ impl Swarm {
             .map(|manager| RemoteManager { node_id: manager.node_id, addr: manager.address })
             .collect();
         // The `docker` command crashes if `ControlAvailable` is true but `Cluster` is missing. So a
-        // manager that does not know the cluster yet sets neither of them.
+        // manager sets neither field until it knows the cluster.
         let cluster = status.cluster.filter(|_| status.is_manager).map(|cluster| cluster_info(&cluster));
         Self {
             node_id: status.node_id,

@@ -139,7 +139,8 @@ fn tmpfs_options(part: &pb::TmpfsOptions) -> Value {
     })
 }
 
-/// Returns the path of a secret or config as the user gave it, or its default.
+/// Returns the path of a secret or config in the container. Uses the default path if the user gave
+/// none.
 pub(super) fn file_target(file: &pb::FileReference) -> &str {
     if file.target.is_empty() { &file.name } else { &file.target }
 }

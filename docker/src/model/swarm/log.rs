@@ -48,8 +48,8 @@ impl ServiceLogFormat {
         })
     }
 
-    /// Returns the bytes for these lines. The `docker` command reads the ids in the details to
-    /// print the name of the task before each line.
+    /// Formats log lines for the client. The details of each line contain ids, which the `docker`
+    /// command needs to print the task name.
     pub(crate) fn lines(&self, lines: &[pb::LogLine]) -> Vec<u8> {
         let mut bytes = Vec::new();
         for line in lines.iter().filter(|line| self.until_ns.is_none_or(|until| nanos(line.at) <= until)) {

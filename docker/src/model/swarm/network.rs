@@ -87,7 +87,7 @@ pub(crate) fn wants_overlay(filters: &Filters, object: &pb::Object) -> bool {
         && filters.allows_labels(&spec.labels)
 }
 
-/// Returns whether the spec of the service names the network with this id.
+/// Returns whether the spec of the service contains the given network id.
 pub(crate) fn is_connected(service: &pb::Service, network_id: &str) -> bool {
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     task.is_some_and(|task| task.networks.iter().any(|attachment| attachment.network == network_id))

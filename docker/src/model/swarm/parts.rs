@@ -75,7 +75,7 @@ pub(super) fn nanos(ms: u64) -> u64 {
     ms.saturating_mul(1_000_000)
 }
 
-/// Returns one object with the fields of all these objects.
+/// Merges the fields of several JSON objects into one object.
 pub(super) fn merged(objects: impl IntoIterator<Item = Value>) -> Value {
     let fields = |object| if let Value::Object(fields) = object { Some(fields) } else { None };
     Value::Object(objects.into_iter().filter_map(fields).flatten().collect())

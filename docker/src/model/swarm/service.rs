@@ -37,8 +37,8 @@ pub(crate) fn service_status(entry: &pb::ServiceEntry) -> Value {
     json!({"RunningTasks": entry.running, "DesiredTasks": entry.desired, "CompletedTasks": entry.completed})
 }
 
-/// Returns the value of `JobStatus`. A job has it even before its first run, because the `docker`
-/// command crashes without it.
+/// Returns the value of `JobStatus`. The field is set even before the first run of a job, because
+/// the `docker` command crashes if the field is missing.
 fn job_status(service: &pb::Service) -> Value {
     let mode = service.spec.as_ref().and_then(|spec| spec.mode.as_ref());
     if !matches!(mode, Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_))) {
@@ -70,8 +70,8 @@ fn time_or_null(ms: u64) -> Value {
     if ms == 0 { Value::Null } else { time(ms).into() }
 }
 
-/// Returns Docker's name for the state of an update. Like in Docker, an update has no state if it
-/// did not have to replace any task.
+/// Returns Docker's name for the state of an update. As in Docker, an update that did not need to
+/// replace any task has no state.
 pub fn update_word(status: &pb::UpdateStatus) -> Option<&'static str> {
     Some(match status.state() {
         pb::UpdateState::RollbackStarted => "rollback_started",

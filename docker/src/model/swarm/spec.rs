@@ -14,7 +14,7 @@ pub fn service_spec(spec: &ServiceSpec) -> Value {
     spec_or_null(Some(&spec.into()))
 }
 
-/// Returns the spec in a message, or null if there is none.
+/// Converts a spec from its protobuf message to JSON. Returns null if there is no spec.
 pub fn spec_or_null(spec: Option<&pb::ServiceSpec>) -> Value {
     let Some(spec) = spec else { return Value::Null };
     json!({
@@ -93,8 +93,8 @@ fn resources(part: pb::Resources) -> Value {
     })
 }
 
-/// Returns one entry for each named unit, and one entry for each kind of resource that is only
-/// counted.
+/// Converts generic resources, such as GPUs. Each named unit gets its own entry. A resource that
+/// has only a count gets one entry.
 pub(super) fn generic_resources(resources: &[pb::GenericResource]) -> Value {
     let entries = |part: &pb::GenericResource| -> Vec<Value> {
         if part.names.is_empty() {

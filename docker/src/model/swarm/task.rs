@@ -132,16 +132,16 @@ fn status(status: &pb::TaskStatus, displayed_state: &DisplayedState) -> Value {
     })
 }
 
-/// Returns the name of a task's current state, or `unknown` for a state that only newer versions
-/// have.
+/// Returns the name of a task's current state. Returns `unknown` for a state that was added in a
+/// newer version of Skep.
 pub fn state_word(state: i32) -> &'static str {
     let known = pb::TaskState::try_from(state).ok();
     let known = known.and_then(|state| skep_proto::model::TaskState::try_from(state).ok());
     known.map_or("unknown", skep_proto::model::TaskState::name)
 }
 
-/// Returns the name of a task's desired state, or `unknown` for a state that only newer versions
-/// have.
+/// Returns the name of a task's desired state. Returns `unknown` for a state that was added in a
+/// newer version of Skep.
 pub fn desired_word(state: i32) -> &'static str {
     let known = pb::DesiredState::try_from(state).ok();
     known.and_then(|state| DesiredState::try_from(state).ok()).map_or("unknown", DesiredState::name)

@@ -189,7 +189,8 @@ fn policy() -> impl Strategy<Value = RestartPolicy> {
 }
 
 proptest! {
-    /// Runs random steps. Checks after each step that it has not started a stopped container.
+    /// Applies random operations. After each operation, checks that a stopped container has not
+    /// started by itself.
     #[test]
     fn stopped_container_does_not_start_by_itself(policy in policy(), steps in prop::collection::vec(step(), 1..40)) {
         let mut lifecycle = Lifecycle::default();

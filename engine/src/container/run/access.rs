@@ -13,13 +13,13 @@ use super::containers::Containers;
 use super::engine::Engine;
 use crate::container::ContainerError;
 
-/// The locations of a container's files. A stopped container cannot start while this value exists.
+/// The locations of a container's files. While this value exists, a stopped container cannot start.
 #[derive(Debug)]
 pub struct FoundFiles {
     /// Process id of the container's first process, as the machine sees it. `/proc/PID/root` shows
     /// the files of the container with all mounts. `None` if the container has no process.
     pub pid: Option<u32>,
-    /// Directory with the writable layer.
+    /// Directory that contains the writable layer.
     pub home: PathBuf,
     /// Directories of the unpacked layers of the image, lowest first.
     pub layers: Vec<PathBuf>,
@@ -32,8 +32,7 @@ pub struct FoundFiles {
     _reservation: Option<FilesReservation>,
 }
 
-/// Holds the change lock of a container, and keeps its volumes mounted, until this value is
-/// dropped.
+/// A guard that holds the change lock of a container and keeps the container's volumes mounted.
 #[derive(Debug)]
 struct FilesReservation {
     engine: Arc<Engine>,
@@ -105,7 +104,7 @@ impl Containers {
     /// Returns the runtime that runs the containers.
     ///
     /// # Panics
-    /// In tests that use a scripted machine, which has no runtime.
+    /// Panics in tests that use the fake machine, because that machine has no runtime.
     #[must_use]
     pub fn runtime(&self) -> &Arc<Runtime> {
         self.engine.machine.runtime()

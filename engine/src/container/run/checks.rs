@@ -23,8 +23,8 @@ const LAST_OUTPUT: Duration = Duration::from_millis(100);
 const KILLED: i32 = 137;
 
 impl Engine {
-    /// Starts the task that regularly runs the health check while the current run lasts. Does
-    /// nothing if the container has no health check.
+    /// Starts a background task that runs the health check regularly, until the current run ends.
+    /// Does nothing if the container has no health check.
     pub(super) fn start_checks(self: &Arc<Self>, container: &Arc<Container>) {
         let (stop, check, command) = {
             let current = container.current();

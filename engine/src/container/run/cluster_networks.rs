@@ -1,5 +1,5 @@
-//! Gets the endpoints of containers on networks that belong to a cluster. The engine knows nothing of
-//! clusters, so the daemon registers a [`ClusterNetworks`] for these calls.
+//! Gets the endpoints of containers on cluster networks. The engine itself does not know about
+//! clusters, so the daemon registers an implementation of [`ClusterNetworks`].
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -15,9 +15,9 @@ use crate::network::{NetworkRequest, NetworksError};
 /// Allocates addresses on overlay networks for standalone containers.
 #[async_trait]
 pub trait ClusterNetworks: Debug + Send + Sync {
-    /// Reserves the addresses of a container on the network that `request` names. Returns the network,
-    /// the addresses and the DNS names that the runtime should set, or `None` if the cluster has no
-    /// such network.
+    /// Reserves the addresses of a container on the requested network. Returns the network, the
+    /// addresses and the DNS names that the runtime should set. Returns `None` if the cluster has
+    /// no such network.
     ///
     /// # Errors
     /// A message that says why the container cannot use the network, and what the user can do.
@@ -29,7 +29,8 @@ pub trait ClusterNetworks: Debug + Send + Sync {
 }
 
 impl Containers {
-    /// Makes the engine ask `cluster` for all networks that this machine does not have.
+    /// Registers `cluster`. The engine asks `cluster` for each network that does not exist on this
+    /// machine.
     pub fn set_cluster_networks(&self, cluster: Arc<dyn ClusterNetworks>) {
         *self.engine.attachments.cluster.lock() = Some(cluster);
     }
@@ -68,7 +69,8 @@ impl Attachments {
         self.by_container.lock().entry(id.to_owned()).or_default().push(network);
     }
 
-    /// Frees the addresses of a container on the network of a request, or on all networks.
+    /// Frees the addresses of a container on the network in `request`, or on all networks if
+    /// `request` is `None`.
     pub(super) async fn detach(&self, id: &str, request: Option<&NetworkRequest>) {
         let Some(networks) = self.by_container.lock().remove(id) else { return };
         let cluster = self.cluster.lock().clone();

@@ -1,4 +1,4 @@
-//! A container in memory, with the clients that wait for it.
+//! The in-memory state of a container, including the clients that wait for the container.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -22,10 +22,10 @@ use crate::container::{ContainerDetails, ContainerError, HealthState, WaitedExit
 pub(super) struct Container {
     pub(super) id: ContainerId,
     /// The change lock. It protects changes to the record, the lifecycle and the stage of the run.
-    /// A call does not hold it while it waits for the program to exit, so a slow `stop` does not
+    /// A call releases this lock while waiting for the program to exit, so a slow `stop` does not
     /// block a `kill`.
     pub(super) change: Arc<tokio::sync::Mutex<()>>,
-    /// Wakes its waiters when a health check has changed the status.
+    /// Is notified when a health check changes the health status.
     pub(super) health_changed: Notify,
     current: Mutex<CurrentState>,
 }
@@ -56,7 +56,7 @@ pub(super) struct Run {
     pub(super) address: Option<Ipv4Addr>,
     pub(super) endpoints: Vec<Endpoint>,
     pub(super) ports: Vec<PublishedPort>,
-    /// Ends the health checks of this run.
+    /// Cancels the health checks of this run.
     pub(super) checks: CancellationToken,
 }
 
@@ -81,7 +81,7 @@ pub(super) enum Awaited {
     Exit,
     /// The next exit after which the container does not start again by itself.
     Rest,
-    /// The removal of the container, or an error of this removal.
+    /// The container was removed, or its removal has failed.
     Removal,
 }
 
@@ -144,7 +144,8 @@ impl CurrentState {
     }
 
     /// Returns a receiver that gets a value when the event `awaited` happens. The list of waiting
-    /// clients needs no limit, because each of them has an open connection.
+    /// clients needs no limit, because each client needs an open connection, and connections are
+    /// limited.
     pub(super) fn wait_for(&mut self, awaited: Awaited) -> oneshot::Receiver<WaitedExit> {
         self.waiting.retain(|(_, client)| !client.is_closed());
         let (client, receiver) = oneshot::channel();
@@ -172,8 +173,8 @@ impl CurrentState {
         receiver
     }
 
-    /// Removes and returns the clients that wait for the next start. If the caller drops a client
-    /// without an answer, this client gets an error.
+    /// Removes and returns the clients that wait for the next start. A client gets an error if the
+    /// caller drops its entry without answering.
     pub(super) fn take_clients(&mut self) -> Vec<WaitingClient> {
         std::mem::take(&mut self.attaching)
     }

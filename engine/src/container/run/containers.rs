@@ -52,20 +52,21 @@ pub struct Containers {
 pub struct StopRequest {
     /// Name or number of the signal. `None` means the container's stop signal.
     pub signal: Option<String>,
-    /// Time between the signal and SIGKILL. `None` means the container's stop timeout.
+    /// Time between the stop signal and SIGKILL. `None` means the container's stop timeout.
     pub timeout: Option<Duration>,
 }
 
 /// How to remove a container.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RemoveRequest {
-    /// Whether a running container is killed and removed. Otherwise, its removal is an error.
+    /// Whether to kill the container if it is running. If this is false, removing a running
+    /// container fails.
     pub force: bool,
     /// Whether the anonymous volumes of the container are removed, too.
     pub volumes: bool,
 }
 
-/// New values for an existing container. A field with `None` changes nothing.
+/// New values for an existing container. A field that is `None` keeps its old value.
 #[derive(Clone, Debug, Default)]
 pub struct UpdateRequest {
     /// The new resource limits, which replace all old limits.
@@ -82,7 +83,7 @@ pub enum WaitCondition {
     /// The container does not run. If this is already true, the client does not wait.
     #[default]
     NotRunning,
-    /// The program exits after the client has begun to wait.
+    /// The next exit of the program. An exit before the wait began does not count.
     NextExit,
     /// The container is removed.
     Removed,
@@ -154,13 +155,13 @@ impl Containers {
     /// Starts a container. Returns `false` if it was already running.
     ///
     /// # Errors
-    /// If it is paused or being removed, or if its program cannot be started.
+    /// If the container is paused or being removed, or if its program cannot be started.
     pub async fn start(&self, reference: &str) -> Result<bool, ContainerError> {
         let container = self.engine.find(reference)?;
         self.engine.complete(self.engine().start(container)).await
     }
 
-    /// Stops a container and waits until it has ended. Returns `false` if it did not run.
+    /// Stops a container and waits until it has ended. Returns `false` if it was not running.
     ///
     /// # Errors
     /// If there is no such container, or if it cannot be killed.
@@ -178,8 +179,8 @@ impl Containers {
         self.engine.complete(self.engine().restart(container, request)).await
     }
 
-    /// Sends a signal to the first process of a container. `signal` is a name or a number. An empty
-    /// text means SIGKILL. After SIGKILL, waits until the container has ended.
+    /// Sends a signal to the first process of a container. `signal` is a name or a number; an empty
+    /// string means SIGKILL. If the signal is SIGKILL, also waits until the container has ended.
     ///
     /// # Errors
     /// If the container does not run, or if the signal is unknown.
@@ -296,8 +297,8 @@ impl Containers {
         self.publish_event(reference, "resize", &attributes)
     }
 
-    /// Reads the log of all runs, oldest line first. If `query.follow` is set, the stream ends when
-    /// the container has ended and will not start again by itself.
+    /// Reads the container's log, oldest line first. The log covers all runs. If `query.follow` is
+    /// set, the stream ends when the container has ended and will not start again by itself.
     ///
     /// # Errors
     /// If there is no such container, or if its output is not stored.
@@ -326,7 +327,8 @@ impl Containers {
         Ok(processes)
     }
 
-    /// Returns the resource usage of a container. A container that does not run uses nothing.
+    /// Returns the resource usage of a container. The usage is zero if the container is not
+    /// running.
     ///
     /// # Errors
     /// If there is no such container.
@@ -368,7 +370,8 @@ impl Containers {
         self.engine.exec(id)
     }
 
-    /// Starts a program from [`Self::create_exec`]. If `detach` is set, returns no streams.
+    /// Starts a program that [`Self::create_exec`] has prepared. If `detach` is set, returns no
+    /// streams.
     ///
     /// # Errors
     /// If the program was started before or cannot be executed, or if the container does not run.
@@ -381,7 +384,7 @@ impl Containers {
         self.engine.complete(self.engine().start_exec(id.to_owned(), detach, size)).await
     }
 
-    /// Returns the state of a program from [`Self::create_exec`].
+    /// Returns the state of a program that [`Self::create_exec`] has prepared.
     ///
     /// # Errors
     /// If no program has this id.
@@ -389,7 +392,7 @@ impl Containers {
         self.engine.exec(id)
     }
 
-    /// Sets the terminal size of a program from [`Self::create_exec`].
+    /// Sets the terminal size of a program that [`Self::create_exec`] has prepared.
     ///
     /// # Errors
     /// If the program does not run or has no terminal.

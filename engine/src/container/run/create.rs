@@ -16,8 +16,8 @@ use crate::container::{
     ContainerConfig, ContainerDetails, ContainerError, NewContainer, VolumeMount, defaults, mounts, name,
 };
 
-/// Maximum number of generated names that are tried. If all of them are in use, the id becomes the
-/// name.
+/// Maximum number of attempts to generate an unused name. If all attempts fail, the container's id
+/// is used as its name.
 const NAMES_MAX: u32 = 10;
 
 /// Length of the short form of an id. *Source:* Docker.
@@ -119,8 +119,8 @@ impl Engine {
         free.ok_or_else(|| ContainerError::NameInUse { name: id.to_owned(), id: id.to_owned() })
     }
 
-    /// Stores the record of a new container, and then creates its volumes. In this order, a crash
-    /// never leaves a volume that belongs to no container.
+    /// Stores the record of a new container, and then creates its volumes. This order ensures that
+    /// a crash never leaves a volume without a container.
     async fn store_new(&self, container: &Container, layers: Vec<PathBuf>) -> Result<(), ContainerError> {
         let record = container.current().record.clone();
         let (id, anonymous) = (record.id.clone(), record.anonymous_volumes.clone());
@@ -148,9 +148,9 @@ pub(super) fn valid_name(text: &str) -> Result<&str, ContainerError> {
     })
 }
 
-/// Returns the wanted id, or a random id. The short form of a random id always contains a letter.
-/// It becomes the default hostname, and some programs read a hostname of only digits as an IP
-/// address. *Source:* Docker.
+/// Returns the wanted id, or a random id. The short form of a random id always contains a letter,
+/// because the short form is the default hostname. Some programs would mistake a hostname of only
+/// digits for an IP address. *Source:* Docker.
 fn container_id(wanted: Option<&str>) -> Result<ContainerId, ContainerError> {
     let has_letter = |id: &String| id[..SHORT_ID].bytes().any(|byte| !byte.is_ascii_digit());
     let id = match wanted {
@@ -162,8 +162,8 @@ fn container_id(wanted: Option<&str>) -> Result<ContainerId, ContainerError> {
     })
 }
 
-/// Gives a random name to each volume without a name. Returns the names of all anonymous volumes in
-/// `config`, including those taken from other containers.
+/// Gives a random name to each unnamed volume. Returns the names of all anonymous volumes in
+/// `config`, including volumes that come from other containers.
 fn name_volumes(config: &mut ContainerConfig) -> Vec<String> {
     for volume in config.volumes.iter_mut().filter(|volume| volume.name.is_empty()) {
         volume.name = random_id();

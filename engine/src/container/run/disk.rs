@@ -78,8 +78,8 @@ impl RecordStore {
         Ok(store)
     }
 
-    /// Creates the directory for transient containers. If a later daemon finds this directory, it
-    /// knows that there was no reboot.
+    /// Creates the directory for transient containers. A reboot removes this directory. So if a
+    /// later daemon finds the directory, there was no reboot.
     pub(super) fn mark_opened(&self) -> Result<(), ContainerError> {
         make_private_dir(&self.run)
     }
@@ -165,10 +165,10 @@ impl RecordStore {
         let (dir, home) = (self.transient_dir(id), self.transient_home(id));
         fs::create_dir_all(&dir).map_err(file_error("create", &dir))?;
         fs::rename(temporary_home, &home).map_err(file_error("move", temporary_home))?;
-        // The overlay's work directory contains a marker which says that the layer is not synced to
-        // disk. With this marker, the kernel refuses to mount the layer again. Removing it is safe:
-        // the missing sync matters only after a crash of the machine, and a reboot removes the
-        // container anyway.
+        // The work directory of overlayfs contains a marker which says that the layer is not synced
+        // to disk. While the marker exists, the kernel refuses to mount the layer again. Removing
+        // the marker is safe: the missing sync matters only after a crash of the machine, and a
+        // reboot removes the container anyway.
         let work = home.join("work");
         match fs::remove_dir_all(&work) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("remove", &work)(error)),
@@ -226,7 +226,7 @@ impl RecordStore {
     }
 }
 
-/// Returns whether this version of Skep can use a record. Logs the reason if it cannot.
+/// Returns whether this version of Skep can use a record. If not, logs why.
 fn is_readable(record: &Record, id: &str) -> bool {
     let problem = if record.version > RECORD_VERSION {
         "a newer version of this program has written its record"

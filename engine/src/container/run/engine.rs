@@ -26,7 +26,8 @@ use crate::network::Networks;
 /// machine responsive after a reboot.
 const STARTS_MAX: usize = 16;
 
-/// All containers of this machine, with everything that calls for containers need.
+/// The state that all container calls share: the containers of this machine, and the components
+/// that the calls use.
 #[derive(Debug)]
 pub(super) struct Engine {
     pub(super) machine: Arc<dyn Machine>,
@@ -38,7 +39,7 @@ pub(super) struct Engine {
     pub(super) execs: Mutex<ExecTable<Arc<Exec>>>,
     /// All background tasks of this component.
     pub(super) tasks: TaskTracker,
-    /// Ends all background tasks that wait, for example for the exit of a program.
+    /// Cancels all background tasks that are waiting, for example for the exit of a program.
     pub(super) stop: CancellationToken,
     pub(super) starts: Semaphore,
 }
@@ -79,14 +80,14 @@ impl Engine {
         value_of(self.tasks.spawn(change).await).await
     }
 
-    /// Publishes an event of a container. `more` are the attributes of this action.
+    /// Publishes an event of a container. `more` contains additional attributes for this event.
     pub(super) fn publish(&self, record: &Record, action: &str, more: &[(&str, String)]) {
         let mut attributes = record.attributes();
         attributes.extend(more.iter().map(|(key, value)| ((*key).to_owned(), value.clone())));
         self.events.publish(EventKind::Container, action, record.id.clone(), attributes);
     }
 
-    /// Publishes that a container begins or stops using its volumes.
+    /// Publishes an event for each volume when a container begins or stops using its volumes.
     pub(super) fn publish_volumes(&self, record: &Record, action: &str) {
         for (volume, attributes) in record.volume_events(action == "mount") {
             self.events.publish(EventKind::Volume, action, volume, attributes);

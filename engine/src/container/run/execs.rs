@@ -1,4 +1,4 @@
-//! Runs exec programs in running containers, as `docker exec` does.
+//! Runs additional programs in a running container, as `docker exec` does.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;

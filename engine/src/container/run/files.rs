@@ -1,4 +1,4 @@
-//! Reads and writes the files of a container, whether it runs or not.
+//! Reads and writes the files of a container. The container can be running or stopped.
 #![expect(clippy::disallowed_methods, reason = "driver: a commit must end even if its client disconnects")]
 
 use std::collections::BTreeMap;
@@ -43,8 +43,8 @@ pub struct CommitRequest {
 }
 
 impl Containers {
-    /// Describes the file or directory at a path. If the path ends with a symbolic link, the link
-    /// is followed only if a slash comes after it, as in a shell.
+    /// Describes the file or directory at a path. If the last component of the path is a symbolic
+    /// link, the link is followed only if the path ends with a slash, as in a shell.
     ///
     /// # Errors
     /// If the container does not exist, or [`FilesError::NotFound`].
@@ -134,7 +134,8 @@ impl Containers {
         let image = self.make_image(&container, request).await;
         if pauses
             && let Err(error) = self.unpause(&container.id).await
-            // A container that has ended meanwhile is no longer paused, so it needs no warning.
+            // If the container has ended meanwhile, it is no longer paused, so no warning is
+            // needed.
             && self.get(&container.id).is_ok_and(|container| container.state == ContainerState::Paused)
         {
             tracing::warn!(container.id = container.id, %error, "a container is still paused after its commit");

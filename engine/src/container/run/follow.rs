@@ -99,14 +99,14 @@ impl Engine {
         }
     }
 
-    /// Starts the task that starts a container after a delay.
+    /// Spawns a background task that starts the container after a delay.
     pub(super) fn restart_later(self: &Arc<Self>, container: &Arc<Container>, delay: Duration) {
         let (engine, container) = (Arc::clone(self), Arc::clone(container));
         self.tasks.spawn(async move { engine.restart_after(&container, delay).await });
     }
 
-    /// Starts a container after a delay, unless a user has changed its state meanwhile. A failed
-    /// start counts like an exit, so the restart policy decides whether there is another try.
+    /// Starts a container after a delay, unless a user has changed the container's state meanwhile.
+    /// A failed start is treated like an exit, so the restart policy decides whether to try again.
     async fn restart_after(self: &Arc<Self>, container: &Arc<Container>, mut delay: Duration) {
         let number = container.current().run.number;
         loop {

@@ -28,8 +28,8 @@ const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 pub(super) trait Machine: Debug + Send + Sync {
     /// Returns the current time in Unix nanoseconds.
     fn now_ns(&self) -> u64;
-    /// Returns the runtime for calls that read or write the files of containers, or that change
-    /// the networks of running containers.
+    /// Returns the runtime. Calls need the runtime to access the files of a container, or to change
+    /// the networks of a running container.
     fn runtime(&self) -> &Arc<Runtime>;
     fn network_host(&self) -> Arc<dyn NetworkHost>;
     fn list(&self) -> Vec<ContainerInfo>;
@@ -60,15 +60,15 @@ pub(super) trait Machine: Debug + Send + Sync {
     /// Creates the volumes that do not exist yet, and reserves all volumes for a container. Returns
     /// the volumes in the order of `mounts`.
     async fn reserve_volumes(&self, container: &str, mounts: Vec<VolumeMount>) -> Result<Vec<Volume>, VolumeError>;
-    /// Copies files of the image to empty volumes. Each volume gets the files that the image has at
-    /// its mount point.
+    /// Fills empty volumes with files from the image. Each volume gets the files that the image
+    /// contains at the volume's mount point.
     async fn fill_volumes(&self, mounts: Vec<VolumeMount>, layers: Vec<PathBuf>) -> Result<(), VolumeError>;
     /// Mounts volumes for a container that starts. Returns the directories of the volumes in the
     /// order of `names`.
     async fn mount_volumes(&self, container: &str, names: Vec<String>) -> Result<Vec<PathBuf>, VolumeError>;
     async fn unmount_volumes(&self, container: &str);
-    /// Ends the reservations of a container. Then removes the volumes in `unneeded`, except for
-    /// volumes that another container has reserved.
+    /// Releases the volumes that a container has reserved. Then removes the volumes in `unneeded`,
+    /// unless another container has reserved them.
     async fn release_volumes(&self, container: &str, unneeded: Vec<String>);
     /// Unmounts the volumes that the previous daemon has mounted and that no container uses now.
     async fn unmount_unused_volumes(&self);
@@ -235,8 +235,8 @@ impl Machine for LocalMachine {
     }
 }
 
-/// Reserves a volume for a container. Creates the volume if it does not exist. Fails if `mount` has
-/// options that differ from those of the existing volume.
+/// Reserves a volume for a container. Creates the volume if it does not exist. Fails if the volume
+/// exists with other options than `mount` requests.
 fn reserve(volumes: &Volumes, container: &str, mount: &VolumeMount) -> Result<Volume, VolumeError> {
     if mount.driver.is_empty() && mount.driver_options.is_empty() {
         match volumes.reserve(&mount.name, container) {

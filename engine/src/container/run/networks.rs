@@ -25,8 +25,8 @@ impl Containers {
     /// Connects a container to an additional network, now and in all later runs.
     ///
     /// # Errors
-    /// If the network does not exist, the request does not fit it, or the container cannot have more
-    /// networks. The container then has the same networks as before.
+    /// If the network does not exist, the request is not valid for this network, or the container
+    /// cannot have more networks. After an error, the container's networks are unchanged.
     pub async fn connect(&self, reference: &str, request: NetworkRequest) -> Result<(), ContainerError> {
         let (engine, container) = (Arc::clone(&self.engine), self.engine.find(reference)?);
         self.engine.complete(async move { engine.connect(&container, request).await }).await
@@ -44,8 +44,8 @@ impl Containers {
 }
 
 impl Engine {
-    /// Checks the networks of a new container, and replaces ids by names. As in Docker, a network that
-    /// does not exist yet is an error only at the start.
+    /// Checks the networks of a new container, and replaces network ids with names. As in Docker,
+    /// an unknown network is accepted here, and causes an error only when the container starts.
     pub(super) fn check_networks(&self, config: &mut ContainerConfig) -> Result<(), ContainerError> {
         let Some(requests) = &mut config.networks else { return Ok(()) };
         requests.iter_mut().try_for_each(|request| self.complete_request(request))?;
@@ -67,8 +67,8 @@ impl Engine {
         request.endpoint(network, Vec::new()).map(drop).map_err(NetworksError::from)
     }
 
-    /// Adds the networks of a container to the description of its next run. The networks cannot be
-    /// removed until the caller releases them, even after an error.
+    /// Adds the networks of a container to the spec of its next run, and reserves these networks.
+    /// The caller must release the networks later, even after an error.
     pub(super) async fn add_networks(&self, record: &Record, spec: &mut ContainerSpec) -> Result<(), ContainerError> {
         let Some(requests) = &record.config.networks else { return Ok(()) };
         if requests.is_empty() {
@@ -170,7 +170,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Returns the record and the networks of a container whose networks a user may change.
+    /// Returns the record and the networks of a container. Fails if users may not change the
+    /// networks of this container.
     fn changeable_networks(
         &self,
         container: &Container,
@@ -202,7 +203,7 @@ impl Engine {
         }
     }
 
-    /// Publishes that a container joins or leaves all its networks.
+    /// Publishes an event for each network when a container joins or leaves its networks.
     pub(super) fn publish_network(&self, record: &Record, action: &str) {
         record.config.network_requests().iter().for_each(|request| self.publish_connection(record, request, action));
     }

@@ -14,8 +14,8 @@ use crate::container::lifecycle::{Lifecycle, NextStep};
 use crate::container::record::{RECORD_VERSION, Record};
 use crate::container::{ContainerConfig, ContainerError, HealthStatus, RestartPolicy, defaults};
 
-/// Maximum number of existing containers that are restored at the same time. Each of them waits for
-/// the disk.
+/// Maximum number of existing containers that are restored at the same time. Restoring a container
+/// waits for the disk.
 const ADOPTIONS_MAX: usize = 16;
 
 impl Engine {
@@ -40,8 +40,8 @@ impl Engine {
                 (stored, run)
             })
             .collect();
-        // The remaining runs have no record, because an older version of the daemon has started
-        // them directly with the runtime.
+        // The remaining runs have no record, because an older version of the daemon started them
+        // without the engine.
         all.extend(runs.into_values().map(|run| {
             let stored = StoredContainer { record: record_of(&run), state: StoredState::default() };
             (stored, Some(run))
@@ -52,8 +52,8 @@ impl Engine {
             self.remove_leftover(&id, volumes).await;
         }
         self.machine.unmount_unused_volumes().await;
-        // The first daemon after a reboot also starts some stopped containers. This marker keeps
-        // later daemons from starting them again.
+        // After a reboot, only the first daemon may start stopped containers. This marker tells
+        // later daemons that they are not the first.
         self.records.mark_opened()?;
         for (container, next) in adopted.into_iter().flatten() {
             match next {

@@ -29,9 +29,8 @@ impl Engine {
         self.start_for_user(&container).await.map(|()| true)
     }
 
-    /// Starts a container that does not run. If the start fails, and the container has the option
-    /// `auto_remove`, it is removed immediately. The caller must hold the lock
-    /// [`Container::change`].
+    /// Starts a container that is not running. If the start fails, a container with the option
+    /// `auto_remove` is removed immediately. The caller must hold the lock [`Container::change`].
     pub(super) async fn start_for_user(self: &Arc<Self>, container: &Arc<Container>) -> Result<(), ContainerError> {
         let Err(error) = self.start_run(container, true).await else { return Ok(()) };
         let (exit_code, text) = failure(&error);
@@ -54,8 +53,8 @@ impl Engine {
         container: &Arc<Container>,
         by_user: bool,
     ) -> Result<(), ContainerError> {
-        // Store the start before the program starts. If the daemon or the machine crashes now, the
-        // next daemon applies the restart policy.
+        // Store the new state before starting the program. If the daemon or the machine crashes
+        // now, the next daemon applies the restart policy.
         let (record, mut started) = {
             let current = container.current();
             (current.record.clone(), current.lifecycle.clone())
@@ -189,8 +188,8 @@ impl Engine {
         self.start_checks(container);
     }
 
-    /// Removes a run whose program could not be started. A transient container keeps the run until
-    /// its next start or its removal, because the run owns its files.
+    /// Removes a run whose program could not be started. A transient container is an exception: its
+    /// files belong to the run, so the run stays until the container is started again or removed.
     async fn undo_start(&self, container: &Container) {
         let (record, was_prepared) = {
             let mut current = container.current();
@@ -212,8 +211,8 @@ impl Engine {
         self.end_use(&record).await;
     }
 
-    /// Unmounts the volumes of an ended run, records that its image is not in use any more, and
-    /// publishes the events for its network and its volumes.
+    /// Cleans up after a run has ended: unmounts the volumes, marks the image as no longer in use,
+    /// and publishes the network and volume events.
     pub(super) async fn end_use(&self, record: &Record) {
         self.publish_network(record, "disconnect");
         self.release_networks(&record.id, None).await;

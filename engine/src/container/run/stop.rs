@@ -17,7 +17,7 @@ use crate::container::{ContainerError, ContainerState, WaitedExit, defaults};
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Engine {
-    /// Stops a container and waits for its end. Returns `false` if it did not run.
+    /// Stops a container and waits for its end. Returns `false` if it was not running.
     pub(super) async fn stop(
         self: Arc<Self>,
         container: Arc<Container>,
@@ -25,8 +25,8 @@ impl Engine {
     ) -> Result<bool, ContainerError> {
         let found = self.end_run(&container, &request, EndReason::Stop).await?;
         if container.current().record.config.auto_remove {
-            // Another task holds this lock while it removes the container. Wait until the lock is
-            // free, so that a new container can use the same name afterwards.
+            // Another task may hold this lock while removing the container. Wait for that removal,
+            // so that a new container can use the same name afterwards.
             drop(container.change.lock().await);
         }
         Ok(found != RunFound::None)

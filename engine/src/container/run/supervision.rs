@@ -1,5 +1,5 @@
-//! Calls that let a supervisor, such as the agent, wait for the health of a container and run short
-//! commands in it.
+//! Calls for a supervisor, such as the agent. They wait for the health status of a container, and
+//! run short commands in a container.
 
 use std::time::Duration;
 
@@ -32,8 +32,9 @@ impl Containers {
         }
     }
 
-    /// Runs a command in a container and waits for its end. Returns its exit code and the beginning
-    /// of its output. After `limit`, kills the command and returns `None` as its exit code.
+    /// Runs a command in a container and waits for its end. Returns the exit code and the beginning
+    /// of the output. If the command takes longer than `limit`, it is killed, and the exit code is
+    /// `None`.
     ///
     /// # Errors
     /// If the container does not run, or if the command cannot be executed.

@@ -57,8 +57,8 @@ impl Session {
         self.tokens.cache.lock().remove(&self.token_key());
     }
 
-    /// Returns the value of the header `Authorization` for the method that the registry demands in
-    /// its answer `refused`. Stores this value for the next requests.
+    /// Builds the `Authorization` header for the authentication method that the response `refused`
+    /// demands. Caches the value for later requests.
     pub(super) async fn authorize(&self, url: &Uri, refused: Response<Incoming>) -> Result<String, RegistryError> {
         let headers = refused.headers().get_all(WWW_AUTHENTICATE);
         let challenges = challenge::parse(headers.iter().filter_map(|header| header.to_str().ok()));

@@ -1,4 +1,4 @@
-//! The contents of requests. A request can be repeated, so each attempt gets a new body.
+//! The bodies of requests. A request can be repeated, so each attempt gets a new body.
 
 use std::io::{self, SeekFrom};
 use std::path::Path;
@@ -49,7 +49,8 @@ impl Payload {
         }
     }
 
-    /// Returns the content for one attempt, and the progress if the content is a file.
+    /// Returns the request body for one attempt. If the payload is a file, also returns the
+    /// progress of the upload.
     pub(super) fn body(&self) -> (RequestBody, Option<FileProgress>) {
         let full = |bytes| Full::new(bytes).map_err(|never| match never {}).boxed_unsync();
         match self {
@@ -104,8 +105,8 @@ pub(super) struct FileProgress {
 }
 
 impl FileProgress {
-    /// Waits for the answer to the request. Returns `None` if the server neither accepts data nor
-    /// answers for too long.
+    /// Waits for the answer to the request. Returns `None` on a timeout: the server has not
+    /// accepted any data and has not answered for too long.
     pub(super) async fn wait<T>(mut self, answer: impl Future<Output = T>, silence_max: Duration) -> Option<T> {
         tokio::pin!(answer);
         loop {

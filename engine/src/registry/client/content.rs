@@ -69,8 +69,8 @@ impl Session {
         Ok(Document::verified(digest, bytes.into())?)
     }
 
-    /// Downloads a layer and sends its bytes to `pieces`. After an interruption, continues at the
-    /// same byte. Calls `arrived` with the number of bytes that have arrived so far.
+    /// Downloads a layer and sends its bytes to `pieces`. An interrupted download resumes where it
+    /// stopped. Calls `arrived` with the number of bytes that have arrived so far.
     ///
     /// Returns early, without an error, if the receiver has closed `pieces`.
     ///

@@ -24,8 +24,8 @@ use crate::registry::retry::{Backoff, retry_after};
 use crate::registry::settings::{Endpoint, RegistrySettings};
 use crate::registry::url::{resolve, same_server};
 
-/// Maximum number of redirects for one request. Registries use one redirect, to a content delivery
-/// network.
+/// Maximum number of redirects for one request. Registries usually redirect only once, to a content
+/// delivery network.
 const REDIRECTS_MAX: usize = 5;
 
 /// Maximum size of the content of an error answer in bytes.
@@ -42,7 +42,8 @@ pub(in crate::registry) struct HttpClient {
     client: Client<Connector, RequestBody>,
     /// Maximum time to wait for the next data from a server.
     pub(super) silence_max: Duration,
-    /// Size of the parts in which a file is sent to registries that refuse longer requests.
+    /// Size in bytes of one upload part. A file is split into parts if the registry refuses large
+    /// requests.
     pub(super) part_bytes: u64,
 }
 
@@ -129,8 +130,8 @@ impl Session {
         }
     }
 
-    /// Returns a session that can also change the repository, and that can read the repositories
-    /// `sources`.
+    /// Returns a session with write access to the repository, and with read access to the
+    /// repositories in `sources`.
     pub(in crate::registry) fn for_push(mut self, sources: impl Iterator<Item = String>) -> Self {
         self.scopes = vec![format!("repository:{}:pull,push", self.repository)];
         self.scopes.extend(sources.map(|source| format!("repository:{source}:pull")));
@@ -311,7 +312,7 @@ impl Session {
         }
     }
 
-    /// Returns the answer if it is successful, and otherwise the error that it contains.
+    /// Returns a successful response unchanged. Converts any other response into an error.
     pub(super) async fn check(&self, response: Response<Incoming>) -> Result<Response<Incoming>, RegistryError> {
         if response.status().is_success() { Ok(response) } else { Err(self.refusal(response).await) }
     }
@@ -349,8 +350,8 @@ pub(super) async fn detail(response: Response<Incoming>) -> String {
     if text.is_empty() { text } else { format!(" ({})", printable(text.as_bytes())) }
 }
 
-/// Converts an error of the HTTP client. Uses the text of the underlying cause, because the texts
-/// of the client do not explain the problem.
+/// Converts an error of the HTTP client. Uses the message of the underlying cause, because the HTTP
+/// client's own messages do not explain the problem.
 fn transport_error(server: String, error: &(dyn Error + 'static)) -> RegistryError {
     let mut cause = Some(error);
     while let Some(error) = cause {

@@ -14,8 +14,8 @@ use super::session::{Answer, Call, Session, chance, location};
 use crate::registry::error::RegistryError;
 use crate::registry::retry::Backoff;
 
-/// A file up to this size in bytes is sent with one request. If the connection breaks, the file is
-/// sent again from its beginning.
+/// Maximum size in bytes of a file that is sent in a single request. If the connection breaks, such
+/// a file is sent again from its beginning.
 const SINGLE_REQUEST_BYTES_MAX: u64 = 1 << 20;
 
 /// Minimum number of bytes that an attempt must send to count as progress. Downloads have the same
@@ -62,9 +62,9 @@ struct Upload {
 }
 
 impl Session {
-    /// Uploads content, unless the repository already has it. If another repository `other` has the
-    /// content, first asks the registry to copy it from there. After an interruption, the upload
-    /// continues at the last byte that the registry has stored.
+    /// Uploads content, unless the repository already has it. `other` is another repository that
+    /// has the content. If it is set, the registry is first asked to copy the content from there.
+    /// An interrupted upload resumes after the last byte that the registry has stored.
     ///
     /// # Errors
     /// If the registry refuses the content, or if too many attempts fail.
@@ -125,7 +125,7 @@ impl Session {
             let Err(error) = self.send_rest(source, &mut upload, part_bytes).await else { return Ok(()) };
             let was_accepted = upload.offset > 0;
             next = match &error {
-                // A proxy in front of the registry refuses long requests. So begin again with
+                // A proxy in front of the registry refuses large requests. So begin again with
                 // smaller parts.
                 RegistryError::Status { status: 413, .. } if part_bytes > self.http.part_bytes => {
                     part_bytes = self.http.part_bytes;

@@ -56,8 +56,8 @@ impl TlsSettings {
         Ok(config)
     }
 
-    /// Returns the root certificates for a server: those of the machine, and those that the
-    /// operator has stored for this server.
+    /// Returns the root certificates for a server: the machine's root certificates, and the
+    /// certificates that the operator has stored for this server.
     fn roots(&self, server: &str) -> Result<RootCertStore, ConnectError> {
         let mut roots = self.machine_roots.get_or_init(machine_roots).clone();
         // The server name is untrusted, because it comes from an image name or a redirect. Ignore a
@@ -149,8 +149,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns a certificate authority as PEM, and a server for `reg.io` with a certificate from
-    /// it.
+    /// Creates a test CA. Returns the CA certificate as PEM, and a TLS server for `reg.io` whose
+    /// certificate this CA has signed.
     fn authority_and_server() -> (String, TlsAcceptor) {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

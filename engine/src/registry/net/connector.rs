@@ -36,13 +36,14 @@ use crate::registry::url::{is_encrypted, port};
 /// task that needs a registry.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum time until a server accepts a connection, for all addresses of the server together.
+/// Timeout for connecting to a server. It covers the attempts for all addresses of the server
+/// together.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum duration of a TLS handshake.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The reason why there is no connection. In error messages, its text follows "reach SERVER: ".
+/// An error from connecting to a server. In error messages, its text follows "reach SERVER: ".
 #[derive(Debug, thiserror::Error)]
 pub(in crate::registry) enum ConnectError {
     /// The name has no address.
@@ -168,8 +169,8 @@ impl ConnectorInner {
     }
 }
 
-/// Converts an error of the TLS handshake. The two most common causes have their own errors, which
-/// tell the operator the solution.
+/// Converts an error of the TLS handshake. The two most common causes get separate error variants,
+/// whose messages tell the operator how to fix the problem.
 fn tls_error(error: io::Error, server: &str) -> ConnectError {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
@@ -231,8 +232,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the address of a proxy that accepts one connection, and a future with the request
-    /// that the proxy receives.
+    /// Starts a test proxy that accepts one connection. Returns the proxy's address, and a future
+    /// that yields the received request.
     async fn proxy() -> (String, impl Future<Output = String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://user:word@{}", listener.local_addr().unwrap());

@@ -1,5 +1,5 @@
-//! Reads and writes Docker's file with credentials, and runs the credential helpers that the file
-//! names.
+//! Reads and writes the credentials in Docker's `config.json`, and runs the credential helpers that
+//! are configured there.
 #![expect(clippy::disallowed_methods, reason = "driver: reads and writes the user's file")]
 
 use std::env;
@@ -99,14 +99,14 @@ impl CredentialStore {
         }
     }
 
-    /// Stores credentials. Returns `false` if a credential helper stores them, and `true` if they
-    /// are in the file itself, where they are not encrypted.
+    /// Stores credentials. Returns `true` if they were written unencrypted to the file, and `false`
+    /// if a credential helper has stored them.
     ///
     /// # Errors
     /// If the file cannot be written, or if a credential helper fails.
     ///
     /// # Panics
-    /// Never: text can always be written as JSON.
+    /// Never, because strings can always be serialised as JSON.
     pub fn store(&self, registry: &str, credentials: &Credentials) -> Result<bool, CredentialError> {
         let mut config = self.read()?;
         let helper = config.helper(registry).map(str::to_owned);
@@ -149,8 +149,8 @@ impl CredentialStore {
         DockerConfig::parse(&text).map_err(|source| CredentialError::Invalid { path: self.path.clone(), source })
     }
 
-    /// Replaces the file. Other users cannot read the new file. If the path is a symbolic link, the
-    /// link stays, and the file to which it points is replaced.
+    /// Replaces the file. Other users cannot read the new file. If the path is a symbolic link,
+    /// replaces the link's target and keeps the link.
     fn write(&self, config: &DockerConfig) -> Result<(), CredentialError> {
         let target = fs::canonicalize(&self.path).unwrap_or_else(|_| self.path.clone());
         let temporary = target.with_extension(format!("json.{}", std::process::id()));

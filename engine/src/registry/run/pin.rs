@@ -10,23 +10,24 @@ use tokio::time::timeout;
 use super::registries::Registries;
 use crate::registry::Credentials;
 
-/// Maximum time to wait for the registry. A user waits meanwhile, and Docker's clients give up after
-/// a minute.
+/// Maximum time to wait for the registry. A user is waiting for the result, and Docker's clients
+/// give up after a minute.
 const RESOLVE_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// The content of an image name.
+/// The exact image to which an image name refers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PinnedImage {
     /// `NAME@DIGEST` for an image from a registry, or the id of an image that exists only on this
     /// machine. Empty if the content is unknown, or if the name already contains a digest.
     pub content: String,
-    /// A sentence for the user if the registry was asked but gave no answer.
+    /// A warning for the user if the registry was asked but gave no answer.
     pub warning: Option<String>,
 }
 
 impl Registries {
-    /// Returns the content to which an image name refers now. Uses the local image if it did not
-    /// come from a registry, if `ask_registry` is false, or if the registry does not answer.
+    /// Returns the exact image to which an image name currently refers. The local image is used in
+    /// three cases: it did not come from a registry, `ask_registry` is false, or the registry does
+    /// not answer.
     pub async fn pin(&self, image: &str, credentials: Option<&Credentials>, ask_registry: bool) -> PinnedImage {
         let Some(name) = ImageReference::parse(image).ok().filter(|name| name.digest().is_none()) else {
             return PinnedImage::default();

@@ -122,7 +122,7 @@ impl LayerFetch<'_> {
         self.fetch_from(registry).await
     }
 
-    /// Downloads the layer. A thread unpacks it at the same time.
+    /// Downloads the layer. Another thread unpacks the layer during the download.
     async fn fetch_from(&self, session: &Session) -> Result<(), RegistryError> {
         let layer = self.incoming.layers()[self.index].clone();
         let (pieces, waiting) = mpsc::channel(WAITING_PIECES_MAX);

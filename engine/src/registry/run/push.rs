@@ -34,8 +34,8 @@ pub struct PushedImage {
 }
 
 impl Registries {
-    /// Sends an image of this machine to the registry that `name` contains. `progress` gets the
-    /// state of the layers. If the returned future is dropped, the push ends.
+    /// Pushes the local image `name` to the registry that is part of this name. `progress` gets the
+    /// state of the layers. Dropping the returned future cancels the push.
     ///
     /// # Errors
     /// If the image does not exist, if the name has a digest, or if the registry refuses the image
@@ -111,12 +111,14 @@ fn initial_progress(outgoing: &OutgoingImage) -> PullProgress {
     PullProgress { layers: layers.collect() }
 }
 
-/// Returns the paths of other repositories of the same registry that have some of the layers.
+/// Returns the paths of other repositories that already have some of the layers. Only repositories
+/// in the same registry count.
 fn sources(name: &ImageReference, layers: &[OutgoingLayer]) -> BTreeSet<String> {
     layers.iter().filter_map(|layer| source(name, layer)).take(SOURCES_MAX).collect()
 }
 
-/// Returns the path of another repository of the same registry that has the layer.
+/// Returns the path of another repository that already has the layer. Only repositories in the same
+/// registry count.
 fn source(name: &ImageReference, layer: &OutgoingLayer) -> Option<String> {
     let others = layer.repositories.iter().filter_map(|text| parse_reference(text).ok());
     let mut others = others.filter(|other| other.registry() == name.registry() && other.path() != name.path());

@@ -57,7 +57,8 @@ pub struct PulledImage {
     pub image: Image,
     /// Digest of the document that the name refers to in the registry.
     pub digest: Digest,
-    /// Whether the pull has created the local name or moved it to another image.
+    /// Whether the pull changed the local image name: the name is new, or it now refers to another
+    /// image.
     pub is_new: bool,
 }
 
@@ -79,9 +80,9 @@ impl fmt::Debug for WeakPull {
     }
 }
 
-/// A running pull, which several callers can share. It makes progress only while at least one
-/// caller waits in [`Self::finish`]. If all callers drop their value, the pull is cancelled and
-/// leaves no files.
+/// A handle to a running pull. Several callers can share one pull. The pull makes progress only
+/// while at least one caller waits in [`Self::finish`]. If all handles are dropped, the pull is
+/// cancelled and leaves no files.
 pub struct RunningPull {
     image: String,
     work: Shared<PullWork>,
@@ -132,8 +133,8 @@ impl Registries {
         }
     }
 
-    /// From now on, publishes an event after each pull of this value and of all its clones. Only
-    /// the first call has an effect.
+    /// Enables an event after each pull. This also applies to all clones of this value. Only the
+    /// first call has an effect.
     pub(crate) fn publish_pulls(&self, events: &Events) {
         // Ignore an error, because it only means that an earlier call has set the events.
         let _ = self.events.set(events.clone());
@@ -148,7 +149,7 @@ impl Registries {
         let key = (image.clone(), platform.clone(), fingerprint);
         let mut running = self.running.lock();
         let joined = running.get(&key).and_then(|pull| Some((pull.work.upgrade()?, pull.progress.clone())));
-        // A finished pull is not joined, because the tag may refer to another image now.
+        // Do not join a finished pull, because the tag may refer to another image now.
         let (work, progress) = joined.filter(|(work, _)| work.peek().is_none()).unwrap_or_else(|| {
             let (sender, progress) = watch::channel(PullProgress::default());
             let registries = self.clone();

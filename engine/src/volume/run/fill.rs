@@ -72,8 +72,8 @@ impl Volumes {
         Ok(if self.existing(name)?.is_plain() { self.inner.dir.volume(name) } else { data.to_owned() })
     }
 
-    /// Completes the work of [`Self::fill`] after a crash of the daemon. For a volume with options,
-    /// [`Self::mount`] does this.
+    /// Completes the work of [`Self::fill`] after a crash of the daemon. Volumes with mount options
+    /// are completed later, by [`Self::mount`].
     pub(super) fn complete_fillings(&self) {
         for name in self.names(StoredVolume::is_plain) {
             if let Err(error) = self.complete_filling(&name, &self.inner.dir.data(&name)) {
@@ -100,7 +100,7 @@ impl Volumes {
     }
 }
 
-/// Writes all files of the filesystem to the disk. This is faster than a sync of each file.
+/// Syncs the whole filesystem that contains `dir`. This is faster than syncing each file.
 fn sync_files(dir: &Path) -> Result<(), VolumeError> {
     let synced = File::open(dir).and_then(|dir| Ok(syncfs(&dir)?));
     synced.map_err(file_error("sync", dir))

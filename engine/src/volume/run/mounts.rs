@@ -45,8 +45,8 @@ impl Volumes {
         Ok(data)
     }
 
-    /// Records that a container has ended and does not use volumes any more. Unmounts each of its
-    /// volumes that no other container uses.
+    /// Records that a container has ended. Unmounts the container's volumes, unless another
+    /// container uses them.
     pub fn unmount(&self, container: &str) {
         let uses = |volume: &StoredVolume| volume.mounted_by.contains(container);
         for name in self.names(uses) {
@@ -54,9 +54,8 @@ impl Volumes {
         }
     }
 
-    /// Unmounts the volumes that the previous daemon has mounted and that no container uses. Must
-    /// be called after [`Self::mount`] was repeated for all running containers. Before that, the
-    /// used volumes are not known.
+    /// Unmounts unused volumes that the previous daemon left mounted. Call [`Self::mount`] for all
+    /// running containers first. Otherwise, their volumes look unused.
     pub fn unmount_unused(&self) {
         for name in self.names(|volume| volume.mounted_by.is_empty() && !volume.is_plain()) {
             self.unmount_if_unused(&name, None);
@@ -89,7 +88,7 @@ impl Volumes {
     /// Unmounts a volume with options. The caller must hold the lock of the volume.
     ///
     /// The unmount is lazy: the mount point becomes free immediately. The kernel releases the
-    /// device or the server after the last open file there is closed.
+    /// device or the server when the last open file on the volume is closed.
     pub(super) fn unmount_data(&self, name: &str, volume: &StoredVolume) -> Result<(), VolumeError> {
         let data = self.inner.dir.data(name);
         if self.source(name, volume)?.is_none() || !is_mounted(&data)? {
@@ -143,8 +142,8 @@ fn make_mount(source: &VolumeSource, data: &str, target: &Path) -> io::Result<()
     })?;
     let finished = finish_mount(source, target);
     if finished.is_err() {
-        // The mount does not have all requested flags, for example `ro`. So containers must not use
-        // it.
+        // Unmount again: containers must not use a mount that lacks requested flags, for example
+        // `ro`.
         unmount(target, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
     }
     Ok(finished?)

@@ -32,7 +32,7 @@ impl Machine {
         Volumes::open(self.dir.path(), self.events.clone()).unwrap()
     }
 
-    /// Returns a text for each event: the action and the name of the volume.
+    /// Returns one string for each event, with the action and the name of the volume.
     fn events(&self) -> Vec<String> {
         let mut subscription = self.events.subscribe(Some(0));
         let next = || subscription.next_kept().map(|event| format!("{} {}", event.action, event.id));
@@ -301,7 +301,7 @@ fn volume_is_mounted_while_image_files_are_copied() {
     let volumes = machine.open();
     let source = machine.dir.path().join("source");
     fs::create_dir(&source).unwrap();
-    // A container can create a link with this name in the volume.
+    // A container could create such a symbolic link in the volume.
     symlink("/", source.join(".skep-complete")).unwrap();
     let options = [("type", "none"), ("o", "bind"), ("device", source.to_str().unwrap())];
     volumes.create(with_options("bind", &options)).unwrap();

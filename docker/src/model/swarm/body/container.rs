@@ -132,9 +132,9 @@ impl ContainerSpecBody {
     }
 }
 
-/// Returns whether the client's image name means the image of the stored spec. The names can
-/// differ: the `docker` command adds the tag `latest` to a name without a tag. It may also add the
-/// digest, which Skep stores separately.
+/// Returns whether the client's image name and the stored spec refer to the same image. The names
+/// can differ, because the `docker` command adds the tag `latest` to a name without a tag. The
+/// command may also add the digest, which Skep stores separately.
 fn is_same_image(stored: &pb::ContainerSpec, image: &str) -> bool {
     let (Ok(old), Ok(new)) = (ImageReference::parse(&stored.image), ImageReference::parse(image)) else { return false };
     let pinned = stored.image_digest.split_once('@').map(|(_, digest)| digest);

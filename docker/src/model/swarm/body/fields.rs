@@ -38,7 +38,7 @@ pub(super) fn ms(nanos: u64) -> u64 {
     nanos.div_ceil(1_000_000)
 }
 
-/// Decodes a field with bytes.
+/// Decodes a base64 field.
 pub(super) fn decode(field: &str, text: &str) -> Result<Vec<u8>, ApiError> {
     STANDARD.decode(text).map_err(|_| ApiError::invalid(format!("invalid JSON: {field}: illegal base64 data")))
 }
@@ -48,8 +48,8 @@ pub(super) fn unless_default<T: Default + PartialEq>(message: T) -> Option<T> {
     (message != T::default()).then_some(message)
 }
 
-/// Replaces an unordered list, but only if its elements have changed. The `docker` command sorts
-/// some lists in each update, and storing the new order would replace all tasks.
+/// Replaces a list, unless the new list has the same items in another order. The `docker` command
+/// sorts some lists in each update, and storing the new order would replace all tasks.
 pub(super) fn replace_set<T: PartialEq>(stored: &mut Vec<T>, new: Vec<T>) {
     let has_all = |list: &[T], items: &[T]| items.iter().all(|item| list.contains(item));
     if stored.len() != new.len() || !has_all(stored, &new) || !has_all(&new, stored) {

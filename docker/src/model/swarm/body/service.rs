@@ -166,7 +166,7 @@ impl ServiceBody {
     /// Writes Docker's fields into the spec. A body without a name keeps the name of the spec.
     ///
     /// # Errors
-    /// If Skep cannot honor a field, or if a word is unknown.
+    /// If Skep does not support a field, or if a keyword is unknown.
     pub(crate) fn apply(mut self, spec: &mut pb::ServiceSpec) -> Result<(), ApiError> {
         if !self.name.is_empty() {
             spec.name = self.name;
@@ -299,9 +299,9 @@ fn apply_update(body: Option<UpdateBody>, stored: &mut Option<pb::UpdateConfig>)
 }
 
 impl PortBody {
-    /// Converts the port. Fields that Docker does not know come from the stored port with the same
-    /// target. So a port that is bound to one address stays bound to it when its published number
-    /// changes.
+    /// Converts the port. Fields that Docker does not know are copied from the stored port with the
+    /// same target. For example, a port keeps its bind address when the client changes the
+    /// published port number.
     fn apply(self, stored: &[pb::PortConfig]) -> Result<pb::PortConfig, ApiError> {
         refuse_if(!self.name.is_empty(), "the name of a port", "Skep does not store it")?;
         let protocols = [("tcp", pb::Protocol::Tcp), ("udp", pb::Protocol::Udp), ("sctp", pb::Protocol::Sctp)];

@@ -1,5 +1,5 @@
-//! A machine with scripted programs. Its calls take some time, can fail, and can hang after a crash
-//! of the daemon.
+//! A fake machine with scripted programs. Calls to this machine take some time, can fail, and hang
+//! after a simulated crash of the daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -47,14 +47,14 @@ pub(super) struct WorldState {
     pub(super) images: BTreeMap<String, bool>,
     /// Paths of the image that were copied to volumes.
     pub(super) copied: Vec<String>,
-    /// For each function name, the number of its next calls that fail.
+    /// For each function name, how many of the next calls to this function will fail.
     pub(super) failures: BTreeMap<&'static str, u32>,
-    /// Exit codes for the next calls of `exec`. If there is none, the program does not end.
+    /// Exit codes for the next calls of `exec`. If this list is empty, the program never ends.
     pub(super) exec_codes: Vec<i32>,
     /// Number of the current daemon, which increases with each crash. The calls of earlier daemons
     /// hang.
     daemon: u32,
-    /// Number of steps until the daemon crashes.
+    /// Number of calls to `FakeMachine::step` that remain until the daemon crashes.
     pub(super) steps_left: Option<u32>,
     random: u64,
 }
@@ -126,8 +126,8 @@ pub(super) struct FakeMachine {
 }
 
 impl FakeMachine {
-    /// Waits for a short random time. The daemon can crash in each of these steps. After a crash,
-    /// this call never returns.
+    /// Waits for a short random time. The simulated daemon can crash during this wait. After a
+    /// crash, this call never returns.
     async fn step(&self) {
         let delay = {
             let mut state = self.world.state.lock();
@@ -463,7 +463,7 @@ impl Machine for FakeMachine {
     async fn unmount_unused_volumes(&self) {}
 }
 
-/// Returns a pipe with this text.
+/// Returns a pipe from which `text` can be read.
 fn output(text: &str) -> std::os::fd::OwnedFd {
     let (reader, mut writer) = std::io::pipe().unwrap();
     writer.write_all(text.as_bytes()).unwrap();

@@ -57,7 +57,8 @@ pub(super) struct FakeState {
     /// Faults to inject, each with the path suffix to which it applies. Each fault is used once,
     /// oldest first.
     pub(super) faults: Vec<(String, Fault)>,
-    /// Value of `Authorization` that requests need, and the challenge for requests without it.
+    /// The required value of the header `Authorization`, and the challenge that is sent if a
+    /// request does not have this value.
     pub(super) guard: Option<(String, String)>,
     pub(super) seen: Vec<SeenRequest>,
     /// Running uploads by their number.
@@ -149,7 +150,8 @@ impl FakeRegistry {
         }
     }
 
-    /// Records a request. Returns the next fault for it, or an answer if the request is refused.
+    /// Records a request. Returns the next fault to inject into this request, or an error response
+    /// if the request is refused.
     #[expect(clippy::result_large_err, reason = "it is a test")]
     fn check(&self, request: &Request<Incoming>) -> Result<Option<Fault>, Response<Body>> {
         let mut state = self.state.lock();

@@ -134,7 +134,8 @@ async fn refused_push_does_not_change_the_tag() {
     assert!(matches!(digest, RegistryError::Image(ImageError::BadReference { .. })), "{digest}");
 }
 
-/// The registry chooses the server for an upload. This server must not receive the password.
+/// The registry can send an upload to another server. That other server must not receive the
+/// password.
 #[tokio::test]
 async fn upload_to_another_server_contains_no_credentials() {
     let (registry, storage, node) = (FakeRegistry::start().await, FakeRegistry::start().await, Node::new());
