@@ -12,7 +12,7 @@ use skep_proto::pb;
 use skep_proto::seal::{self, KEY_LEN, NONCE_LEN};
 use zeroize::Zeroizing;
 
-use crate::worker::{Record, TaskList};
+use crate::worker::{TaskList, TaskRecord};
 
 /// Magic number of the file. The digit is the version of the format.
 const MAGIC: &[u8; 8] = b"SKEPTL3\n";
@@ -120,13 +120,13 @@ impl TryFrom<ListMessage> for TaskList {
     }
 }
 
-impl From<&Record> for RecordMessage {
-    fn from(record: &Record) -> Self {
+impl From<&TaskRecord> for RecordMessage {
+    fn from(record: &TaskRecord) -> Self {
         Self { assignment: Some((&record.assignment).into()), status: Some((&record.status).into()) }
     }
 }
 
-impl TryFrom<RecordMessage> for Record {
+impl TryFrom<RecordMessage> for TaskRecord {
     type Error = ConvertError;
 
     fn try_from(message: RecordMessage) -> Result<Self, ConvertError> {
@@ -170,7 +170,7 @@ mod tests {
             generation: 5,
         };
         let status = TaskStatus { exit_code: Some(7), ..TaskStatus::new(TaskState::Failed, Moment(6), "started") };
-        TaskList { templates: vec![Arc::new(template)], records: vec![Record { assignment, status }] }
+        TaskList { templates: vec![Arc::new(template)], records: vec![TaskRecord { assignment, status }] }
     }
 
     #[test]

@@ -64,7 +64,7 @@ pub enum WorkerEffect {
 
 /// A task as it is stored on disk.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Record {
+pub struct TaskRecord {
     /// The assignment.
     pub assignment: TaskAssignment,
     /// The last known status of the task.
@@ -77,7 +77,7 @@ pub struct TaskList {
     /// Templates that the tasks use.
     pub templates: Vec<Arc<Template>>,
     /// The tasks.
-    pub records: Vec<Record>,
+    pub records: Vec<TaskRecord>,
 }
 
 #[derive(Debug)]
@@ -365,11 +365,11 @@ impl Worker {
     }
 }
 
-fn record(task: TaskId, held: &WorkerTask) -> Record {
+fn record(task: TaskId, held: &WorkerTask) -> TaskRecord {
     let WorkerTask { machine, slot, template } = held;
     let (desired, generation) = (machine.desired(), machine.generation());
     let assignment = TaskAssignment { task, template: *template, slot: *slot, desired, generation };
-    Record { assignment, status: machine.status() }
+    TaskRecord { assignment, status: machine.status() }
 }
 
 mod fence;

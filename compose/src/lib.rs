@@ -1,6 +1,6 @@
 //! Reads Compose files and converts them to the services, networks, secrets and configs of a stack.
 //!
-//! - **Input and output.** [`load()`] reads the files through a [`Machine`] and returns one merged
+//! - **Input and output.** [`load()`] reads the files through a [`ProjectFiles`] and returns one merged
 //!   [`Project`]. [`Project::stack`] converts it to the messages of the cluster's API. The crate
 //!   does no I/O and knows nothing about the state of a cluster.
 //! - **Every value knows its origin.** Each node of the YAML tree keeps its file and line, even
@@ -29,5 +29,5 @@ mod tests;
 mod yaml;
 
 pub use convert::Stack;
-pub use load::{LoadOptions, Machine, Project, STANDARD_INPUT, load};
+pub use load::{LoadOptions, Project, ProjectFiles, STANDARD_INPUT, load};
 pub use remark::{ComposeError, Place, Remark, Remarks};

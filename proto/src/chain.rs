@@ -6,15 +6,15 @@ use std::fmt;
 
 /// An error that is displayed with its whole chain of causes, outermost first, joined by `: `.
 #[derive(Debug)]
-pub struct Chain<'a>(&'a (dyn Error + 'static));
+pub struct ErrorChain<'a>(&'a (dyn Error + 'static));
 
 /// Returns a value that displays `error` with all its causes.
 #[must_use]
-pub fn chain<'a>(error: &'a (dyn Error + 'static)) -> Chain<'a> {
-    Chain(error)
+pub fn chain<'a>(error: &'a (dyn Error + 'static)) -> ErrorChain<'a> {
+    ErrorChain(error)
 }
 
-impl fmt::Display for Chain<'_> {
+impl fmt::Display for ErrorChain<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.0)?;
         let mut source = self.0.source();

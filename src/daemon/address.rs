@@ -9,7 +9,7 @@ pub(crate) const PORT_DEFAULT: u16 = 2377;
 
 /// An address of this machine, with its network interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Candidate {
+pub(crate) struct AddressCandidate {
     /// Name of the interface, for example `eth0`.
     pub interface: String,
     /// The IP address.
@@ -54,7 +54,11 @@ fn parse(text: &str, port: u16) -> Option<SocketAddr> {
 /// # Errors
 /// If `asked` is neither an IP address nor an interface that has an IP address. If the node does
 /// not listen on the address. If the function must choose an address, but finds none or several.
-pub(crate) fn advertise(asked: &str, listen: SocketAddr, candidates: &[Candidate]) -> anyhow::Result<SocketAddr> {
+pub(crate) fn advertise(
+    asked: &str,
+    listen: SocketAddr,
+    candidates: &[AddressCandidate],
+) -> anyhow::Result<SocketAddr> {
     if !asked.is_empty() {
         let address = require_reachable(asked, parse_advertised(asked, listen.port(), candidates)?)?;
         let is_own = candidates.iter().any(|candidate| candidate.address == address.ip());
@@ -94,8 +98,8 @@ pub(crate) fn advertise(asked: &str, listen: SocketAddr, candidates: &[Candidate
 ///
 /// # Errors
 /// If this machine has no such address or interface.
-pub(crate) fn data_path(asked: &str, candidates: &[Candidate]) -> anyhow::Result<IpAddr> {
-    let is_meant = |own: &&Candidate| own.interface == asked || asked.parse() == Ok(own.address);
+pub(crate) fn data_path(asked: &str, candidates: &[AddressCandidate]) -> anyhow::Result<IpAddr> {
+    let is_meant = |own: &&AddressCandidate| own.interface == asked || asked.parse() == Ok(own.address);
     let usable = candidates.iter().filter(is_meant).map(|own| own.address).filter(|ip| !is_link_local(*ip));
     usable.min_by_key(IpAddr::is_ipv6).with_context(|| {
         format!(
@@ -113,7 +117,7 @@ fn covers(listen: IpAddr, address: IpAddr) -> bool {
     }
 }
 
-fn parse_advertised(asked: &str, port: u16, candidates: &[Candidate]) -> anyhow::Result<SocketAddr> {
+fn parse_advertised(asked: &str, port: u16, candidates: &[AddressCandidate]) -> anyhow::Result<SocketAddr> {
     if let Some(address) = parse(asked, port) {
         return Ok(address);
     }
@@ -221,8 +225,8 @@ fn is_link_local(address: IpAddr) -> bool {
 mod tests {
     use super::*;
 
-    fn candidate(interface: &str, address: &str) -> Candidate {
-        Candidate { interface: interface.into(), address: address.parse().unwrap() }
+    fn candidate(interface: &str, address: &str) -> AddressCandidate {
+        AddressCandidate { interface: interface.into(), address: address.parse().unwrap() }
     }
 
     fn any() -> SocketAddr {

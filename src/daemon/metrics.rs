@@ -35,7 +35,7 @@ const IDLE: Duration = Duration::from_secs(10);
 
 /// Values on the metrics page.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Sample {
+pub(crate) struct NodeMetrics {
     /// Number of containers on this node, by status.
     pub containers: BTreeMap<&'static str, u64>,
     /// Values of a manager. `None` on a worker.
@@ -59,7 +59,7 @@ pub(crate) struct ClusterSample {
 
 /// Returns the page in the text format of Prometheus.
 #[must_use]
-pub(crate) fn page(sample: &Sample) -> String {
+pub(crate) fn page(sample: &NodeMetrics) -> String {
     let mut text = String::new();
     family(&mut text, "skep_node_containers", "Containers on this node by status.", "status", &sample.containers);
     let Some(cluster) = &sample.cluster else { return text };
@@ -129,7 +129,7 @@ async fn answer(stream: TcpStream, membership: Arc<Membership>) {
         .await;
 }
 
-async fn sample(membership: &Membership) -> Sample {
+async fn sample(membership: &Membership) -> NodeMetrics {
     let mut containers = BTreeMap::from([("created", 0), ("running", 0), ("exited", 0)]);
     for info in membership.config().runtime.list() {
         let status = match info.status {
@@ -139,7 +139,7 @@ async fn sample(membership: &Membership) -> Sample {
         };
         *containers.entry(status).or_default() += 1;
     }
-    Sample { containers, cluster: membership.cluster_sample().await }
+    NodeMetrics { containers, cluster: membership.cluster_sample().await }
 }
 
 #[cfg(test)]
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn metrics_of_a_worker_contain_only_its_containers() {
-        let sample = Sample { containers: BTreeMap::from([("running", 3)]), cluster: None };
+        let sample = NodeMetrics { containers: BTreeMap::from([("running", 3)]), cluster: None };
         let text = page(&sample);
         assert!(text.contains("# TYPE skep_node_containers gauge\nskep_node_containers{status=\"running\"} 3\n"));
         assert!(!text.contains("manager"));
@@ -158,7 +158,7 @@ mod tests {
     fn manager_metrics_contain_task_counts_per_state() {
         let cluster =
             ClusterSample { leader: true, tasks: BTreeMap::from([("failed", 2)]), ..ClusterSample::default() };
-        let text = page(&Sample { cluster: Some(cluster), ..Sample::default() });
+        let text = page(&NodeMetrics { cluster: Some(cluster), ..NodeMetrics::default() });
         assert!(text.contains("skep_manager_leader 1\n") && text.contains("skep_manager_tasks{state=\"failed\"} 2\n"));
     }
 }

@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Server;
 
-use super::address::{self, Candidate};
+use super::address::{self, AddressCandidate};
 use super::docker::{SwarmInfo, guest_api};
 use super::gate::{AuthorityGate, Gate, TunnelGate};
 use super::membership::{Membership, MembershipConfig, STOP_TIME_MAX};
@@ -341,7 +341,7 @@ async fn serve(socket: UnixListener, local: LocalService, gate: Gate, stop: Canc
 ///
 /// # Errors
 /// If the kernel cannot list them.
-pub(crate) fn candidates() -> anyhow::Result<Vec<Candidate>> {
+pub(crate) fn candidates() -> anyhow::Result<Vec<AddressCandidate>> {
     let listed = nix::ifaddrs::getifaddrs().context("list this machine's addresses")?;
     let address = |storage: nix::sys::socket::SockaddrStorage| {
         let v4 = storage.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
@@ -350,7 +350,7 @@ pub(crate) fn candidates() -> anyhow::Result<Vec<Candidate>> {
     let own = |name: &str| name == BRIDGE_NAME;
     let found = listed.filter(|entry| !own(&entry.interface_name)).filter_map(|entry| {
         let address = address(entry.address?)?;
-        Some(Candidate { interface: entry.interface_name, address })
+        Some(AddressCandidate { interface: entry.interface_name, address })
     });
     Ok(found.collect())
 }

@@ -21,7 +21,7 @@ use crate::order::TaskOrder;
 
 /// The reason why this node cannot apply an option of a task.
 #[derive(Debug, thiserror::Error)]
-pub enum OptionError {
+pub enum TaskOptionError {
     /// A mount contains an unknown placeholder.
     #[error(transparent)]
     Template(#[from] TemplateError),
@@ -48,7 +48,11 @@ pub struct NodeFacts<'a> {
 ///
 /// # Errors
 /// If a placeholder is unknown, or if a log option is invalid.
-pub fn add_options(config: &mut ContainerConfig, order: &TaskOrder, node: &NodeFacts<'_>) -> Result<(), OptionError> {
+pub fn add_options(
+    config: &mut ContainerConfig,
+    order: &TaskOrder,
+    node: &NodeFacts<'_>,
+) -> Result<(), TaskOptionError> {
     let (wanted, spec) = (&order.template.spec.container, &mut config.spec);
     spec.groups.clone_from(&wanted.groups);
     spec.domainname.clone_from(&wanted.domainname);
@@ -139,7 +143,7 @@ fn add_mount(
     mount: &model::Mount,
     order: &TaskOrder,
     node: &NodeFacts<'_>,
-) -> Result<(), OptionError> {
+) -> Result<(), TaskOptionError> {
     let text = |text: &str| expand(text, order, node.hostname);
     let values = |map: &BTreeMap<String, String>| -> Result<_, TemplateError> {
         map.iter().map(|(key, value)| Ok((key.clone(), text(value)?))).collect()

@@ -11,12 +11,12 @@ use uuid::Uuid;
 
 /// The clock of the agent, which never goes back. See [`SteadyTime`].
 #[derive(Debug)]
-pub(crate) struct Clock {
+pub(crate) struct AgentClock {
     zero: Instant,
     time: SteadyTime,
 }
 
-impl Clock {
+impl AgentClock {
     /// Starts the clock with the machine's wall-clock time.
     pub(crate) fn new() -> Self {
         Self { zero: Instant::now(), time: SteadyTime::new(Duration::ZERO, wall()) }

@@ -12,8 +12,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use super::agent::{AgentConfig, AgentView, Command};
-use super::clock::{Clock, seed, uptime};
-use super::link::{Link, LinkEvent};
+use super::clock::{AgentClock, seed, uptime};
+use super::link::{LinkEvent, SessionLink};
 use super::renew::Renewal;
 use super::steps::Steps;
 use crate::client::Connect;
@@ -35,7 +35,7 @@ pub(crate) struct Written {
 }
 
 /// An event of the loop.
-pub(crate) enum Event {
+pub(crate) enum DriverEvent {
     /// A command from the daemon. `None`: the daemon has dropped the agent.
     Command(Option<Command>),
     /// Result of a step, or the end of a program.
@@ -60,9 +60,9 @@ pub(crate) struct Driver {
     pub(super) config: AgentConfig,
     pub(super) executor: Arc<dyn Executor>,
     pub(super) connector: Arc<dyn Connect>,
-    pub(super) clock: Clock,
+    pub(super) clock: AgentClock,
     pub(super) machine: NodeMachine,
-    pub(super) link: Link,
+    pub(super) link: SessionLink,
     pub(super) steps: Steps,
     pub(super) renewal: Renewal,
     pub(super) files: Files,
@@ -112,7 +112,7 @@ impl Driver {
         inbox: mpsc::Receiver<Command>,
         files: Files,
     ) -> Self {
-        let mut clock = Clock::new();
+        let mut clock = AgentClock::new();
         let now = clock.now();
         let managers = managers_to_try(&config, files.read_managers());
         let identity = Arc::clone(&config.identity);
@@ -120,7 +120,7 @@ impl Driver {
         Self {
             clock,
             machine: NodeMachine::new(config.identity.node, config.address.clone(), managers, seed(), now),
-            link: Link::new(Arc::clone(&connector)),
+            link: SessionLink::new(Arc::clone(&connector)),
             steps: Steps::new(Arc::clone(&executor)),
             renewal: Renewal::new(config.vault.clone(), Arc::clone(&config.identity)),
             files,
@@ -148,7 +148,7 @@ impl Driver {
                 return self.finish().await;
             }
             let event = self.next(now).await;
-            if let Event::Command(None) = event {
+            if let DriverEvent::Command(None) = event {
                 return;
             }
             let now = self.advance_time();
@@ -165,17 +165,17 @@ impl Driver {
         now
     }
 
-    async fn next(&mut self, now: Moment) -> Event {
+    async fn next(&mut self, now: Moment) -> DriverEvent {
         let sleep = self.wake_at().map_or(DESCRIBE_EVERY, |at| at.since(now));
         let sleep = self.machine.next_stop_in().map_or(sleep, |lapse| lapse.min(sleep));
         tokio::select! {
-            command = self.inbox.recv() => Event::Command(command),
-            (task, input) = self.steps.next() => Event::Task(task, input),
-            event = self.link.next() => Event::Link(event),
-            written = ended(&mut self.write) => Event::Written(written),
-            description = ended(&mut self.describing) => Event::Described(description),
-            renewed = self.renewal.next() => Event::Renewed(renewed),
-            () = tokio::time::sleep(sleep) => Event::Tick,
+            command = self.inbox.recv() => DriverEvent::Command(command),
+            (task, input) = self.steps.next() => DriverEvent::Task(task, input),
+            event = self.link.next() => DriverEvent::Link(event),
+            written = ended(&mut self.write) => DriverEvent::Written(written),
+            description = ended(&mut self.describing) => DriverEvent::Described(description),
+            renewed = self.renewal.next() => DriverEvent::Renewed(renewed),
+            () = tokio::time::sleep(sleep) => DriverEvent::Tick,
         }
     }
 
@@ -188,21 +188,21 @@ impl Driver {
 
     /// Handles one event. This function is synchronous, so two decisions never run at the same
     /// time.
-    fn handle(&mut self, now: Moment, event: Event) {
+    fn handle(&mut self, now: Moment, event: DriverEvent) {
         match event {
-            Event::Command(Some(command)) => self.command(now, command),
-            Event::Command(None) => {}
-            Event::Task(task, input) => {
+            DriverEvent::Command(Some(command)) => self.command(now, command),
+            DriverEvent::Command(None) => {}
+            DriverEvent::Task(task, input) => {
                 let effects = self.machine.step(now, task, input);
                 self.apply(now, effects);
             }
-            Event::Link(event) => self.handle_link(now, event),
-            Event::Written(result) => self.written(now, result),
-            Event::Described(result) => self.described(result),
-            Event::Renewed(result) => {
+            DriverEvent::Link(event) => self.handle_link(now, event),
+            DriverEvent::Written(result) => self.written(now, result),
+            DriverEvent::Described(result) => self.described(result),
+            DriverEvent::Renewed(result) => {
                 self.renewal.end(now, result, &*self.connector);
             }
-            Event::Tick => self.tick(now),
+            DriverEvent::Tick => self.tick(now),
         }
     }
 

@@ -73,12 +73,12 @@ enum State {
 }
 
 /// The connection to a manager: one open stream, one connection attempt, or neither.
-pub(crate) struct Link {
+pub(crate) struct SessionLink {
     connector: Arc<dyn Connect>,
     state: State,
 }
 
-impl Link {
+impl SessionLink {
     pub(crate) fn new(connector: Arc<dyn Connect>) -> Self {
         Self { connector, state: State::Idle }
     }
@@ -103,7 +103,7 @@ impl Link {
     }
 
     /// Sends a message if there is a stream and the queue is not full. Callers must check
-    /// [`Link::has_room`] first if the message must not be lost.
+    /// [`SessionLink::has_room`] first if the message must not be lost.
     pub(crate) fn send(&mut self, message: ToManager) {
         if let (State::Open(stream), ToManager::Heartbeat(_)) = (&mut self.state, &message) {
             stream.beat = Some(Instant::now());

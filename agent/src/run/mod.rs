@@ -3,7 +3,7 @@
 //!
 //! All decisions are in [`crate::node`]. This component owns the clock, the stream to the manager,
 //! the tokio tasks that execute steps, and the writes of the task list. Every event is a
-//! [`driver::Event`]. The loop handles events one after the other, so decisions never run at the
+//! [`driver::DriverEvent`]. The loop handles events one after the other, so decisions never run at the
 //! same time. Everything slow (steps, writes, connections) runs outside the loop and returns its
 //! result as an event.
 //!

@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use super::text;
 use crate::remark::{ComposeError, Place, Result};
-use crate::yaml::{Map, Node, Value};
+use crate::yaml::{Map, Value, YamlNode};
 
 /// The value of a key. The value counts as "not set" if it is missing, null or an empty string.
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +50,7 @@ impl<'a> Fields<'a> {
 }
 
 impl<'a> Field<'a> {
-    pub(crate) fn new(key: &'a str, node: &'a Node) -> Self {
+    pub(crate) fn new(key: &'a str, node: &'a YamlNode) -> Self {
         Self { key, place: &node.place, value: &node.value }
     }
 

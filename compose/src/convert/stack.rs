@@ -9,7 +9,7 @@ use skep_proto::pb;
 use super::field::{Field, Fields};
 use super::objects::Declarations;
 use super::{dependencies, extension, ports, text};
-use crate::load::{Machine, Project};
+use crate::load::{Project, ProjectFiles};
 use crate::remark::{ComposeError, Place, Remarks, Result};
 
 /// A project, converted to the messages that the managers accept.
@@ -28,7 +28,7 @@ impl Project {
     ///
     /// # Errors
     /// If a key is unknown, has an invalid value, or is not supported.
-    pub fn stack(&self, machine: &dyn Machine) -> std::result::Result<Stack, ComposeError> {
+    pub fn stack(&self, machine: &dyn ProjectFiles) -> std::result::Result<Stack, ComposeError> {
         let mut converter = Converter {
             project: self,
             machine,
@@ -46,7 +46,7 @@ impl Project {
 /// The state of a conversion.
 pub(super) struct Converter<'a> {
     pub(super) project: &'a Project,
-    pub(super) machine: &'a dyn Machine,
+    pub(super) machine: &'a dyn ProjectFiles,
     pub(super) remarks: Remarks,
     pub(super) declared: Declarations,
     pub(super) service_keys: BTreeSet<&'a str>,

@@ -2,7 +2,7 @@
 
 use super::interpolate::{Interpolator, Variables};
 use crate::remark::{Place, Remarks, Result};
-use crate::yaml::Budget;
+use crate::yaml::MemoryBudget;
 
 /// Reads one file of variables.
 pub(super) struct EnvFileReader<'a> {
@@ -12,7 +12,7 @@ pub(super) struct EnvFileReader<'a> {
     /// Whether quotes, `#` and `$` in values are ordinary characters.
     pub(super) is_raw: bool,
     pub(super) remarks: &'a mut Remarks,
-    pub(super) budget: &'a mut Budget,
+    pub(super) budget: &'a mut MemoryBudget,
 }
 
 impl EnvFileReader<'_> {

@@ -4,7 +4,7 @@
 
 use super::path::absolute;
 use crate::remark::{Place, Result};
-use crate::yaml::{Map, Node, Value};
+use crate::yaml::{Map, Value, YamlNode};
 
 /// Expands the values of one file.
 pub(super) struct Expander<'a> {
@@ -17,7 +17,7 @@ pub(super) struct Expander<'a> {
 }
 
 impl Expander<'_> {
-    pub(super) fn document(&self, document: &mut Node) -> Result<()> {
+    pub(super) fn document(&self, document: &mut YamlNode) -> Result<()> {
         for section in ["networks", "volumes", "secrets", "configs"] {
             for object in children(document, section) {
                 pairs_to_map(object.get_mut("labels"))?;
@@ -27,7 +27,7 @@ impl Expander<'_> {
         children(document, "services").into_iter().try_for_each(|service| self.service(service))
     }
 
-    fn service(&self, service: &mut Node) -> Result<()> {
+    fn service(&self, service: &mut YamlNode) -> Result<()> {
         for key in ["environment", "labels", "annotations", "sysctls"] {
             pairs_to_map(service.get_mut(key))?;
         }
@@ -37,7 +37,7 @@ impl Expander<'_> {
         }
         for key in ["dns", "dns_search", "tmpfs", "env_file", "label_file"] {
             if let Some(node) = service.get_mut(key).filter(|node| node.text().is_some()) {
-                node.value = Value::List(vec![Node::new(&node.place, node.value.clone())]);
+                node.value = Value::List(vec![YamlNode::new(&node.place, node.value.clone())]);
             }
         }
         names_to_map(service.get_mut("networks"), &[]);
@@ -46,9 +46,9 @@ impl Expander<'_> {
         self.items(service, "ports", port)?;
         self.items(service, "volumes", volume)?;
         self.items(service, "devices", device)?;
-        self.items(service, "env_file", |text, place| Ok(Node::from_pairs(place, &[("path", text)])))?;
+        self.items(service, "env_file", |text, place| Ok(YamlNode::from_pairs(place, &[("path", text)])))?;
         for key in ["secrets", "configs"] {
-            self.items(service, key, |text, place| Ok(Node::from_pairs(place, &[("source", text)])))?;
+            self.items(service, key, |text, place| Ok(YamlNode::from_pairs(place, &[("source", text)])))?;
         }
         children(service, "env_file").into_iter().try_for_each(|file| self.path(file.get_mut("path")))?;
         children(service, "label_file").into_iter().try_for_each(|file| self.path(Some(file)))?;
@@ -57,8 +57,8 @@ impl Expander<'_> {
     }
 
     /// Expands each text item of a list. Other items stay unchanged.
-    fn items(&self, service: &mut Node, key: &str, expand: fn(&str, &Place) -> Result<Node>) -> Result<()> {
-        let Some(Node { value: Value::List(items), .. }) = service.get_mut(key) else { return Ok(()) };
+    fn items(&self, service: &mut YamlNode, key: &str, expand: fn(&str, &Place) -> Result<YamlNode>) -> Result<()> {
+        let Some(YamlNode { value: Value::List(items), .. }) = service.get_mut(key) else { return Ok(()) };
         for item in items {
             if let Some(text) = self.final_text(item) {
                 item.value = expand(text, &item.place)?.value;
@@ -67,7 +67,7 @@ impl Expander<'_> {
         Ok(())
     }
 
-    fn path(&self, node: Option<&mut Node>) -> Result<()> {
+    fn path(&self, node: Option<&mut YamlNode>) -> Result<()> {
         let Some(node) = node else { return Ok(()) };
         let Some(path) = self.final_text(node).filter(|path| !path.is_empty()) else { return Ok(()) };
         let path = match (path.strip_prefix('~'), self.home) {
@@ -79,17 +79,17 @@ impl Expander<'_> {
         Ok(())
     }
 
-    fn final_text<'n>(&self, node: &'n Node) -> Option<&'n str> {
+    fn final_text<'n>(&self, node: &'n YamlNode) -> Option<&'n str> {
         node.text().filter(|text| !(self.keeps_variables && text.contains('$')))
     }
 }
 
-fn children<'a>(node: &'a mut Node, key: &str) -> Vec<&'a mut Node> {
-    node.get_mut(key).map(Node::children_mut).unwrap_or_default()
+fn children<'a>(node: &'a mut YamlNode, key: &str) -> Vec<&'a mut YamlNode> {
+    node.get_mut(key).map(YamlNode::children_mut).unwrap_or_default()
 }
 
 /// Replaces a list of `NAME=value` by a mapping. A name without a value gets null.
-fn pairs_to_map(node: Option<&mut Node>) -> Result<()> {
+fn pairs_to_map(node: Option<&mut YamlNode>) -> Result<()> {
     let Some(node) = node else { return Ok(()) };
     let Value::List(items) = &node.value else { return Ok(()) };
     let mut map = Map::new();
@@ -98,8 +98,8 @@ fn pairs_to_map(node: Option<&mut Node>) -> Result<()> {
             item.place.error("this item must be a text; write NAME=value, in quotes if it contains \": \"")
         })?;
         match text.split_once('=') {
-            Some((name, value)) => map.insert(name.to_owned(), Node::from_text(&item.place, value)),
-            None => map.insert(text.to_owned(), Node::new(&item.place, Value::Null)),
+            Some((name, value)) => map.insert(name.to_owned(), YamlNode::from_text(&item.place, value)),
+            None => map.insert(text.to_owned(), YamlNode::new(&item.place, Value::Null)),
         };
     }
     node.value = Value::Map(map);
@@ -107,28 +107,30 @@ fn pairs_to_map(node: Option<&mut Node>) -> Result<()> {
 }
 
 /// Replaces a list of names by a mapping in which each name has the given settings.
-fn names_to_map(node: Option<&mut Node>, settings: &[(&str, &str)]) {
+fn names_to_map(node: Option<&mut YamlNode>, settings: &[(&str, &str)]) {
     let Some(node) = node else { return };
     let Value::List(items) = &node.value else { return };
-    let entry = |item: &Node| Some((item.text()?.to_owned(), Node::from_pairs(&item.place, settings)));
+    let entry = |item: &YamlNode| Some((item.text()?.to_owned(), YamlNode::from_pairs(&item.place, settings)));
     if let Some(map) = items.iter().map(entry).collect() {
         node.value = Value::Map(map);
     }
 }
 
 /// Converts a mapping of host names and addresses to a list of `NAME=ADDRESS`.
-fn hosts_to_list(node: Option<&mut Node>) {
+fn hosts_to_list(node: Option<&mut YamlNode>) {
     let Some(node) = node else { return };
     let Some(map) = node.map() else { return };
     let lines = map.iter().flat_map(|(name, value)| {
         let addresses = if let Value::List(items) = &value.value { &items[..] } else { std::slice::from_ref(value) };
-        addresses.iter().map(move |ip| Node::from_text(&ip.place, format!("{name}={}", ip.text().unwrap_or_default())))
+        addresses
+            .iter()
+            .map(move |ip| YamlNode::from_text(&ip.place, format!("{name}={}", ip.text().unwrap_or_default())))
     });
     node.value = Value::List(lines.collect());
 }
 
 /// Expands `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`.
-fn port(text: &str, place: &Place) -> Result<Node> {
+fn port(text: &str, place: &Place) -> Result<YamlNode> {
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let mut parts = ports.rsplitn(3, ':');
     let [target, published, address] = [(); 3].map(|()| parts.next().unwrap_or_default());
@@ -138,11 +140,11 @@ fn port(text: &str, place: &Place) -> Result<Node> {
         );
     }
     let pairs = [("target", target), ("published", published), ("host_ip", address), ("protocol", protocol)];
-    Ok(Node::from_pairs(place, &pairs))
+    Ok(YamlNode::from_pairs(place, &pairs))
 }
 
 /// Expands `[SOURCE:]TARGET[:OPTIONS]`.
-fn volume(text: &str, place: &Place) -> Result<Node> {
+fn volume(text: &str, place: &Place) -> Result<YamlNode> {
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, options) = match parts[..] {
         [target] => ("", target, ""),
@@ -168,15 +170,15 @@ fn volume(text: &str, place: &Place) -> Result<Node> {
             _ => return Err(place.error(format!("{option:?} is not an option of a {kind} mount; write ro or rw"))),
         }
     }
-    let mut mount = Node::from_pairs(place, &mount);
+    let mut mount = YamlNode::from_pairs(place, &mount);
     if !settings.is_empty() {
-        mount.insert(kind, Node::from_pairs(place, &settings));
+        mount.insert(kind, YamlNode::from_pairs(place, &settings));
     }
     Ok(mount)
 }
 
 /// Expands `SOURCE[:TARGET][:PERMISSIONS]`.
-fn device(text: &str, place: &Place) -> Result<Node> {
+fn device(text: &str, place: &Place) -> Result<YamlNode> {
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, permissions) = match parts[..] {
         [source] => (source, source, ""),
@@ -187,5 +189,5 @@ fn device(text: &str, place: &Place) -> Result<Node> {
             return Err(place.error(format!("{text:?} is not a device; write SOURCE:TARGET, as in /dev/sda:/dev/xvda")));
         }
     };
-    Ok(Node::from_pairs(place, &[("source", source), ("target", target), ("permissions", permissions)]))
+    Ok(YamlNode::from_pairs(place, &[("source", source), ("target", target), ("permissions", permissions)]))
 }

@@ -7,17 +7,17 @@ use super::interpolate::Variables;
 use super::project::Loader;
 use crate::convert::Field;
 use crate::remark::Result;
-use crate::yaml::{Map, Node, Value};
+use crate::yaml::{Map, Value, YamlNode};
 
 impl Loader<'_> {
     /// Removes the services whose profiles are not active.
-    pub(super) fn select_profiles(&mut self, document: &mut Node, variables: &Variables) -> Result<()> {
+    pub(super) fn select_profiles(&mut self, document: &mut YamlNode, variables: &Variables) -> Result<()> {
         let mut active: BTreeSet<&str> = self.options.profiles.iter().map(String::as_str).collect();
         if active.is_empty() {
             active
                 .extend(variables.get("COMPOSE_PROFILES").into_iter().flat_map(|list| list.split(',')).map(str::trim));
         }
-        let Some(services) = document.get_mut("services").and_then(Node::map_mut) else { return Ok(()) };
+        let Some(services) = document.get_mut("services").and_then(YamlNode::map_mut) else { return Ok(()) };
         let mut inactive = Vec::new();
         for (name, service) in services.iter_mut() {
             let Some(node) = service.remove("profiles") else { continue };
@@ -35,14 +35,14 @@ impl Loader<'_> {
     /// Copies the content of env files and label files into the services. A variable without a
     /// value gets the value of the project variable with the same name. If there is no such project
     /// variable, the variable is removed from the service.
-    pub(super) fn read_service_files(&mut self, document: &mut Node, variables: &Variables) -> Result<()> {
+    pub(super) fn read_service_files(&mut self, document: &mut YamlNode, variables: &Variables) -> Result<()> {
         if self.options.keeps_variables {
             return Ok(());
         }
-        for service in document.get_mut("services").map(Node::children_mut).unwrap_or_default() {
+        for service in document.get_mut("services").map(YamlNode::children_mut).unwrap_or_default() {
             inherit_variables(service, variables);
             for key in ["post_start", "pre_stop"] {
-                for hook in service.get_mut(key).map(Node::children_mut).unwrap_or_default() {
+                for hook in service.get_mut(key).map(YamlNode::children_mut).unwrap_or_default() {
                     inherit_variables(hook, variables);
                 }
             }
@@ -53,12 +53,12 @@ impl Loader<'_> {
                     self.read_variables(file, variables, &mut found)?;
                 }
                 let mut all: Map =
-                    found.into_iter().map(|(name, text)| (name, Node::from_text(&files.place, text))).collect();
+                    found.into_iter().map(|(name, text)| (name, YamlNode::from_text(&files.place, text))).collect();
                 if let Some(mut own) = service.remove(key) {
                     Field::new(key, &own).entries()?;
                     all.append(own.map_mut().unwrap_or(&mut Map::new()));
                 }
-                service.insert(key, Node::new(&files.place, Value::Map(all)));
+                service.insert(key, YamlNode::new(&files.place, Value::Map(all)));
                 // Keep the key if a file is missing, so that the printed project does not look
                 // complete.
                 if self.remarks.missing.len() > missing_before {
@@ -92,11 +92,11 @@ impl Loader<'_> {
 
 /// Gives each variable without a value in the `environment` of a service or hook the value that it
 /// has for the project. Removes the variable if it has none.
-fn inherit_variables(owner: &mut Node, variables: &Variables) {
-    let Some(environment) = owner.get_mut("environment").and_then(Node::map_mut) else { return };
+fn inherit_variables(owner: &mut YamlNode, variables: &Variables) {
+    let Some(environment) = owner.get_mut("environment").and_then(YamlNode::map_mut) else { return };
     environment.retain(|name, node| {
         if let (Value::Null, Some(value)) = (&node.value, variables.get(name)) {
-            *node = Node::from_text(&node.place, value);
+            *node = YamlNode::from_text(&node.place, value);
         }
         !matches!(node.value, Value::Null)
     });

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::remark::{Place, Remarks, Result};
-use crate::yaml::{Budget, Node, Value};
+use crate::yaml::{MemoryBudget, Value, YamlNode};
 
 /// Maximum nesting depth of `${`. A text with deeper nesting is refused.
 const NESTING_MAX: usize = 16;
@@ -16,12 +16,12 @@ pub(super) struct Interpolator<'a> {
     /// Sets of variables, highest priority first.
     pub(super) variables: &'a [&'a Variables],
     pub(super) remarks: &'a mut Remarks,
-    pub(super) budget: &'a mut Budget,
+    pub(super) budget: &'a mut MemoryBudget,
 }
 
 impl Interpolator<'_> {
     /// Replaces the variables in all values of a tree. Keys stay as they are.
-    pub(super) fn tree(&mut self, node: &mut Node) -> Result<()> {
+    pub(super) fn tree(&mut self, node: &mut YamlNode) -> Result<()> {
         if let Value::Text { text, is_plain } = &mut node.value
             && text.contains('$')
         {

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::yaml::{MergeTag, Node, Value};
+use crate::yaml::{MergeTag, Value, YamlNode};
 
 /// Merges `later` into `earlier`. Both are values of the same `key`.
 ///
 /// The result keeps the YAML tags. So if a service uses both `extends` and `!reset`, the reset also
 /// applies to the earlier files. [`remove_resets`] removes the tagged values at the end.
-pub(super) fn merge(earlier: &mut Node, later: Node, key: &str) {
+pub(super) fn merge(earlier: &mut YamlNode, later: YamlNode, key: &str) {
     let is_replaced = later.tag != MergeTag::Merge || earlier.tag == MergeTag::Reset;
     if is_replaced || (key == "logging" && has_other_driver(earlier, &later)) {
         *earlier = later;
@@ -27,19 +27,19 @@ pub(super) fn merge(earlier: &mut Node, later: Node, key: &str) {
             append(items, more, key);
         }
         (Value::Map(_) | Value::List(_), Value::Null) if !matches!(key, "command" | "entrypoint") => {}
-        (_, value) => *earlier = Node { value, place: later.place, tag: earlier.tag },
+        (_, value) => *earlier = YamlNode { value, place: later.place, tag: earlier.tag },
     }
 }
 
 /// Returns whether the later file chooses another log driver. The options of the earlier driver are
 /// then not valid.
-fn has_other_driver(earlier: &Node, later: &Node) -> bool {
+fn has_other_driver(earlier: &YamlNode, later: &YamlNode) -> bool {
     let (before, after) = (earlier.text_of("driver"), later.text_of("driver"));
     !before.is_empty() && !after.is_empty() && before != after
 }
 
 /// Appends items to a list. An item replaces an earlier item with the same identity.
-fn append(items: &mut Vec<Node>, more: Vec<Node>, key: &str) {
+fn append(items: &mut Vec<YamlNode>, more: Vec<YamlNode>, key: &str) {
     let positions: BTreeMap<String, usize> =
         items.iter().enumerate().filter_map(|(position, item)| Some((identity(item, key)?, position))).collect();
     for item in more {
@@ -52,7 +52,7 @@ fn append(items: &mut Vec<Node>, more: Vec<Node>, key: &str) {
 
 /// Returns the identity of a list item. Items with the same identity are duplicates. Returns `None`
 /// if the item is always appended.
-fn identity(item: &Node, key: &str) -> Option<String> {
+fn identity(item: &YamlNode, key: &str) -> Option<String> {
     let or = |key, default| Some(item.text_of(key)).filter(|text| !text.is_empty()).unwrap_or(default);
     match (item.text(), key) {
         (Some(text), _) => Some(text.to_owned()),
@@ -65,7 +65,7 @@ fn identity(item: &Node, key: &str) -> Option<String> {
 }
 
 /// Removes all values that have the tag `!reset`.
-pub(super) fn remove_resets(node: &mut Node) {
+pub(super) fn remove_resets(node: &mut YamlNode) {
     match &mut node.value {
         Value::Map(map) => map.retain(|_, child| child.tag != MergeTag::Reset),
         Value::List(items) => items.retain(|child| child.tag != MergeTag::Reset),

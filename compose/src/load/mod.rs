@@ -20,4 +20,4 @@ mod merge;
 mod path;
 mod project;
 
-pub use project::{LoadOptions, Machine, Project, STANDARD_INPUT, load};
+pub use project::{LoadOptions, Project, ProjectFiles, STANDARD_INPUT, load};

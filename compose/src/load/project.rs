@@ -11,7 +11,7 @@ use super::merge::{merge, remove_resets};
 use super::path::{absolute, parent, shown};
 use crate::convert::Field;
 use crate::remark::{ComposeError, Place, Remarks, Result};
-use crate::yaml::{self, Budget, Map, Node, Value};
+use crate::yaml::{self, Map, MemoryBudget, Value, YamlNode};
 
 /// The path that stands for the standard input.
 pub const STANDARD_INPUT: &str = "-";
@@ -24,7 +24,7 @@ const CHAIN_MAX: usize = 32;
 const FILE_BYTES_MIN: usize = 16 << 10;
 
 /// Access to the files of the machine on which the user runs the command.
-pub trait Machine {
+pub trait ProjectFiles {
     /// Returns the content of a file. The path is absolute, or it is [`STANDARD_INPUT`].
     ///
     /// # Errors
@@ -62,7 +62,7 @@ pub struct LoadOptions {
 #[derive(Clone, Debug)]
 pub struct Project {
     pub(crate) name: String,
-    pub(crate) document: Node,
+    pub(crate) document: YamlNode,
     pub(crate) variables: Variables,
     /// The folder of the first file.
     pub(crate) folder: String,
@@ -83,17 +83,22 @@ impl Project {
 ///
 /// # Errors
 /// If a Compose file cannot be read, or if it is invalid.
-pub fn load(options: &LoadOptions, machine: &dyn Machine) -> std::result::Result<Project, ComposeError> {
-    let mut loader =
-        Loader { options, machine, remarks: Remarks::default(), budget: Budget::default(), including: Vec::new() };
+pub fn load(options: &LoadOptions, machine: &dyn ProjectFiles) -> std::result::Result<Project, ComposeError> {
+    let mut loader = Loader {
+        options,
+        machine,
+        remarks: Remarks::default(),
+        budget: MemoryBudget::default(),
+        including: Vec::new(),
+    };
     loader.project().map_err(|error| loader.remarks.explain(error))
 }
 
 pub(super) struct Loader<'a> {
     pub(super) options: &'a LoadOptions,
-    machine: &'a dyn Machine,
+    machine: &'a dyn ProjectFiles,
     pub(super) remarks: Remarks,
-    pub(super) budget: Budget,
+    pub(super) budget: MemoryBudget,
     /// The chain of files whose `include` section is currently being processed.
     including: Vec<String>,
 }
@@ -158,9 +163,9 @@ impl Loader<'_> {
         folder: &str,
         variables: &Variables,
         named_at: Option<&Place>,
-    ) -> Result<Node> {
+    ) -> Result<YamlNode> {
         let first = self.place(paths.first().map_or(STANDARD_INPUT, String::as_str));
-        let mut all = Node::new(&first, Value::Map(Map::new()));
+        let mut all = YamlNode::new(&first, Value::Map(Map::new()));
         for path in paths {
             for mut document in self.documents(path, folder, variables, named_at)? {
                 self.including.push(path.clone());
@@ -181,7 +186,7 @@ impl Loader<'_> {
         folder: &str,
         variables: &Variables,
         named_at: Option<&Place>,
-    ) -> Result<Vec<Node>> {
+    ) -> Result<Vec<YamlNode>> {
         let file = self.place(path);
         let text = self.text(path)?.map_err(|error| match named_at {
             Some(place) => place.error(format!("the file {file} cannot be read: {error}")),
@@ -225,7 +230,7 @@ impl Loader<'_> {
     }
 
     /// Adds the services and objects of the included projects to a document.
-    fn include(&mut self, document: &mut Node, folder: &str, variables: &Variables) -> Result<()> {
+    fn include(&mut self, document: &mut YamlNode, folder: &str, variables: &Variables) -> Result<()> {
         let Some(include) = document.remove("include") else { return Ok(()) };
         for item in Field::new("include", &include).items()? {
             let mut project = self.included(item, folder, variables)?;
@@ -241,7 +246,7 @@ impl Loader<'_> {
         Ok(())
     }
 
-    fn included(&mut self, item: Field<'_>, folder: &str, outer: &Variables) -> Result<Node> {
+    fn included(&mut self, item: Field<'_>, folder: &str, outer: &Variables) -> Result<YamlNode> {
         let located = |field: Field<'_>| -> Result<Vec<String>> {
             Ok(field.text_or_texts()?.iter().map(|path| absolute(folder, path)).collect())
         };
@@ -269,11 +274,11 @@ impl Loader<'_> {
 
     fn extend_services(
         &mut self,
-        document: &mut Node,
+        document: &mut YamlNode,
         (path, folder): (&str, &str),
         variables: &Variables,
     ) -> Result<()> {
-        let Some(services) = document.get_mut("services").and_then(Node::map_mut) else { return Ok(()) };
+        let Some(services) = document.get_mut("services").and_then(YamlNode::map_mut) else { return Ok(()) };
         let own =
             Rc::new(ServiceSource { path: path.to_owned(), folder: folder.to_owned(), services: services.clone() });
         for (name, service) in services {
@@ -287,7 +292,7 @@ impl Loader<'_> {
     /// name of each service that is currently being resolved.
     fn extend(
         &mut self,
-        service: &mut Node,
+        service: &mut YamlNode,
         source: &Rc<ServiceSource>,
         variables: &Variables,
         chain: &mut Vec<(String, String)>,
@@ -315,14 +320,14 @@ impl Loader<'_> {
         self.extend(&mut base, &source, variables, chain)?;
         let place = service.place.clone();
         merge(&mut base, service.clone(), "");
-        *service = Node { place, ..base };
+        *service = YamlNode { place, ..base };
         Ok(())
     }
 
     fn service_source(&mut self, path: String, variables: &Variables, named_at: &Place) -> Result<ServiceSource> {
         let (folder, mut services) = (parent(&path), Map::new());
         for mut document in self.documents(&path, &folder, variables, Some(named_at))? {
-            services.append(document.get_mut("services").and_then(Node::map_mut).unwrap_or(&mut Map::new()));
+            services.append(document.get_mut("services").and_then(YamlNode::map_mut).unwrap_or(&mut Map::new()));
         }
         Ok(ServiceSource { path, folder, services })
     }
@@ -341,23 +346,23 @@ fn extended_service(extends: Field<'_>) -> Result<(String, String)> {
 }
 
 /// Copies one section of an included project into the document. Each name may be defined only once.
-fn import(document: &mut Node, section: &str, added: Node) -> Result<()> {
+fn import(document: &mut YamlNode, section: &str, added: YamlNode) -> Result<()> {
     for (name, field) in Field::new(section, &added).entries()? {
         let own = document.get(section).and_then(|own| own.get(name));
         let is_same =
-            |own: &Node| added.get(name).is_some_and(|new| yaml::write(own, false) == yaml::write(new, false));
+            |own: &YamlNode| added.get(name).is_some_and(|new| yaml::write(own, false) == yaml::write(new, false));
         if let Some(own) = own.filter(|own| !is_same(own)) {
             return Err(own.place.error(format!("{name:?} is also defined in {}; rename one of them", field.place)));
         }
     }
-    let mut wrapper = Node::from_pairs(&added.place, &[]);
+    let mut wrapper = YamlNode::from_pairs(&added.place, &[]);
     wrapper.insert(section, added);
     merge(document, wrapper, "");
     Ok(())
 }
 
 /// Returns the default name of a project.
-fn default_name(document: &Node, folder: &str) -> String {
+fn default_name(document: &YamlNode, folder: &str) -> String {
     let from_folder = folder.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
     let from_folder = from_folder.replace(|letter: char| !letter.is_ascii_alphanumeric() && !"-_".contains(letter), "");
     let names = [document.text_of("name"), from_folder.trim_matches(['-', '_'])];

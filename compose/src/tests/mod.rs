@@ -8,12 +8,12 @@ use std::io;
 
 use skep_proto::pb;
 
-use crate::{ComposeError, LoadOptions, Machine, Project, Stack, load};
+use crate::{ComposeError, LoadOptions, Project, ProjectFiles, Stack, load};
 
 /// Files with their paths below `/app`.
 struct Files<'a>(&'a [(&'a str, &'a str)]);
 
-impl Machine for Files<'_> {
+impl ProjectFiles for Files<'_> {
     fn read(&self, path: &str) -> io::Result<Vec<u8>> {
         let found = self.0.iter().find(|(name, _)| path.strip_prefix("/app/") == Some(name));
         found.map(|(_, text)| text.as_bytes().to_vec()).ok_or_else(|| io::ErrorKind::NotFound.into())

@@ -10,5 +10,5 @@ mod tree;
 mod write;
 
 pub(crate) use parse::parse;
-pub(crate) use tree::{Budget, Map, MergeTag, Node, Value};
+pub(crate) use tree::{Map, MemoryBudget, MergeTag, Value, YamlNode};
 pub(crate) use write::write;

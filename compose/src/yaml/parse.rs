@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 
-use super::tree::{Budget, Map, MergeTag, Node, Value};
+use super::tree::{Map, MemoryBudget, MergeTag, Value, YamlNode};
 use crate::remark::{Place, Result};
 
 /// Maximum depth of a tree. Real Compose files need eight levels. A deeper file is refused, because
@@ -12,7 +12,7 @@ use crate::remark::{Place, Result};
 const DEPTH_MAX: usize = 48;
 
 /// Parses a file and returns its non-empty YAML documents.
-pub(crate) fn parse(text: &str, file: &Place, budget: &mut Budget) -> Result<Vec<Node>> {
+pub(crate) fn parse(text: &str, file: &Place, budget: &mut MemoryBudget) -> Result<Vec<YamlNode>> {
     let mut builder = TreeBuilder { events: Parser::new_from_str(text), file, anchors: BTreeMap::new(), budget };
     let mut documents = Vec::new();
     loop {
@@ -29,8 +29,8 @@ pub(crate) fn parse(text: &str, file: &Place, budget: &mut Budget) -> Result<Vec
 struct TreeBuilder<'a> {
     events: Parser<'a, StrInput<'a>>,
     file: &'a Place,
-    anchors: BTreeMap<usize, Node>,
-    budget: &'a mut Budget,
+    anchors: BTreeMap<usize, YamlNode>,
+    budget: &'a mut MemoryBudget,
 }
 
 impl<'a> TreeBuilder<'a> {
@@ -44,9 +44,9 @@ impl<'a> TreeBuilder<'a> {
         }
     }
 
-    fn node(&mut self, event: Event<'a>, place: Place, depth: usize) -> Result<Node> {
+    fn node(&mut self, event: Event<'a>, place: Place, depth: usize) -> Result<YamlNode> {
         check_depth(depth, &place)?;
-        self.budget.spend(size_of::<Node>(), &place)?;
+        self.budget.spend(size_of::<YamlNode>(), &place)?;
         let (value, anchor, tag) = match event {
             Event::Alias(anchor) => return self.alias(anchor, &place, depth),
             Event::Scalar(text, style, anchor, tag) => {
@@ -57,14 +57,14 @@ impl<'a> TreeBuilder<'a> {
             Event::MappingStart(anchor, tag) => (self.map(depth)?, anchor, tag),
             _ => return Err(place.error("this is not valid YAML: a value is missing")),
         };
-        let node = Node { tag: merge_tag(tag.as_deref(), &place)?, place, value };
+        let node = YamlNode { tag: merge_tag(tag.as_deref(), &place)?, place, value };
         if anchor != 0 {
             self.anchors.insert(anchor, self.budget.copy(&node, &node.place)?);
         }
         Ok(node)
     }
 
-    fn alias(&mut self, anchor: usize, place: &Place, depth: usize) -> Result<Node> {
+    fn alias(&mut self, anchor: usize, place: &Place, depth: usize) -> Result<YamlNode> {
         let node = self.anchors.get(&anchor);
         let node =
             node.ok_or_else(|| place.error("this alias is a part of its own anchor; move it out of the anchor"))?;
@@ -90,7 +90,7 @@ impl<'a> TreeBuilder<'a> {
                 (event, place) => self.node(event, place, depth + 1)?,
             };
             let (event, place) = self.next()?;
-            let node = Node { place: key.place.clone(), ..self.node(event, place, depth + 1)? };
+            let node = YamlNode { place: key.place.clone(), ..self.node(event, place, depth + 1)? };
             match key.value {
                 Value::Text { text, is_plain: true } if text == "<<" => inherit(node, &mut inherited)?,
                 Value::Text { text, .. } => {
@@ -118,7 +118,7 @@ fn scalar(text: String, is_plain: bool) -> Value {
 
 /// Adds the entries of the mappings to which a merge key (`<<`) refers. If several mappings have
 /// the same key, the first mapping wins.
-fn inherit(node: Node, inherited: &mut Map) -> Result<()> {
+fn inherit(node: YamlNode, inherited: &mut Map) -> Result<()> {
     match node.value {
         Value::Map(mut map) => {
             map.append(inherited);

@@ -9,11 +9,11 @@ use crate::remark::{Place, Result};
 const PROJECT_BYTES_MAX: usize = 64 << 20;
 
 /// The entries of a mapping.
-pub(crate) type Map = BTreeMap<String, Node>;
+pub(crate) type Map = BTreeMap<String, YamlNode>;
 
 /// A value with its file and line. A value in a mapping has the line of its key.
 #[derive(Clone, Debug)]
-pub(crate) struct Node {
+pub(crate) struct YamlNode {
     pub(crate) place: Place,
     pub(crate) value: Value,
     pub(crate) tag: MergeTag,
@@ -28,7 +28,7 @@ pub(crate) enum Value {
         text: String,
         is_plain: bool,
     },
-    List(Vec<Node>),
+    List(Vec<YamlNode>),
     Map(Map),
 }
 
@@ -42,7 +42,7 @@ pub(crate) enum MergeTag {
     Override,
 }
 
-impl Node {
+impl YamlNode {
     pub(crate) fn new(place: &Place, value: Value) -> Self {
         Self { place: place.clone(), value, tag: MergeTag::Merge }
     }
@@ -129,11 +129,11 @@ impl Node {
 
 /// Counts the memory that a project has used.
 #[derive(Debug, Default)]
-pub(crate) struct Budget {
+pub(crate) struct MemoryBudget {
     used: usize,
 }
 
-impl Budget {
+impl MemoryBudget {
     /// Adds `bytes` to the used memory. Fails if the project becomes too large.
     pub(crate) fn spend(&mut self, bytes: usize, place: &Place) -> Result<()> {
         self.used = self.used.saturating_add(bytes);
@@ -145,7 +145,7 @@ impl Budget {
     }
 
     /// Returns a copy of a tree, and adds its size to the used memory.
-    pub(crate) fn copy(&mut self, node: &Node, place: &Place) -> Result<Node> {
+    pub(crate) fn copy(&mut self, node: &YamlNode, place: &Place) -> Result<YamlNode> {
         self.spend(node.bytes(), place)?;
         Ok(node.clone())
     }

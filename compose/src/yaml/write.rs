@@ -1,14 +1,14 @@
 //! Prints a tree as YAML.
 
-use super::tree::{Node, Value};
+use super::tree::{Value, YamlNode};
 
 /// Formats a document as YAML. If `escapes_dollars` is set, each `$` in a value is doubled. The
 /// values then stay the same when the output is interpolated again.
-pub(crate) fn write(document: &Node, escapes_dollars: bool) -> String {
+pub(crate) fn write(document: &YamlNode, escapes_dollars: bool) -> String {
     lines(document, escapes_dollars).into_iter().map(|line| line + "\n").collect()
 }
 
-fn lines(node: &Node, escapes_dollars: bool) -> Vec<String> {
+fn lines(node: &YamlNode, escapes_dollars: bool) -> Vec<String> {
     let indented = |line: String| format!("  {line}");
     let mut all = Vec::new();
     match &node.value {

@@ -11,7 +11,7 @@ use super::{Answer, blocking, swarm};
 use crate::error::ApiError;
 use crate::model::swarm::body::OverlayBody;
 use crate::model::{
-    NETWORK_FILTERS, Network, NetworkCreate, NetworkCreated, NetworkMember, NetworksPruned, PRIVATE_NETWORK, Predefined,
+    ConnectBody, NETWORK_FILTERS, Network, NetworkCreate, NetworkCreated, NetworksPruned, PRIVATE_NETWORK, Predefined,
 };
 use crate::request::{Filters, parse_moment};
 use crate::server::{ApiConfig, Call, Reply, now_ns};
@@ -157,7 +157,7 @@ async fn remove(call: Call) -> Answer {
 }
 
 async fn connect(mut call: Call) -> Answer {
-    let member: NetworkMember = call.json().await?;
+    let member: ConnectBody = call.json().await?;
     let containers = &call.api.config.containers;
     let container = containers.get(&member.container)?;
     let name = match FoundNetwork::find(&call, &call.name).await {
@@ -176,7 +176,7 @@ async fn connect(mut call: Call) -> Answer {
 
 /// Disconnects a container. A stopped container can also leave a network that no longer exists.
 async fn disconnect(mut call: Call) -> Answer {
-    let member: NetworkMember = call.json().await?;
+    let member: ConnectBody = call.json().await?;
     let containers = &call.api.config.containers;
     let container = containers.get(&member.container)?;
     let requests = container.config.network_requests();

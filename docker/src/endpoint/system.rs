@@ -5,7 +5,7 @@ use skep_engine::registry::registry_name;
 
 use super::{Answer, blocking, container_list, image, volume};
 use crate::error::ApiError;
-use crate::model::{AuthReply, DiskUsage, Info, ObjectCounts, Version};
+use crate::model::{AuthReply, DiskUsage, Info, ObjectCounts, VersionSummary};
 use crate::request::AuthConfig;
 use crate::server::{Call, Reply, read_machine};
 
@@ -32,7 +32,7 @@ async fn ping(call: Call) -> Answer {
 }
 
 async fn version(call: Call) -> Answer {
-    Ok(Reply::json(&Version::new(&read_machine(&call.api.config.settings.data_dir))))
+    Ok(Reply::json(&VersionSummary::new(&read_machine(&call.api.config.settings.data_dir))))
 }
 
 async fn info(call: Call) -> Answer {

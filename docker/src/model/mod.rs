@@ -37,9 +37,9 @@ pub(crate) use image::{
 };
 pub(crate) use image_filter::{ImageFilter, LIST_FILTERS, PRUNE_FILTERS};
 pub(crate) use network::{
-    NETWORK_FILTERS, Network, NetworkMember, NetworksPruned, Predefined, endpoint_id, network_containers,
+    ConnectBody, NETWORK_FILTERS, Network, NetworksPruned, Predefined, endpoint_id, network_containers,
 };
 pub(crate) use network_create::{NetworkCreate, NetworkCreated};
 pub(crate) use progress::{Direction, ErrorLine, LayerLines, ProgressLine, PushedLine, StreamLine};
-pub(crate) use system::{AuthReply, DiskUsage, Info, MachineFacts, ObjectCounts, Version};
+pub(crate) use system::{AuthReply, DiskUsage, Info, MachineSummary, ObjectCounts, VersionSummary};
 pub(crate) use volume::{VOLUME_FILTERS, Volume, VolumeCreate, VolumeList, VolumesPruned, is_prunable, wants_volume};

@@ -221,7 +221,7 @@ pub(crate) fn network_containers(name: &str, all: &[ContainerDetails]) -> BTreeM
 /// The body of `POST /networks/{id}/connect` and `/disconnect`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct NetworkMember {
+pub(crate) struct ConnectBody {
     pub(crate) container: String,
     pub(crate) endpoint_config: EndpointConfig,
 }

@@ -17,7 +17,7 @@ const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
 
 /// Facts about the machine.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct MachineFacts {
+pub(crate) struct MachineSummary {
     pub(crate) kernel_version: String,
     /// Name of the distribution, for example `Debian GNU/Linux 12 (bookworm)`.
     pub(crate) os_name: String,
@@ -35,7 +35,7 @@ pub(crate) struct MachineFacts {
 /// The answer of `/version`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Version {
+pub(crate) struct VersionSummary {
     platform: Platform,
     components: [Component; 1],
     version: &'static str,
@@ -64,8 +64,8 @@ struct Component {
     details: BTreeMap<&'static str, String>,
 }
 
-impl Version {
-    pub(crate) fn new(machine: &MachineFacts) -> Self {
+impl VersionSummary {
+    pub(crate) fn new(machine: &MachineSummary) -> Self {
         let arch = go_architecture();
         let details = BTreeMap::from([
             ("ApiVersion", NEWEST.to_string()),
@@ -247,7 +247,7 @@ impl Info {
     pub(crate) fn new(
         version: ApiVersion,
         settings: &DaemonSettings,
-        machine: MachineFacts,
+        machine: MachineSummary,
         counts: ObjectCounts,
         swarm: SwarmStatus,
     ) -> Self {

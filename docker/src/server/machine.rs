@@ -7,7 +7,7 @@ use std::path::Path;
 use std::thread::available_parallelism;
 use std::time::SystemTime;
 
-use crate::model::MachineFacts;
+use crate::model::MachineSummary;
 
 /// The type numbers of filesystems, with Docker's names for them. *Source:* statfs(2).
 const FILESYSTEMS: [(i64, &str); 5] = [
@@ -19,11 +19,11 @@ const FILESYSTEMS: [(i64, &str); 5] = [
 ];
 
 /// Reads the facts about the machine. Facts that cannot be read are empty.
-pub(crate) fn read_machine(data_dir: &Path) -> MachineFacts {
+pub(crate) fn read_machine(data_dir: &Path) -> MachineSummary {
     let release = fs::read_to_string("/etc/os-release").or_else(|_| fs::read_to_string("/usr/lib/os-release"));
     let release = release.unwrap_or_default();
     let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    MachineFacts {
+    MachineSummary {
         kernel_version: rustix::system::uname().release().to_string_lossy().into_owned(),
         os_name: release_value(&release, "PRETTY_NAME").unwrap_or_else(|| "Linux".to_owned()),
         os_version: release_value(&release, "VERSION_ID").unwrap_or_default(),

@@ -7,20 +7,20 @@ use super::ContainerError;
 /// All containers by id, and the container that owns each name. An id and a name can be reserved
 /// before the container exists.
 #[derive(Debug)]
-pub(super) struct Index<T> {
+pub(super) struct ContainerIndex<T> {
     /// The containers by id. The value is `None` while the container is being created.
     containers: BTreeMap<String, Option<T>>,
     /// The ids of the containers by name.
     names: BTreeMap<String, String>,
 }
 
-impl<T> Default for Index<T> {
+impl<T> Default for ContainerIndex<T> {
     fn default() -> Self {
         Self { containers: BTreeMap::new(), names: BTreeMap::new() }
     }
 }
 
-impl<T: Clone> Index<T> {
+impl<T: Clone> ContainerIndex<T> {
     /// Finds a container by its id, its name, or a unique prefix of its id, in this order.
     pub(super) fn find(&self, reference: &str) -> Result<T, ContainerError> {
         let not_found = || ContainerError::NotFound { reference: reference.to_owned() };
@@ -92,8 +92,8 @@ mod tests {
 
     use super::*;
 
-    fn index() -> Index<u8> {
-        let mut index = Index::default();
+    fn index() -> ContainerIndex<u8> {
+        let mut index = ContainerIndex::default();
         for (number, id, name) in [(0, "abc1", "web"), (1, "abd2", "abc"), (2, "f0", "db")] {
             index.reserve_name(name, id).unwrap();
             index.insert(id, number);
@@ -139,7 +139,7 @@ mod tests {
     proptest! {
         #[test]
         fn every_id_prefix_is_either_found_or_ambiguous(ids in prop::collection::btree_set("[ab]{3,5}", 1..8)) {
-            let mut index = Index::default();
+            let mut index = ContainerIndex::default();
             ids.iter().for_each(|id| index.insert(id, id.clone()));
             for id in &ids {
                 prop_assert_eq!(&index.find(id).unwrap(), id);

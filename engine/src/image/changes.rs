@@ -19,7 +19,7 @@ const HEALTH_TIME_MIN: Duration = Duration::from_millis(1);
 #[error(
     "apply the change {line:?}: {reason}; supported are CMD, ENTRYPOINT, ENV, EXPOSE, HEALTHCHECK, LABEL, ONBUILD, STOPSIGNAL, USER, VOLUME and WORKDIR"
 )]
-pub struct ChangeError {
+pub struct ImageChangeError {
     /// The text of the instruction.
     pub line: String,
     /// The reason why the instruction is refused.
@@ -31,10 +31,10 @@ pub struct ChangeError {
 ///
 /// # Errors
 /// If an instruction is invalid. The error contains the first invalid instruction.
-pub fn apply(config: ImageConfig, changes: &[String]) -> Result<ImageConfig, ChangeError> {
+pub fn apply(config: ImageConfig, changes: &[String]) -> Result<ImageConfig, ImageChangeError> {
     let mut changed = ChangedConfig { config, has_command: false };
     for line in logical_lines(changes) {
-        changed.apply(&line).map_err(|reason| ChangeError { line, reason })?;
+        changed.apply(&line).map_err(|reason| ImageChangeError { line, reason })?;
     }
     Ok(changed.config)
 }
@@ -279,7 +279,7 @@ mod tests {
 
     use super::*;
 
-    fn change(config: ImageConfig, lines: &[&str]) -> Result<ImageConfig, ChangeError> {
+    fn change(config: ImageConfig, lines: &[&str]) -> Result<ImageConfig, ImageChangeError> {
         apply(config, &lines.iter().map(|&line| line.to_owned()).collect::<Vec<_>>())
     }
 

@@ -29,7 +29,7 @@ const PART_BYTES: u64 = 32 << 20;
 #[derive(Clone, Debug)]
 pub struct RegistrySettings {
     /// Mirrors of Docker's registry, in the order in which they are tried.
-    mirrors: Vec<Endpoint>,
+    mirrors: Vec<RegistryEndpoint>,
     /// Servers that may be unencrypted or have an invalid certificate, as HOST or HOST:PORT.
     insecure_hosts: Vec<String>,
     /// Networks in which all servers may be unencrypted or have an invalid certificate.
@@ -56,7 +56,7 @@ pub enum SettingsError {
 
 /// A server that has the images of a registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Endpoint {
+pub(super) struct RegistryEndpoint {
     /// HOST or HOST:PORT.
     pub(super) server: String,
     /// Path before `/v2/`. Empty for the registry itself.
@@ -106,7 +106,7 @@ impl RegistrySettings {
             }
             let path = path.trim_end_matches('/');
             let prefix = if path.is_empty() { String::new() } else { format!("/{path}") };
-            settings.mirrors.push(Endpoint { server, prefix, is_registry: false });
+            settings.mirrors.push(RegistryEndpoint { server, prefix, is_registry: false });
         }
         Ok(settings)
     }
@@ -125,7 +125,7 @@ impl RegistrySettings {
 
     /// Returns the servers that have the images of a registry, in the order in which they are
     /// tried.
-    pub(super) fn endpoints(&self, registry: &str) -> Vec<Endpoint> {
+    pub(super) fn endpoints(&self, registry: &str) -> Vec<RegistryEndpoint> {
         let mirrors = if registry == DOCKER_HUB { &self.mirrors[..] } else { &[] };
         mirrors.iter().cloned().chain([registry_endpoint(registry)]).collect()
     }
@@ -147,9 +147,9 @@ impl RegistrySettings {
 }
 
 /// Returns the server of a registry.
-pub(super) fn registry_endpoint(registry: &str) -> Endpoint {
+pub(super) fn registry_endpoint(registry: &str) -> RegistryEndpoint {
     let server = if registry == DOCKER_HUB { DOCKER_HUB_SERVER } else { registry };
-    Endpoint { server: server.to_owned(), prefix: String::new(), is_registry: true }
+    RegistryEndpoint { server: server.to_owned(), prefix: String::new(), is_registry: true }
 }
 
 /// Returns the text if it has the form HOST or HOST:PORT.

@@ -10,7 +10,7 @@ use skep_proto::model::{
 use skep_proto::pb;
 
 use super::AccessError;
-use crate::store::{ChangedObjects, ContainerFiles, State};
+use crate::store::{ChangedObjects, ResolvedFiles, State};
 
 /// Maximum number of ids in a notice about changed files. A larger change is sent without ids, and
 /// the nodes then check all their files.
@@ -68,7 +68,7 @@ impl OwnTask {
         Ok(wanted.into_iter().map(move |(position, signal)| self.file(&files, position, signal)))
     }
 
-    fn file(&self, files: &ContainerFiles, position: u32, signal: String) -> Result<pb::TaskFile, AccessError> {
+    fn file(&self, files: &ResolvedFiles, position: u32, signal: String) -> Result<pb::TaskFile, AccessError> {
         let values = TaskValues {
             service: self.service.id,
             service_name: self.service.spec.name.as_str(),

@@ -82,12 +82,12 @@ pub enum FileError {
 /// The secrets and configs of one container, in the order of [`ContainerSpec::files`]. This value
 /// shares the objects with the state, and can be used without a lock.
 #[derive(Debug)]
-pub struct ContainerFiles {
+pub struct ResolvedFiles {
     files: Vec<(FileReference, Arc<Object>)>,
     env: Vec<String>,
 }
 
-impl ContainerFiles {
+impl ResolvedFiles {
     /// Returns the references of all files.
     pub fn references(&self) -> impl Iterator<Item = &FileReference> {
         self.files.iter().map(|(reference, _)| reference)
@@ -175,11 +175,11 @@ impl State {
     ///
     /// # Errors
     /// If an object or a version does not exist.
-    pub fn files_of(&self, container: &ContainerSpec) -> Result<ContainerFiles, FileError> {
+    pub fn files_of(&self, container: &ContainerSpec) -> Result<ResolvedFiles, FileError> {
         let file = |(kind, file): (_, &FileReference)| Ok((file.clone(), Arc::clone(self.referenced(kind, file)?)));
         let files: Vec<_> = container.files().map(file).collect::<Result<_, FileError>>()?;
         let has_template = files.iter().any(|(_, object)| is_template(object));
-        Ok(ContainerFiles { files, env: if has_template { container.env.clone() } else { Vec::new() } })
+        Ok(ResolvedFiles { files, env: if has_template { container.env.clone() } else { Vec::new() } })
     }
 
     /// Checks that the templates of a service would still work if an object had different content.

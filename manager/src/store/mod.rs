@@ -91,7 +91,7 @@ pub use change::{Change, ObservedStatus, TaskPlacement, Transaction};
 pub use changed_objects::{ChangedObjects, Topics};
 pub use chunk::{StateBuildError, StateBuilder};
 pub use error::{FULL_DISK_RETRY, NetworkRefusal, ProposeError, Refusal};
-pub use files::{ContainerFiles, FileError};
+pub use files::{FileError, ResolvedFiles};
 pub use fit::{Neighbor, VolumeBinding};
 pub use index::NodeUsage;
 pub use job_index::JobIndex;

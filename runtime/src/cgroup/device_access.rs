@@ -9,7 +9,7 @@
 use std::path::PathBuf;
 
 use super::devices::{ALL, ALLOWED, CREATE, DeviceRule, READ, WRITE};
-use super::{Group, Setting, Version};
+use super::{ControlGroup, Setting, Version};
 
 /// The devices that a container can use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub fn all_rules(more: &[DeviceRule]) -> Vec<DeviceRule> {
 /// Changes the path of a container's v1 `devices` group, so that the group is below the second
 /// parent group. That parent has no device rules. Changes nothing if the machine uses cgroup v2 for
 /// device rules.
-pub fn use_own_rules(groups: &mut [Group]) {
+pub fn use_own_rules(groups: &mut [ControlGroup]) {
     for group in groups.iter_mut().filter(|group| has_rule_file(group)) {
         if let Some((parent, id)) = group.dir.parent().zip(group.dir.file_name()) {
             group.dir = own_rules_dir(parent.to_owned()).join(id);
@@ -85,7 +85,7 @@ pub fn use_own_rules(groups: &mut [Group]) {
 
 /// Adds the device rules to the settings of the v1 `devices` group. The kernel may refuse a
 /// standard rule if the daemon itself runs in a container. This error is ignored.
-pub fn add_settings(groups: &mut [Group], access: &DeviceAccess) {
+pub fn add_settings(groups: &mut [ControlGroup], access: &DeviceAccess) {
     let DeviceAccess::Rules(rules) = access else { return };
     for group in groups.iter_mut().filter(|group| has_rule_file(group)) {
         group.settings.push(Setting::required("devices.deny", "a"));
@@ -99,11 +99,11 @@ pub fn add_settings(groups: &mut [Group], access: &DeviceAccess) {
 /// devices. Also returns the index of its hierarchy in `parents`. Returns `None` if the machine
 /// uses cgroup v2 for device rules.
 #[must_use]
-pub fn own_rules_parent(parents: &[Group]) -> Option<(usize, Group)> {
+pub fn own_rules_parent(parents: &[ControlGroup]) -> Option<(usize, ControlGroup)> {
     let (position, parent) = parents.iter().enumerate().find(|(_, group)| has_rule_file(group))?;
     let settings = parent.settings.iter().filter(|setting| !setting.file.starts_with("devices."));
     let (dir, settings) = (own_rules_dir(parent.dir.clone()), settings.cloned().collect());
-    Some((position, Group { dir, settings, ..parent.clone() }))
+    Some((position, ControlGroup { dir, settings, ..parent.clone() }))
 }
 
 fn own_rules_dir(parent: PathBuf) -> PathBuf {
@@ -112,7 +112,7 @@ fn own_rules_dir(parent: PathBuf) -> PathBuf {
     path.into()
 }
 
-fn has_rule_file(group: &Group) -> bool {
+fn has_rule_file(group: &ControlGroup) -> bool {
     group.version == Version::V1 && group.has("devices")
 }
 
@@ -122,9 +122,9 @@ mod tests {
 
     use super::*;
 
-    fn group(version: Version, controller: &str, dir: &str) -> Group {
+    fn group(version: Version, controller: &str, dir: &str) -> ControlGroup {
         let controllers = vec![controller.to_owned()];
-        Group { version, controllers, dir: dir.into(), label: String::new(), settings: Vec::new() }
+        ControlGroup { version, controllers, dir: dir.into(), label: String::new(), settings: Vec::new() }
     }
 
     #[test]

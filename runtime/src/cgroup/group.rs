@@ -56,7 +56,7 @@ impl Setting {
 
 /// The group of one container in one hierarchy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Group {
+pub struct ControlGroup {
     /// Cgroup version of the hierarchy.
     pub version: Version,
     /// Controllers of the hierarchy.
@@ -70,7 +70,7 @@ pub struct Group {
     pub settings: Vec<Setting>,
 }
 
-impl Group {
+impl ControlGroup {
     /// Returns whether the hierarchy of this group has `controller`.
     #[must_use]
     pub fn has(&self, controller: &str) -> bool {
@@ -81,13 +81,13 @@ impl Group {
 /// Returns the groups of container `id`, one for each hierarchy. The returned groups have no
 /// settings yet.
 #[must_use]
-pub fn groups(hierarchies: &[Hierarchy], parent: &str, id: &str) -> Vec<Group> {
+pub fn groups(hierarchies: &[Hierarchy], parent: &str, id: &str) -> Vec<ControlGroup> {
     hierarchies.iter().map(|h| group(h, &Path::new(parent).join(id), Vec::new())).collect()
 }
 
 /// Returns the parent group in each hierarchy, with the settings that every child inherits.
 #[must_use]
-pub fn parents(hierarchies: &[Hierarchy], parent: &str) -> Vec<Group> {
+pub fn parents(hierarchies: &[Hierarchy], parent: &str) -> Vec<ControlGroup> {
     hierarchies.iter().map(|h| group(h, Path::new(parent), parent_settings(h))).collect()
 }
 
@@ -97,14 +97,14 @@ pub enum DeviceControl<'a> {
     /// The container's v1 group inherits the rules of its parent group.
     Inherited,
     /// An eBPF program that is attached to this v2 group checks each access.
-    Program(&'a Group),
+    Program(&'a ControlGroup),
 }
 
 /// Returns the mechanism that controls device access in these groups. Uses cgroup v1 if it has the
 /// devices controller, otherwise v2. Returns `None` if neither is possible. The caller must then
 /// refuse to create containers.
 #[must_use]
-pub fn device_control(groups: &[Group]) -> Option<DeviceControl<'_>> {
+pub fn device_control(groups: &[ControlGroup]) -> Option<DeviceControl<'_>> {
     if groups.iter().any(|g| g.version == Version::V1 && g.has("devices")) {
         return Some(DeviceControl::Inherited);
     }
@@ -115,7 +115,7 @@ pub fn device_control(groups: &[Group]) -> Option<DeviceControl<'_>> {
 /// container's group, and `memberships` is the text of `/proc/PID/cgroup`. Returns `None` if the
 /// process is not in a group below the container's group.
 #[must_use]
-pub fn nested_dir(group: &Group, memberships: &str) -> Option<PathBuf> {
+pub fn nested_dir(group: &ControlGroup, memberships: &str) -> Option<PathBuf> {
     let path = Path::new(memberships.lines().find_map(|line| line.strip_prefix("0::/"))?);
     // `path` begins at the root of the hierarchy. The mount point of the hierarchy is one of the
     // directories above the container's group.
@@ -124,16 +124,16 @@ pub fn nested_dir(group: &Group, memberships: &str) -> Option<PathBuf> {
     Some(group.dir.join(below))
 }
 
-fn group(hierarchy: &Hierarchy, below: &Path, settings: Vec<Setting>) -> Group {
+fn group(hierarchy: &Hierarchy, below: &Path, settings: Vec<Setting>) -> ControlGroup {
     let label = hierarchy.mount.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
     let (version, controllers) = (hierarchy.version, hierarchy.controllers.clone());
-    Group { version, controllers, dir: hierarchy.mount.join(below), label, settings }
+    ControlGroup { version, controllers, dir: hierarchy.mount.join(below), label, settings }
 }
 
 /// Returns the group that can suspend the container's processes: the v1 group with the freezer
 /// controller, or otherwise the v2 group. Every v2 group can suspend its processes.
 #[must_use]
-pub fn freezer(groups: &[Group]) -> Option<&Group> {
+pub fn freezer(groups: &[ControlGroup]) -> Option<&ControlGroup> {
     let old = groups.iter().find(|g| g.version == Version::V1 && g.has("freezer"));
     old.or_else(|| groups.iter().find(|g| g.version == Version::V2))
 }

@@ -4,7 +4,7 @@
 //! written, because a failed earlier update may have left some limits changed. *Source:* the
 //! kernel's `admin-guide/cgroup-v1` and `admin-guide/cgroup-v2.rst`.
 
-use super::{Group, Setting, Version};
+use super::{ControlGroup, Setting, Version};
 use crate::container::{BlockLimitKind, Resources};
 
 /// Length of a CPU period in microseconds. This is the default of the kernel and of Docker. Shorter
@@ -61,7 +61,7 @@ impl LimitSetting {
 
 /// Returns the settings for the limits of a new group.
 #[must_use]
-pub fn initial(group: &Group, limits: Limits<'_>) -> Vec<Setting> {
+pub fn initial(group: &ControlGroup, limits: Limits<'_>) -> Vec<Setting> {
     let all = settings(group, limits, &|_| String::new()).into_iter();
     all.filter(|limit| limit.is_limited).map(|limit| limit.setting).collect()
 }
@@ -69,11 +69,11 @@ pub fn initial(group: &Group, limits: Limits<'_>) -> Vec<Setting> {
 /// Returns the settings that replace all limits of an existing group. The settings are in an order
 /// that the kernel accepts.
 #[must_use]
-pub fn replacement(group: &Group, limits: Limits<'_>, read: ReadFile<'_>) -> Vec<Setting> {
+pub fn replacement(group: &ControlGroup, limits: Limits<'_>, read: ReadFile<'_>) -> Vec<Setting> {
     settings(group, limits, read).into_iter().map(|limit| limit.setting).collect()
 }
 
-fn settings(group: &Group, limits: Limits<'_>, read: ReadFile<'_>) -> Vec<LimitSetting> {
+fn settings(group: &ControlGroup, limits: Limits<'_>, read: ReadFile<'_>) -> Vec<LimitSetting> {
     let (version, resources) = (group.version, limits.resources);
     let mut settings = Vec::new();
     if group.has("cpu") {
@@ -273,9 +273,9 @@ fn io_weight(weight: u64) -> u64 {
 /// file.
 #[must_use]
 pub fn unsupported(
-    parents: &[Group],
+    parents: &[ControlGroup],
     resources: &Resources,
-    exists: &dyn Fn(&Group, &str) -> bool,
+    exists: &dyn Fn(&ControlGroup, &str) -> bool,
 ) -> Vec<&'static str> {
     let is_weight = |kind| kind == BlockLimitKind::Weight;
     let has_weights = resources.block_weight > 0 || resources.block_limits.iter().any(|limit| is_weight(limit.kind));
@@ -302,9 +302,9 @@ mod tests {
 
     const ALL: [&str; 6] = ["cpu", "cpuset", "memory", "pids", "blkio", "io"];
 
-    fn group(version: Version) -> Group {
+    fn group(version: Version) -> ControlGroup {
         let controllers = ALL.map(str::to_owned).into();
-        Group { version, controllers, dir: PathBuf::new(), label: String::new(), settings: Vec::new() }
+        ControlGroup { version, controllers, dir: PathBuf::new(), label: String::new(), settings: Vec::new() }
     }
 
     fn texts(settings: Vec<Setting>) -> Vec<String> {

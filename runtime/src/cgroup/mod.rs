@@ -4,7 +4,7 @@
 //! `MOUNT/PARENT/ID`. All these groups are below one parent group. The runtime creates the parent
 //! group with the first container, and again if somebody has deleted it. [`remove_parent`] removes
 //! it. From the kernel's mount table and [`crate::Resources`], the component computes a list of
-//! [`Group`] values. The shim creates these groups before it clones the init process.
+//! [`ControlGroup`] values. The shim creates these groups before it clones the init process.
 //!
 //! **Limits** are checked first ([`check`]) and then converted to settings ([`limits`]). A limit
 //! whose controller is missing is an error. The files of some limits, such as the swappiness, exist
@@ -65,7 +65,7 @@ pub mod usage;
 pub use check::{InvalidLimit, check_limits, missing_controller};
 pub use device_access::DeviceAccess;
 pub use error::CgroupError;
-pub use group::{DeviceControl, Group, Setting, SettingNeed, device_control, freezer, groups, parents};
+pub use group::{ControlGroup, DeviceControl, Setting, SettingNeed, device_control, freezer, groups, parents};
 pub use hierarchy::{Hierarchy, Version, find_hierarchies};
 pub use limits::Limits;
 pub use sys::{

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{CgroupError, Group, Setting, SettingNeed, Version, controllers, devices};
+use super::{CgroupError, ControlGroup, Setting, SettingNeed, Version, controllers, devices};
 
 mod bpf;
 mod control;
@@ -41,7 +41,7 @@ const REMOVE_PAUSE: Duration = Duration::from_millis(5);
 /// # Errors
 /// [`CgroupError::Create`] or [`CgroupError::Write`]. After an error, the directory may already
 /// exist.
-pub fn create(group: &Group) -> Result<(), CgroupError> {
+pub fn create(group: &ControlGroup) -> Result<(), CgroupError> {
     create_dir(&group.dir)?;
     group.settings.iter().try_for_each(|setting| write(&group.dir, setting))
 }
@@ -79,18 +79,18 @@ fn try_write(dir: &Path, setting: &Setting) -> io::Result<()> {
 ///
 /// # Errors
 /// Returns the errors of [`create`], and an error if a cpuset cannot be copied.
-pub fn ensure_parent(parents: &[Group], mounts: &[PathBuf]) -> Result<(), CgroupError> {
+pub fn ensure_parent(parents: &[ControlGroup], mounts: &[PathBuf]) -> Result<(), CgroupError> {
     parents.iter().zip(mounts).try_for_each(|(group, mount)| ensure(group, mount))
 }
 
 /// Returns the inode number of each group's directory, or `None` if a directory is missing. A
 /// changed number shows that a directory was deleted and created again.
 #[must_use]
-pub fn inodes(groups: &[Group]) -> Option<Vec<u64>> {
+pub fn inodes(groups: &[ControlGroup]) -> Option<Vec<u64>> {
     groups.iter().map(|group| fs::metadata(&group.dir).ok().map(|dir| dir.ino())).collect()
 }
 
-fn ensure(group: &Group, mount: &Path) -> Result<(), CgroupError> {
+fn ensure(group: &ControlGroup, mount: &Path) -> Result<(), CgroupError> {
     for (above, dir) in ancestors_below(mount, &group.dir) {
         fs::create_dir_all(&dir).map_err(|source| CgroupError::Create { dir: dir.clone(), source })?;
         match group.version {
@@ -198,14 +198,14 @@ fn copy_cpuset(above: &Path, group: &Path) -> Result<(), CgroupError> {
 ///
 /// # Errors
 /// [`CgroupError::Open`].
-pub fn join_file(group: &Group) -> Result<File, CgroupError> {
+pub fn join_file(group: &ControlGroup) -> Result<File, CgroupError> {
     let path = group.dir.join("tasks");
     OpenOptions::new().write(true).open(&path).map_err(|source| CgroupError::Open { path, source })
 }
 
 /// Returns whether the kernel killed a process because the container exceeded its memory limit.
 #[must_use]
-pub fn oom_killed(groups: &[Group]) -> bool {
+pub fn oom_killed(groups: &[ControlGroup]) -> bool {
     let Some(group) = groups.iter().find(|g| g.has("memory")) else { return false };
     let events = fs::read_to_string(group.dir.join(controllers::oom_events_file(group.version)));
     controllers::oom_kills(&events.unwrap_or_default()) > 0
@@ -214,11 +214,12 @@ pub fn oom_killed(groups: &[Group]) -> bool {
 /// Kills every process in the groups. On v2 with Linux 5.14 or newer, a single write is enough. In
 /// all other cases, the groups are frozen first, so that the processes cannot fork while they are
 /// being killed.
-pub fn kill_all(groups: &[Group]) {
+pub fn kill_all(groups: &[ControlGroup]) {
     let kill = Setting::required("cgroup.kill", 1);
-    let groups: Vec<&Group> =
+    let groups: Vec<&ControlGroup> =
         groups.iter().filter(|g| g.version == Version::V1 || try_write(&g.dir, &kill).is_err()).collect();
-    let freezers: Vec<&&Group> = groups.iter().filter(|g| g.version == Version::V2 || g.has("freezer")).collect();
+    let freezers: Vec<&&ControlGroup> =
+        groups.iter().filter(|g| g.version == Version::V2 || g.has("freezer")).collect();
     for group in &freezers {
         let _ = write(&group.dir, &controllers::freeze(group.version, true));
     }
@@ -233,7 +234,7 @@ pub fn kill_all(groups: &[Group]) {
 /// Returns the processes in the groups. A process that is in several groups is listed several
 /// times.
 #[must_use]
-pub fn members(groups: &[Group]) -> Vec<Pid> {
+pub fn members(groups: &[ControlGroup]) -> Vec<Pid> {
     groups.iter().flat_map(|group| members_of(&group.dir)).collect()
 }
 
@@ -248,7 +249,7 @@ fn members_of(dir: &Path) -> Vec<Pid> {
 /// # Errors
 /// [`CgroupError::Remove`] if a group cannot be removed within two seconds. The function still
 /// tries to remove the other groups.
-pub fn remove(groups: &[Group]) -> Result<(), CgroupError> {
+pub fn remove(groups: &[ControlGroup]) -> Result<(), CgroupError> {
     let mut result = Ok(());
     for group in groups {
         if let Err(source) = remove_tree(group) {
@@ -258,7 +259,7 @@ pub fn remove(groups: &[Group]) -> Result<(), CgroupError> {
     result
 }
 
-fn remove_tree(group: &Group) -> io::Result<()> {
+fn remove_tree(group: &ControlGroup) -> io::Result<()> {
     let mut last = Ok(());
     for attempt in 0..REMOVE_TRIES {
         last = remove_dirs(&group.dir);
@@ -293,7 +294,7 @@ fn remove_dirs(dir: &Path) -> io::Result<()> {
 
 /// Returns the names of the containers that have a group below one of the parents.
 #[must_use]
-pub fn children(parents: &[Group]) -> Vec<String> {
+pub fn children(parents: &[ControlGroup]) -> Vec<String> {
     let entries = parents.iter().filter_map(|g| fs::read_dir(&g.dir).ok()).flat_map(Iterator::flatten);
     let dirs = entries.filter(|e| e.file_type().is_ok_and(|t| t.is_dir()));
     let mut names: Vec<String> = dirs.map(|e| e.file_name().to_string_lossy().into_owned()).collect();
@@ -309,7 +310,7 @@ pub fn children(parents: &[Group]) -> Vec<String> {
 ///
 /// # Errors
 /// Returns the same errors as [`remove`].
-pub fn remove_parent(parents: &[Group], mounts: &[PathBuf]) -> Result<(), CgroupError> {
+pub fn remove_parent(parents: &[ControlGroup], mounts: &[PathBuf]) -> Result<(), CgroupError> {
     for (group, mount) in parents.iter().zip(mounts) {
         let is_shared = disable_controllers(&group.dir, &group.settings) || !members_of(&group.dir).is_empty();
         if !is_shared {
@@ -331,9 +332,9 @@ pub fn remove_parent(parents: &[Group], mounts: &[PathBuf]) -> Result<(), Cgroup
 mod tests {
     use super::*;
 
-    fn group(dir: &Path, settings: Vec<Setting>) -> Group {
+    fn group(dir: &Path, settings: Vec<Setting>) -> ControlGroup {
         let controllers = vec!["memory".to_owned()];
-        Group { version: Version::V2, controllers, dir: dir.to_owned(), label: String::new(), settings }
+        ControlGroup { version: Version::V2, controllers, dir: dir.to_owned(), label: String::new(), settings }
     }
 
     #[test]

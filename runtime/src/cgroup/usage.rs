@@ -2,7 +2,7 @@
 //! kernel's `admin-guide/cgroup-v1` and `admin-guide/cgroup-v2.rst`.
 
 use super::limits::ReadFile;
-use super::{Group, Version};
+use super::{ControlGroup, Version};
 use crate::container::{BlockUsage, ResourceUsage};
 
 /// Length of one clock tick in `cpuacct.stat`, in nanoseconds. *Source:* `USER_HZ`, which is 100 on
@@ -10,7 +10,7 @@ use crate::container::{BlockUsage, ResourceUsage};
 const TICK_NS: u64 = 10_000_000;
 
 /// Adds the statistics of one group to `usage`. `read` returns the content of a file of the group.
-pub fn add_group(usage: &mut ResourceUsage, group: &Group, read: ReadFile<'_>) {
+pub fn add_group(usage: &mut ResourceUsage, group: &ControlGroup, read: ReadFile<'_>) {
     let number = |file| read(file).trim().parse().ok();
     match group.version {
         Version::V1 => add_old(usage, group, read),
@@ -22,7 +22,7 @@ pub fn add_group(usage: &mut ResourceUsage, group: &Group, read: ReadFile<'_>) {
     }
 }
 
-fn add_old(usage: &mut ResourceUsage, group: &Group, read: ReadFile<'_>) {
+fn add_old(usage: &mut ResourceUsage, group: &ControlGroup, read: ReadFile<'_>) {
     let number = |file| read(file).trim().parse().ok();
     if group.has("cpuacct") {
         usage.cpu_ns_each = read("cpuacct.usage_percpu").split_whitespace().filter_map(|ns| ns.parse().ok()).collect();
@@ -64,7 +64,7 @@ fn add_blocks(usage: &mut ResourceUsage, policy: &str, read: ReadFile<'_>) {
     });
 }
 
-fn add_unified(usage: &mut ResourceUsage, group: &Group, read: ReadFile<'_>) {
+fn add_unified(usage: &mut ResourceUsage, group: &ControlGroup, read: ReadFile<'_>) {
     let number = |file| read(file).trim().parse().ok();
     if group.has("cpu") {
         let times = read("cpu.stat");
@@ -156,7 +156,8 @@ mod tests {
 
     fn usage(version: Version, files: &[(&str, &str)]) -> ResourceUsage {
         let controllers = ALL.map(str::to_owned).into();
-        let group = Group { version, controllers, dir: PathBuf::new(), label: String::new(), settings: Vec::new() };
+        let group =
+            ControlGroup { version, controllers, dir: PathBuf::new(), label: String::new(), settings: Vec::new() };
         let read =
             |wanted: &str| files.iter().find(|(name, _)| *name == wanted).map_or("", |(_, text)| text).to_owned();
         let mut usage = ResourceUsage::default();

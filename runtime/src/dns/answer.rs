@@ -30,7 +30,7 @@ const IS_ANSWER: u8 = 0x80;
 
 /// The protocol over which a query has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Transport {
+pub(super) enum QueryTransport {
     Udp,
     Tcp,
 }
@@ -59,7 +59,7 @@ pub(super) enum Resolution {
 /// clients use only the first address.
 pub(super) fn resolve(
     message: &[u8],
-    transport: Transport,
+    transport: QueryTransport,
     records: &Records,
     networks: &[DnsNetwork],
     rotation: usize,
@@ -136,7 +136,7 @@ fn address_data(mut addresses: Vec<IpAddr>, wanted: QTYPE, rotation: usize) -> V
 }
 
 /// Encodes the answer with as many records as the client can receive.
-fn encode(query: &Packet<'_>, data: Vec<RData<'static>>, transport: Transport) -> Result<Vec<u8>, SimpleDnsError> {
+fn encode(query: &Packet<'_>, data: Vec<RData<'static>>, transport: QueryTransport) -> Result<Vec<u8>, SimpleDnsError> {
     let mut answer = Packet::new_reply(query.id());
     answer.set_flags(PacketFlag::AUTHORITATIVE_ANSWER | PacketFlag::RECURSION_AVAILABLE);
     if query.has_flags(PacketFlag::RECURSION_DESIRED) {
@@ -145,8 +145,8 @@ fn encode(query: &Packet<'_>, data: Vec<RData<'static>>, transport: Transport) -
     answer.questions.clone_from(&query.questions);
     *answer.opt_mut() = query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: UDP_BYTES_MAX, version: 0 });
     let limit = match transport {
-        Transport::Tcp => u16::MAX,
-        Transport::Udp => query.opt().map_or(0, |opt| opt.udp_packet_size).clamp(UDP_BYTES_PLAIN, UDP_BYTES_MAX),
+        QueryTransport::Tcp => u16::MAX,
+        QueryTransport::Udp => query.opt().map_or(0, |opt| opt.udp_packet_size).clamp(UDP_BYTES_PLAIN, UDP_BYTES_MAX),
     };
     let mut bytes = answer.build_bytes_vec()?.len();
     for data in data {
@@ -207,7 +207,7 @@ pub(super) mod tests {
         Packet::parse(answer).unwrap().answers.iter().map(text).collect()
     }
 
-    fn ask(message: &[u8], transport: Transport, rotation: usize) -> Resolution {
+    fn ask(message: &[u8], transport: QueryTransport, rotation: usize) -> Resolution {
         let mut records = Records::default();
         let many: Vec<String> = (1..=200).map(|host| format!("10.1.0.{host}")).collect();
         let many = record("tasks.many", &many.iter().map(String::as_str).collect::<Vec<_>>());
@@ -215,7 +215,7 @@ pub(super) mod tests {
         resolve(message, transport, &records, &[network("front")], rotation)
     }
 
-    fn answer(message: &[u8], transport: Transport, rotation: usize) -> Vec<u8> {
+    fn answer(message: &[u8], transport: QueryTransport, rotation: usize) -> Vec<u8> {
         match ask(message, transport, rotation) {
             Resolution::Answer(answer) => answer,
             other => panic!("expected an answer, got {other:?}"),
@@ -234,27 +234,27 @@ pub(super) mod tests {
             (&reverse6, TYPE::PTR, &["my_web.front"]),
         ];
         for (name, kind, wanted) in cases {
-            assert_eq!(texts(&answer(&query(name, kind), Transport::Udp, 0)), wanted, "{name} {kind:?}");
+            assert_eq!(texts(&answer(&query(name, kind), QueryTransport::Udp, 0)), wanted, "{name} {kind:?}");
         }
     }
 
     #[test]
     fn addresses_in_an_answer_are_rotated() {
-        assert_eq!(texts(&answer(&query("my_web", TYPE::A), Transport::Udp, 3)), ["10.0.0.3", "10.0.0.2"]);
+        assert_eq!(texts(&answer(&query("my_web", TYPE::A), QueryTransport::Udp, 3)), ["10.0.0.3", "10.0.0.2"]);
     }
 
     #[test]
     fn queries_for_unknown_names_and_types_are_forwarded() {
         let cases = [("example.com", TYPE::A), ("9.0.0.10.in-addr.arpa", TYPE::PTR), ("a.b", TYPE::Unknown(65_300))];
         for (name, kind) in cases {
-            assert_eq!(ask(&query(name, kind), Transport::Udp, 0), Resolution::Forward, "{name}");
+            assert_eq!(ask(&query(name, kind), QueryTransport::Udp, 0), Resolution::Forward, "{name}");
         }
     }
 
     #[test]
     fn long_answer_is_truncated_over_udp_and_complete_over_tcp() {
         let query = query("tasks.many", TYPE::A);
-        let (udp, tcp) = (answer(&query, Transport::Udp, 0), answer(&query, Transport::Tcp, 0));
+        let (udp, tcp) = (answer(&query, QueryTransport::Udp, 0), answer(&query, QueryTransport::Tcp, 0));
         let is_truncated = |answer| Packet::parse(answer).unwrap().has_flags(PacketFlag::TRUNCATION);
         assert_eq!((udp.len(), texts(&udp).len(), is_truncated(&udp)), (508, 30, true));
         assert_eq!((texts(&tcp).len(), is_truncated(&tcp)), (200, false));
@@ -263,9 +263,9 @@ pub(super) mod tests {
     #[test]
     fn invalid_messages_are_ignored_or_refused() {
         let query = query("my_web", TYPE::A);
-        assert_eq!(ask(&answer(&query, Transport::Udp, 0), Transport::Udp, 0), Resolution::Ignore);
-        assert_eq!(ask(&query[..11], Transport::Udp, 0), Resolution::Ignore);
-        let refused = answer(&query[..15], Transport::Udp, 0);
+        assert_eq!(ask(&answer(&query, QueryTransport::Udp, 0), QueryTransport::Udp, 0), Resolution::Ignore);
+        assert_eq!(ask(&query[..11], QueryTransport::Udp, 0), Resolution::Ignore);
+        let refused = answer(&query[..15], QueryTransport::Udp, 0);
         assert_eq!(simple_dns::header_buffer::rcode(&refused), Ok(RCODE::FormatError));
     }
 
@@ -288,7 +288,7 @@ pub(super) mod tests {
     proptest! {
         #[test]
         fn answer_to_an_arbitrary_message_has_its_id_and_a_limited_size(message in any_message()) {
-            for (transport, limit) in [(Transport::Udp, UDP_BYTES_MAX), (Transport::Tcp, u16::MAX)] {
+            for (transport, limit) in [(QueryTransport::Udp, UDP_BYTES_MAX), (QueryTransport::Tcp, u16::MAX)] {
                 if let Resolution::Answer(answer) = ask(&message, transport, 0) {
                     prop_assert!(is_answer_to(&message, &answer) && answer.len() <= usize::from(limit));
                 }
@@ -305,7 +305,7 @@ pub(super) mod tests {
                 let position = position % message.len();
                 message[position] = byte;
             }
-            if let Resolution::Answer(answer) = ask(&message, Transport::Udp, 0) {
+            if let Resolution::Answer(answer) = ask(&message, QueryTransport::Udp, 0) {
                 prop_assert!(is_answer_to(&message, &answer) && answer.len() <= usize::from(UDP_BYTES_MAX));
             }
         }

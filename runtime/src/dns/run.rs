@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use self::upstream::{in_namespace, read_message, write_message};
-use super::answer::{ErrorCode, Resolution, Transport, UDP_BYTES_MAX, error_answer, resolve};
+use super::answer::{ErrorCode, QueryTransport, Resolution, UDP_BYTES_MAX, error_answer, resolve};
 use super::records::{DnsNetwork, NameRecord, Records};
 use crate::network::add_port_alias;
 
@@ -155,7 +155,7 @@ impl DnsListener {
 }
 
 impl Resolver {
-    fn resolve(&self, query: &[u8], transport: Transport) -> Resolution {
+    fn resolve(&self, query: &[u8], transport: QueryTransport) -> Resolution {
         // Clients often send a fixed number of queries for each name. A plain counter would then
         // always select the same addresses, so the counter is hashed.
         static QUERIES: AtomicUsize = AtomicUsize::new(0);
@@ -167,7 +167,7 @@ impl Resolver {
         self.permits.iter().find_map(|permits| Arc::clone(permits).try_acquire_owned().ok())
     }
 
-    async fn forward(&self, query: &[u8], transport: Transport) -> Vec<u8> {
+    async fn forward(&self, query: &[u8], transport: QueryTransport) -> Vec<u8> {
         let Some(_permit) = self.take_permit() else { return error_answer(query, ErrorCode::ServerFailure) };
         let upstreams = self.view.read().upstreams.clone();
         upstream::forward(query, transport, upstreams, &self.namespace).await
@@ -193,14 +193,14 @@ async fn serve_udp(resolver: Arc<Resolver>, socket: Arc<UdpSocket>) {
             continue;
         };
         while forwarded.try_join_next().is_some() {}
-        let answer = match resolver.resolve(&query, Transport::Udp) {
+        let answer = match resolver.resolve(&query, QueryTransport::Udp) {
             Resolution::Answer(answer) => answer,
             Resolution::Ignore => continue,
             Resolution::Forward if forwarded.len() >= FORWARDED_MAX => error_answer(&query, ErrorCode::ServerFailure),
             Resolution::Forward => {
                 let (resolver, socket) = (Arc::clone(&resolver), Arc::clone(&socket));
                 forwarded.spawn(async move {
-                    drop(socket.send_to(&resolver.forward(&query, Transport::Udp).await, client).await);
+                    drop(socket.send_to(&resolver.forward(&query, QueryTransport::Udp).await, client).await);
                 });
                 continue;
             }
@@ -235,9 +235,9 @@ async fn serve_tcp(resolver: Arc<Resolver>, listener: TcpListener) {
 async fn serve_connection(resolver: Arc<Resolver>, mut stream: TcpStream) -> io::Result<()> {
     loop {
         let query = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
-        let answer = match resolver.resolve(&query, Transport::Tcp) {
+        let answer = match resolver.resolve(&query, QueryTransport::Tcp) {
             Resolution::Answer(answer) => answer,
-            Resolution::Forward => resolver.forward(&query, Transport::Tcp).await,
+            Resolution::Forward => resolver.forward(&query, QueryTransport::Tcp).await,
             Resolution::Ignore => return Ok(()),
         };
         timeout(IDLE_TIMEOUT, write_message(&mut stream, &answer)).await??;

@@ -37,5 +37,5 @@ mod run;
 
 pub use disk::size::size_bytes;
 pub use error::FilesError;
-pub use model::{Change, ChangeKind, ContainerFiles, PathStat, WriteOptions};
+pub use model::{ChangeKind, ContainerFiles, PathChange, PathStat, WriteOptions};
 pub use run::{copy_from_image, move_content};

@@ -52,7 +52,7 @@ pub struct WriteOptions {
 
 /// A path that differs from the image.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Change {
+pub struct PathChange {
     /// Absolute path in the container.
     pub path: String,
     /// How the path differs from the image.

@@ -21,7 +21,7 @@ use super::disk::upper;
 use super::disk::view::RootView;
 use super::disk::walk::{Walk, is_empty};
 use super::model::names;
-use super::{Change, ContainerFiles, FilesError, PathStat, WriteOptions};
+use super::{ContainerFiles, FilesError, PathChange, PathStat, WriteOptions};
 use crate::security::user;
 
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -90,7 +90,7 @@ impl ContainerFiles {
     ///
     /// # Errors
     /// If the layers cannot be read.
-    pub fn changes(&self) -> Result<Vec<Change>, FilesError> {
+    pub fn changes(&self) -> Result<Vec<PathChange>, FilesError> {
         let Some(upper) = self.open_upper()? else { return Ok(Vec::new()) };
         let image = self.image_view()?;
         upper::changes(upper, image.root(), &self.mount_points())

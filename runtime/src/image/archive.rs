@@ -73,7 +73,7 @@ pub enum ArchiveRefusal {
 /// Limits for one import or load of an image. If an archive exceeds one of these limits, the whole
 /// operation fails.
 #[derive(Clone, Debug)]
-pub(crate) struct Limits {
+pub(crate) struct ArchiveLimits {
     /// Maximum number of unpacked bytes of one layer.
     pub(crate) layer_bytes: u64,
     /// Maximum number of unpacked bytes of all layers of one archive.
@@ -99,7 +99,7 @@ pub(crate) struct Limits {
     pub(crate) layers: usize,
 }
 
-impl Limits {
+impl ArchiveLimits {
     /// The default limits.
     ///
     /// The limits for bytes and members are high enough for the largest public images (for machine
@@ -121,7 +121,7 @@ impl Limits {
     };
 }
 
-/// How much of the [`Limits`] is already used. All layers of an image together must stay within the
+/// How much of the [`ArchiveLimits`] is already used. All layers of an image together must stay within the
 /// limits, even if they are unpacked at the same time.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Spending {
@@ -141,7 +141,7 @@ impl Spending {
 
     /// Checks the total of all layers. The total can exceed the limits even if each single layer is
     /// within the limits.
-    pub(crate) fn check(&self, limits: &Limits) -> Result<(), ArchiveRefusal> {
+    pub(crate) fn check(&self, limits: &ArchiveLimits) -> Result<(), ArchiveRefusal> {
         match () {
             () if self.image_bytes > limits.image_bytes => Err(ArchiveRefusal::TooManyBytes(limits.image_bytes)),
             () if self.members > limits.members => Err(ArchiveRefusal::TooManyMembers(limits.members)),
@@ -153,22 +153,22 @@ impl Spending {
     }
 }
 
-/// The part of the [`Limits`] that is still unused during an import, a load or a pull.
+/// The part of the [`ArchiveLimits`] that is still unused during an import, a load or a pull.
 #[derive(Debug)]
 pub(crate) struct Budget<'a> {
-    pub(crate) limits: &'a Limits,
+    pub(crate) limits: &'a ArchiveLimits,
     image_bytes_left: u64,
     members_left: u64,
     metadata_bytes_left: u64,
 }
 
 impl<'a> Budget<'a> {
-    pub(crate) fn new(limits: &'a Limits) -> Self {
+    pub(crate) fn new(limits: &'a ArchiveLimits) -> Self {
         Self::after(limits, Spending::default())
     }
 
     /// Creates a budget in which the part `spent` is already used.
-    pub(crate) fn after(limits: &'a Limits, spent: Spending) -> Self {
+    pub(crate) fn after(limits: &'a ArchiveLimits, spent: Spending) -> Self {
         Self {
             limits,
             image_bytes_left: limits.image_bytes.saturating_sub(spent.image_bytes),

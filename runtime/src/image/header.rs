@@ -51,7 +51,7 @@ pub(crate) enum MemberKind {
     /// A character device with number 0/0. Overlayfs uses it as a whiteout, which marks a removed
     /// file.
     OverlayWhiteout,
-    Device(Device),
+    Device(DeviceHeader),
 }
 
 /// Major and minor numbers of the character devices that every container may use: null, zero, full,
@@ -61,13 +61,13 @@ const HARMLESS_DEVICES: [(u32, u32); 7] = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9
 
 /// A device node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Device {
+pub(crate) struct DeviceHeader {
     pub(crate) is_block: bool,
     pub(crate) major: u32,
     pub(crate) minor: u32,
 }
 
-impl Device {
+impl DeviceHeader {
     /// Returns whether every container may use this device.
     pub(crate) fn is_harmless(self) -> bool {
         !self.is_block && HARMLESS_DEVICES.contains(&(self.major, self.minor))
@@ -253,7 +253,7 @@ fn device(header: &Header) -> Result<MemberKind, ArchiveRefusal> {
     let is_block = header.as_bytes()[156] == b'4';
     match (header.device_major(), header.device_minor()) {
         (Ok(Some(0)), Ok(Some(0))) if !is_block => Ok(MemberKind::OverlayWhiteout),
-        (Ok(Some(major)), Ok(Some(minor))) => Ok(MemberKind::Device(Device { is_block, major, minor })),
+        (Ok(Some(major)), Ok(Some(minor))) => Ok(MemberKind::Device(DeviceHeader { is_block, major, minor })),
         _ => Err(ArchiveRefusal::BadHeader),
     }
 }

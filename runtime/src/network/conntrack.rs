@@ -10,7 +10,7 @@ use std::net::Ipv4Addr;
 
 use super::netlink::{Attributes, Message, attribute};
 use super::nftables::wire::head;
-use super::ports::{Backend, PortKey};
+use super::ports::{PortBackend, PortKey};
 use crate::container::Protocol;
 
 const NFNL_SUBSYS_CTNETLINK: u16 = 1;
@@ -32,7 +32,7 @@ const UDP: u8 = 17;
 pub(crate) struct StaleConnections {
     /// Pairs of a published port and a backend that no longer serves this port. A UDP connection is
     /// stale if it goes through such a port to its removed backend.
-    pub(crate) removed_backends: Vec<(PortKey, Backend)>,
+    pub(crate) removed_backends: Vec<(PortKey, PortBackend)>,
     /// Ports that were just published. A UDP connection to such a port is stale if the connection
     /// does not lead to a container. Such a connection began before the port was published.
     pub(crate) new_ports: Vec<PortKey>,
@@ -48,7 +48,7 @@ impl StaleConnections {
 
     fn contains_connection(&self, call: &ConnectionTuple, answer: &ConnectionTuple) -> bool {
         let is_called = |key: &PortKey| key.includes(Protocol::Udp, call.destination);
-        let by = Backend { address: answer.source.0, port: answer.source.1 };
+        let by = PortBackend { address: answer.source.0, port: answer.source.1 };
         let is_unanswered = answer.source == call.destination;
         self.removed_backends.iter().any(|(key, backend)| *backend == by && is_called(key))
             || (is_unanswered && self.new_ports.iter().any(is_called))
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn udp_connections_to_a_removed_backend_are_deleted() {
-        let removed_backends = Backend { address: CONTAINER, port: 5353 };
+        let removed_backends = PortBackend { address: CONTAINER, port: 5353 };
         let stale = StaleConnections { removed_backends: vec![(DNS, removed_backends)], new_ports: vec![] };
         let is_deleted = |by, protocol| delete_if_stale(&connection(by, protocol), &stale).is_some();
         assert!(is_deleted((CONTAINER, 5353), 17));
@@ -137,7 +137,7 @@ mod tests {
     fn removal_of_a_port_keeps_udp_connections_to_other_addresses() {
         let removed = |address: Ipv4Addr| {
             let key = PortKey { address: address.into(), ..DNS };
-            let removed_backends = vec![(key, Backend { address: CONTAINER, port: 5353 })];
+            let removed_backends = vec![(key, PortBackend { address: CONTAINER, port: 5353 })];
             let stale = StaleConnections { removed_backends, new_ports: vec![] };
             delete_if_stale(&connection((CONTAINER, 5353), 17), &stale).is_some()
         };

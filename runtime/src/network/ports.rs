@@ -43,7 +43,7 @@ impl PortKey {
 
 /// A target for connections to a published port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Backend {
+pub(crate) struct PortBackend {
     /// The container's address.
     pub(crate) address: Ipv4Addr,
     /// Port number in the container.
@@ -61,8 +61,8 @@ pub(crate) struct Publication {
 
 impl Publication {
     /// Returns each published port with its backend in this container.
-    pub(crate) fn backends(&self) -> impl Iterator<Item = (PortKey, Backend)> {
-        let backend = |port: &PublishedPort| Backend { address: self.address, port: port.target };
+    pub(crate) fn backends(&self) -> impl Iterator<Item = (PortKey, PortBackend)> {
+        let backend = |port: &PublishedPort| PortBackend { address: self.address, port: port.target };
         self.ports.iter().flat_map(move |port| PortKey::of(port).map(move |key| (key, backend(port))))
     }
 }
@@ -73,7 +73,7 @@ pub(crate) struct Ports {
     by_container: BTreeMap<ContainerId, Publication>,
     /// Counts how often each backend is published, because a container can publish the same port
     /// twice. Without this count, removing one of the two entries would remove both.
-    backends: BTreeMap<PortKey, BTreeMap<Backend, usize>>,
+    backends: BTreeMap<PortKey, BTreeMap<PortBackend, usize>>,
     /// Counts how often each port is published as exclusive. No other container can publish an
     /// exclusive port.
     exclusive: BTreeMap<PortKey, usize>,
@@ -100,7 +100,7 @@ impl Ports {
 
     /// Returns the backends of a port in ascending order. The list is empty if no container
     /// publishes the port.
-    pub(crate) fn backends(&self, key: PortKey) -> Vec<Backend> {
+    pub(crate) fn backends(&self, key: PortKey) -> Vec<PortBackend> {
         self.backends.get(&key).into_iter().flat_map(|b| b.keys().copied()).collect()
     }
 
@@ -110,7 +110,7 @@ impl Ports {
     }
 
     /// Returns whether a backend serves a port.
-    pub(crate) fn has_backend(&self, key: PortKey, backend: Backend) -> bool {
+    pub(crate) fn has_backend(&self, key: PortKey, backend: PortBackend) -> bool {
         self.backends.get(&key).is_some_and(|backends| backends.contains_key(&backend))
     }
 

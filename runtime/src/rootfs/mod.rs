@@ -39,4 +39,4 @@ pub mod targets;
 pub mod tmpfs;
 
 pub use extras::{DeviceNode, RootExtras};
-pub use mounts::{Overlay, RootOptions, RootStep, root_steps};
+pub use mounts::{OverlayDirs, RootOptions, RootStep, root_steps};

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::extras::{DeviceNode, RootExtras};
-use crate::cgroup::{Group, Version};
+use crate::cgroup::{ControlGroup, Version};
 
 /// The directories of the root filesystem.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Overlay {
+pub struct OverlayDirs {
     /// The base layer and the image's layers, lowest first.
     pub layers: Vec<PathBuf>,
     /// The writable layer. If this path is empty, the filesystem is read-only.
@@ -40,7 +40,7 @@ pub struct RootOptions<'a> {
     /// Whether programs in the container may change its network (capability `NET_ADMIN`).
     pub network_admin: bool,
     /// The container's cgroups.
-    pub groups: &'a [Group],
+    pub groups: &'a [ControlGroup],
     /// Differences from a plain container.
     pub extras: &'a RootExtras,
 }
@@ -268,7 +268,7 @@ fn filesystems(extras: &RootExtras) -> Vec<RootStep> {
 
 /// Returns the steps that mount the container's own cgroups, normally read-only. Some programs read
 /// their limits there, for example the Java and Go runtimes.
-fn cgroups(groups: &[Group], is_writable: bool) -> Vec<RootStep> {
+fn cgroups(groups: &[ControlGroup], is_writable: bool) -> Vec<RootStep> {
     let restrict = system(is_writable);
     let mut v1 = groups.iter().filter(|g| g.version == Version::V1).peekable();
     if v1.peek().is_none() {
@@ -292,7 +292,7 @@ fn cgroups(groups: &[Group], is_writable: bool) -> Vec<RootStep> {
     steps
 }
 
-fn v1_options(group: &Group) -> String {
+fn v1_options(group: &ControlGroup) -> String {
     let named = group.controllers.iter().any(|c| c.starts_with("name="));
     format!("{}{}", if named { "none," } else { "" }, group.controllers.join(","))
 }
@@ -306,9 +306,9 @@ mod tests {
     const PLAIN: RootOptions<'_> =
         RootOptions { read_only: false, network_admin: false, groups: &[], extras: &RootExtras::NONE };
 
-    fn group(version: Version, controllers: &[&str], label: &str) -> Group {
+    fn group(version: Version, controllers: &[&str], label: &str) -> ControlGroup {
         let controllers = controllers.iter().map(|c| (*c).to_owned()).collect();
-        Group { version, controllers, dir: PathBuf::new(), label: label.to_owned(), settings: Vec::new() }
+        ControlGroup { version, controllers, dir: PathBuf::new(), label: label.to_owned(), settings: Vec::new() }
     }
 
     fn position(steps: &[RootStep], wanted: impl Fn(&RootStep) -> bool) -> usize {

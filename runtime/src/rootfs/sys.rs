@@ -19,7 +19,7 @@ use rustix::pipe::PipeFlags;
 use rustix::process::{chdir, fchdir, getcwd, pivot_root};
 
 use super::mounts::{FILES, MountRestrictions};
-use super::{Overlay, RootStep};
+use super::{OverlayDirs, RootStep};
 
 mod attach;
 mod attributes;
@@ -79,7 +79,7 @@ pub fn make_files(dir: &Path, contents: &[String]) -> io::Result<Vec<OwnedFd>> {
 ///
 /// # Errors
 /// If a system call fails.
-pub fn enter_root(overlay: &Overlay) -> io::Result<()> {
+pub fn enter_root(overlay: &OverlayDirs) -> io::Result<()> {
     overlay::mount_overlay(overlay)?;
     chdir(&overlay.target)?;
     pivot_root(".", ".")?;

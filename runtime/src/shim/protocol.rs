@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::options::ShimOptions;
-use crate::cgroup::Group;
+use crate::cgroup::ControlGroup;
 use crate::container::{ExecSpec, StdinMode, StreamSelection, TerminalSize, command};
 use crate::logs::LogConfig;
-use crate::rootfs::Overlay;
+use crate::rootfs::OverlayDirs;
 use crate::rootfs::mounts::FILES;
 use crate::security::CapabilitySet;
 use crate::watchdog::Watchdog;
@@ -43,7 +43,7 @@ pub const SHIM_NAME: &[u8] = b"skep:shim";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShimConfig {
     /// Directories of the root filesystem.
-    pub overlay: Overlay,
+    pub overlay: OverlayDirs,
     /// Whether the root filesystem is read-only.
     pub read_only: bool,
     /// Directory of the log files.
@@ -67,7 +67,7 @@ pub struct ShimConfig {
     /// Capabilities of the program.
     pub capabilities: CapabilitySet,
     /// Cgroups of the container. The shim creates them, and the init process joins them.
-    pub groups: Vec<Group>,
+    pub groups: Vec<ControlGroup>,
     /// Whether the program runs in a terminal.
     pub terminal: bool,
     /// The standard input of the program.

@@ -5,8 +5,8 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 
 use super::life::{
-    ContainerNames, KillFlags, RemoveFlags, RenameFlags, StopFlags, UpdateFlags, for_each, kill, remove, rename, stop,
-    update, wait,
+    ContainerArguments, KillFlags, RemoveFlags, RenameFlags, StopFlags, UpdateFlags, for_each, kill, remove, rename,
+    stop, update, wait,
 };
 use super::run::{AttachCommandFlags, RunFlags, StartFlags};
 use super::show::{ContainerLogsFlags, PortFlags, TopFlags};
@@ -40,11 +40,11 @@ pub(crate) enum ContainerAction {
     /// Kill one or more running containers
     Kill(KillFlags),
     /// Pause all processes within one or more containers
-    Pause(ContainerNames),
+    Pause(ContainerArguments),
     /// Unpause all processes within one or more containers
-    Unpause(ContainerNames),
+    Unpause(ContainerArguments),
     /// Block until one or more containers stop, then print their exit codes
-    Wait(ContainerNames),
+    Wait(ContainerArguments),
     /// Remove one or more containers
     #[command(visible_alias = "remove")]
     Rm(RemoveFlags),
@@ -93,7 +93,7 @@ pub(crate) struct ContainerInspectFlags {
     #[arg(short, long)]
     size: bool,
     #[command(flatten)]
-    names: ContainerNames,
+    names: ContainerArguments,
 }
 
 /// Runs a subcommand of `container`.

@@ -16,7 +16,7 @@ const PARALLEL_MAX: usize = 50;
 
 /// Names of the containers to which a command applies.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct ContainerNames {
+pub(crate) struct ContainerArguments {
     /// Names or ids of containers
     #[arg(required = true, value_name = "CONTAINER")]
     pub(super) containers: Vec<String>,
@@ -32,7 +32,7 @@ pub(crate) struct StopFlags {
     #[arg(short, long, visible_alias = "time", value_name = "SECONDS", allow_negative_numbers = true)]
     timeout: Option<i64>,
     #[command(flatten)]
-    names: ContainerNames,
+    names: ContainerArguments,
 }
 
 /// Flags of `kill`.
@@ -42,7 +42,7 @@ pub(crate) struct KillFlags {
     #[arg(short, long, value_name = "SIGNAL", default_value = "", hide_default_value = true)]
     signal: String,
     #[command(flatten)]
-    names: ContainerNames,
+    names: ContainerArguments,
 }
 
 /// Flags of `rm`.
@@ -55,7 +55,7 @@ pub(crate) struct RemoveFlags {
     #[arg(short, long)]
     volumes: bool,
     #[command(flatten)]
-    names: ContainerNames,
+    names: ContainerArguments,
 }
 
 /// Flags of `rename`.
@@ -78,7 +78,7 @@ pub(crate) struct UpdateFlags {
     #[arg(long, value_name = "POLICY")]
     restart: Option<String>,
     #[command(flatten)]
-    names: ContainerNames,
+    names: ContainerArguments,
 }
 
 /// Sends one request for each container. Prints the name of each container whose request succeeded.
@@ -149,7 +149,7 @@ pub(super) async fn rename(client: &DockerClient, flags: &RenameFlags) -> anyhow
 ///
 /// # Errors
 /// If a container does not exist. The errors of all containers are joined.
-pub(super) async fn wait(client: &DockerClient, names: &ContainerNames) -> anyhow::Result<Exit> {
+pub(super) async fn wait(client: &DockerClient, names: &ContainerArguments) -> anyhow::Result<Exit> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Ended {

@@ -1,7 +1,7 @@
 //! Formats the output of `inspect`: a JSON array, or one line per object.
 
 use super::error::FormatError;
-use super::template::{Row, Template};
+use super::template::{OutputTemplate, Row};
 use serde::Serialize;
 use serde_json::Value;
 use serde_json::ser::{PrettyFormatter, Serializer};
@@ -14,7 +14,7 @@ pub(crate) enum InspectFormat {
     /// One line of JSON per object.
     Json,
     /// The output of a template, evaluated for each object.
-    Each(Template),
+    Each(OutputTemplate),
 }
 
 impl InspectFormat {
@@ -27,7 +27,7 @@ impl InspectFormat {
         match text {
             None | Some("") => Ok(Self::Array),
             Some("json") => Ok(Self::Json),
-            Some(template) => Ok(Self::Each(Template::parse(template)?)),
+            Some(template) => Ok(Self::Each(OutputTemplate::parse(template)?)),
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::exit::Exit;
 #[derive(Debug, Subcommand)]
 pub(crate) enum ObjectCommand {
     /// Create a new object from a file or STDIN
-    Create(create::CreateFlags),
+    Create(create::ObjectCreateFlags),
     /// Display detailed information on one or more objects
     Inspect(inspect::ObjectInspectFlags),
     /// List objects

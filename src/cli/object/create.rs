@@ -21,7 +21,7 @@ use crate::exit::Exit;
 
 /// Flags of `config create` and `secret create`.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct CreateFlags {
+pub(crate) struct ObjectCreateFlags {
     /// Labels of the object
     #[arg(short, long, value_name = "KEY=VALUE")]
     label: Vec<String>,
@@ -43,7 +43,7 @@ pub(crate) struct CreateFlags {
 ///
 /// # Errors
 /// If a flag is invalid, if the content cannot be read, or if the managers refuse the object.
-pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: CreateFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: ObjectCreateFlags) -> anyhow::Result<Exit> {
     if flags.driver.is_some() {
         return Err(usage(format!(
             "failed to use --driver: there are no plugins that provide a {kind}; omit the flag, and give the content as a file"

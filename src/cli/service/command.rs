@@ -22,7 +22,7 @@ use crate::exit::Exit;
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServiceCommand {
     /// Create a new service
-    Create(Deferred<create::CreateFlags>),
+    Create(Deferred<create::ServiceCreateFlags>),
     /// Show the differences between two versions of a service
     Diff(super::history::ServiceDiffFlags),
     /// List the versions of a service

@@ -27,7 +27,7 @@ use crate::exit::Exit;
 /// Flags of `service create`.
 #[derive(Args, Clone, Debug)]
 #[command(override_usage = "skep service create [OPTIONS] IMAGE [COMMAND] [ARG...]")]
-pub(crate) struct CreateFlags {
+pub(crate) struct ServiceCreateFlags {
     /// Service name
     #[arg(long)]
     name: Option<String>,
@@ -110,7 +110,7 @@ pub(super) struct ClientContext<'a> {
     pub(super) fallback_name: String,
 }
 
-impl CreateFlags {
+impl ServiceCreateFlags {
     /// Returns the spec that the flags describe.
     ///
     /// # Errors
@@ -172,7 +172,7 @@ impl ContainerFlags {
 ///
 /// # Errors
 /// If the spec is rejected, or if the service does not converge in time.
-pub(super) async fn run(daemon: &Daemon, flags: &CreateFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run(daemon: &Daemon, flags: &ServiceCreateFlags) -> anyhow::Result<Exit> {
     let mut spec = flags.spec(ClientContext {
         lookup: &client_variable,
         file_variables: read_files(&flags.container.env_file)?,

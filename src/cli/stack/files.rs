@@ -7,7 +7,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use clap::Args;
-use skep_compose::{LoadOptions, Machine, Project, Remark, STANDARD_INPUT, Stack};
+use skep_compose::{LoadOptions, Project, ProjectFiles, Remark, STANDARD_INPUT, Stack};
 
 use crate::cli::error::{self, usage};
 use crate::cli::output::{print, print_to_stderr};
@@ -48,7 +48,7 @@ pub(crate) struct ConfigFlags {
 
 struct ThisMachine;
 
-impl Machine for ThisMachine {
+impl ProjectFiles for ThisMachine {
     fn read(&self, path: &str) -> io::Result<Vec<u8>> {
         let source: Box<dyn Read> =
             if path == STANDARD_INPUT { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };

@@ -15,7 +15,7 @@ use super::disk::{RecordStore, StoredContainer, StoredState};
 use super::execs::Exec;
 use super::machine::Machine;
 use crate::container::execs::ExecTable;
-use crate::container::index::Index;
+use crate::container::index::ContainerIndex;
 use crate::container::lifecycle::Lifecycle;
 use crate::container::record::Record;
 use crate::container::{ContainerError, RestartPolicy};
@@ -35,7 +35,7 @@ pub(super) struct Engine {
     pub(super) networks: Networks,
     pub(super) attachments: Attachments,
     pub(super) events: Events,
-    pub(super) index: Mutex<Index<Arc<Container>>>,
+    pub(super) index: Mutex<ContainerIndex<Arc<Container>>>,
     pub(super) execs: Mutex<ExecTable<Arc<Exec>>>,
     /// All background tasks of this component.
     pub(super) tasks: TaskTracker,

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use skep_runtime::image::printable;
 
 use super::body::Payload;
-use super::session::{Session, detail};
+use super::session::{RegistrySession, detail};
 use crate::registry::challenge::{self, Challenge};
 use crate::registry::credentials::Credentials;
 use crate::registry::error::RegistryError;
@@ -38,7 +38,7 @@ impl Default for SharedTokens {
     }
 }
 
-impl Session {
+impl RegistrySession {
     fn token_key(&self) -> TokenKey {
         TokenKey {
             server: self.endpoint.server.clone(),

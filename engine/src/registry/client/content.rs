@@ -9,7 +9,7 @@ use skep_runtime::image::oci::{Descriptor, Document, INDEX_TYPES, MANIFEST_TYPES
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::session::{Session, chance, innermost};
+use super::session::{RegistrySession, chance, innermost};
 use crate::registry::error::RegistryError;
 use crate::registry::retry::Backoff;
 
@@ -21,7 +21,7 @@ const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 /// would be retried forever.
 const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
-impl Session {
+impl RegistrySession {
     /// Returns the document that a tag or a digest refers to: a manifest or an index. If `digest`
     /// is given, `tag` is ignored, and the digest of the document is checked.
     ///

@@ -11,5 +11,5 @@ mod session;
 mod upload;
 
 pub(super) use authorization::SharedTokens;
-pub(super) use session::{HttpClient, Session};
+pub(super) use session::{HttpClient, RegistrySession};
 pub(super) use upload::{UploadContent, UploadOutcome, UploadSource};

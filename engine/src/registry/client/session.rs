@@ -21,7 +21,7 @@ use crate::registry::credentials::Credentials;
 use crate::registry::error::RegistryError;
 use crate::registry::net::{ConnectError, Connector};
 use crate::registry::retry::{Backoff, retry_after};
-use crate::registry::settings::{Endpoint, RegistrySettings};
+use crate::registry::settings::{RegistryEndpoint, RegistrySettings};
 use crate::registry::url::{resolve, same_server};
 
 /// Maximum number of redirects for one request. Registries usually redirect only once, to a content
@@ -57,8 +57,8 @@ impl HttpClient {
 
 /// Sends requests to one server for one repository.
 #[derive(Debug)]
-pub(in crate::registry) struct Session {
-    pub(in crate::registry) endpoint: Endpoint,
+pub(in crate::registry) struct RegistrySession {
+    pub(in crate::registry) endpoint: RegistryEndpoint,
     /// Path of the repository. Empty for a login.
     pub(in crate::registry) repository: String,
     pub(in crate::registry) credentials: Option<Credentials>,
@@ -73,13 +73,13 @@ pub(in crate::registry) struct Session {
 
 /// A request.
 #[derive(Clone, Debug)]
-pub(super) struct Call {
+pub(super) struct RegistryRequest {
     pub(super) method: Method,
     pub(super) headers: HeaderMap,
     pub(super) payload: Payload,
 }
 
-impl Call {
+impl RegistryRequest {
     /// Returns a request without headers and without content.
     pub(super) fn new(method: Method) -> Self {
         Self { method, headers: HeaderMap::new(), payload: Payload::Empty }
@@ -108,12 +108,12 @@ struct ErrorDetail {
     message: String,
 }
 
-impl Session {
+impl RegistrySession {
     /// Creates a session without connecting. Ignores the credentials if the server is a mirror.
     pub(in crate::registry) fn new(
         http: &HttpClient,
         tokens: &SharedTokens,
-        endpoint: Endpoint,
+        endpoint: RegistryEndpoint,
         repository: &str,
         credentials: Option<&Credentials>,
     ) -> Self {
@@ -170,20 +170,20 @@ impl Session {
 
     /// Sends a GET request for a path of the server, as [`Self::call`] does.
     pub(super) async fn get(&self, path: &str, headers: &HeaderMap) -> Result<Response<Incoming>, RegistryError> {
-        let call = Call { headers: headers.clone(), ..Call::new(Method::GET) };
+        let call = RegistryRequest { headers: headers.clone(), ..RegistryRequest::new(Method::GET) };
         Ok(self.call(path, &call).await?.response)
     }
 
     /// Sends a request for a path of the server. Authenticates if the server demands it, and
     /// follows redirects. An answer with an error status is returned as an error.
-    pub(super) async fn call(&self, path: &str, call: &Call) -> Result<Answer, RegistryError> {
+    pub(super) async fn call(&self, path: &str, call: &RegistryRequest) -> Result<Answer, RegistryError> {
         let (url, response) = self.first_answer(path, call).await?;
         self.complete(url, call, response).await
     }
 
     /// Sends a request to a URL from an earlier answer of the registry. Does the same as
     /// [`Self::call`], but sends no credentials if the URL belongs to another server.
-    pub(super) async fn call_url(&self, url: &Uri, call: &Call) -> Result<Answer, RegistryError> {
+    pub(super) async fn call_url(&self, url: &Uri, call: &RegistryRequest) -> Result<Answer, RegistryError> {
         let registry = self.url(self.scheme.get().copied().unwrap_or("https"), "/v2/")?;
         let is_registry = same_server(&registry, url);
         let authorization = self.cached_authorization().filter(|_| is_registry);
@@ -194,7 +194,12 @@ impl Session {
         Ok(Answer { url: url.clone(), response: self.check(response).await? })
     }
 
-    async fn complete(&self, url: Uri, call: &Call, response: Response<Incoming>) -> Result<Answer, RegistryError> {
+    async fn complete(
+        &self,
+        url: Uri,
+        call: &RegistryRequest,
+        response: Response<Incoming>,
+    ) -> Result<Answer, RegistryError> {
         let response = if response.status() == StatusCode::UNAUTHORIZED {
             self.forget_authorization();
             let authorization = self.authorize(&url, response).await?;
@@ -207,7 +212,11 @@ impl Session {
 
     /// Sends the request with HTTPS, and falls back to HTTP. The connector allows the fallback only
     /// for insecure registries.
-    async fn first_answer(&self, path: &str, call: &Call) -> Result<(Uri, Response<Incoming>), RegistryError> {
+    async fn first_answer(
+        &self,
+        path: &str,
+        call: &RegistryRequest,
+    ) -> Result<(Uri, Response<Incoming>), RegistryError> {
         let authorization = self.cached_authorization();
         if let Some(scheme) = self.scheme.get() {
             let url = self.url(scheme, path)?;
@@ -231,7 +240,7 @@ impl Session {
     }
 
     fn url(&self, scheme: &str, path: &str) -> Result<Uri, RegistryError> {
-        let Endpoint { server, prefix, .. } = &self.endpoint;
+        let RegistryEndpoint { server, prefix, .. } = &self.endpoint;
         format!("{scheme}://{server}{prefix}{path}").parse().map_err(|_| self.malformed("the name is not a valid URL"))
     }
 
@@ -239,7 +248,7 @@ impl Session {
     async fn follow(
         &self,
         registry: Uri,
-        call: &Call,
+        call: &RegistryRequest,
         mut response: Response<Incoming>,
     ) -> Result<Answer, RegistryError> {
         let mut url = registry.clone();
@@ -257,7 +266,7 @@ impl Session {
     async fn send(
         &self,
         url: &Uri,
-        call: &Call,
+        call: &RegistryRequest,
         authorization: Option<&str>,
     ) -> Result<Response<Incoming>, RegistryError> {
         let (body, sent) = call.payload.body();

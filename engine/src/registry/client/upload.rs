@@ -10,7 +10,7 @@ use skep_runtime::image::oci::Document;
 use tokio::sync::watch;
 
 use super::body::Payload;
-use super::session::{Answer, Call, Session, chance, location};
+use super::session::{Answer, RegistryRequest, RegistrySession, chance, location};
 use crate::registry::error::RegistryError;
 use crate::registry::retry::Backoff;
 
@@ -61,7 +61,7 @@ struct Upload {
     offset: u64,
 }
 
-impl Session {
+impl RegistrySession {
     /// Uploads content, unless the repository already has it. `other` is another repository that
     /// has the content. If it is set, the registry is first asked to copy the content from there.
     /// An interrupted upload resumes after the last byte that the registry has stored.
@@ -91,7 +91,7 @@ impl Session {
 
     async fn has_blob(&self, digest: &Digest) -> Result<bool, RegistryError> {
         let path = format!("/v2/{}/blobs/{digest}", self.repository);
-        let call = Call::new(Method::HEAD);
+        let call = RegistryRequest::new(Method::HEAD);
         match self.retried(|| self.call(&path, &call)).await {
             Ok(_) => Ok(true),
             Err(RegistryError::NotFound { .. }) => Ok(false),
@@ -104,7 +104,7 @@ impl Session {
 
     async fn begin(&self, query: &str) -> Result<Answer, RegistryError> {
         let path = format!("/v2/{}/blobs/uploads/{query}", self.repository);
-        let call = Call::new(Method::POST);
+        let call = RegistryRequest::new(Method::POST);
         self.retried(|| self.call(&path, &call)).await
     }
 
@@ -166,7 +166,7 @@ impl Session {
         let is_single = upload.offset == 0 && size <= SINGLE_REQUEST_BYTES_MAX;
         while upload.offset < size && !is_single {
             let end = size.min(upload.offset.saturating_add(part_bytes));
-            let mut call = Call { headers: octets(), ..Call::new(Method::PATCH) };
+            let mut call = RegistryRequest { headers: octets(), ..RegistryRequest::new(Method::PATCH) };
             if upload.offset > 0 || end < size {
                 let range = format!("{}-{}", upload.offset, end - 1);
                 call.headers.insert(CONTENT_RANGE, HeaderValue::try_from(range).expect("numbers are valid text"));
@@ -177,7 +177,7 @@ impl Session {
         let separator = if upload.url.query().is_some() { '&' } else { '?' };
         let url = format!("{}{separator}digest={}", upload.url, source.digest).parse();
         let last = Upload { url: url.map_err(|_| self.malformed(NO_URL))?, offset: upload.offset };
-        let call = Call { headers: octets(), ..Call::new(Method::PUT) };
+        let call = RegistryRequest { headers: octets(), ..RegistryRequest::new(Method::PUT) };
         self.send_part(source, &last, size, call).await?;
         Ok(())
     }
@@ -188,7 +188,7 @@ impl Session {
         source: &UploadSource<'_>,
         upload: &Upload,
         end: u64,
-        mut call: Call,
+        mut call: RegistryRequest,
     ) -> Result<Answer, RegistryError> {
         let (sent, mut progress) = watch::channel(upload.offset);
         call.payload = match &source.content {
@@ -211,7 +211,7 @@ impl Session {
     /// Asks the registry how much of an interrupted upload it has stored. Returns `None` if the
     /// upload must begin again.
     async fn stored_part(&self, source: &UploadSource<'_>, upload: &Upload) -> Option<Upload> {
-        let answer = self.call_url(&upload.url, &Call::new(Method::GET)).await.ok()?;
+        let answer = self.call_url(&upload.url, &RegistryRequest::new(Method::GET)).await.ok()?;
         let stored = stored_end(answer.response.headers()).filter(|stored| *stored <= source.size_bytes)?;
         self.next_upload(&answer, stored).ok()
     }
@@ -222,7 +222,7 @@ impl Session {
     /// If the registry refuses the manifest.
     pub(in crate::registry) async fn put_manifest(&self, tag: &str, manifest: &Document) -> Result<(), RegistryError> {
         let path = format!("/v2/{}/manifests/{tag}", self.repository);
-        let mut call = Call::new(Method::PUT);
+        let mut call = RegistryRequest::new(Method::PUT);
         call.headers.insert(CONTENT_TYPE, HeaderValue::from_static(manifest.manifest_type()));
         call.payload = Payload::Bytes(Bytes::copy_from_slice(manifest.bytes()));
         let answer = self.retried(|| self.call(&path, &call)).await?;

@@ -6,7 +6,7 @@ use skep_runtime::image::Digest;
 use skep_runtime::image::oci::{Document, INDEX_TYPES, MANIFEST_TYPES, OciIndex, OciManifest, Platform};
 
 use super::registries::Registries;
-use crate::registry::client::Session;
+use crate::registry::client::RegistrySession;
 use crate::registry::credentials::Credentials;
 use crate::registry::error::{RegistryError, SearchError};
 
@@ -58,7 +58,7 @@ impl Registries {
     }
 }
 
-async fn describe(session: &Session, name: &ImageReference) -> Result<RemoteImage, RegistryError> {
+async fn describe(session: &RegistrySession, name: &ImageReference) -> Result<RemoteImage, RegistryError> {
     let document = session.manifest(name.tag(), Digest::of_reference(name).as_ref()).await?;
     let kind: DocumentKind = document.json()?;
     let is_index = kind.manifests.is_some();
@@ -77,7 +77,7 @@ fn index_platforms(document: &Document) -> Result<Vec<Platform>, RegistryError> 
     Ok(platforms.filter(|platform| platform.os != UNKNOWN).collect())
 }
 
-async fn platform(session: &Session, document: &Document) -> Result<Platform, RegistryError> {
+async fn platform(session: &RegistrySession, document: &Document) -> Result<Platform, RegistryError> {
     let manifest: OciManifest = document.json()?;
     let config = manifest.image_config().ok_or(SearchError::NotAnImage)?;
     Ok(session.config(config).await?.json()?)

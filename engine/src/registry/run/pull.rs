@@ -11,7 +11,7 @@ use skep_runtime::image::{Digest, ImageError, IncomingImage};
 use tokio::sync::{mpsc, watch};
 
 use super::registries::{PullRequest, PulledImage, Registries};
-use crate::registry::client::Session;
+use crate::registry::client::RegistrySession;
 use crate::registry::error::RegistryError;
 use crate::registry::progress::{LayerProgress, LayerState, PullProgress};
 use crate::registry::search::{ManifestSearch, SearchStep};
@@ -62,12 +62,16 @@ pub(super) async fn pull(
     .await
 }
 
-fn log_mirror(mirror: &Session, error: &RegistryError) {
+fn log_mirror(mirror: &RegistrySession, error: &RegistryError) {
     tracing::info!(mirror = %mirror.endpoint.server, %error, "a registry mirror failed; trying the next server");
 }
 
 /// Finds the manifest for the platform and reads the configuration.
-async fn find(session: &Session, request: &PullRequest, platform: &Platform) -> Result<FoundImage, RegistryError> {
+async fn find(
+    session: &RegistrySession,
+    request: &PullRequest,
+    platform: &Platform,
+) -> Result<FoundImage, RegistryError> {
     let mut search = ManifestSearch::new(platform.clone());
     let first = session.manifest(request.name.tag(), Digest::of_reference(&request.name).as_ref()).await?;
     let mut step = search.read(&first)?;
@@ -103,7 +107,7 @@ fn initial_progress(incoming: &IncomingImage) -> PullProgress {
 /// Everything that is needed to fetch one layer.
 struct LayerFetch<'a> {
     registries: &'a Registries,
-    sessions: &'a [Session],
+    sessions: &'a [RegistrySession],
     incoming: &'a Arc<IncomingImage>,
     index: usize,
     progress: &'a watch::Sender<PullProgress>,
@@ -123,7 +127,7 @@ impl LayerFetch<'_> {
     }
 
     /// Downloads the layer. Another thread unpacks the layer during the download.
-    async fn fetch_from(&self, session: &Session) -> Result<(), RegistryError> {
+    async fn fetch_from(&self, session: &RegistrySession) -> Result<(), RegistryError> {
         let layer = self.incoming.layers()[self.index].clone();
         let (pieces, waiting) = mpsc::channel(WAITING_PIECES_MAX);
         let (incoming, written) = (Arc::clone(self.incoming), layer.clone());

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::pull::blocking;
 use super::registries::Registries;
-use crate::registry::client::{HttpClient, Session, UploadContent, UploadOutcome, UploadSource};
+use crate::registry::client::{HttpClient, RegistrySession, UploadContent, UploadOutcome, UploadSource};
 use crate::registry::credentials::Credentials;
 use crate::registry::error::RegistryError;
 use crate::registry::progress::{LayerProgress, LayerState, PullProgress};
@@ -67,7 +67,7 @@ async fn push(
     let sources = sources(name, outgoing.layers());
     let http = HttpClient::new(&registries.settings);
     let endpoint = registry_endpoint(name.registry());
-    let session = Session::new(&http, &registries.tokens, endpoint, name.path(), credentials);
+    let session = RegistrySession::new(&http, &registries.tokens, endpoint, name.path(), credentials);
     let session = session.for_push(sources.iter().cloned());
     let indexes = 0..outgoing.layers().len();
     let send = |index| {
@@ -129,7 +129,7 @@ fn source(name: &ImageReference, layer: &OutgoingLayer) -> Option<String> {
 struct LayerPush<'a> {
     registries: &'a Registries,
     name: &'a ImageReference,
-    session: &'a Session,
+    session: &'a RegistrySession,
     outgoing: &'a Arc<OutgoingImage>,
     sources: &'a BTreeSet<String>,
     index: usize,

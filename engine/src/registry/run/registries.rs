@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::pull::pull;
 use crate::event::Events;
-use crate::registry::client::{HttpClient, Session, SharedTokens};
+use crate::registry::client::{HttpClient, RegistrySession, SharedTokens};
 use crate::registry::credentials::Credentials;
 use crate::registry::error::RegistryError;
 use crate::registry::progress::PullProgress;
@@ -194,10 +194,12 @@ impl Registries {
     }
 
     /// Returns a session for each server that may have the image. The registry itself comes last.
-    pub(super) fn sessions(&self, name: &ImageReference, credentials: Option<&Credentials>) -> Vec<Session> {
+    pub(super) fn sessions(&self, name: &ImageReference, credentials: Option<&Credentials>) -> Vec<RegistrySession> {
         let http = HttpClient::new(&self.settings);
         let endpoints = self.settings.endpoints(name.registry()).into_iter();
-        endpoints.map(|endpoint| Session::new(&http, &self.tokens, endpoint, name.path(), credentials)).collect()
+        endpoints
+            .map(|endpoint| RegistrySession::new(&http, &self.tokens, endpoint, name.path(), credentials))
+            .collect()
     }
 
     /// Checks credentials with their registry.
@@ -206,6 +208,6 @@ impl Registries {
     /// If the registry refuses the credentials or cannot be reached.
     pub async fn log_in(&self, registry: &str, credentials: &Credentials) -> Result<(), RegistryError> {
         let http = HttpClient::new(&self.settings);
-        Session::new(&http, &self.tokens, registry_endpoint(registry), "", Some(credentials)).log_in().await
+        RegistrySession::new(&http, &self.tokens, registry_endpoint(registry), "", Some(credentials)).log_in().await
     }
 }

@@ -1,15 +1,42 @@
-//! RPCs for the cluster object and the join tokens.
+//! The RPCs for the whole cluster: its settings, its join tokens, autolock and backups.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use skep_proto::convert::required;
-use skep_proto::model::{Cluster, ClusterSpec, Moment, TokenSecret};
+use skep_proto::model::{Autolock, Cluster, ClusterSpec, Moment, Node, NodeState, TokenSecret, UnlockKey};
 use skep_proto::pb;
+use skep_proto::pb::backup_part::Part;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 
-use super::control::ControlService;
-use super::lock;
+use super::control::{ControlService, ReplyStream};
 use crate::api::ApiError;
 use crate::api::tokens::{self, TokenOptions};
-use crate::store::{Change, State};
+use crate::store::{Change, LeaderState, State, Store};
 use crate::sys;
+
+/// Maximum number of simultaneous backups. Each backup keeps a copy of all objects that change
+/// while it runs.
+pub(super) const BACKUPS_MAX: usize = 2;
+
+/// Maximum number of parts that wait to be sent to the client. Each part has a few hundred
+/// kilobytes.
+const BACKUP_PARTS_MAX: usize = 4;
+
+/// Time after which an unfinished backup is cancelled. A manager can send a million tasks (110 to
+/// 200 MB) in a few seconds. To finish in time, a client must read only a third of a megabyte per
+/// second.
+///
+/// A running backup keeps a copy of each object that changes. In the worst case, these copies need
+/// as much memory as the state itself. So a client that has stopped reading must not keep a backup
+/// running forever.
+const BACKUP_TIME_MAX: Duration = Duration::from_secs(600);
+
+type BackupSender = mpsc::Sender<Result<pb::BackupPart, Status>>;
 
 impl ControlService {
     pub(super) fn cluster(&self) -> Result<pb::ClusterReply, ApiError> {
@@ -26,7 +53,7 @@ impl ControlService {
         Ok(pb::ClusterReply {
             cluster: Some(cluster),
             manager_addresses,
-            pending_locks: lock::pending_locks(&state, &self.store.leader_state()),
+            pending_locks: pending_locks(&state, &self.store.leader_state()),
         })
     }
 
@@ -44,7 +71,7 @@ impl ControlService {
             return Err(ApiError::OverlaySettings);
         }
         (cluster.meta.version, cluster.spec) = (request.version, spec);
-        cluster.lock = cluster.lock.with_enabled(spec.autolock, lock::new_unlock_key());
+        cluster.lock = cluster.lock.with_enabled(spec.autolock, new_unlock_key());
         self.propose(Change::PutCluster(Box::new(cluster))).await?;
         self.cluster()
     }
@@ -78,4 +105,95 @@ impl ControlService {
         let token = token.ok_or(ApiError::TokenGone)?;
         Ok(pb::TokenReply { token, manager_addresses: self.cluster()?.manager_addresses })
     }
+
+    /// Returns the unlock key with the requested id, or the current key if the request contains no
+    /// id.
+    pub(super) fn unlock_key(&self, request: &pb::UnlockKeyRequest) -> Result<pb::UnlockKeyReply, ApiError> {
+        let state = self.store.read();
+        let lock = &state.cluster().ok_or(ApiError::NoCluster)?.lock;
+        if request.id.is_empty() {
+            return lock.key.as_ref().map(unlock_key_reply).ok_or(ApiError::AutolockOff { what: "show" });
+        }
+        let id = request.id.parse()?;
+        lock.find(id).map(unlock_key_reply).ok_or(ApiError::NoUnlockKey { id })
+    }
+
+    /// Replaces the current unlock key.
+    pub(super) async fn replace_unlock_key(&self) -> Result<pb::UnlockKeyReply, ApiError> {
+        let new_key = new_unlock_key();
+        let key = new_key.clone();
+        let change = move |state: &State| {
+            let mut cluster = Cluster::clone(state.cluster().ok_or(ApiError::NoCluster)?);
+            cluster.lock = rotated(&cluster.lock, key.clone())?;
+            Ok(Change::PutCluster(Box::new(cluster)))
+        };
+        self.propose_newest(change).await?;
+        Ok(unlock_key_reply(&new_key))
+    }
+
+    pub(super) fn back_up(&self) -> Result<ReplyStream<pb::BackupPart>, ApiError> {
+        let place = Arc::clone(&self.backups).try_acquire_owned().map_err(|_| ApiError::Backups)?;
+        let (out, parts) = mpsc::channel(BACKUP_PARTS_MAX);
+        let (store, deadline) = (self.store.clone(), Instant::now() + BACKUP_TIME_MAX);
+        tokio::task::spawn_blocking(move || {
+            // Ignore the result. A backup fails if the client has disconnected or is too slow, and
+            // such a client would not receive an error.
+            let _ = write_backup(&store, &out, deadline);
+            drop(place);
+        });
+        Ok(Box::pin(ReceiverStream::new(parts)))
+    }
+}
+
+/// Returns a new random unlock key.
+pub(super) fn new_unlock_key() -> UnlockKey {
+    UnlockKey::new(sys::random_key())
+}
+
+fn rotated(lock: &Autolock, key: UnlockKey) -> Result<Autolock, ApiError> {
+    if lock.key.is_none() {
+        return Err(ApiError::AutolockOff { what: "replace" });
+    }
+    Ok(lock.with_key(Some(key)))
+}
+
+/// Returns the managers that have not yet applied the newest change of autolock or of the unlock
+/// key. This includes managers that have not reported which version they use.
+pub(super) fn pending_locks(state: &State, leader_state: &LeaderState) -> Vec<pb::PendingLock> {
+    let version = state.cluster().map_or(0, |cluster| cluster.lock.version);
+    let is_current =
+        |node: &Node| leader_state.credentials(node.id).is_some_and(|credentials| credentials.lock == version);
+    let wait = |node: &Arc<Node>| pb::PendingLock {
+        name: node.description.hostname.clone(),
+        down: node.status.state == NodeState::Down,
+    };
+    state.managers().filter(|node| version > 0 && !is_current(node)).map(wait).collect()
+}
+
+fn unlock_key_reply(key: &UnlockKey) -> pb::UnlockKeyReply {
+    pb::UnlockKeyReply { key: key.to_string() }
+}
+
+/// Sends all parts of the backup. Returns `None` if a part could not be sent. The client then does
+/// not get the part that marks the end.
+fn write_backup(store: &Store, out: &BackupSender, deadline: Instant) -> Option<()> {
+    let send = |part| {
+        let sending = out.send(Ok(pb::BackupPart { part: Some(part) }));
+        Handle::current().block_on(timeout_at(deadline, sending)).ok()?.ok()
+    };
+    let snapshot = store.snapshot();
+    let cluster_id = store.read().cluster().map(|cluster| cluster.id.to_bytes()).unwrap_or_default();
+    send(Part::Header(pb::BackupHeader { cluster_id, index: snapshot.index() }))?;
+    let mut end = pb::BackupEnd::default();
+    for chunk in snapshot {
+        // If a chunk fails, the part that marks the end is not sent. So the client knows that the
+        // backup is incomplete.
+        let chunk = chunk.ok()?;
+        end.nodes += chunk.nodes.len() as u64;
+        end.services += chunk.services.len() as u64;
+        end.tasks += chunk.tasks.len() as u64;
+        end.objects += chunk.objects.len() as u64;
+        send(Part::Chunk(Box::new(chunk)))?;
+    }
+    send(Part::End(end))
 }

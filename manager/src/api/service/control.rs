@@ -10,7 +10,7 @@ use skep_proto::pb::control_server::Control;
 use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
 
-use super::backup::BACKUPS_MAX;
+use super::cluster::BACKUPS_MAX;
 use crate::api::ApiError;
 use crate::caller::{Caller, ForwardedBy};
 use crate::group::{Group, Reachability};

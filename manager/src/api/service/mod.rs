@@ -5,14 +5,10 @@
 //! [`control`] has the list of RPCs. The other files implement them, with one file for each kind of
 //! object.
 
-mod backup;
 mod cluster;
 pub mod control;
-mod lock;
 mod node;
 mod object;
-mod placement;
-mod rollout;
 #[expect(clippy::module_inception, reason = "the folder of the RPCs and the object have the same name")]
 mod service;
 mod stack;

@@ -1,9 +1,10 @@
-//! RPCs for services.
+//! The RPCs for services, including their updates, job runs and rebalancing.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use skep_proto::convert::required;
-use skep_proto::model::{Service, ServiceId, ServiceSpec};
+use skep_proto::convert::{ConvertError, required};
+use skep_proto::model::{Moment, NodeId, RunCause, Service, ServiceId, ServiceSpec, Slot};
 use skep_proto::pb;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -11,8 +12,10 @@ use tonic::Status;
 
 use super::control::{ControlService, ReplyStream, stream_entries};
 use crate::api::login::login_change;
+use crate::api::rollout::{self, RolloutError};
 use crate::api::service_progress::{JobCount, count_tasks, service_progress, warnings};
 use crate::api::{ApiError, lookup, network, validate};
+use crate::balance::{self, Move};
 use crate::store::{Change, LeaderState, State, Store, Transaction};
 use crate::sys;
 
@@ -126,6 +129,78 @@ impl ControlService {
         let service = state.service(id).ok_or_else(|| lookup::not_found("service", &id))?;
         Ok(pb::ServiceReply { service: Some(without_old_revisions(service)), warnings: Vec::new() })
     }
+
+    pub(super) async fn rollback(&self, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
+        let to = (request.to_spec_version != 0).then_some(request.to_spec_version);
+        if request.version == 0 {
+            return self.change_rollout(&request.r#ref, |_, service| rollout::rollback(service, to)).await;
+        }
+        let (id, mut change) = {
+            let state = self.store.read();
+            let service = lookup::service(&state, &request.r#ref)?;
+            (service.id, rollout::rollback(service, to)?)
+        };
+        if let Change::RollbackService { if_version, .. } = &mut change {
+            *if_version = request.version;
+        }
+        self.propose(change).await?;
+        self.reply(id)
+    }
+
+    pub(super) async fn steer_update(&self, request: pb::ControlUpdateRequest) -> Result<pb::ServiceReply, ApiError> {
+        let (word, now) = (&request.r#ref, sys::now());
+        match request.action() {
+            pb::UpdateAction::Pause => self.change_rollout(word, |state, it| rollout::pause(state, it, now)).await,
+            pb::UpdateAction::Resume => self.change_rollout(word, |_, it| rollout::resume(it, now)).await,
+            pb::UpdateAction::Abort => self.change_rollout(word, |state, it| rollout::abort(state, it, now)).await,
+            pb::UpdateAction::Unspecified => Err(ConvertError::Missing { message: "request", field: "action" }.into()),
+        }
+    }
+
+    pub(super) fn history(&self, word: &str) -> Result<pb::ServiceHistoryReply, ApiError> {
+        let state = self.store.read();
+        Ok(pb::ServiceHistoryReply { specs: rollout::history(lookup::service(&state, word)?) })
+    }
+
+    /// Proposes a change that is computed from the newest version of a service.
+    async fn change_rollout(
+        &self,
+        word: &str,
+        change: impl Fn(&State, &Service) -> Result<Change, RolloutError>,
+    ) -> Result<pb::ServiceReply, ApiError> {
+        let id = lookup::service(&self.store.read(), word)?.id;
+        let change = |state: &State| -> Result<Change, ApiError> {
+            let service = state.service(id).ok_or_else(|| lookup::not_found("service", &id))?;
+            Ok(change(state, service)?)
+        };
+        self.propose_newest(change).await?;
+        self.reply(id)
+    }
+
+    pub(super) async fn begin_run(&self, word: &str) -> Result<pb::RunJobReply, ApiError> {
+        let iteration = AtomicU64::new(0);
+        let change = |state: &State| {
+            let service = lookup::service(state, word)?;
+            let refuse = |reason: &str| not_possible("run", service, reason);
+            let mut status = service.job_status.clone().ok_or_else(|| refuse("it is not a job"))?;
+            if let Some(obstacle) = status.obstacle(service.spec.job.concurrency) {
+                return Err(refuse(&format!("{obstacle}; wait for the end, or change --concurrency-policy")));
+            }
+            status.begin_run((&service.spec, service.spec_version), RunCause::User, sys::now());
+            iteration.store(status.runs.last().map_or(0, |run| run.iteration), Ordering::Relaxed);
+            Ok(Change::SetJobStatus { service: service.id, if_version: service.meta.version, status: Box::new(status) })
+        };
+        self.propose_newest(change).await?;
+        Ok(pb::RunJobReply { iteration: iteration.into_inner() })
+    }
+
+    pub(super) async fn rebalance(&self, request: &pb::RebalanceRequest) -> Result<pb::RebalanceReply, ApiError> {
+        let (reply, transaction) = plan_rebalance(&self.store.read(), request)?;
+        if let Some(transaction) = transaction {
+            self.store.propose(transaction).await?;
+        }
+        Ok(reply)
+    }
 }
 
 fn entry(state: &State, leader_state: &LeaderState, id: ServiceId) -> Option<pb::ServiceEntry> {
@@ -205,4 +280,36 @@ pub(super) async fn pause_after(cost: Duration) {
     if cost >= Duration::from_millis(1) {
         tokio::time::sleep(cost * PAUSE_FACTOR).await;
     }
+}
+
+/// Plans a rebalance. Returns the reply, and the transaction that starts to move the first tasks.
+fn plan_rebalance(
+    state: &State,
+    request: &pb::RebalanceRequest,
+) -> Result<(pb::RebalanceReply, Option<Transaction>), ApiError> {
+    let service = lookup::service(state, &request.r#ref)?;
+    if let Some(reason) = balance::obstacle(service) {
+        return Err(not_possible("rebalance", service, reason));
+    }
+    let unfinished = balance::unfinished(state, service);
+    let moves =
+        if unfinished == 0 { balance::moves(state, service, balance::MOVES_MAX, Moment(u64::MAX)) } else { Vec::new() };
+    let begun = if request.dry_run { 0 } else { moves.len().min(balance::moves_at_once(service)) };
+    let name = |node: Option<NodeId>| node.and_then(|id| state.node(id)).map(|node| node.description.hostname.clone());
+    let planned = |it: &Move<'_>| pb::PlannedMove {
+        slot: if let Slot::Replica(number) = it.task.slot { number } else { 0 },
+        from: name(it.task.node).unwrap_or_default(),
+        to: name(Some(it.to)).unwrap_or_default(),
+    };
+    let reply = pb::RebalanceReply {
+        moves: moves.iter().map(planned).collect(),
+        begun: u32::try_from(begun).unwrap_or(u32::MAX),
+        unfinished: u32::try_from(unfinished).unwrap_or(u32::MAX),
+        last_move: service.placement_status.last_move.as_ref().map(Into::into),
+    };
+    Ok((reply, balance::begin(state, service, &moves[..begun], sys::now(), sys::seed())))
+}
+
+fn not_possible(action: &'static str, service: &Service, reason: &str) -> ApiError {
+    ApiError::NotPossible { action, name: service.spec.name.to_string(), reason: reason.to_owned() }
 }

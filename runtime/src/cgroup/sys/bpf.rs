@@ -8,7 +8,7 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 
 use libc::c_long;
 
-use super::{CgroupError, Group, create_dir};
+use super::{CgroupError, ControlGroup, create_dir};
 use crate::cgroup::devices::{ALLOWED, DeviceRule};
 use crate::cgroup::program::{Instruction, program};
 
@@ -97,12 +97,12 @@ impl DeviceProgram {
     ///
     /// # Errors
     /// [`CgroupError::Create`] or [`CgroupError::AttachDeviceProgram`].
-    pub fn attach(&self, group: &Group) -> Result<(), CgroupError> {
+    pub fn attach(&self, group: &ControlGroup) -> Result<(), CgroupError> {
         create_dir(&group.dir)?;
         self.attach_to(group).map_err(|source| CgroupError::AttachDeviceProgram { dir: group.dir.clone(), source })
     }
 
-    fn attach_to(&self, group: &Group) -> io::Result<()> {
+    fn attach_to(&self, group: &ControlGroup) -> io::Result<()> {
         let dir = File::open(&group.dir)?;
         let (group, program) = (dir.as_raw_fd(), self.0.as_raw_fd());
         let attach = AttachAttributes { group, program, attach_type: ATTACH_TYPE_CGROUP_DEVICE, flags: ALLOW_MULTI };

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::write;
 use crate::cgroup::limits::{self, Limits};
-use crate::cgroup::{CgroupError, Group, Hierarchy, Version, controllers, freezer};
+use crate::cgroup::{CgroupError, ControlGroup, Hierarchy, Version, controllers, freezer};
 use crate::container::Resources;
 
 /// How often [`freeze`] checks whether all processes are suspended. With [`FREEZE_PAUSE`] between
@@ -28,7 +28,7 @@ const FREEZE_PAUSE: Duration = Duration::from_millis(1);
 /// # Errors
 /// [`CgroupError::Write`], or [`CgroupError::MemoryInUse`] if the group uses more memory than the
 /// new limit. After an error, some limits may have changed and others not.
-pub fn replace_limits(group: &Group, limits: Limits<'_>) -> Result<(), CgroupError> {
+pub fn replace_limits(group: &ControlGroup, limits: Limits<'_>) -> Result<(), CgroupError> {
     let read = |file: &str| fs::read_to_string(group.dir.join(file)).unwrap_or_default();
     limits::replacement(group, limits, &read).iter().try_for_each(|setting| match write(&group.dir, setting) {
         Err(CgroupError::Write { source, value, .. })
@@ -71,7 +71,7 @@ pub fn available_list(hierarchies: &[Hierarchy], file: &str) -> String {
 /// Returns the names of the limits that have no effect on this machine. The parent groups must
 /// exist.
 #[must_use]
-pub fn unsupported_limits(parents: &[Group], resources: &Resources) -> Vec<&'static str> {
+pub fn unsupported_limits(parents: &[ControlGroup], resources: &Resources) -> Vec<&'static str> {
     limits::unsupported(parents, resources, &|group, file| match file {
         "memory.soft_limit_in_bytes" => keeps_soft_limit(&group.dir.join(file)),
         _ => group.dir.join(file).exists(),
@@ -95,7 +95,7 @@ fn keeps_soft_limit(path: &Path) -> bool {
 /// # Errors
 /// [`CgroupError::NoFreezer`], [`CgroupError::Write`], or [`CgroupError::Freeze`] if some processes
 /// do not stop within two seconds. All processes are then resumed.
-pub fn freeze(groups: &[Group]) -> Result<(), CgroupError> {
+pub fn freeze(groups: &[ControlGroup]) -> Result<(), CgroupError> {
     let group = freezer(groups).ok_or(CgroupError::NoFreezer)?;
     let (request, path) =
         (controllers::freeze(group.version, true), group.dir.join(controllers::frozen_file(group.version)));
@@ -116,14 +116,14 @@ pub fn freeze(groups: &[Group]) -> Result<(), CgroupError> {
 ///
 /// # Errors
 /// [`CgroupError::NoFreezer`] or [`CgroupError::Write`].
-pub fn thaw(groups: &[Group]) -> Result<(), CgroupError> {
+pub fn thaw(groups: &[ControlGroup]) -> Result<(), CgroupError> {
     let group = freezer(groups).ok_or(CgroupError::NoFreezer)?;
     write(&group.dir, &controllers::freeze(group.version, false))
 }
 
 /// Returns whether the processes of the container are suspended or will be suspended.
 #[must_use]
-pub fn is_freeze_requested(groups: &[Group]) -> bool {
+pub fn is_freeze_requested(groups: &[ControlGroup]) -> bool {
     let Some(group) = freezer(groups) else { return false };
     let text = fs::read_to_string(group.dir.join(controllers::freeze_request_file(group.version)));
     text.is_ok_and(|text| controllers::is_freeze_requested(&text))
@@ -132,7 +132,7 @@ pub fn is_freeze_requested(groups: &[Group]) -> bool {
 /// Returns the ids of all processes of the container. This includes processes in nested groups,
 /// which a privileged container can create.
 #[must_use]
-pub fn processes(groups: &[Group]) -> BTreeSet<u32> {
+pub fn processes(groups: &[ControlGroup]) -> BTreeSet<u32> {
     let mut dirs: Vec<_> = groups.first().map(|group| group.dir.clone()).into_iter().collect();
     let mut processes = BTreeSet::new();
     while let Some(dir) = dirs.pop() {
@@ -153,9 +153,9 @@ mod tests {
     use super::*;
     use crate::container::{BlockLimit, BlockLimitKind};
 
-    fn group(dir: &Path, version: Version, controllers: &[&str]) -> Group {
+    fn group(dir: &Path, version: Version, controllers: &[&str]) -> ControlGroup {
         let controllers = controllers.iter().map(|name| (*name).to_owned()).collect();
-        Group { version, controllers, dir: dir.to_owned(), label: String::new(), settings: Vec::new() }
+        ControlGroup { version, controllers, dir: dir.to_owned(), label: String::new(), settings: Vec::new() }
     }
 
     #[test]

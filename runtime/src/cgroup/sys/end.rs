@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::thread;
 
-use super::{Group, REMOVE_PAUSE, REMOVE_TRIES, kill_all, members};
+use super::{ControlGroup, REMOVE_PAUSE, REMOVE_TRIES, kill_all, members};
 
 /// Maximum number of groups that [`end_all`] visits. Processes in further nested groups are killed
 /// only if the kernel has the file `cgroup.kill`, which works recursively.
@@ -14,7 +14,7 @@ const GROUPS_MAX: usize = 10_000;
 
 /// Kills all processes in the groups and their subgroups, and waits until the processes have ended.
 /// Gives up after two seconds, because any remaining processes are stuck in the kernel.
-pub fn end_all(groups: &[Group]) {
+pub fn end_all(groups: &[ControlGroup]) {
     for _ in 0..REMOVE_TRIES {
         let mut all = groups.to_vec();
         groups.iter().for_each(|group| add_children(group, &group.dir, &mut all));
@@ -26,10 +26,10 @@ pub fn end_all(groups: &[Group]) {
     }
 }
 
-fn add_children(group: &Group, dir: &Path, all: &mut Vec<Group>) {
+fn add_children(group: &ControlGroup, dir: &Path, all: &mut Vec<ControlGroup>) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|t| t.is_dir()) && all.len() < GROUPS_MAX {
-            all.push(Group { dir: entry.path(), ..group.clone() });
+            all.push(ControlGroup { dir: entry.path(), ..group.clone() });
             add_children(group, &entry.path(), all);
         }
     }

@@ -8,14 +8,14 @@ use std::path::Path;
 use rustix::fs::{CWD, Mode, OFlags, openat};
 
 use crate::cgroup::group::nested_dir;
-use crate::cgroup::{Group, Version};
+use crate::cgroup::{ControlGroup, Version};
 
 /// Opens the v2 group that contains process `pid` of a container. This is the container's group or
 /// a group below it.
 ///
 /// # Errors
 /// If the process is not in a group of this container, or if a system call fails.
-pub fn nested_group(groups: &[Group], pid: u32) -> io::Result<OwnedFd> {
+pub fn nested_group(groups: &[ControlGroup], pid: u32) -> io::Result<OwnedFd> {
     let memberships = fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
     let group = groups.iter().find(|group| group.version == Version::V2);
     let dir = group.and_then(|group| nested_dir(group, &memberships)).ok_or(io::ErrorKind::NotFound)?;

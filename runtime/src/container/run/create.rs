@@ -18,11 +18,11 @@ use super::registry::{Container, ContainerDirs, ContainerRecord, LiveState};
 use super::runtime::Runtime;
 use super::shim_connection::ShimConnection;
 use super::{devices, end, host_setup, limits, log_config, watch};
-use crate::cgroup::{DeviceAccess, Group, device_access};
+use crate::cgroup::{ControlGroup, DeviceAccess, device_access};
 use crate::container::{ContainerId, ContainerSpec, PublishedPort, RuntimeError, command, signal};
 use crate::image::Image;
 use crate::network::{DEFAULT_NETWORK, Lease};
-use crate::rootfs::{Overlay, targets};
+use crate::rootfs::{OverlayDirs, targets};
 use crate::shim::options::ShimOptions;
 use crate::shim::protocol::{ProcessId, ShimConfig, ShimReply, ShimState, WatchdogConfig, file};
 use crate::watchdog::{self, Watchdog};
@@ -32,7 +32,7 @@ struct ContainerBuilder<'a> {
     runtime: &'a Arc<Runtime>,
     id: &'a ContainerId,
     dirs: ContainerDirs,
-    groups: Vec<Group>,
+    groups: Vec<ControlGroup>,
 }
 
 /// Creates a container and registers it. If this fails, removes all parts of the container.
@@ -102,7 +102,7 @@ impl ContainerBuilder<'_> {
         // A volume of the image needs no directory if the user mounts something at the same path.
         let volumes = image.config.volumes.iter().filter(|path| !targets::is_covered(&spec.mounts, path));
         Ok(ShimConfig {
-            overlay: Overlay {
+            overlay: OverlayDirs {
                 layers: iter::once(host_setup::base_layer(&self.runtime.config.data_dir))
                     .chain(image.layers.iter().cloned())
                     .collect(),
@@ -190,7 +190,7 @@ impl ContainerBuilder<'_> {
 
     fn make_dirs(&self, shim_config: &ShimConfig) -> Result<(), RuntimeError> {
         let ContainerDirs { run, data, home } = &self.dirs;
-        let Overlay { upper, work, .. } = &shim_config.overlay;
+        let OverlayDirs { upper, work, .. } = &shim_config.overlay;
         fs::create_dir(run).map_err(file_error("create", run))?;
         match home {
             None => fs::create_dir(data).map_err(file_error("create", data))?,

@@ -11,7 +11,7 @@ use rustix::fs::{major, minor};
 use super::runtime::Runtime;
 use crate::cgroup::device_access::{own_rules_parent, parse_access, parse_rule, use_own_rules};
 use crate::cgroup::devices::DeviceRule;
-use crate::cgroup::{self, DeviceAccess, Group};
+use crate::cgroup::{self, ControlGroup, DeviceAccess};
 use crate::container::{ContainerSpec, Device, OptionError};
 use crate::rootfs::{DeviceNode, targets};
 
@@ -123,7 +123,7 @@ fn has_own_rules(spec: &ContainerSpec) -> bool {
 }
 
 /// Returns the cgroups of a container.
-pub(crate) fn groups(runtime: &Runtime, id: &str, spec: &ContainerSpec) -> Vec<Group> {
+pub(crate) fn groups(runtime: &Runtime, id: &str, spec: &ContainerSpec) -> Vec<ControlGroup> {
     let mut groups = cgroup::groups(&runtime.hierarchies, &runtime.config.cgroup_parent, id);
     if has_own_rules(spec) {
         use_own_rules(&mut groups);
@@ -132,7 +132,7 @@ pub(crate) fn groups(runtime: &Runtime, id: &str, spec: &ContainerSpec) -> Vec<G
 }
 
 /// Returns all cgroups that the container `id` can have. Some of these cgroups may not exist.
-pub(crate) fn possible_groups(runtime: &Runtime, id: &str) -> Vec<Group> {
+pub(crate) fn possible_groups(runtime: &Runtime, id: &str) -> Vec<ControlGroup> {
     let groups = cgroup::groups(&runtime.hierarchies, &runtime.config.cgroup_parent, id);
     let mut others = groups.clone();
     use_own_rules(&mut others);
@@ -142,7 +142,7 @@ pub(crate) fn possible_groups(runtime: &Runtime, id: &str) -> Vec<Group> {
 
 /// Returns all parent groups, including the second parent for containers with their own device
 /// rules.
-pub(crate) fn all_parents(runtime: &Runtime) -> Vec<Group> {
+pub(crate) fn all_parents(runtime: &Runtime) -> Vec<ControlGroup> {
     let mut parents = cgroup::parents(&runtime.hierarchies, &runtime.config.cgroup_parent);
     parents.extend(own_rules_parent(&parents).map(|(_, parent)| parent));
     parents

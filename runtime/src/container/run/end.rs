@@ -15,7 +15,7 @@ use super::create::file_error;
 use super::registry::{Container, ContainerDirs};
 use super::runtime::Runtime;
 use super::{endpoints, limits, watch};
-use crate::cgroup::{self, Group};
+use crate::cgroup::{self, ControlGroup};
 use crate::container::{ContainerId, ContainerStatus, Exit, RuntimeError};
 use crate::disk::TempPath;
 use crate::shim::protocol::{ShimReply, ShimRequest};
@@ -119,7 +119,7 @@ pub(crate) fn erase(
     runtime: &Runtime,
     id: &ContainerId,
     dirs: &ContainerDirs,
-    groups: &[Group],
+    groups: &[ControlGroup],
 ) -> Result<(), RuntimeError> {
     endpoints::unwire(runtime, id);
     // Remove the cgroups first, because this kills processes that may use the other parts. If one

@@ -14,7 +14,7 @@ use super::create::file_error;
 use super::registry::containers_dir;
 use super::runtime::Runtime;
 use crate::cgroup::device_access::{all_rules, own_rules_parent};
-use crate::cgroup::{self, CgroupError, DeviceAccess, DeviceControl, DeviceProgram, Group};
+use crate::cgroup::{self, CgroupError, ControlGroup, DeviceAccess, DeviceControl, DeviceProgram};
 use crate::container::{ContainerSpec, RuntimeConfig, RuntimeError, files};
 use crate::rootfs::mounts::{FILES, MOUNT_POINTS};
 
@@ -111,7 +111,7 @@ impl Runtime {
 
     /// Applies the device rules to the new cgroup of a container. Does nothing if the cgroup
     /// inherits the rules, or if the shim writes the rules.
-    pub(crate) fn restrict_devices(&self, groups: &[Group], access: &DeviceAccess) -> Result<(), RuntimeError> {
+    pub(crate) fn restrict_devices(&self, groups: &[ControlGroup], access: &DeviceAccess) -> Result<(), RuntimeError> {
         let restricted = match (cgroup::device_control(groups), access, self.device_program.get()) {
             (Some(DeviceControl::Inherited), DeviceAccess::Standard, _) => Ok(()),
             (Some(DeviceControl::Inherited), _, _) => self.ensure_own_rules_parent(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::create::file_error;
 use super::registry::{Container, ContainerRecord};
 use super::runtime::Runtime;
-use crate::cgroup::{self, CgroupError, Group, Limits};
+use crate::cgroup::{self, CgroupError, ControlGroup, Limits};
 use crate::container::{ContainerId, ContainerStatus, Resources, RuntimeError};
 use crate::disk;
 use crate::shim::protocol::file;
@@ -32,12 +32,13 @@ impl Runtime {
 pub(crate) fn limited_groups(
     runtime: &Runtime,
     id: &ContainerId,
-    groups: &[Group],
+    groups: &[ControlGroup],
     resources: &Resources,
-) -> Result<Vec<Group>, RuntimeError> {
+) -> Result<Vec<ControlGroup>, RuntimeError> {
     let devices = check(runtime, id, resources)?;
     let limits = Limits { resources, devices: &devices };
-    let limited = |group: &Group| Group { settings: cgroup::limits::initial(group, limits), ..group.clone() };
+    let limited =
+        |group: &ControlGroup| ControlGroup { settings: cgroup::limits::initial(group, limits), ..group.clone() };
     Ok(groups.iter().map(limited).collect())
 }
 

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use super::endpoints::Connections;
 use super::environment::HOSTNAME_LENGTH;
 use super::shim_connection::ShimConnection;
-use crate::cgroup::Group;
+use crate::cgroup::ControlGroup;
 use crate::container::{
     ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, Exit, NetworkMode, PublishedPort, Resources,
     RuntimeConfig, RuntimeError,
@@ -106,7 +106,7 @@ pub(crate) struct Container {
     pub(crate) id: ContainerId,
     pub(crate) dirs: ContainerDirs,
     pub(crate) record: ContainerRecord,
-    pub(crate) groups: Vec<Group>,
+    pub(crate) groups: Vec<ControlGroup>,
     pub(crate) live_state: Mutex<LiveState>,
     /// Connection to the shim. The lock is held during each request, so that the shim gets one
     /// request at a time.

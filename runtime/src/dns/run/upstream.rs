@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use super::super::answer::{ErrorCode, Transport, UDP_BYTES_MAX, error_answer, is_answer_to, is_server_failure};
+use super::super::answer::{ErrorCode, QueryTransport, UDP_BYTES_MAX, error_answer, is_answer_to, is_server_failure};
 use super::{DNS_ADDRESS, DNS_PORT, Upstreams};
 
 /// Maximum number of servers that are asked for one query, as in the C library. Further servers are
@@ -30,7 +30,7 @@ const LAST_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// reports the failure.
 pub(super) async fn forward(
     query: &[u8],
-    transport: Transport,
+    transport: QueryTransport,
     upstreams: Upstreams,
     container: &Arc<OwnedFd>,
 ) -> Vec<u8> {
@@ -64,12 +64,12 @@ async fn machine_servers() -> Vec<IpAddr> {
 /// Asks one server. Each query has a new socket with a random port, so an answer is hard to forge.
 async fn ask(
     query: &[u8],
-    transport: Transport,
+    transport: QueryTransport,
     server: SocketAddr,
     namespace: Option<&Arc<OwnedFd>>,
 ) -> io::Result<Vec<u8>> {
     let socket = open_socket(transport, server, namespace).await?;
-    if transport == Transport::Tcp {
+    if transport == QueryTransport::Tcp {
         let mut stream = TcpSocket::from_std_stream(socket.into()).connect(server).await?;
         write_message(&mut stream, query).await?;
         let answer = read_message(&mut stream).await?;
@@ -87,12 +87,12 @@ async fn ask(
 }
 
 async fn open_socket(
-    transport: Transport,
+    transport: QueryTransport,
     server: SocketAddr,
     namespace: Option<&Arc<OwnedFd>>,
 ) -> io::Result<OwnedFd> {
     let family = if server.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let kind = if transport == Transport::Tcp { SocketType::STREAM } else { SocketType::DGRAM };
+    let kind = if transport == QueryTransport::Tcp { SocketType::STREAM } else { SocketType::DGRAM };
     let open = move || Ok(socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?);
     match namespace.cloned() {
         Some(namespace) => tokio::task::spawn_blocking(move || in_namespace(namespace.as_fd(), open)).await?,

@@ -23,7 +23,7 @@ use super::walk::shown;
 use crate::disk::remove_tree_at;
 use crate::files::{FilesError, WriteOptions};
 use crate::image::ImageError;
-use crate::image::archive::{ArchiveRefusal, Budget, Limits, MemberPath, components};
+use crate::image::archive::{ArchiveLimits, ArchiveRefusal, Budget, MemberPath, components};
 use crate::image::disk::compression::{Compression, peek};
 use crate::image::disk::stream::{CountingReader, LimitedReader};
 use crate::image::disk::tar_reader::TarReader;
@@ -34,12 +34,12 @@ const BUFFER_BYTES: usize = 256 << 10;
 
 /// Limits for archives that users upload. There is no limit for the size, because users copy whole
 /// databases. The limit for the compression ratio is the same as for images.
-const LIMITS: Limits = Limits {
+const LIMITS: ArchiveLimits = ArchiveLimits {
     layer_bytes: u64::MAX,
     image_bytes: u64::MAX,
     members: u64::MAX,
     metadata_bytes: 256 << 20,
-    ..Limits::DEFAULT
+    ..ArchiveLimits::DEFAULT
 };
 
 /// Maximum number of bytes that are read after the end mark of an archive. `tar` adds up to 10 KiB

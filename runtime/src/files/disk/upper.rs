@@ -16,7 +16,7 @@ use super::tar_writer::TarWriter;
 use super::walk::{Walk, is_empty, shown};
 use crate::files::compare::{Fingerprint, MountPoints, change};
 use crate::files::member::{NewMember, NewMemberKind};
-use crate::files::{Change, ChangeKind, FilesError};
+use crate::files::{ChangeKind, FilesError, PathChange};
 
 /// Extended attribute that marks an opaque directory.
 const OPAQUE: &[u8] = b"trusted.overlay.opaque";
@@ -133,7 +133,7 @@ pub(crate) fn changes(
     upper: OwnedFd,
     image: BorrowedFd<'_>,
     mount_points: &MountPoints,
-) -> Result<Vec<Change>, FilesError> {
+) -> Result<Vec<PathChange>, FilesError> {
     let mut reader = UpperReader::new(upper, image, mount_points)?;
     let (mut changes, mut bytes) = (Vec::new(), 0);
     loop {
@@ -144,9 +144,9 @@ pub(crate) fn changes(
         }
         for file in found {
             let hidden = if file.is_opaque { removed_entries(&reader, &file)? } else { Vec::new() };
-            let own = Change { path: absolute(&file.path), kind: file.change.unwrap_or(ChangeKind::Modified) };
+            let own = PathChange { path: absolute(&file.path), kind: file.change.unwrap_or(ChangeKind::Modified) };
             for change in hidden.into_iter().chain([own]) {
-                bytes += change.path.len() + size_of::<Change>();
+                bytes += change.path.len() + size_of::<PathChange>();
                 changes.push(change);
             }
         }
@@ -158,7 +158,7 @@ pub(crate) fn changes(
 
 /// Returns the files of the image that the container has removed from this directory. The directory
 /// is opaque, so the writable layer has no whiteouts for these files.
-fn removed_entries(reader: &UpperReader<'_>, dir: &UpperFile) -> Result<Vec<Change>, FilesError> {
+fn removed_entries(reader: &UpperReader<'_>, dir: &UpperFile) -> Result<Vec<PathChange>, FilesError> {
     let failed =
         |error: rustix::io::Errno| FilesError::File { action: "compare", path: shown(&dir.path), source: error.into() };
     let Some(old) = reader.in_image(&dir.path).filter(FoundFile::is_dir) else { return Ok(Vec::new()) };
@@ -168,7 +168,7 @@ fn removed_entries(reader: &UpperReader<'_>, dir: &UpperFile) -> Result<Vec<Chan
         let name = entry.file_name();
         if !matches!(name.to_bytes(), b"." | b"..") && FoundFile::open(dir.file.fd.as_fd(), name).is_err() {
             let path = [&dir.path[..], b"/", name.to_bytes()].concat();
-            removed.push(Change { path: absolute(&path), kind: ChangeKind::Deleted });
+            removed.push(PathChange { path: absolute(&path), kind: ChangeKind::Deleted });
         }
     }
     Ok(removed)

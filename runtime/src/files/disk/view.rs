@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use crate::container::Mount;
 use crate::disk::remove_tree;
 use crate::files::{ContainerFiles, FilesError};
-use crate::rootfs::Overlay;
+use crate::rootfs::OverlayDirs;
 use crate::rootfs::sys::{MountedRoot, mount_root, open_root_only};
 
 /// Directory that overlayfs creates in its work directory for a volatile mount. The kernel refuses
@@ -67,7 +67,7 @@ impl RootView {
         let lock = lock_home(&files.home)?;
         let (upper, work) = (files.home.join("upper"), files.home.join("work"));
         let is_durable = prepare_home(&upper, &work).map_err(failed("prepare the writable layer"))?;
-        let overlay = Overlay { layers: lower_layers(files), upper, work, is_durable, target: PathBuf::new() };
+        let overlay = OverlayDirs { layers: lower_layers(files), upper, work, is_durable, target: PathBuf::new() };
         let mounted = mount_root(overlay, &files.mounts, files.is_read_only).map_err(failed("mount it"))?;
         Ok(Self::Locked { mounted, _lock: lock })
     }
@@ -76,7 +76,7 @@ impl RootView {
     /// volumes and other mounts in `mounts`.
     pub(crate) fn of_layers(layers: Vec<PathBuf>, mounts: &[Mount]) -> Result<Self, FilesError> {
         let (upper, work) = (PathBuf::new(), PathBuf::new());
-        let overlay = Overlay { layers, upper, work, is_durable: false, target: PathBuf::new() };
+        let overlay = OverlayDirs { layers, upper, work, is_durable: false, target: PathBuf::new() };
         mount_root(overlay, mounts, true).map(Self::ReadOnly).map_err(failed("mount it"))
     }
 

@@ -68,7 +68,7 @@ pub(crate) fn build(executable: &Path, temp: &TempPath) -> Result<BuiltinContent
     let stamp = source.metadata().and_then(|metadata| stamp_from(&metadata)).map_err(failed)?;
     let mtime = u64::try_from(stamp.mtime_seconds).unwrap_or(0);
     let other_files = other_files(mtime).map_err(failed)?;
-    let limits = crate::image::archive::Limits::DEFAULT;
+    let limits = crate::image::archive::ArchiveLimits::DEFAULT;
     let unpacked = unpack(&other_files[..], directory, &mut Budget::new(&limits), None)?;
     let copied = copy_executable(&mut source, &directory.join(PROGRAM), mtime);
     let file_bytes =

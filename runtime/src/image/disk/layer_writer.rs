@@ -20,7 +20,7 @@ use rustix::io::Errno;
 
 use crate::image::archive::{ArchiveRefusal, Budget, MemberPath};
 use crate::image::error::ImageError;
-use crate::image::header::{Device, MemberAttributes, MemberKind, TarMember};
+use crate::image::header::{DeviceHeader, MemberAttributes, MemberKind, TarMember};
 
 pub(super) const OPEN_DIRECTORY: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -222,7 +222,7 @@ impl LayerWriter {
     fn make_device(
         &mut self,
         path: &MemberPath,
-        device: Device,
+        device: DeviceHeader,
         attributes: &MemberAttributes,
     ) -> Result<(), WriteError> {
         let (_, name) = path.parent_and_name().ok_or(ArchiveRefusal::BadPath)?;

@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use tar::{Builder, EntryType, Header};
 
 use super::layer_writer::{OPAQUE, OPEN_DIRECTORY};
-use crate::image::archive::{ArchiveRefusal, DEPTH_MAX, Limits, keeps_xattr};
+use crate::image::archive::{ArchiveLimits, ArchiveRefusal, DEPTH_MAX, keeps_xattr};
 use crate::image::error::ImageError;
 
 /// Extended attributes with which overlayfs refers to files of lower layers. Such a file or
@@ -33,7 +33,7 @@ const NAME_BYTES: usize = 100;
 ///
 /// # Errors
 /// If a file cannot be read, if there are too many files, or if `output` fails.
-pub(crate) fn pack(directory: &Path, output: impl Write, limits: &Limits) -> Result<(), ImageError> {
+pub(crate) fn pack(directory: &Path, output: impl Write, limits: &ArchiveLimits) -> Result<(), ImageError> {
     let members_max = limits.members;
     let mut packer =
         Packer { tar: Builder::new(output), links: BTreeMap::new(), path: Vec::new(), members: 0, members_max };

@@ -306,7 +306,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::image::archive::{Budget, Limits};
+    use crate::image::archive::{ArchiveLimits, Budget};
     use crate::image::disk::unpack::unpack;
 
     /// Returns the header of a member, and its content with the padding.
@@ -330,7 +330,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let (layer, skeleton) = (temp.path().join("layer"), temp.path().join("skeleton"));
         fs::create_dir(&layer).unwrap();
-        unpack(tar, &layer, &mut Budget::new(&Limits::DEFAULT), Some(&skeleton)).unwrap();
+        unpack(tar, &layer, &mut Budget::new(&ArchiveLimits::DEFAULT), Some(&skeleton)).unwrap();
         let mut rebuilt = Vec::new();
         RebuiltArchive::open(&layer, &skeleton).unwrap().read_to_end(&mut rebuilt).unwrap();
         rebuilt
@@ -368,7 +368,7 @@ mod tests {
                 let next = [&tar[..], &member(&name, kind, &target, &content)].concat();
                 let temp = tempfile::tempdir().unwrap();
                 // Leave out the members that the store refuses.
-                if unpack(&next[..], temp.path(), &mut Budget::new(&Limits::DEFAULT), None).is_ok() {
+                if unpack(&next[..], temp.path(), &mut Budget::new(&ArchiveLimits::DEFAULT), None).is_ok() {
                     tar = next;
                 }
             }

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::io::{self, Read};
 use std::rc::Rc;
 
-use crate::image::archive::{ArchiveRefusal, Limits};
+use crate::image::archive::{ArchiveLimits, ArchiveRefusal};
 use crate::image::digest::{Digest, Hasher};
 
 /// A reader that counts the bytes of a stream, and optionally computes their digest.
@@ -53,7 +53,7 @@ pub(crate) struct LimitedReader<R> {
     pub(crate) bytes_max: u64,
     /// Number of compressed bytes that were read so far, or `None` if the stream is not compressed.
     pub(crate) compressed: Option<Rc<Cell<u64>>>,
-    pub(crate) limits: Limits,
+    pub(crate) limits: ArchiveLimits,
     pub(crate) count: u64,
 }
 

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::{ImageStore, store::State};
+use super::{ImageStore, store::ImageStoreState};
 use crate::disk::TempPath;
 use crate::image::archive::Budget;
 use crate::image::catalogue::{Catalogue, ImageRecord, LayerSize};
@@ -224,7 +224,7 @@ impl ImageStore {
     }
 }
 
-impl State {
+impl ImageStoreState {
     /// Returns, for each image, the containers that use the image.
     pub(super) fn users(&self) -> ImageUsers {
         let mut users = ImageUsers::default();

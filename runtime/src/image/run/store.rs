@@ -18,7 +18,7 @@ use skep_image_reference::{ImageReference, InvalidReference};
 use super::builtin::refers_to_builtin;
 use super::commit::{NewImage, StagedContent};
 use super::remove::ContainerImage;
-use crate::image::archive::{Budget, Limits};
+use crate::image::archive::{ArchiveLimits, Budget};
 use crate::image::catalogue::Catalogue;
 use crate::image::config::{Image, ImageConfig};
 use crate::image::digest::Digest;
@@ -39,17 +39,17 @@ pub struct ImageStore {
 #[derive(Debug)]
 pub(super) struct StoreInner {
     pub(super) dir: StoreDir,
-    pub(super) limits: Limits,
+    pub(super) limits: ArchiveLimits,
     pub(super) builtin_executable: PathBuf,
     /// This lock is held while the image `skep/hello` is made. So the image is made only once, even
     /// if many containers start at the same time.
     pub(super) builtin: Mutex<()>,
     pub(super) writer: Mutex<()>,
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<ImageStoreState>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct ImageStoreState {
     pub(super) catalogue: Arc<Catalogue>,
     /// The pinned images, by the id of the container that needs them.
     pub(super) pins: BTreeMap<String, BTreeSet<Digest>>,
@@ -66,12 +66,16 @@ impl ImageStore {
     /// # Errors
     /// If the directory cannot be created or read, or if the index is damaged.
     pub fn open(data_dir: &Path, builtin_executable: &Path) -> Result<Self, ImageError> {
-        Self::open_with(data_dir, builtin_executable, Limits::DEFAULT)
+        Self::open_with(data_dir, builtin_executable, ArchiveLimits::DEFAULT)
     }
 
-    pub(crate) fn open_with(data_dir: &Path, builtin_executable: &Path, limits: Limits) -> Result<Self, ImageError> {
+    pub(crate) fn open_with(
+        data_dir: &Path,
+        builtin_executable: &Path,
+        limits: ArchiveLimits,
+    ) -> Result<Self, ImageError> {
         let dir = StoreDir::open(data_dir)?;
-        let state = State { catalogue: Arc::new(dir.load_catalogue()?), ..State::default() };
+        let state = ImageStoreState { catalogue: Arc::new(dir.load_catalogue()?), ..ImageStoreState::default() };
         let inner = StoreInner {
             dir,
             limits,
@@ -214,7 +218,7 @@ impl ImageStore {
         whole.then(|| [blob, &layer].map(|digest| self.add_lease(&mut state, digest)))
     }
 
-    fn add_lease(&self, state: &mut State, digest: &Digest) -> ContentLease {
+    fn add_lease(&self, state: &mut ImageStoreState, digest: &Digest) -> ContentLease {
         *state.leases.entry(digest.clone()).or_default() += 1;
         ContentLease { store: self.clone(), digest: digest.clone() }
     }

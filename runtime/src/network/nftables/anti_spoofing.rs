@@ -31,7 +31,7 @@ use super::super::netlink::{Attributes, Message, attribute, attributes};
 use super::rule::{
     DIFFERENT, EQUAL, Expressions, META_IIFGROUP, META_L4PROTO, REGISTER, Rule, SECOND_WORD, SOURCE, SOURCE_IPV6,
 };
-use super::ruleset::{Chain, Hook};
+use super::ruleset::{Chain, NetfilterHook};
 use super::wire::{
     NFT_MSG_DELSETELEM, NFT_MSG_GETSETELEM, NFT_MSG_NEWSET, NFT_MSG_NEWSETELEM, NFTA_DATA_VALUE, NFTA_LIST_ELEM,
     NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_SET_ELEM_LIST_SET, NFTA_SET_ELEM_LIST_TABLE, NFTA_SET_ID,
@@ -185,7 +185,7 @@ pub(crate) fn chains(bridges: &[Bridge]) -> BTreeMap<String, Chain> {
         }
         frames.into_iter().map(|frame| Rule::Port(PortRule { group: group(&bridge.name), frame }))
     });
-    let hook = Hook { kind: "filter".to_owned(), number: 0, priority: FIRST, accepts: true };
+    let hook = NetfilterHook { kind: "filter".to_owned(), number: 0, priority: FIRST, accepts: true };
     BTreeMap::from([("guard".to_owned(), Chain { hook: Some(hook), rules: rules.collect() })])
 }
 

@@ -6,9 +6,9 @@ use std::fmt;
 
 use super::super::netlink::wire::{NLM_F_APPEND, NLM_F_CREATE};
 use super::super::netlink::{Attributes, Message};
-use super::super::ports::{Backend, PortKey, Ports};
+use super::super::ports::{PortBackend, PortKey, Ports};
 use super::rule::{PortMap, Rule, backend_bytes, key_bytes};
-use super::ruleset::{self, Chain, Hook};
+use super::ruleset::{self, Chain, NetfilterHook};
 use super::snapshot::{KernelChain, Snapshot};
 use super::wire::{
     NFT_DATA_VERDICT, NFT_GOTO, NFT_MSG_DELCHAIN, NFT_MSG_DELRULE, NFT_MSG_DELSETELEM, NFT_MSG_DELTABLE,
@@ -30,13 +30,13 @@ const MAP_NAME: &str = "__map%d";
 
 /// A change of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum TableChange {
     /// Creates the table if it does not exist.
     AddTable,
     /// Creates a map of ports.
     AddMap { map: PortMap },
     /// Creates a chain.
-    AddChain { chain: String, hook: Option<Hook> },
+    AddChain { chain: String, hook: Option<NetfilterHook> },
     /// Removes all rules of a chain.
     Flush { chain: String },
     /// Appends a rule to a chain.
@@ -49,7 +49,7 @@ pub(crate) enum Change {
     DeleteChain { chain: String },
 }
 
-impl fmt::Display for Change {
+impl fmt::Display for TableChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::AddTable => f.write_str("add the table"),
@@ -66,7 +66,7 @@ impl fmt::Display for Change {
 
 /// Returns the changes for the whole table. The changes add missing objects, replace wrong objects
 /// and remove unneeded objects.
-pub(crate) fn diff(base: &BTreeMap<String, Chain>, ports: &Ports, have: &Snapshot) -> Vec<Change> {
+pub(crate) fn diff(base: &BTreeMap<String, Chain>, ports: &Ports, have: &Snapshot) -> Vec<TableChange> {
     let mut changes = diff_base(base, have);
     let keys: BTreeSet<PortKey> = ports.keys().chain(have.ports.keys().copied()).collect();
     changes.extend(keys.iter().copied().flat_map(|key| diff_port(ports, have, key)));
@@ -78,12 +78,12 @@ pub(crate) fn diff(base: &BTreeMap<String, Chain>, ports: &Ports, have: &Snapsho
 
 /// Returns the changes for the table itself, its maps and its base chains. The maps come first,
 /// because rules refer to the maps.
-fn diff_base(base: &BTreeMap<String, Chain>, have: &Snapshot) -> Vec<Change> {
+fn diff_base(base: &BTreeMap<String, Chain>, have: &Snapshot) -> Vec<TableChange> {
     let mut changes = Vec::new();
     if !have.has_maps() {
-        changes.push(Change::AddTable);
+        changes.push(TableChange::AddTable);
         let missing = PortMap::ALL.into_iter().filter(|map| !have.maps.contains(map));
-        changes.extend(missing.map(|map| Change::AddMap { map }));
+        changes.extend(missing.map(|map| TableChange::AddMap { map }));
     }
     changes.extend(diff_chains(base, have));
     changes
@@ -91,7 +91,7 @@ fn diff_base(base: &BTreeMap<String, Chain>, have: &Snapshot) -> Vec<Change> {
 
 /// Returns the changes for these chains. Chains with a hook come last, because they jump to the
 /// chains without a hook.
-pub(crate) fn diff_chains(chains: &BTreeMap<String, Chain>, have: &Snapshot) -> Vec<Change> {
+pub(crate) fn diff_chains(chains: &BTreeMap<String, Chain>, have: &Snapshot) -> Vec<TableChange> {
     let (hooked, plain): (Vec<_>, Vec<_>) = chains.iter().partition(|(_, chain)| chain.hook.is_some());
     plain.into_iter().chain(hooked).flat_map(|(name, want)| diff_chain(name, want, have.chains.get(name))).collect()
 }
@@ -99,7 +99,7 @@ pub(crate) fn diff_chains(chains: &BTreeMap<String, Chain>, have: &Snapshot) -> 
 /// Returns the changes for one port. The number of changes does not depend on the other ports. A
 /// map element refers to the port's chain. So the chain is created before the element, and is
 /// removed after the element.
-pub(crate) fn diff_port(ports: &Ports, have: &Snapshot, key: PortKey) -> Vec<Change> {
+pub(crate) fn diff_port(ports: &Ports, have: &Snapshot, key: PortKey) -> Vec<TableChange> {
     let name = ruleset::chain_name(key);
     let listed = have.ports.get(&key);
     let kernel = have.chains.get(&name);
@@ -107,20 +107,20 @@ pub(crate) fn diff_port(ports: &Ports, have: &Snapshot, key: PortKey) -> Vec<Cha
         Some(want) => {
             let mut changes = diff_chain(&name, &want, kernel);
             if listed != Some(&name) {
-                changes.extend(listed.map(|_| Change::DeletePort { key }));
-                changes.push(Change::AddPort { key, chain: name });
+                changes.extend(listed.map(|_| TableChange::DeletePort { key }));
+                changes.push(TableChange::AddPort { key, chain: name });
             }
             changes
         }
         None => {
-            let mut changes: Vec<Change> = listed.map(|_| Change::DeletePort { key }).into_iter().collect();
+            let mut changes: Vec<TableChange> = listed.map(|_| TableChange::DeletePort { key }).into_iter().collect();
             changes.extend(kernel.into_iter().flat_map(|_| delete_chain(&name)));
             changes
         }
     }
 }
 
-fn diff_chain(name: &str, want: &Chain, have: Option<&KernelChain>) -> Vec<Change> {
+fn diff_chain(name: &str, want: &Chain, have: Option<&KernelChain>) -> Vec<TableChange> {
     let chain = || name.to_owned();
     let has_same_hook = have.is_some_and(|h| h.hook == want.hook);
     let has_same_rules =
@@ -130,43 +130,43 @@ fn diff_chain(name: &str, want: &Chain, have: Option<&KernelChain>) -> Vec<Chang
     }
     let mut changes = Vec::new();
     if have.is_some_and(|h| !h.tags.is_empty()) {
-        changes.push(Change::Flush { chain: chain() });
+        changes.push(TableChange::Flush { chain: chain() });
     }
     if !has_same_hook {
-        changes.extend(have.map(|_| Change::DeleteChain { chain: chain() }));
-        changes.push(Change::AddChain { chain: chain(), hook: want.hook.clone() });
+        changes.extend(have.map(|_| TableChange::DeleteChain { chain: chain() }));
+        changes.push(TableChange::AddChain { chain: chain(), hook: want.hook.clone() });
     }
-    changes.extend(want.rules.iter().map(|rule| Change::AddRule { chain: chain(), rule: rule.clone() }));
+    changes.extend(want.rules.iter().map(|rule| TableChange::AddRule { chain: chain(), rule: rule.clone() }));
     changes
 }
 
 /// Returns the changes that remove a chain. The chain is emptied first, because the kernel removes
 /// only empty chains.
-fn delete_chain(name: &str) -> [Change; 2] {
-    [Change::Flush { chain: name.to_owned() }, Change::DeleteChain { chain: name.to_owned() }]
+fn delete_chain(name: &str) -> [TableChange; 2] {
+    [TableChange::Flush { chain: name.to_owned() }, TableChange::DeleteChain { chain: name.to_owned() }]
 }
 
 impl Snapshot {
     /// Applies a change to the snapshot, in the same way as the kernel applies the change to the
     /// table.
-    pub(crate) fn apply(&mut self, change: &Change) {
+    pub(crate) fn apply(&mut self, change: &TableChange) {
         match change {
-            Change::AddTable => {}
-            Change::AddMap { map } => {
+            TableChange::AddTable => {}
+            TableChange::AddMap { map } => {
                 self.maps.insert(*map);
             }
-            Change::AddChain { chain, hook } => {
+            TableChange::AddChain { chain, hook } => {
                 self.chains.insert(chain.clone(), KernelChain { hook: hook.clone(), tags: Vec::new() });
             }
-            Change::Flush { chain } => self.chains.entry(chain.clone()).or_default().tags.clear(),
-            Change::AddRule { chain, rule } => self.chains.entry(chain.clone()).or_default().tags.push(rule.tag()),
-            Change::DeletePort { key } => {
+            TableChange::Flush { chain } => self.chains.entry(chain.clone()).or_default().tags.clear(),
+            TableChange::AddRule { chain, rule } => self.chains.entry(chain.clone()).or_default().tags.push(rule.tag()),
+            TableChange::DeletePort { key } => {
                 self.ports.remove(key);
             }
-            Change::AddPort { key, chain } => {
+            TableChange::AddPort { key, chain } => {
                 self.ports.insert(*key, chain.clone());
             }
-            Change::DeleteChain { chain } => {
+            TableChange::DeleteChain { chain } => {
                 self.chains.remove(chain);
             }
         }
@@ -176,19 +176,19 @@ impl Snapshot {
 /// Returns the messages for one change. If the change creates a map, `set` is the number of this
 /// map. The other messages refer to the map by this number, so each change in a batch needs a
 /// different number.
-pub(crate) fn encode(table: &str, change: &Change, set: u32) -> Vec<Message> {
+pub(crate) fn encode(table: &str, change: &TableChange, set: u32) -> Vec<Message> {
     match change {
-        Change::AddTable => vec![new_table(table)],
-        Change::AddMap { map } => vec![new_map(table, *map, set)],
-        Change::AddChain { chain, hook } => vec![new_chain(table, chain, hook.as_ref())],
-        Change::Flush { chain } => {
+        TableChange::AddTable => vec![new_table(table)],
+        TableChange::AddMap { map } => vec![new_map(table, *map, set)],
+        TableChange::AddChain { chain, hook } => vec![new_chain(table, chain, hook.as_ref())],
+        TableChange::Flush { chain } => {
             let attributes = Attributes::new().text(NFTA_RULE_TABLE, table).text(NFTA_RULE_CHAIN, chain);
             vec![message(NFT_MSG_DELRULE, 0, &attributes)]
         }
-        Change::AddRule { chain, rule } => new_rule(table, chain, rule, set),
-        Change::DeletePort { key } => vec![port_element(NFT_MSG_DELSETELEM, table, *key, None)],
-        Change::AddPort { key, chain } => vec![port_element(NFT_MSG_NEWSETELEM, table, *key, Some(chain))],
-        Change::DeleteChain { chain } => {
+        TableChange::AddRule { chain, rule } => new_rule(table, chain, rule, set),
+        TableChange::DeletePort { key } => vec![port_element(NFT_MSG_DELSETELEM, table, *key, None)],
+        TableChange::AddPort { key, chain } => vec![port_element(NFT_MSG_NEWSETELEM, table, *key, Some(chain))],
+        TableChange::DeleteChain { chain } => {
             let attributes = Attributes::new().text(NFTA_CHAIN_TABLE, table).text(NFTA_CHAIN_NAME, chain);
             vec![message(NFT_MSG_DELCHAIN, 0, &attributes)]
         }
@@ -221,7 +221,7 @@ fn new_map(table: &str, map: PortMap, set: u32) -> Message {
     message(NFT_MSG_NEWSET, NLM_F_CREATE, &attributes)
 }
 
-fn new_chain(table: &str, chain: &str, hook: Option<&Hook>) -> Message {
+fn new_chain(table: &str, chain: &str, hook: Option<&NetfilterHook>) -> Message {
     let attributes = Attributes::new().text(NFTA_CHAIN_TABLE, table).text(NFTA_CHAIN_NAME, chain);
     let attributes = match hook {
         None => attributes,
@@ -253,7 +253,7 @@ fn new_rule(table: &str, chain: &str, rule: &Rule, set: u32) -> Vec<Message> {
     messages
 }
 
-fn balance_map(table: &str, set: u32, backends: &[Backend]) -> Vec<Message> {
+fn balance_map(table: &str, set: u32, backends: &[PortBackend]) -> Vec<Message> {
     // Only the program `nft` uses this information, when it prints the map. The keys have the
     // machine's byte order (1), and the data has network byte order (2).
     let byte_orders = [[0, 4], [1, 0], [0, 0], [1, 4], [2, 0], [0, 0]].concat();
@@ -267,12 +267,12 @@ fn balance_map(table: &str, set: u32, backends: &[Backend]) -> Vec<Message> {
         .be32(NFTA_SET_DATA_LEN, 8)
         .be32(NFTA_SET_ID, set)
         .bytes(NFTA_SET_USERDATA, &byte_orders);
-    let numbered: Vec<(u32, Backend)> = (0..).zip(backends.iter().copied()).collect();
+    let numbered: Vec<(u32, PortBackend)> = (0..).zip(backends.iter().copied()).collect();
     let elements = numbered.chunks(ELEMENTS_MAX).map(|chunk| balance_elements(table, set, chunk));
     std::iter::once(message(NFT_MSG_NEWSET, NLM_F_CREATE, &attributes)).chain(elements).collect()
 }
 
-fn balance_elements(table: &str, set: u32, backends: &[(u32, Backend)]) -> Message {
+fn balance_elements(table: &str, set: u32, backends: &[(u32, PortBackend)]) -> Message {
     let list = backends.iter().fold(Attributes::new(), |list, (number, backend)| {
         let key = value(&number.to_ne_bytes());
         let data = value(&backend_bytes(*backend));
@@ -368,7 +368,10 @@ mod tests {
         let mut have = Snapshot::default();
         repair(&mut have, &ports);
         have.maps.remove(&PortMap::OneAddress);
-        assert_eq!(diff(&base(), &ports, &have), [Change::AddTable, Change::AddMap { map: PortMap::OneAddress }]);
+        assert_eq!(
+            diff(&base(), &ports, &have),
+            [TableChange::AddTable, TableChange::AddMap { map: PortMap::OneAddress }]
+        );
     }
 
     #[test]
@@ -377,7 +380,7 @@ mod tests {
         repair(&mut have, &Ports::default());
         have.chains.get_mut("postrouting").unwrap().tags.remove(1);
         let changes = diff(&base(), &Ports::default(), &have);
-        assert_eq!(changes.first(), Some(&Change::Flush { chain: "postrouting".into() }));
+        assert_eq!(changes.first(), Some(&TableChange::Flush { chain: "postrouting".into() }));
         assert_eq!(changes.len(), 4);
     }
 

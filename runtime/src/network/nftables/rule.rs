@@ -7,7 +7,7 @@ use ipnet::{IpNet, Ipv4Net};
 
 use super::super::bridge::{GROUP, octets};
 use super::super::netlink::Attributes;
-use super::super::ports::{ANY, Backend, PortKey};
+use super::super::ports::{ANY, PortBackend, PortKey};
 use super::anti_spoofing::PortRule;
 use super::wire::{self, NFTA_LIST_ELEM, value, verdict};
 use crate::container::Protocol;
@@ -80,7 +80,7 @@ pub(crate) enum Rule {
     /// Sends a packet for this machine to the chain for the packet's destination port.
     Dispatch,
     /// Distributes new connections over the backends by round robin.
-    Balance { key: PortKey, backends: Vec<Backend> },
+    Balance { key: PortKey, backends: Vec<PortBackend> },
     /// Applies to packets that leave the container network. Replaces their source address with the
     /// address of this machine.
     MasqueradeOut { bridge: String, subnet: IpNet },
@@ -335,7 +335,7 @@ fn balance(key: PortKey, backends: usize, (map, set): (&str, u32)) -> Expression
 
 /// Encodes a backend as a value of the balancing map: address and port, each in one word, in
 /// network byte order.
-pub(crate) fn backend_bytes(backend: Backend) -> [u8; 8] {
+pub(crate) fn backend_bytes(backend: PortBackend) -> [u8; 8] {
     let ([a, b, c, d], [high, low]) = (backend.address.octets(), backend.port.to_be_bytes());
     [a, b, c, d, high, low, 0, 0]
 }
@@ -389,9 +389,9 @@ mod tests {
     #[test]
     fn different_firewall_rules_have_different_comments() {
         let key = PortKey { protocol: Protocol::Tcp, port: 80, address: ANY };
-        let backend = Backend { address: Ipv4Addr::new(10, 0, 0, 2), port: 80 };
+        let backend = PortBackend { address: Ipv4Addr::new(10, 0, 0, 2), port: 80 };
         let one = Rule::Balance { key, backends: vec![backend] };
-        let two = Rule::Balance { key, backends: vec![backend, Backend { port: 81, ..backend }] };
+        let two = Rule::Balance { key, backends: vec![backend, PortBackend { port: 81, ..backend }] };
         assert_ne!(one.tag(), two.tag());
         assert_eq!(one.tag(), one.clone().tag());
     }

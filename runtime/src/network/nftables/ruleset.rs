@@ -13,7 +13,7 @@ use super::wire::{NF_INET_FORWARD, NF_INET_LOCAL_OUT, NF_INET_POST_ROUTING, NF_I
 
 /// The hook of a base chain, which determines when the kernel runs the chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Hook {
+pub(crate) struct NetfilterHook {
     /// Type of the chain: `nat` or `filter`.
     pub(crate) kind: String,
     /// Number of the netfilter hook.
@@ -28,7 +28,7 @@ pub(crate) struct Hook {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Chain {
     /// The hook, or `None` for a chain that runs only when another chain jumps to it.
-    pub(crate) hook: Option<Hook>,
+    pub(crate) hook: Option<NetfilterHook>,
     /// The rules in their order.
     pub(crate) rules: Vec<Rule>,
 }
@@ -150,6 +150,6 @@ pub(crate) fn chain_name(key: PortKey) -> String {
 }
 
 fn hooked(name: &str, kind: &str, (number, priority): (u32, i32), rules: Vec<Rule>) -> (String, Chain) {
-    let hook = Hook { kind: kind.to_owned(), number, priority, accepts: true };
+    let hook = NetfilterHook { kind: kind.to_owned(), number, priority, accepts: true };
     (name.to_owned(), Chain { hook: Some(hook), rules })
 }

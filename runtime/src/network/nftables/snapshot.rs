@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::super::netlink::{Attributes, Message, attribute, attributes, text};
 use super::super::ports::PortKey;
 use super::rule::{PortMap, key_from_bytes};
-use super::ruleset::Hook;
+use super::ruleset::NetfilterHook;
 use super::wire::{
     NFT_MSG_GETCHAIN, NFT_MSG_GETGEN, NFT_MSG_GETRULE, NFT_MSG_GETSETELEM, NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME,
     NFTA_CHAIN_POLICY, NFTA_CHAIN_TABLE, NFTA_CHAIN_TYPE, NFTA_DATA_VALUE, NFTA_DATA_VERDICT, NFTA_GEN_ID,
@@ -18,7 +18,7 @@ use super::wire::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KernelChain {
     /// The hook, or `None` for a chain that runs only when another chain jumps to it.
-    pub(crate) hook: Option<Hook>,
+    pub(crate) hook: Option<NetfilterHook>,
     /// Comments of the rules, in the order of the rules. A rule of another program may have an
     /// empty comment. The comments of our rules are never empty.
     pub(crate) tags: Vec<String>,
@@ -50,7 +50,7 @@ pub(crate) struct ListedChain {
     /// Name of the chain.
     pub(crate) name: String,
     /// The hook, or `None` for a chain that runs only when another chain jumps to it.
-    pub(crate) hook: Option<Hook>,
+    pub(crate) hook: Option<NetfilterHook>,
 }
 
 /// A rule of any chain.
@@ -110,8 +110,8 @@ pub(crate) fn parse_chain(body: &[u8]) -> Option<ListedChain> {
     })
 }
 
-fn parse_hook(hook: &[u8], chain: &[u8]) -> Option<Hook> {
-    Some(Hook {
+fn parse_hook(hook: &[u8], chain: &[u8]) -> Option<NetfilterHook> {
+    Some(NetfilterHook {
         kind: text(attribute(chain, NFTA_CHAIN_TYPE)?).to_owned(),
         number: big(attribute(hook, NFTA_HOOK_HOOKNUM)?)?,
         priority: big(attribute(hook, NFTA_HOOK_PRIORITY)?)?.cast_signed(),

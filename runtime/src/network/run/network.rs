@@ -12,7 +12,7 @@ use super::super::{
 };
 use super::inside::Inside;
 use super::machine_links::MachineLinks;
-use super::state::State;
+use super::state::NetworkState;
 use crate::container::{ContainerId, PublishedPort};
 
 /// Names and addresses of the default network on this machine.
@@ -56,7 +56,7 @@ fn built_in(id: &str, bridge_name: String, address: Ipv4Net) -> NetworkSpec {
 #[derive(Debug)]
 pub struct Network {
     config: NetworkConfig,
-    state: Mutex<State>,
+    state: Mutex<NetworkState>,
 }
 
 /// Methods for networks.
@@ -65,7 +65,7 @@ impl Network {
     /// are first needed.
     #[must_use]
     pub fn new(config: NetworkConfig) -> Self {
-        let state = Mutex::new(State::new(&config));
+        let state = Mutex::new(NetworkState::new(&config));
         Self { config, state }
     }
 
@@ -142,7 +142,7 @@ impl Network {
     pub fn remove_all(&self) -> Result<(), NetworkError> {
         let mut state = self.state.lock();
         let removed = state.remove_all();
-        *state = State::new(&self.config);
+        *state = NetworkState::new(&self.config);
         removed
     }
 }

@@ -31,7 +31,7 @@ use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use super::super::ports::Backend;
+use super::super::ports::PortBackend;
 use super::super::sys::{self, DatagramPath};
 use crate::container::Protocol;
 use crate::container::run::sys::watch_readable;
@@ -85,7 +85,12 @@ impl Relay {
 
     /// Accepts clients on a bound IPv6 socket, and distributes them over the backends by round
     /// robin. The relay thread must already run.
-    pub(crate) fn serve(&self, protocol: Protocol, socket: OwnedFd, backends: Vec<Backend>) -> io::Result<RelayedPort> {
+    pub(crate) fn serve(
+        &self,
+        protocol: Protocol,
+        socket: OwnedFd,
+        backends: Vec<PortBackend>,
+    ) -> io::Result<RelayedPort> {
         let (_, table) = self.0.as_ref().ok_or(io::ErrorKind::NotConnected)?;
         let socket = if protocol == Protocol::Udp { PortSocket::Udp(socket) } else { PortSocket::Tcp(socket.into()) };
         let free = Arc::new(Semaphore::new(CONNECTIONS_MAX));
@@ -116,7 +121,7 @@ pub(crate) struct RelayedPort {
 
 impl RelayedPort {
     /// Replaces the backends for new connections.
-    pub(crate) fn set_backends(&self, backends: Vec<Backend>) {
+    pub(crate) fn set_backends(&self, backends: Vec<PortBackend>) {
         if let Some(port) = self.table.ports.lock().get_mut(&self.number) {
             port.backends = backends;
         }
@@ -142,7 +147,7 @@ struct PortTable {
 #[derive(Debug)]
 struct ServedPort {
     socket: PortSocket,
-    backends: Vec<Backend>,
+    backends: Vec<PortBackend>,
     next: usize,
     /// Has one permit for each connection that can still be opened.
     free: Arc<Semaphore>,
@@ -167,7 +172,7 @@ impl AsFd for PortSocket {
 /// A UDP client of a port, with its own socket to a container.
 #[derive(Debug)]
 struct UdpClient {
-    backend: Backend,
+    backend: PortBackend,
     socket: Arc<UdpSocket>,
     answers: AbortHandle,
     last_sent: Instant,
@@ -258,7 +263,7 @@ fn serve_port(table: &Arc<PortTable>, number: u64, buffer: &mut [u8]) -> io::Res
 }
 
 impl ServedPort {
-    fn next_backend(&mut self) -> Option<Backend> {
+    fn next_backend(&mut self) -> Option<PortBackend> {
         self.next = self.next.wrapping_add(1);
         self.backends.get(self.next % self.backends.len().max(1)).copied()
     }
@@ -281,7 +286,7 @@ impl ServedPort {
     }
 }
 
-async fn relay_connection(mut client: TcpStream, backend: Backend) -> io::Result<()> {
+async fn relay_connection(mut client: TcpStream, backend: PortBackend) -> io::Result<()> {
     let mut container = timeout(CONNECT_MAX, TcpStream::connect((backend.address, backend.port))).await??;
     for stream in [&client, &container] {
         stream.set_nodelay(true)?;
@@ -293,7 +298,12 @@ async fn relay_connection(mut client: TcpStream, backend: Backend) -> io::Result
 }
 
 /// Opens a socket for a client, and starts to relay the answers of the container.
-fn connect_client(table: &Arc<PortTable>, number: u64, path: DatagramPath, backend: Backend) -> io::Result<UdpClient> {
+fn connect_client(
+    table: &Arc<PortTable>,
+    number: u64,
+    path: DatagramPath,
+    backend: PortBackend,
+) -> io::Result<UdpClient> {
     let socket = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect((backend.address, backend.port))?;
     socket.set_nonblocking(true)?;

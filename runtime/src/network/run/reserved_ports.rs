@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
 use super::super::NetworkError;
-use super::super::ports::{Backend, PortKey, Ports};
+use super::super::ports::{PortBackend, PortKey, Ports};
 use super::super::sys;
 use super::relay::{Relay, RelayedPort};
 use crate::container::{Protocol, PublishedPort};
@@ -95,7 +95,7 @@ impl ReservedPorts {
         }
     }
 
-    fn serve(&mut self, key: PortKey, backends: Vec<Backend>) {
+    fn serve(&mut self, key: PortKey, backends: Vec<PortBackend>) {
         let reservation = match self.by_key.remove(&key) {
             Some(Reservation::Socket(socket)) => {
                 match socket.try_clone().and_then(|copy| self.relay.serve(key.protocol, copy, backends)) {

@@ -18,7 +18,7 @@ use super::table::Table;
 use crate::container::{ContainerId, Protocol};
 
 #[derive(Debug)]
-pub(super) struct State {
+pub(super) struct NetworkState {
     pub(super) endpoints: EndpointTable,
     pub(super) ports: Ports,
     pub(super) reserved: ReservedPorts,
@@ -39,7 +39,7 @@ pub(super) struct State {
     restored: BTreeSet<ContainerId>,
 }
 
-impl State {
+impl NetworkState {
     pub(super) fn new(config: &NetworkConfig) -> Self {
         let mut state = Self {
             endpoints: EndpointTable::with_kept(&config.default_network()),

@@ -13,7 +13,7 @@ use super::super::net::{Socket, is_missing, is_unsupported};
 use super::super::netlink::Message;
 use super::super::netlink::wire::AF_INET;
 use super::super::nftables::anti_spoofing::{self, BRIDGE_FAMILY, OwnSet, PortAddress};
-use super::super::nftables::change::{self, Change};
+use super::super::nftables::change::{self, TableChange};
 use super::super::nftables::rule::PortMap;
 use super::super::nftables::ruleset::{self, Chain};
 use super::super::nftables::snapshot::{self, ListedChain, Snapshot};
@@ -274,12 +274,12 @@ impl Table {
 
     fn apply_ports(&mut self, ports: &Ports, keys: &BTreeSet<PortKey>) -> Result<(), NetworkError> {
         let snapshot = self.snapshot.get_or_insert_default();
-        let changes: Vec<Change> = keys.iter().flat_map(|key| change::diff_port(ports, snapshot, *key)).collect();
+        let changes: Vec<TableChange> = keys.iter().flat_map(|key| change::diff_port(ports, snapshot, *key)).collect();
         self.apply(&changes)
     }
 
     /// Sends the changes as one batch. After an error, the snapshot is discarded.
-    fn apply(&mut self, changes: &[Change]) -> Result<(), NetworkError> {
+    fn apply(&mut self, changes: &[TableChange]) -> Result<(), NetworkError> {
         let messages: Vec<(usize, Message)> = changes
             .iter()
             .zip(1_u32..)

@@ -20,7 +20,7 @@ use super::attributes::make_tree_readonly;
 use super::overlay::mount_overlay;
 use super::{mask, paths, run_step};
 use crate::container::{Mount, MountAccess, MountSource, Propagation};
-use crate::rootfs::{Overlay, RootStep, targets, tmpfs};
+use crate::rootfs::{OverlayDirs, RootStep, targets, tmpfs};
 
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
@@ -164,7 +164,13 @@ fn open_image(layers: &[PathBuf], subpath: &str, scratch: &Path) -> io::Result<O
         return open(only);
     }
     let (upper, work) = (PathBuf::new(), PathBuf::new());
-    mount_overlay(&Overlay { layers: layers.to_vec(), upper, work, is_durable: false, target: scratch.to_owned() })?;
+    mount_overlay(&OverlayDirs {
+        layers: layers.to_vec(),
+        upper,
+        work,
+        is_durable: false,
+        target: scratch.to_owned(),
+    })?;
     let opened = open(scratch);
     unmount(scratch, UnmountFlags::DETACH)?;
     opened

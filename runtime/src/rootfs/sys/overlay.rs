@@ -15,11 +15,11 @@ use rustix::mount::{
 };
 use rustix::process::chdir;
 
-use crate::rootfs::Overlay;
+use crate::rootfs::OverlayDirs;
 use crate::rootfs::mounts::supports_lowerdir_append;
 
 /// Mounts the layers on `overlay.target`. May change the working directory.
-pub(super) fn mount_overlay(overlay: &Overlay) -> io::Result<()> {
+pub(super) fn mount_overlay(overlay: &OverlayDirs) -> io::Result<()> {
     // Check the version of the kernel instead of trying the new call, because older kernels would
     // log an error each time.
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
@@ -35,7 +35,7 @@ const VOLATILE: &str = "volatile";
 /// succeed during that time.
 const DURABLE: (&str, &str) = ("index", "off");
 
-fn mount_layers(overlay: &Overlay) -> io::Result<()> {
+fn mount_layers(overlay: &OverlayDirs) -> io::Result<()> {
     let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
     // The programs `df` and `mount` show this source, and some programs search for the word
     // `overlay` there.
@@ -64,7 +64,7 @@ const OPTIONS_MAX: usize = 4095;
 /// Mounts the overlay on kernels without `lowerdir+`. Layer paths are relative to their common
 /// parent, so that the options fit into 4 KiB. If the options still do not fit, symbolic links give
 /// the layers shorter names.
-fn mount_in_one_call(overlay: &Overlay) -> io::Result<()> {
+fn mount_in_one_call(overlay: &OverlayDirs) -> io::Result<()> {
     let parent = overlay.layers.last().and_then(|l| l.parent()).unwrap_or(Path::new("/"));
     chdir(parent)?;
     let short = |layer: &PathBuf| escaped(layer.strip_prefix(parent).unwrap_or(layer));
@@ -77,7 +77,7 @@ fn mount_in_one_call(overlay: &Overlay) -> io::Result<()> {
     Ok(mount("overlay", &overlay.target, "overlay", MountFlags::empty(), Some(options.as_c_str()))?)
 }
 
-fn one_call_options(overlay: &Overlay, layers: &[Vec<u8>]) -> Vec<u8> {
+fn one_call_options(overlay: &OverlayDirs, layers: &[Vec<u8>]) -> Vec<u8> {
     let lower = [b"lowerdir=".as_slice(), &layers.join(&b':')].concat();
     if overlay.upper.as_os_str().is_empty() {
         return lower;
@@ -91,7 +91,7 @@ fn one_call_options(overlay: &Overlay, layers: &[Vec<u8>]) -> Vec<u8> {
 /// contains these links. The name of each link is a number, so that the option string is short. The
 /// links are on a memory filesystem below the mount point of the new root, so they disappear with
 /// the old root.
-fn link_layers(overlay: &Overlay) -> io::Result<Vec<Vec<u8>>> {
+fn link_layers(overlay: &OverlayDirs) -> io::Result<Vec<Vec<u8>>> {
     mount("tmpfs", &overlay.target, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, None)?;
     chdir(&overlay.target)?;
     let layers = overlay.layers.iter().rev().enumerate();

@@ -21,7 +21,7 @@ use super::attributes::make_tree_readonly;
 use super::overlay::mount_overlay;
 use super::{enter_root, make_private, make_root_readonly, paths};
 use crate::container::{Mount, MountAccess, MountSource};
-use crate::rootfs::Overlay;
+use crate::rootfs::OverlayDirs;
 
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
@@ -47,7 +47,7 @@ pub struct MountedRoot {
 ///
 /// # Errors
 /// If a source does not exist, or if a system call fails. The error says which step has failed.
-pub fn mount_root(mut overlay: Overlay, mounts: &[Mount], is_read_only: bool) -> io::Result<MountedRoot> {
+pub fn mount_root(mut overlay: OverlayDirs, mounts: &[Mount], is_read_only: bool) -> io::Result<MountedRoot> {
     on_own_thread(|| {
         nix::sched::unshare(CloneFlags::CLONE_NEWNS)?;
         let namespace = File::open("/proc/thread-self/ns/mnt")?;
@@ -131,7 +131,13 @@ fn open_image(layers: &[PathBuf], subpath: &str, scratch: &Path) -> io::Result<O
         return open_source(only, subpath, false);
     }
     let (upper, work) = (PathBuf::new(), PathBuf::new());
-    mount_overlay(&Overlay { layers: layers.to_vec(), upper, work, is_durable: false, target: scratch.to_owned() })?;
+    mount_overlay(&OverlayDirs {
+        layers: layers.to_vec(),
+        upper,
+        work,
+        is_durable: false,
+        target: scratch.to_owned(),
+    })?;
     let source = open_source(scratch, subpath, false);
     unmount(scratch, UnmountFlags::DETACH)?;
     source

@@ -17,7 +17,7 @@ use super::init::Init;
 use super::options::{self, OpenedMounts};
 use super::output::{READ_MAX, output_pipe};
 use super::supervise::{InitProcess, Shim};
-use crate::cgroup::{self, Group, Version};
+use crate::cgroup::{self, ControlGroup, Version};
 use crate::container::{StdinMode, TerminalSize};
 use crate::shim::net;
 use crate::shim::protocol::{self, Failure, PIECE_MAX, ProcessId, ShimConfig, ShimReply, file, start_ticks};
@@ -164,7 +164,7 @@ pub(super) struct OpenCgroups {
     pub(super) unified: Option<OwnedFd>,
 }
 
-pub(super) fn open_cgroups(groups: &[Group]) -> Result<OpenCgroups, Failure> {
+pub(super) fn open_cgroups(groups: &[ControlGroup]) -> Result<OpenCgroups, Failure> {
     let mut cgroups = OpenCgroups { join_files: Vec::new(), unified: None };
     for group in groups {
         match group.version {

@@ -28,7 +28,7 @@ use crate::shim::{net, sys};
 
 mod requests;
 
-use requests::Connections;
+use requests::ShimConnections;
 
 /// The container's init process, and the shim's ends of the pipes to this process.
 pub(super) struct InitProcess {
@@ -69,7 +69,7 @@ pub(super) struct Shim {
     /// output stream would end if the program temporarily closed its terminal.
     terminal: Vec<OwnedFd>,
     log: ContainerLog,
-    connections: Connections,
+    connections: ShimConnections,
     /// The exec programs. `None` until a user starts the first exec program, so that the shims of
     /// most containers need less memory.
     execs: Option<Execs>,
@@ -110,7 +110,7 @@ impl Shim {
             outputs: child.outputs.map(OutputStream::new),
             input: child.input,
             terminal: Vec::new(),
-            connections: Connections::new(sockets.0, sockets.1),
+            connections: ShimConnections::new(sockets.0, sockets.1),
             execs: None,
             failure: None,
             buffer,

@@ -6,12 +6,12 @@
 //! the template.
 
 use super::listing::Column;
-use crate::cli::format::template::{BranchKind, OperandKind, Pipeline, Template, TemplateNode, display};
+use crate::cli::format::template::{BranchKind, OperandKind, OutputTemplate, Pipeline, TemplateNode, display};
 
 /// Returns the text of the template, with a header in place of each action: `ID / NAME` for
 /// `{{.ID}} / {{.Name}}`. If an action has several fields, the first field selects the header. The
 /// text between `{{else}}` and `{{end}}` is left out.
-pub(super) fn header_line(template: &Template, columns: &[Column]) -> String {
+pub(super) fn header_line(template: &OutputTemplate, columns: &[Column]) -> String {
     let mut header = HeaderBuilder { columns, dots: Vec::new(), out: String::new() };
     header.nodes(template.nodes());
     header.out
@@ -143,7 +143,7 @@ mod tests {
             ("{{$x := .ID}}{{.Spec.Name}}", "NAME"),
         ];
         for (source, header) in cases {
-            let template = Template::parse_with_escapes(source).unwrap();
+            let template = OutputTemplate::parse_with_escapes(source).unwrap();
             assert_eq!(header_line(&template, COLUMNS), header, "{source}");
         }
     }

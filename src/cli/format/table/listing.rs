@@ -4,7 +4,7 @@ use super::fit::fitted;
 use super::header::header_line;
 use super::tabs::{align, align_text};
 use crate::cli::format::error::FormatError;
-use crate::cli::format::template::{Row, Template, display};
+use crate::cli::format::template::{OutputTemplate, Row, display};
 use serde_json::Value;
 
 /// A column of the default table.
@@ -22,11 +22,11 @@ pub(crate) enum Format {
     /// The default table.
     Table,
     /// A table with a column for each part of the template. Tabs separate the parts.
-    TableOf(Template),
+    TableOf(OutputTemplate),
     /// One line of JSON per row.
     Json,
     /// The output of a template, evaluated for each row.
-    Each(Template),
+    Each(OutputTemplate),
 }
 
 impl Format {
@@ -40,8 +40,8 @@ impl Format {
             _ if text.is_empty() => Ok(Self::Table),
             _ if text == "json" => Ok(Self::Json),
             Some(rest) if rest.trim().is_empty() => Ok(Self::Table),
-            Some(rest) => Ok(Self::TableOf(Template::parse_with_escapes(rest.trim_matches(' '))?)),
-            None => Ok(Self::Each(Template::parse_with_escapes(text)?)),
+            Some(rest) => Ok(Self::TableOf(OutputTemplate::parse_with_escapes(rest.trim_matches(' '))?)),
+            None => Ok(Self::Each(OutputTemplate::parse_with_escapes(text)?)),
         }
     }
 }
@@ -102,7 +102,7 @@ impl Listing {
         align(&lines)
     }
 
-    fn each(&self, template: &Template) -> Result<String, FormatError> {
+    fn each(&self, template: &OutputTemplate) -> Result<String, FormatError> {
         let mut out = String::new();
         for row in &self.rows {
             out.push_str(&template.render(row)?);

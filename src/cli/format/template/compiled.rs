@@ -36,12 +36,12 @@ impl Row {
 
 /// A parsed template. It is parsed once and evaluated once per row.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Template {
+pub(crate) struct OutputTemplate {
     source: String,
     nodes: Vec<TemplateNode>,
 }
 
-impl Template {
+impl OutputTemplate {
     /// Parses the template of `inspect --format`. Outside of `{{ }}`, a backslash is an ordinary
     /// character.
     ///

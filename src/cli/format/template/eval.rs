@@ -3,7 +3,8 @@
 use super::compiled::Row;
 use super::functions;
 use super::tree::{
-    BranchKind, LocatedProblem, Operand, OperandKind, Pipeline, Span, TemplateBranch, TemplateCommand, TemplateNode,
+    BranchKind, LocatedProblem, OperandKind, Pipeline, Span, TemplateBranch, TemplateCommand, TemplateNode,
+    TemplateOperand,
 };
 use super::value::{display, kind, truth};
 use crate::cli::format::error::ValueProblem;
@@ -214,7 +215,7 @@ impl<'v> Evaluator<'v> {
     /// exist.
     fn look_up<'t: 'v>(
         &mut self,
-        first: &'t Operand,
+        first: &'t TemplateOperand,
         arguments: &[SharedValue<'v>],
         dot: &SharedValue<'v>,
     ) -> EvalResult<SharedValue<'v>> {
@@ -231,7 +232,7 @@ impl<'v> Evaluator<'v> {
         }
     }
 
-    fn operand<'t: 'v>(&mut self, operand: &'t Operand, dot: &SharedValue<'v>) -> EvalResult<SharedValue<'v>> {
+    fn operand<'t: 'v>(&mut self, operand: &'t TemplateOperand, dot: &SharedValue<'v>) -> EvalResult<SharedValue<'v>> {
         let (start, names): (SharedValue<'v>, &[String]) = match &operand.kind {
             OperandKind::Literal(value) => (Cow::Borrowed(value), &[]),
             OperandKind::Field(names) => (dot.clone(), names),

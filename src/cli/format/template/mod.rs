@@ -23,7 +23,7 @@
 //! useful only in long templates. Instead of methods, a row can have *lookups*: `{{.Label "k"}}`
 //! returns the value of `k` in the lookup `Label`.
 //!
-//! *Where to read next*: [`Template`], then the files in the order above.
+//! *Where to read next*: [`OutputTemplate`], then the files in the order above.
 
 mod compiled;
 mod eval;
@@ -36,7 +36,7 @@ mod tests;
 mod tree;
 mod value;
 
-pub(crate) use compiled::{Row, Template};
+pub(crate) use compiled::{OutputTemplate, Row};
 pub(crate) use functions::MAX_WIDTH;
 pub(crate) use tree::{BranchKind, OperandKind, Pipeline, TemplateNode};
 pub(crate) use value::display;

@@ -3,7 +3,8 @@
 use super::functions;
 use super::lexer::{Lexeme, Token};
 use super::tree::{
-    BranchKind, LocatedProblem, Operand, OperandKind, Pipeline, Span, TemplateBranch, TemplateCommand, TemplateNode,
+    BranchKind, LocatedProblem, OperandKind, Pipeline, Span, TemplateBranch, TemplateCommand, TemplateNode,
+    TemplateOperand,
 };
 use crate::cli::format::error::SyntaxProblem;
 use serde_json::Value;
@@ -249,7 +250,7 @@ impl<'a> Parser<'a> {
         matches!(self.peek(), None | Some(Token::Close)) || self.is_sign(0, "|") || self.is_sign(0, ")")
     }
 
-    fn operand(&mut self) -> ParseResult<Operand> {
+    fn operand(&mut self) -> ParseResult<TemplateOperand> {
         let mut span = self.here();
         let kind = match self.peek() {
             Some(Token::Literal(value)) => OperandKind::Literal(value.clone()),
@@ -264,10 +265,10 @@ impl<'a> Parser<'a> {
         };
         self.next += 1;
         span.end = span.end.max(span.start);
-        Ok(Operand { span, kind })
+        Ok(TemplateOperand { span, kind })
     }
 
-    fn nested(&mut self) -> ParseResult<Operand> {
+    fn nested(&mut self) -> ParseResult<TemplateOperand> {
         let start = self.here().start;
         self.enter()?;
         self.next += 1;
@@ -284,7 +285,7 @@ impl<'a> Parser<'a> {
             self.next += 1;
         }
         self.depth -= 1;
-        Ok(Operand { span: Span { start, end }, kind: OperandKind::Nested(Box::new(pipeline), names) })
+        Ok(TemplateOperand { span: Span { start, end }, kind: OperandKind::Nested(Box::new(pipeline), names) })
     }
 
     fn word(&self, word: &str) -> ParseResult<OperandKind> {

@@ -1,6 +1,6 @@
 //! Tests of the template language.
 
-use super::{Row, Template};
+use super::{OutputTemplate, Row};
 use crate::cli::format::error::{FormatError, SyntaxProblem, ValueProblem};
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ fn row() -> Row {
 }
 
 fn show(source: &str) -> Result<String, FormatError> {
-    Template::parse_with_escapes(source)?.render(&row())
+    OutputTemplate::parse_with_escapes(source)?.render(&row())
 }
 
 fn check(cases: &[(&str, &str)]) {
@@ -57,7 +57,7 @@ fn template_fields_are_printed_like_in_go() {
 #[test]
 fn escaped_tab_in_a_list_template_is_printed_as_a_tab() {
     check(&[(r"{{.Name}}\t{{.ID}}\n", "web\tbnj2ap2i3evb\n"), (r#"{{"a\tb"}}{{`\t`}}"#, "a\tb\\t")]);
-    let plain = Template::parse(r"{{.Name}}\t").unwrap();
+    let plain = OutputTemplate::parse(r"{{.Name}}\t").unwrap();
     assert_eq!(plain.render(&row()).as_deref(), Ok(r"web\t"));
 }
 
@@ -192,7 +192,7 @@ fn error_for_a_missing_field_contains_the_existing_fields() {
         chain("{{.None.A}}"),
         "evaluate <.None.A> of the template at 1:3: can't evaluate field A of an empty value"
     );
-    let error = Template::parse("{{.nope}}").unwrap().render(&Row::new(json!({"lower": 1}))).unwrap_err();
+    let error = OutputTemplate::parse("{{.nope}}").unwrap().render(&Row::new(json!({"lower": 1}))).unwrap_err();
     assert!(matches!(error, FormatError::Evaluate { problem: ValueProblem::NoField { .. }, .. }), "{error}");
     // Only the row itself has lookups; its nested objects have none.
     assert!(chain("{{with .Spec}}{{.Label \"foo\"}}{{end}}").contains("can't evaluate field Label"));
@@ -272,7 +272,7 @@ fn nesting_depth_of_a_template_is_limited() {
 fn template_fails_after_too_many_evaluation_steps() {
     let list: Value = (0..100).collect();
     let source = format!("{}{}", "{{range $.L}}".repeat(8), "{{end}}".repeat(8));
-    let error = Template::parse(&source).unwrap().render(&Row::new(json!({ "L": list }))).unwrap_err();
+    let error = OutputTemplate::parse(&source).unwrap().render(&Row::new(json!({ "L": list }))).unwrap_err();
     assert!(matches!(error, FormatError::Evaluate { problem: ValueProblem::TooManySteps(_), .. }), "{error}");
 }
 

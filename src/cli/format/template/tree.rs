@@ -80,12 +80,12 @@ pub(crate) struct Pipeline {
 pub(crate) struct TemplateCommand {
     /// The operands; at least one. The first operand is called with the other operands as
     /// arguments.
-    pub(crate) operands: Vec<Operand>,
+    pub(crate) operands: Vec<TemplateOperand>,
 }
 
 /// A value in a command, and its position.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Operand {
+pub(crate) struct TemplateOperand {
     /// Position in the source.
     pub(crate) span: Span,
     /// Kind and value of the operand.

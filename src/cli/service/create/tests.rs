@@ -9,10 +9,10 @@ use super::*;
 #[derive(Debug, Parser)]
 struct TestCommand {
     #[command(flatten)]
-    flags: CreateFlags,
+    flags: ServiceCreateFlags,
 }
 
-fn parsed(line: &[&str]) -> Result<CreateFlags, clap::Error> {
+fn parsed(line: &[&str]) -> Result<ServiceCreateFlags, clap::Error> {
     TestCommand::try_parse_from([&["create"], line].concat()).map(|line| line.flags)
 }
 

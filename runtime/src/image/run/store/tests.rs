@@ -30,10 +30,10 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) fn new() -> Self {
-        Self::with(Limits::DEFAULT)
+        Self::with(ArchiveLimits::DEFAULT)
     }
 
-    pub(super) fn with(limits: Limits) -> Self {
+    pub(super) fn with(limits: ArchiveLimits) -> Self {
         let directory = TempDir::new().unwrap();
         fs::write(directory.path().join("program"), b"#!program one").unwrap();
         let store = ImageStore::open_with(directory.path(), &directory.path().join("program"), limits).unwrap();

@@ -36,7 +36,7 @@ struct Installed {
 
 /// A VXLAN device in the kernel.
 #[derive(Debug)]
-pub(super) struct Device {
+pub(super) struct VxlanDevice {
     name: String,
     pub(super) entries: Claims<EntryKey, Remote>,
     installed: Option<Installed>,
@@ -45,7 +45,7 @@ pub(super) struct Device {
     status: PartStatus,
 }
 
-impl Device {
+impl VxlanDevice {
     pub(super) fn new(name: String) -> Self {
         Self { name, entries: Claims::default(), installed: None, is_absent: false, status: PartStatus::default() }
     }

@@ -15,7 +15,7 @@ use super::super::tables::ingress;
 use super::super::tables::layout::TableFamily;
 use super::super::tables::listing::Tally;
 use super::super::{MeshError, MeshPart, routing};
-use super::device::{Device, LinkAccess};
+use super::device::{LinkAccess, VxlanDevice};
 use super::overlays::PeerRoute;
 use super::pass::{Depth, PartStatus, Pass};
 use super::ports::IngressPorts;
@@ -37,7 +37,7 @@ const FORWARDING: &str = "ingress forwarding";
 #[derive(Debug)]
 pub(super) struct Ingress {
     pub(super) ports: IngressPorts,
-    pub(super) device: Device,
+    pub(super) device: VxlanDevice,
     /// Whether any port was ever published. The tables stay after the last port is removed, because
     /// open connections to that port still need the tables.
     pub(super) is_used: bool,
@@ -55,7 +55,7 @@ pub(super) struct Ingress {
 
 impl Ingress {
     pub(super) fn new(names: &MeshNames, network: Arc<Network>) -> Self {
-        let mut device = Device::new(names.ingress_device());
+        let mut device = VxlanDevice::new(names.ingress_device());
         let (hop, hardware) = ANSWER_HOP;
         device.entries.set("", [(EntryKey::Neighbour(hop.into()), Remote { hardware, peer: None })].into());
         let table = |family| (KernelTable::new(family, names.table("ingress")), TableContent::default());

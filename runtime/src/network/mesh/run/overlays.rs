@@ -13,7 +13,7 @@ use super::super::model::{MeshNames, Overlay};
 use super::super::tables::content::{ContentChanges, TableContent};
 use super::super::tables::{balancer, guard};
 use super::super::{MeshError, MeshPart};
-use super::device::{self, Device, LinkAccess, Locate};
+use super::device::{self, LinkAccess, Locate, VxlanDevice};
 use super::pass::{Depth, Pass};
 use super::table::{KernelTable, WantedTable};
 use crate::container::ContainerId;
@@ -30,7 +30,7 @@ const FLOWS_TIME_MAX: Duration = Duration::from_millis(50);
 pub(super) struct OverlayState {
     /// `None` if only endpoints or balancers were set so far.
     pub(super) spec: Option<Overlay>,
-    pub(super) device: Device,
+    pub(super) device: VxlanDevice,
     /// The backends of each virtual address.
     pub(super) balancers: Claims<IpAddr, Vec<IpAddr>>,
     content: TableContent,
@@ -69,7 +69,7 @@ impl Overlays {
     pub(super) fn entry(&mut self, id: &str) -> &mut OverlayState {
         self.by_id.entry(id.to_owned()).or_insert_with(|| OverlayState {
             spec: None,
-            device: Device::new(String::new()),
+            device: VxlanDevice::new(String::new()),
             balancers: Claims::default(),
             content: TableContent::default(),
         })
@@ -87,7 +87,7 @@ impl Overlays {
             Some(_) if spec == old => return,
             Some(spec) => {
                 let entries = std::mem::take(&mut overlay.device.entries);
-                overlay.device = Device::new(names.overlay_device(spec.vni));
+                overlay.device = VxlanDevice::new(names.overlay_device(spec.vni));
                 overlay.device.entries = entries;
             }
             None => {

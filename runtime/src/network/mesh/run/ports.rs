@@ -16,7 +16,7 @@ use super::super::{MeshError, MeshPart};
 use super::pass::{PartStatus, Pass};
 use crate::container::Protocol;
 use crate::network::error::protocol_name;
-use crate::network::ports::Backend;
+use crate::network::ports::PortBackend;
 use crate::network::run::relay::{Relay, RelayedPort};
 use crate::network::{NetworkError, sys};
 
@@ -159,7 +159,7 @@ impl PortState {
         relay: &mut Relay,
     ) -> Result<(), NetworkError> {
         let backends: Vec<_> =
-            targets.iter().map(|target| Backend { address: *target.ip(), port: target.port() }).collect();
+            targets.iter().map(|target| PortBackend { address: *target.ip(), port: target.port() }).collect();
         match &self.ipv6 {
             Held::Relayed(port) if !backends.is_empty() => port.set_backends(backends),
             Held::Closed { .. } if backends.is_empty() => {}

@@ -25,7 +25,7 @@ use super::super::flows::Flow;
 use super::super::model::octets;
 use super::content::TableContent;
 use super::layout::{DSTNAT, IpVersion, MeshChain, OUTPUT, Set, TableLayout};
-use super::rule::{Field, destination, rule};
+use super::rule::{PacketField, destination, rule};
 
 /// Returns the table layout for a container. `contents` has one element for each overlay of the
 /// container.
@@ -43,7 +43,7 @@ pub(crate) fn layout(contents: &[&TableContent]) -> TableLayout {
         if count == 0 {
             rules.extend([called.clone().reset(), called.refuse(version)]);
         } else {
-            let backend = called.load(&[destination(version), Field::Random(count)]).map(Set::Backends(version));
+            let backend = called.load(&[destination(version), PacketField::Random(count)]).map(Set::Backends(version));
             rules.push(backend.translate(version));
         }
     }

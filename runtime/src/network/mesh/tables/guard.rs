@@ -20,12 +20,13 @@ use super::super::model::{LocalPeer, SOURCE_PORTS, octets};
 use super::content::TableContent;
 use super::layout::{FILTER, FORWARD, INPUT, IpVersion, MeshChain, OUTPUT, PREROUTING, RAW, Set, TableLayout};
 use super::rule::{
-    Compare, DESTINATION_PORT, Field, INPUT_GROUP, INPUT_NAME, PROTOCOL, SOURCE_PORT, UDP, destination, rule, source,
+    Compare, DESTINATION_PORT, INPUT_GROUP, INPUT_NAME, PROTOCOL, PacketField, SOURCE_PORT, UDP, destination, rule,
+    source,
 };
 use crate::network::bridge::GROUP;
 
 /// The 24 bits of the network identifier, and the reserved byte after them.
-const VNI: Field = Field::Header(2, 12, 4);
+const VNI: PacketField = PacketField::Header(2, 12, 4);
 
 const ICMPV6: u8 = 58;
 

@@ -24,16 +24,16 @@ use super::layout::{
     REROUTE, SRCNAT, Set, TableLayout,
 };
 use super::rule::{
-    Compare, DESTINATION_HARDWARE, DESTINATION_PORT, DIRECTION, Field, ICMP, INPUT_NAME, MARK, MeshRule, OUTPUT_NAME,
-    PROTOCOL, SOURCE_HARDWARE, STATE, TCP, UDP, destination, rule, source,
+    Compare, DESTINATION_HARDWARE, DESTINATION_PORT, DIRECTION, ICMP, INPUT_NAME, MARK, MeshRule, OUTPUT_NAME,
+    PROTOCOL, PacketField, SOURCE_HARDWARE, STATE, TCP, UDP, destination, rule, source,
 };
 use crate::container::Protocol;
 use crate::network::error::protocol_name;
 
-const SOURCE: Field = source(IpVersion::V4);
-const DESTINATION: Field = destination(IpVersion::V4);
-const PORT: [Field; 2] = [PROTOCOL, DESTINATION_PORT];
-const ICMP_TYPE: Field = Field::Header(2, 0, 1);
+const SOURCE: PacketField = source(IpVersion::V4);
+const DESTINATION: PacketField = destination(IpVersion::V4);
+const PORT: [PacketField; 2] = [PROTOCOL, DESTINATION_PORT];
+const ICMP_TYPE: PacketField = PacketField::Header(2, 0, 1);
 const ECHO_REQUEST: u8 = 8;
 
 /// The states of connections that are established, or related to an established one.
@@ -51,14 +51,14 @@ const SHARES_MAX: u32 = 8;
 pub(crate) fn layout(device: &str, local: u16, mtu: u32) -> TableLayout {
     let from_peer = || rule().interface(INPUT_NAME, device);
     let to_peer = || rule().interface(OUTPUT_NAME, device);
-    let mark = |rule: MeshRule| rule.load(&[Field::Zone]).map(Set::Marks).store(MARK);
+    let mark = |rule: MeshRule| rule.load(&[PacketField::Zone]).map(Set::Marks).store(MARK);
     let zone = vec![
         from_peer().loopback(SOURCE).discard(),
         from_peer().loopback(DESTINATION).discard(),
         // Test packets come from the peer itself, so the answers to these packets take the normal
         // route.
         from_peer().equal(PROTOCOL, &[ICMP]).equal(ICMP_TYPE, &[ECHO_REQUEST]).accept(),
-        from_peer().load(&[SOURCE_HARDWARE]).map(Set::Zones).store(Field::Zone),
+        from_peer().load(&[SOURCE_HARDWARE]).map(Set::Zones).store(PacketField::Zone),
     ];
     let dispatch = [
         rule().for_this_machine().load(&[DESTINATION, PROTOCOL, DESTINATION_PORT]).dispatch(Set::OneAddress),
@@ -178,7 +178,7 @@ fn choose(protocol: Protocol, targets: usize) -> MeshRule {
         (0, Protocol::Tcp) => rule().reset(),
         (0, _) => rule().refuse(IpVersion::V4),
         (count, _) => {
-            let key = [PROTOCOL, DESTINATION_PORT, Field::Counter(count)];
+            let key = [PROTOCOL, DESTINATION_PORT, PacketField::Counter(count)];
             rule().equal(PROTOCOL, &[protocol_number(protocol)]).load(&key).map(Set::PortBackends).translate_with_port()
         }
     }

@@ -19,7 +19,7 @@ pub(super) const UDP: u8 = 17;
 
 /// A value that a rule can load.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Field {
+pub(super) enum PacketField {
     /// A property of the packet, identified by the kernel's number for this property.
     Meta(u32),
     /// Bytes of a packet header, given by layer, offset and length.
@@ -36,31 +36,31 @@ pub(super) enum Field {
     Counter(u32),
 }
 
-pub(super) const MARK: Field = Field::Meta(3);
-pub(super) const INPUT_NAME: Field = Field::Meta(6);
-pub(super) const OUTPUT_NAME: Field = Field::Meta(7);
-const FAMILY: Field = Field::Meta(15);
-pub(super) const PROTOCOL: Field = Field::Meta(16);
-pub(super) const INPUT_GROUP: Field = Field::Meta(21);
-pub(super) const DESTINATION_HARDWARE: Field = Field::Header(0, 0, 6);
-pub(super) const SOURCE_HARDWARE: Field = Field::Header(0, 6, 6);
-pub(super) const SOURCE_PORT: Field = Field::Header(2, 0, 2);
-pub(super) const DESTINATION_PORT: Field = Field::Header(2, 2, 2);
-pub(super) const STATE: Field = Field::Connection(0);
-pub(super) const DIRECTION: Field = Field::Connection(1);
-const STATUS: Field = Field::Connection(2);
+pub(super) const MARK: PacketField = PacketField::Meta(3);
+pub(super) const INPUT_NAME: PacketField = PacketField::Meta(6);
+pub(super) const OUTPUT_NAME: PacketField = PacketField::Meta(7);
+const FAMILY: PacketField = PacketField::Meta(15);
+pub(super) const PROTOCOL: PacketField = PacketField::Meta(16);
+pub(super) const INPUT_GROUP: PacketField = PacketField::Meta(21);
+pub(super) const DESTINATION_HARDWARE: PacketField = PacketField::Header(0, 0, 6);
+pub(super) const SOURCE_HARDWARE: PacketField = PacketField::Header(0, 6, 6);
+pub(super) const SOURCE_PORT: PacketField = PacketField::Header(2, 0, 2);
+pub(super) const DESTINATION_PORT: PacketField = PacketField::Header(2, 2, 2);
+pub(super) const STATE: PacketField = PacketField::Connection(0);
+pub(super) const DIRECTION: PacketField = PacketField::Connection(1);
+const STATUS: PacketField = PacketField::Connection(2);
 
-pub(super) const fn source(version: IpVersion) -> Field {
+pub(super) const fn source(version: IpVersion) -> PacketField {
     match version {
-        IpVersion::V4 => Field::Header(1, 12, 4),
-        IpVersion::V6 => Field::Header(1, 8, 16),
+        IpVersion::V4 => PacketField::Header(1, 12, 4),
+        IpVersion::V6 => PacketField::Header(1, 8, 16),
     }
 }
 
-pub(super) const fn destination(version: IpVersion) -> Field {
+pub(super) const fn destination(version: IpVersion) -> PacketField {
     match version {
-        IpVersion::V4 => Field::Header(1, 16, 4),
-        IpVersion::V6 => Field::Header(1, 24, 16),
+        IpVersion::V4 => PacketField::Header(1, 16, 4),
+        IpVersion::V6 => PacketField::Header(1, 24, 16),
     }
 }
 
@@ -108,27 +108,27 @@ impl MeshRule {
     }
 
     /// Loads the concatenation of the fields. Each field starts at a multiple of four bytes.
-    pub(super) fn load(mut self, fields: &[Field]) -> Self {
+    pub(super) fn load(mut self, fields: &[PacketField]) -> Self {
         let mut word = 0;
         for field in fields {
             // The 16-byte registers are numbered from 1. Their 4-byte words are numbered from 8.
             self = self.load_into(if word % 4 == 0 { DATA + word / 4 } else { 8 + word }, *field);
-            word += if let Field::Header(_, _, length) = field { length.div_ceil(4) } else { 1 };
+            word += if let PacketField::Header(_, _, length) = field { length.div_ceil(4) } else { 1 };
         }
         self
     }
 
-    fn load_into(self, register: u32, field: Field) -> Self {
+    fn load_into(self, register: u32, field: PacketField) -> Self {
         match field {
-            Field::Meta(key) => self.then("meta", &numbers([(1, register), (2, key)])),
-            Field::Header(layer, offset, length) => {
+            PacketField::Meta(key) => self.then("meta", &numbers([(1, register), (2, key)])),
+            PacketField::Header(layer, offset, length) => {
                 self.then("payload", &numbers([(1, register), (2, layer), (3, offset), (4, length)]))
             }
-            Field::Connection(key) => self.then("ct", &numbers([(1, register), (2, key)])),
-            Field::Zone => self.then("ct", &numbers([(1, register), (2, 17)]).u8(3, 0)),
-            Field::DestinationType => self.then("fib", &numbers([(1, register), (2, 3), (3, 2)])),
-            Field::Random(limit) => self.then("numgen", &numbers([(1, register), (2, limit), (3, 1)])),
-            Field::Counter(limit) => self.then("numgen", &numbers([(1, register), (2, limit), (3, 0)])),
+            PacketField::Connection(key) => self.then("ct", &numbers([(1, register), (2, key)])),
+            PacketField::Zone => self.then("ct", &numbers([(1, register), (2, 17)]).u8(3, 0)),
+            PacketField::DestinationType => self.then("fib", &numbers([(1, register), (2, 3), (3, 2)])),
+            PacketField::Random(limit) => self.then("numgen", &numbers([(1, register), (2, limit), (3, 1)])),
+            PacketField::Counter(limit) => self.then("numgen", &numbers([(1, register), (2, limit), (3, 0)])),
         }
     }
 
@@ -138,14 +138,17 @@ impl MeshRule {
     }
 
     /// Writes the loaded value to a field. Does nothing for a field that cannot be written.
-    pub(super) fn store(self, field: Field) -> Self {
+    pub(super) fn store(self, field: PacketField) -> Self {
         match field {
-            Field::Meta(key) => self.then("meta", &numbers([(3, DATA), (2, key)])),
-            Field::Header(layer, offset, length) => {
+            PacketField::Meta(key) => self.then("meta", &numbers([(3, DATA), (2, key)])),
+            PacketField::Header(layer, offset, length) => {
                 self.then("payload", &numbers([(5, DATA), (2, layer), (3, offset), (4, length)]))
             }
-            Field::Zone => self.then("ct", &numbers([(4, DATA), (2, 17)]).u8(3, 0)),
-            Field::Connection(_) | Field::DestinationType | Field::Random(_) | Field::Counter(_) => self,
+            PacketField::Zone => self.then("ct", &numbers([(4, DATA), (2, 17)]).u8(3, 0)),
+            PacketField::Connection(_)
+            | PacketField::DestinationType
+            | PacketField::Random(_)
+            | PacketField::Counter(_) => self,
         }
     }
 
@@ -161,17 +164,17 @@ impl MeshRule {
     }
 
     /// Matches if the field starts with these bytes.
-    pub(super) fn equal(self, field: Field, bytes: &[u8]) -> Self {
+    pub(super) fn equal(self, field: PacketField, bytes: &[u8]) -> Self {
         self.load(&[field]).compare(Compare::Equal, bytes)
     }
 
     /// Matches if at least one of these bits is set in the field.
-    pub(super) fn any_bit(self, field: Field, bits: &[u8]) -> Self {
+    pub(super) fn any_bit(self, field: PacketField, bits: &[u8]) -> Self {
         self.load(&[field]).mask(bits).compare(Compare::Different, &vec![0; bits.len()])
     }
 
     /// Matches if the field contains the name of this interface.
-    pub(super) fn interface(self, field: Field, name: &str) -> Self {
+    pub(super) fn interface(self, field: PacketField, name: &str) -> Self {
         let mut bytes = name.as_bytes().to_vec();
         bytes.resize(16, 0);
         self.equal(field, &bytes)
@@ -188,13 +191,13 @@ impl MeshRule {
     }
 
     /// Matches if the field contains an address in 127.0.0.0/8.
-    pub(super) fn loopback(self, field: Field) -> Self {
+    pub(super) fn loopback(self, field: PacketField) -> Self {
         self.load(&[field]).mask(&[255, 0, 0, 0]).compare(Compare::Equal, &[127, 0, 0, 0])
     }
 
     /// Matches packets to an address of this machine.
     pub(super) fn for_this_machine(self) -> Self {
-        self.equal(Field::DestinationType, &2_u32.to_ne_bytes())
+        self.equal(PacketField::DestinationType, &2_u32.to_ne_bytes())
     }
 
     /// Matches connections whose destination was translated.
@@ -274,7 +277,7 @@ impl MeshRule {
 
     /// Lowers the maximum segment size in the first packet of each direction of a TCP connection.
     pub(super) fn limit_segments(self, size: u16) -> Self {
-        let opening = self.equal(PROTOCOL, &[TCP]).any_bit(Field::Header(2, 13, 1), &[0x02]);
+        let opening = self.equal(PROTOCOL, &[TCP]).any_bit(PacketField::Header(2, 13, 1), &[0x02]);
         opening.constant(&size.to_be_bytes()).then("exthdr", &numbers([(7, DATA), (3, 2), (4, 2), (6, 1)]).u8(2, 2))
     }
 }

@@ -19,7 +19,7 @@ use crate::shim::{net, sys};
 const CONNECTIONS_MAX: usize = 64;
 
 /// The connections between daemons and the shim.
-pub(super) struct Connections {
+pub(super) struct ShimConnections {
     listener: OwnedFd,
     /// The first element is the connection to the daemon that started this shim. When a connection
     /// is closed, its element becomes `None`, so that the other connections keep their indexes.
@@ -32,7 +32,7 @@ struct Connection {
     spec: Vec<u8>,
 }
 
-impl Connections {
+impl ShimConnections {
     pub(super) fn new(creator: OwnedFd, listener: OwnedFd) -> Self {
         Self { listener, all: vec![Some(Connection { socket: creator, spec: Vec::new() })] }
     }

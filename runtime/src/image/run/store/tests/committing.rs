@@ -92,7 +92,7 @@ fn commit_without_changes_adds_no_layer() {
 
 #[test]
 fn refused_commit_changes_nothing() {
-    let fixture = Fixture::with(Limits { members: 10, ..Limits::DEFAULT });
+    let fixture = Fixture::with(ArchiveLimits { members: 10, ..ArchiveLimits::DEFAULT });
     let base = fixture.import(&Tar::new().file("a", b"1").finish(), "base").unwrap();
     let upper = TempDir::new().unwrap();
     let missing = fixture.commit(&upper.path().join("none"), on(&base, "web")).unwrap_err();

@@ -3,8 +3,8 @@
 
 use super::*;
 
-fn small() -> Limits {
-    Limits {
+fn small() -> ArchiveLimits {
+    ArchiveLimits {
         layer_bytes: 1 << 20,
         image_bytes: 2 << 20,
         members: 50,
@@ -106,8 +106,13 @@ fn symbolic_links_are_resolved_within_the_layer() {
 
 #[test]
 fn image_import_replaces_thousands_of_directories_quickly() {
-    let limits =
-        Limits { members: 1_000_000, metadata_bytes: 64 << 20, layer_bytes: 1 << 30, image_bytes: 1 << 30, ..small() };
+    let limits = ArchiveLimits {
+        members: 1_000_000,
+        metadata_bytes: 64 << 20,
+        layer_bytes: 1 << 30,
+        image_bytes: 1 << 30,
+        ..small()
+    };
     let fixture = Fixture::with(limits);
     let tar = (0..3_000).fold(Tar::new(), |tar, number| tar.directory(&format!("d{number}/"), 0o755));
     let tar = (0..3_000).fold(tar, |tar, number| match number % 2 {

@@ -14,8 +14,8 @@ use crate::image::oci::Document;
 /// Number of cases for each test. In a debug build, all cases take a few seconds.
 const CASES: u32 = 64;
 
-fn limits() -> Limits {
-    Limits {
+fn limits() -> ArchiveLimits {
+    ArchiveLimits {
         layer_bytes: 1 << 20,
         image_bytes: 4 << 20,
         members: 200,
