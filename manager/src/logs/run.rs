@@ -193,8 +193,7 @@ impl Reader {
         self.next_events.push(next.boxed());
     }
 
-    /// Arranges for the next periodic check to subscribe to these tasks again. The reader gets no
-    /// warning yet.
+    /// Lets the next periodic check subscribe to these tasks again, without a warning.
     fn retry_later(&mut self, node: NodeId, tasks: &[TaskId]) {
         let new_tasks = self.progress.mark_missing(tasks);
         if new_tasks > 0 {

@@ -59,8 +59,7 @@ pub struct StopRequest {
 /// How to remove a container.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RemoveRequest {
-    /// Whether to kill the container if it is running. If this is false, removing a running
-    /// container fails.
+    /// Whether to kill a running container. Otherwise its removal fails.
     pub force: bool,
     /// Whether the anonymous volumes of the container are removed, too.
     pub volumes: bool,
@@ -327,8 +326,7 @@ impl Containers {
         Ok(processes)
     }
 
-    /// Returns the resource usage of a container. The usage is zero if the container is not
-    /// running.
+    /// Returns the resource usage of a container. A stopped container has zero usage.
     ///
     /// # Errors
     /// If there is no such container.

@@ -39,8 +39,7 @@ pub(super) fn explain(error: io::Error) -> io::Error {
     }
 }
 
-/// Maximum number of exec programs that run in a container at the same time. Further exec requests
-/// fail.
+/// Maximum number of exec programs that run in a container at the same time.
 const EXECS_MAX: usize = 1_000;
 
 /// Maximum number of descriptors that the shim needs for each exec program.
