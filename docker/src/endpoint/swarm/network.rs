@@ -67,10 +67,11 @@ pub(in crate::endpoint) async fn list(call: &Call, filters: &Filters) -> Result<
     }
 }
 
-/// Returns whether this node is a manager and the swarm has a network with this name.
+/// Returns whether this node knows a network of the swarm with this name.
 pub(in crate::endpoint) async fn exists(call: &Call, name: &str) -> Result<bool, ApiError> {
     if !is_manager(call) {
-        return Ok(false);
+        let used = call.api.config.node.used_networks();
+        return Ok(used.into_iter().filter_map(|network| network.spec).any(|spec| spec.name == name));
     }
     let networks = all(&DaemonConnection::open(call).await?).await?;
     Ok(networks.into_values().filter_map(|network| network.spec).any(|spec| spec.name == name))
