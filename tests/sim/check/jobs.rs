@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_manager::store::State;
 use skep_proto::model::{
-    ConcurrencyPolicy, DesiredState, JobRun, JobStatus, Mode, RunCause, RunState, Service, ServiceId, Slot, Task,
-    TaskId, TaskState,
+    ConcurrencyPolicy, DesiredState, JobRun, JobStatus, Mode, NodeState, RunCause, RunState, Service, ServiceId, Slot,
+    Task, TaskId, TaskState,
 };
 
 use super::convergence::has_room;
@@ -117,7 +117,10 @@ pub(super) fn invariant_jobs_make_progress(state: &State, service: &Service, sta
         let waits = task.status.state == TaskState::Pending && !has_room(state, service, task);
         let must_leave = task.node.and_then(|node| state.node(node)).is_some_and(|node| node.must_evict_tasks());
         let is_needed = status.run(task.job_iteration).is_some_and(JobRun::is_active);
-        if !is_needed || !(runs || waits) || (must_leave && !service.spec.mode.is_global()) {
+        // A task of a global job cannot move. If its node is down, it keeps its last known state.
+        let is_down = task.node.and_then(|id| state.node(id)).is_some_and(|node| node.status.state == NodeState::Down);
+        let waits_for_node = service.spec.mode.is_global() && is_down && task.holds_resources();
+        if !is_needed || !(runs || waits || waits_for_node) || (must_leave && !service.spec.mode.is_global()) {
             return fail(format!("{task:?}"));
         }
     }
