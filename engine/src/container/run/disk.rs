@@ -13,12 +13,13 @@
 #![expect(clippy::disallowed_methods, reason = "driver: reads and writes the records")]
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skep_runtime::disk::replace_with_sync;
 
 use crate::container::lifecycle::Lifecycle;
 use crate::container::record::{RECORD_VERSION, Record};
@@ -113,15 +114,15 @@ impl RecordStore {
     pub(super) fn save(&self, stored: &StoredContainer) -> Result<(), ContainerError> {
         let record = &stored.record;
         if record.is_transient {
-            return replace(&self.run.join(format!("{}.json", record.id)), stored, false);
+            return write_json(&self.run.join(format!("{}.json", record.id)), stored, false);
         }
-        replace(&self.durable_home(&record.id).join(RECORD_FILE), record, true)
+        write_json(&self.durable_home(&record.id).join(RECORD_FILE), record, true)
     }
 
     /// Stores the state of a durable container. If `is_synced` is set, the stored state survives a
     /// power loss.
     pub(super) fn save_state(&self, id: &str, state: &StoredState, is_synced: bool) -> Result<(), ContainerError> {
-        replace(&self.durable_home(id).join(STATE_FILE), state, is_synced)
+        write_json(&self.durable_home(id).join(STATE_FILE), state, is_synced)
     }
 
     /// Stores the names of a transient container's anonymous volumes. So the next daemon can remove
@@ -129,7 +130,7 @@ impl RecordStore {
     pub(super) fn save_volumes(&self, id: &str, names: &[String]) -> Result<(), ContainerError> {
         let dir = self.transient_dir(id);
         fs::create_dir_all(&dir).map_err(file_error("create", &dir))?;
-        replace(&dir.join(VOLUMES_FILE), &names, true)?;
+        write_json(&dir.join(VOLUMES_FILE), &names, true)?;
         sync_dir(&self.transient)
     }
 
@@ -206,7 +207,7 @@ impl RecordStore {
         if !dir.join(RECORD_FILE).exists() {
             // The creation of this container was interrupted. If the directory contains other
             // files, `remove_dir` fails and the files stay.
-            let _ = fs::remove_file(temporary(&dir.join(RECORD_FILE)));
+            let _ = fs::remove_file(dir.join(RECORD_FILE).with_extension("new"));
             if let Err(error) = fs::remove_dir(&dir) {
                 tracing::warn!(container.id = %id, %error, "a directory without the record of a container is ignored");
             }
@@ -260,24 +261,10 @@ fn make_private_dir(dir: &Path) -> Result<(), ContainerError> {
     fs::set_permissions(dir, Permissions::from_mode(0o700)).map_err(file_error("set the mode of", dir))
 }
 
-fn temporary(path: &Path) -> PathBuf {
-    path.with_extension("new")
-}
-
-/// Replaces a file atomically. The new content survives a power loss if `is_synced` is set.
-fn replace(path: &Path, content: &impl Serialize, is_synced: bool) -> Result<(), ContainerError> {
+/// Writes a JSON file atomically. The new content survives a power loss if `is_synced` is set.
+fn write_json(path: &Path, content: &impl Serialize, is_synced: bool) -> Result<(), ContainerError> {
     let text = serde_json::to_vec(content).expect("a record can be written as JSON");
-    let temporary = temporary(path);
-    let write = || {
-        let mut file = File::create(&temporary)?;
-        file.write_all(&text)?;
-        if is_synced { file.sync_all() } else { Ok(()) }
-    };
-    write().and_then(|()| fs::rename(&temporary, path)).map_err(file_error("write", path))?;
-    match path.parent() {
-        Some(dir) if is_synced => sync_dir(dir),
-        _ => Ok(()),
-    }
+    replace_with_sync(path, &text, is_synced).map_err(file_error("write", path))
 }
 
 fn sync_dir(dir: &Path) -> Result<(), ContainerError> {
