@@ -7,8 +7,9 @@
 //! interrupted. A step is one poll of the loop, or one message that the manager receives. An
 //! interruption is a crash of the daemon, a clean stop, or a broken connection.
 //!
-//! The test checks four claims: a stop ends within a time limit, no program starts twice, each
-//! acknowledged report is true, and in the end all tasks run and the manager knows it.
+//! The test checks five claims: a stop ends within a time limit, the agent notices a broken
+//! connection by itself, no program starts twice, each acknowledged report is true, and in the end
+//! all tasks run and the manager knows it.
 #![expect(clippy::disallowed_methods, reason = "driver: starts the loop under test and its manager")]
 
 use std::collections::BTreeSet;
@@ -56,6 +57,11 @@ const TROUBLED_CALLS: usize = 4;
 /// before it tries all managers again.
 const GOAL_TIME_MAX: Duration = Duration::from_secs(5);
 
+/// Maximum time from a broken connection to the next connection attempt. An agent that ignores the
+/// broken connection also connects again, because the manager is silent. But that takes at least
+/// 2.4 seconds: 2.9 seconds of silence, minus one heartbeat interval.
+const RECONNECT_TIME_MAX: Duration = Duration::from_secs(2);
+
 /// Maximum time for a clean stop. The steps in progress take a few milliseconds.
 const STOP_TIME_MAX: Duration = Duration::from_secs(3);
 
@@ -85,7 +91,9 @@ struct Now {
     is_crashed: bool,
     is_stopped: bool,
     trouble: Instant,
-    /// Ends the open session.
+    /// When the test broke an open session. `None` again after the next connection attempt.
+    broken_at: Option<Instant>,
+    /// Ends the open session. It is cancelled if no session is open.
     connection: CancellationToken,
     /// Number of the open session. Messages of earlier sessions do not count.
     session: u64,
@@ -115,6 +123,7 @@ impl Bed {
             is_crashed: false,
             is_stopped: false,
             trouble: Instant::now(),
+            broken_at: None,
             connection: CancellationToken::new(),
             session: 0,
             running: BTreeSet::new(),
@@ -132,7 +141,10 @@ impl Bed {
             match self.case.cut {
                 Cut::Crash => now.is_crashed = true,
                 Cut::Stop => now.is_stopped = true,
-                Cut::Disconnect => now.connection.cancel(),
+                Cut::Disconnect => {
+                    now.broken_at = (!now.connection.is_cancelled()).then(Instant::now);
+                    now.connection.cancel();
+                }
             }
         }
     }
@@ -210,6 +222,7 @@ impl Bed {
 #[async_trait]
 impl Connect for Bed {
     async fn connect(&self, _: &str) -> Result<Channel, ConnectError> {
+        self.now.lock().broken_at = None;
         if self.fails() {
             return Err("nobody answers".into());
         }
@@ -246,9 +259,10 @@ impl Dispatcher for Bed {
         let (out, stream) = mpsc::channel(64);
         let (bed, connection) = (self.clone(), CancellationToken::new());
         let session = self.begin_session(connection.clone());
-        tokio::spawn(
-            async move { connection.run_until_cancelled(bed.converse(session, request.into_inner(), out)).await },
-        );
+        tokio::spawn(async move {
+            connection.run_until_cancelled(bed.converse(session, request.into_inner(), out)).await;
+            connection.cancel();
+        });
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }
@@ -285,6 +299,7 @@ struct Life {
 impl Life {
     async fn begin(bed: &Bed, dir: &Path) -> Self {
         bed.begin_session(CancellationToken::new());
+        bed.now.lock().connection.cancel();
         // Paused time advances only when no write is in progress. So this short sleep waits until
         // the writes of a crashed process are finished.
         sleep(Duration::from_millis(1)).await;
@@ -347,7 +362,10 @@ fn play(case: Case) -> bool {
         loop {
             let (is_stopped, is_done, late) = {
                 let now = bed.now.lock();
-                (now.is_stopped, now.running == tasks() && !now.is_crashed, now.trouble.elapsed() > GOAL_TIME_MAX)
+                let is_ignored = now.broken_at.is_some_and(|at| at.elapsed() > RECONNECT_TIME_MAX);
+                assert!(!is_ignored, "no connection attempt within {RECONNECT_TIME_MAX:?} of a broken connection");
+                let is_done = now.running == tasks() && !now.is_crashed && now.broken_at.is_none();
+                (now.is_stopped, is_done, now.trouble.elapsed() > GOAL_TIME_MAX)
             };
             if is_done && !is_stopped {
                 break;
