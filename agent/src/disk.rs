@@ -30,6 +30,10 @@ const FILE_LEN_MAX: u64 = 256 << 20;
 /// before its program writes anything.
 const ROOM_MIN: u64 = 128 << 10;
 
+/// The disk is almost full if fewer bytes are available. The limit is much higher than
+/// [`ROOM_MIN`], because a manager on the same disk releases its reserve when the disk is full.
+const AVAILABLE_MIN: u64 = 32 << 20;
+
 /// The directory with the agent's files.
 #[derive(Clone, Debug)]
 pub struct Files {
@@ -84,6 +88,13 @@ impl Files {
         let room = rustix::fs::statvfs(&self.dir).map_or(u64::MAX, |disk| disk.f_bfree.saturating_mul(disk.f_frsize));
         let full = || AgentError::Write { path: self.dir.clone(), source: io::Error::from(Errno::NOSPC) };
         if room < ROOM_MIN { Err(full()) } else { Ok(()) }
+    }
+
+    /// Returns whether the disk is almost full. Blocks that are reserved for root do not count as
+    /// available.
+    #[must_use]
+    pub fn is_almost_full(&self) -> bool {
+        rustix::fs::statvfs(&self.dir).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < AVAILABLE_MIN)
     }
 
     /// Reads the addresses of the managers. A damaged file counts as empty, because the addresses

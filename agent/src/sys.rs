@@ -87,6 +87,10 @@ pub trait Executor: Send + Sync + 'static {
     /// If something could not be removed. The call can be repeated.
     async fn remove(&self, task: TaskId) -> Result<(), ExecError>;
 
+    /// Deletes the writable layers of all ended tasks, but keeps their logs. The agent calls this
+    /// function when the disk is almost full. It can run concurrently with all other calls.
+    async fn free_disk_space(&self) {}
+
     /// Stores the time of the last contact with a leader, as a duration since the machine's boot.
     /// The watchdogs of containers read this time. The watchdogs stop the tasks that must not run
     /// on a disconnected node, even if the daemon dies or hangs. The call takes no longer than the

@@ -240,6 +240,20 @@ impl Executor for RuntimeExecutor {
         self.supervisor.remove(task)
     }
 
+    async fn free_disk_space(&self) {
+        let ended = self.runtime.list().into_iter().filter(|info| info.status == ContainerStatus::Exited);
+        let tasks: Vec<TaskId> = ended.filter_map(|info| task_id(&info)).collect();
+        for task in tasks {
+            match self.containers.delete_writable_layer(container_id(task).as_str()).await {
+                Ok(true) => {
+                    tracing::warn!(task.id = %task, "the disk is almost full; deleted the files of an ended task")
+                }
+                Ok(false) | Err(ContainerError::NotFound { .. }) => {}
+                Err(error) => tracing::warn!(task.id = %task, %error, "the files of an ended task cannot be deleted"),
+            }
+        }
+    }
+
     async fn serve_session(&self, channel: Channel) {
         let (api, images) = (&self.supervisor.settings.api, self.runtime.images());
         tokio::select! {

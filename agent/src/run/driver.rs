@@ -32,6 +32,7 @@ pub(super) const DESCRIBE_EVERY: Duration = Duration::from_secs(60);
 pub(crate) struct Written {
     pub(crate) result: Result<(), AgentError>,
     pub(crate) room: Result<(), AgentError>,
+    pub(crate) is_almost_full: bool,
 }
 
 /// An event of the loop.
@@ -67,6 +68,8 @@ pub(crate) struct Driver {
     pub(super) renewal: Renewal,
     pub(super) files: Files,
     pub(super) write: Option<JoinHandle<Written>>,
+    /// The last call of [`Executor::free_disk_space`].
+    pub(super) freeing: Option<JoinHandle<()>>,
     pub(super) describing: Option<JoinHandle<Result<NodeDescription, ExecError>>>,
     pub(super) describe_at: Moment,
     pub(super) inbox: mpsc::Receiver<Command>,
@@ -125,6 +128,7 @@ impl Driver {
             renewal: Renewal::new(config.vault.clone(), Arc::clone(&config.identity)),
             files,
             write: None,
+            freeing: None,
             describing: None,
             describe_at: now + DESCRIBE_EVERY,
             inbox,
@@ -211,7 +215,11 @@ impl Driver {
     fn follow_up(&mut self, now: Moment) {
         if let Some(list) = self.machine.begin_write(now) {
             let files = self.files.clone();
-            let write = move || Written { result: files.write_list(&list), room: files.check_room() };
+            let write = move || Written {
+                result: files.write_list(&list),
+                room: files.check_room(),
+                is_almost_full: files.is_almost_full(),
+            };
             self.write = Some(tokio::task::spawn_blocking(write));
         }
         while let Some(report) = self.link.has_room().then(|| self.machine.next_report()).flatten() {

@@ -250,7 +250,12 @@ impl Driver {
         }
     }
 
-    pub(super) fn written(&mut self, now: Moment, Written { result, room }: Written) {
+    pub(super) fn written(&mut self, now: Moment, Written { result, room, is_almost_full }: Written) {
+        // The end of a task causes a write, so its files are deleted right after its end.
+        if is_almost_full && self.freeing.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
+            let executor = std::sync::Arc::clone(&self.executor);
+            self.freeing = Some(tokio::spawn(async move { executor.free_disk_space().await }));
+        }
         let trouble = result
             .as_ref()
             .and(room.as_ref())

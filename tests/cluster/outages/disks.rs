@@ -125,6 +125,33 @@ fn service_that_filled_the_disk_can_be_removed() {
     wait_for("room for new services", SOON, || (create("after", "true").code == 0).then_some(()));
 }
 
+/// A program fills the disk and crashes. The space must become free without any command, and the
+/// log of the task must stay.
+#[test]
+fn files_of_a_crashed_task_are_deleted_when_the_disk_is_full() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = network.machine_with(|machine| machine.disk = Some(Disk::small(&machine.data_dir(), 96)));
+    machine.init();
+    machine.import_busybox("busybox:latest");
+    let script = "echo last words; until [ -e /go ]; do busybox sleep 0.1; done; busybox cat /dev/zero >/fill";
+    let create = ["service", "create", "-d", "--restart-condition", "none", "--name", "hog"];
+    machine.skep(&[&create[..], &["busybox:latest", "busybox", "sh", "-c", script]].concat()).ok();
+    let has_log = || machine.skep(&["service", "logs", "--raw", "hog"]).out.contains("last words").then_some(());
+    wait_for("the program to write its log", SOON, has_log);
+    let free_blocks = || nix::sys::statvfs::statvfs(&machine.data_dir()).unwrap().blocks_available();
+    let before = free_blocks();
+    let pid = wait_for("the container to be listed", SOON, || machine.container_pids().pop()).1;
+    let root = format!("/proc/{pid}/root");
+    fs::write(format!("{root}/go"), "").unwrap();
+    // The program ends only when the disk is full.
+    wait_for("the program to crash", SOON * 3, || fs::metadata(&root).is_err().then_some(()));
+    wait_for("the space to be free again", SOON, || (free_blocks() > before / 4 * 3).then_some(()));
+    wait_for("the log of the crashed task", SOON, has_log);
+}
+
 /// A worker's disk becomes full. In other orchestrators, the worker still gets tasks, and none of
 /// them can start. Here, the worker must get no more tasks, and tasks that cannot start must move
 /// to another node. Running tasks continue. The worker gets tasks again when its disk has space.

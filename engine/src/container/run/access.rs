@@ -1,10 +1,11 @@
-//! Finds the files of a container for the calls that read or write these files.
+//! Finds the files of a container for the calls that read or write these files. Deletes the files
+//! of an ended container to free disk space.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use skep_runtime::Runtime;
 use skep_runtime::container::Mount;
+use skep_runtime::{ContainerStatus, Runtime};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedMutexGuard;
 
@@ -60,7 +61,7 @@ impl Containers {
     /// Finds the files of a container. If the container does not run, also mounts its volumes.
     ///
     /// # Errors
-    /// If there is no such container, or if it is being removed.
+    /// If there is no such container, if it is being removed, or if its writable layer was deleted.
     pub async fn find_files(&self, reference: &str) -> Result<FoundFiles, ContainerError> {
         let container = self.engine.find(reference)?;
         let change = Arc::clone(&container.change).lock_owned().await;
@@ -77,6 +78,13 @@ impl Containers {
             let current = container.current();
             (current.run.clone(), current.home.clone(), current.record.clone())
         };
+        if record.is_transient && run.stage == RunStage::Ended && !home.join("upper").exists() {
+            let reason = format!(
+                "the files of container {} were deleted because the disk was almost full; only its log can be read",
+                record.id
+            );
+            return Err(ContainerError::Invalid { reason });
+        }
         let layers = self.engine.machine.image(&record.image_id).await?.layers;
         let has_process = matches!(run.stage, RunStage::Prepared | RunStage::Running);
         let has_volumes = !has_process && !record.config.volumes.is_empty();
@@ -99,6 +107,30 @@ impl Containers {
             is_read_only: record.config.spec.read_only,
             _reservation: Some(reservation).filter(|_| run.stage != RunStage::Running),
         })
+    }
+
+    /// Deletes the writable layer of a transient container whose program has ended. The log and the
+    /// volumes stay. Does nothing for other containers. Returns whether a layer was deleted.
+    ///
+    /// # Errors
+    /// If there is no such container, or if the layer cannot be deleted.
+    pub async fn delete_writable_layer(&self, reference: &str) -> Result<bool, ContainerError> {
+        let container = self.engine.find(reference)?;
+        let _change = container.change.lock().await;
+        let (is_transient, home) = {
+            let current = container.current();
+            (current.record.is_transient, current.home.clone())
+        };
+        // Ask the runtime, because the engine may not have recorded the exit yet.
+        let has_ended = self.runtime().inspect(&container.id).is_ok_and(|info| info.status == ContainerStatus::Exited);
+        if !is_transient || !has_ended || !home.join("upper").exists() {
+            return Ok(false);
+        }
+        // Delete `work` first. If `work` exists, the next start assumes that `upper` exists, too.
+        for part in ["work", "upper"] {
+            self.engine.machine.discard(home.join(part)).await?;
+        }
+        Ok(true)
     }
 
     /// Returns the runtime that runs the containers.
