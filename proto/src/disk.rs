@@ -27,7 +27,7 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
 /// sync its directory.
 ///
 /// The crate `skep-runtime` has a similar function. The two crates must not depend on each other:
-/// the runtime knows nothing about the cluster, and the managers run no containers.
+/// the runtime knows nothing about the cluster, and this crate knows nothing about the runtime.
 ///
 /// # Errors
 /// If a system call fails.

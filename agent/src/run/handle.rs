@@ -1,5 +1,5 @@
 //! Handles the events of the loop. No function in this file blocks or awaits.
-#![expect(clippy::disallowed_methods, reason = "driver: describes the machine outside the loop")]
+#![expect(clippy::disallowed_methods, reason = "driver: describes the machine and frees space outside the loop")]
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -253,7 +253,7 @@ impl Driver {
     pub(super) fn written(&mut self, now: Moment, Written { result, room, is_almost_full }: Written) {
         // The end of a task causes a write, so its files are deleted right after its end.
         if is_almost_full && self.freeing.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
-            let executor = std::sync::Arc::clone(&self.executor);
+            let executor = Arc::clone(&self.executor);
             self.freeing = Some(tokio::spawn(async move { executor.free_disk_space().await }));
         }
         let trouble = result
