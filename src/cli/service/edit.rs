@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use skep_proto::model::{PortConfig, ServiceSpec};
 
 use super::update::{ListEdits, ServiceUpdateFlags};
+use crate::cli::error::usage;
 use crate::cli::flags::env::{Lookup, edit_variables, has_variable};
 use crate::cli::flags::labels::edit_labels;
 use crate::cli::flags::placement::{capability, constraint, host, name_server, preference};
@@ -83,16 +84,22 @@ impl ListEdits {
 
     /// Removes and adds published ports. A new port replaces an existing port that has the same
     /// published number and protocol. If the new port has no published number, it replaces only an
-    /// identical port.
+    /// identical port. A port on another address is never replaced, because the user probably
+    /// expects to get both ports.
     fn edit_ports(&self, current: &mut Vec<PortConfig>) -> anyhow::Result<()> {
         let gone = read(&self.publish_rm, PortRemoval::read)?;
         current.retain(|port| !gone.iter().any(|gone| gone.covers(port)));
         let added = read(&self.publish_add, ports)?.concat();
-        let replaced = |port: &PortConfig| {
-            let is_same = |new: &PortConfig| (new.published, new.protocol) == (port.published, port.protocol);
-            added.iter().any(|new| if new.published == 0 { new == port } else { is_same(new) })
+        let replaces = |new: &PortConfig, old: &PortConfig| match new.published {
+            0 => new == old,
+            number => (number, new.protocol) == (old.published, old.protocol),
         };
-        current.retain(|port| !replaced(port));
+        let changes_address =
+            |old: &&PortConfig| added.iter().any(|new| replaces(new, old) && new.bind_address != old.bind_address);
+        if let Some(old) = current.iter().find(changes_address) {
+            return Err(address_conflict(old));
+        }
+        current.retain(|old| !added.iter().any(|new| replaces(new, old)));
         current.extend(added);
         Ok(())
     }
@@ -111,6 +118,17 @@ impl ListEdits {
         edit(&mut container.cap_add, &dropped, without(added, &undone_drops));
         edit(&mut container.cap_drop, &undone_drops, without(dropped, &undone));
     }
+}
+
+/// Returns the error for a new port that has the number of the port `old`, but another address.
+fn address_conflict(old: &PortConfig) -> anyhow::Error {
+    let PortConfig { published, target, protocol, .. } = old;
+    let address = old.bind_address.map_or_else(|| "all addresses".to_owned(), |address| address.to_string());
+    usage(format!(
+        "failed to publish port {published}: the service already publishes it on {address}, and a number can be \
+         published only once; choose another number, or add --publish-rm {published}:{target}/{protocol} to replace \
+         the port"
+    ))
 }
 
 /// Returns the flag values that have no matching element in the list `there`.
@@ -227,6 +245,22 @@ mod tests {
         for (line, wanted) in cases {
             assert_eq!(edited(line).ports, wanted, "{line}");
         }
+    }
+
+    #[test]
+    fn new_port_does_not_replace_a_port_on_another_address() {
+        let update = |line: &str| {
+            let words = ["update"].into_iter().chain(line.split_whitespace()).chain(["web"]);
+            let mut spec = ServiceSpec { ports: ports("10.0.0.1:8080:80").unwrap(), ..start() };
+            TestCommand::try_parse_from(words).unwrap().flags.edit(&mut spec, &|_| None).map(|()| spec.ports)
+        };
+        for line in ["--publish-add 10.0.0.2:8080:80", "--publish-add 8080:80"] {
+            let error = update(line).unwrap_err().to_string();
+            assert!(error.contains("on 10.0.0.1") && error.contains("--publish-rm 8080:80/tcp"), "{error}");
+        }
+        let moved = update("--publish-add 10.0.0.2:8080:80 --publish-rm 8080:80/tcp");
+        assert_eq!(moved.unwrap(), ports("10.0.0.2:8080:80").unwrap());
+        assert_eq!(update("--publish-add 10.0.0.1:8080:81").unwrap(), ports("10.0.0.1:8080:81").unwrap());
     }
 
     #[test]
