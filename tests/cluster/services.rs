@@ -106,6 +106,13 @@ fn each_log_line_shows_its_task() {
     assert_eq!(result.out.lines().count(), 100);
     let labelled = |line: &str| line.starts_with("talk.") && line.contains(&format!("@{}", machine.hostname));
     assert!(result.out.lines().all(labelled), "{}", result.out);
+
+    machine.skep(&["service", "create", "--name", "other", "box", "sh", "-c", "echo hello; sleep 1000"]).ok();
+    let both = wait_for("the lines of both services", SOON, || {
+        Some(machine.skep(&["service", "logs", "talk", "other"]).out).filter(|out| out.lines().count() == 101)
+    });
+    assert_eq!(both.lines().filter(|line| labelled(line)).count(), 100, "{both}");
+    assert!(both.lines().any(|line| line.starts_with("other.") && line.ends_with("hello")), "{both}");
 }
 
 #[test]

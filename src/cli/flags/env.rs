@@ -88,6 +88,10 @@ fn name(variable: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+    use std::thread;
+    use std::time::Duration;
+
     use super::*;
 
     fn texts(words: &[&str]) -> Vec<String> {
@@ -110,6 +114,18 @@ mod tests {
         let read = file_lines("\u{feff}A=1\n\n # not this\r\n  B=2 # kept\nHOME\n").unwrap();
         assert_eq!(read, ["A=1", "B=2 # kept", "HOME"]);
         assert!(file_lines("A=1\nexport B=2\n").is_err());
+    }
+
+    #[test]
+    fn long_env_file_is_read_in_linear_time() {
+        // The file is so long that a search of the whole list for each line needs many minutes.
+        let lines: Vec<String> = (0..100_000).map(|number| format!("V{number}=1")).collect();
+        let text = lines.join("\n") + "\nV0=2";
+        let (sender, result) = mpsc::channel();
+        thread::spawn(move || sender.send(variables(&file_lines(&text).unwrap(), &home).unwrap()));
+        let read = result.recv_timeout(Duration::from_secs(60)).unwrap();
+        assert_eq!(read[0], "V0=2");
+        assert!(read[1..].iter().eq(&lines[1..]), "the other variables must keep their order");
     }
 
     #[test]

@@ -68,7 +68,9 @@ mod tests {
     fn placement_preference_must_use_the_spread_strategy() {
         assert_eq!(preference("spread=node.labels.zone").unwrap(), "node.labels.zone");
         for bad in ["node.labels.zone", "pack=x", "spread=", ""] {
-            assert!(preference(bad).is_err(), "{bad}");
+            let error = preference(bad).unwrap_err().to_string();
+            assert!(error.contains("as a placement preference: write spread=LABEL"), "{error}");
+            assert!(!error.contains("constraint"), "{error}");
         }
     }
 
