@@ -9,6 +9,9 @@
 //! Two rules hold for all limits. First, a caller reaches its own limit before it can use up the
 //! capacity that other callers need. Second, a request above a limit changes nothing, and the error
 //! says which limit was exceeded.
+//!
+//! The valid range of a single value is not a limit in this sense. Such ranges, for example for a
+//! signal number or an amount of memory, are defined beside their checks in `api::validate`.
 
 use std::time::Duration;
 
@@ -162,6 +165,59 @@ pub const MANAGERS_NAMED_MAX: usize = 64;
 /// these lines into one message of 4 MiB for the user.
 pub const LOG_MESSAGE_BYTES_MAX: usize = 1 << 20;
 
+// Limits on calls about tasks and networks.
+
+/// Maximum number of DNS names of a container on one network. Each node on the network stores the
+/// names. A container usually has fewer than five.
+pub const ATTACHMENT_NAMES_MAX: usize = 64;
+
+/// Maximum length of a DNS name, and of the id of a container, in an attachment. No DNS name is
+/// longer, and an id has 64 characters.
+pub const ATTACHMENT_TEXT_LEN_MAX: usize = 253;
+
+/// Maximum total size of the names of one attachment, in bytes. A node object contains all
+/// attachments of the node, and must fit into one reply of the API.
+pub const ATTACHMENT_NAMES_BYTES_MAX: usize = 1_024;
+
+/// Maximum time to wait for a node to accept a tunnel. This includes the time that the node needs
+/// to connect to a new leader.
+pub const TUNNEL_ACCEPT_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Maximum time for the report of a node about its networks. Its test packets need up to six
+/// seconds.
+pub const NETWORK_REPORT_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Maximum number of nodes that a node asks for one image. Then its task fails. Each attempt delays
+/// the error for an image that no node has.
+pub const IMAGE_SOURCES_MAX: usize = 8;
+
+/// Maximum number of tasks, and of nodes, that one search for an image reads. Any node can start a
+/// search, so its cost must not grow with the size of the cluster.
+pub const IMAGE_SEARCH_MAX: usize = 2_000;
+
+// Limits on the streams of agents and managers.
+
+/// A stream is closed if the agent sends no `Hello` message within this time. An agent sends the
+/// message immediately, so the time only has to allow for a slow network.
+pub const HELLO_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Maximum number of concurrent readers of logs. Each reader needs a stream and some queues. A
+/// cluster rarely has more than a few readers.
+pub const LOG_READERS_MAX: usize = 256;
+
+/// Maximum number of log subscriptions that wait to be sent to an agent. Above the limit, a reader
+/// gets a warning instead of the lines of this node. A node serves at most 64 readers, so a longer
+/// queue would not help.
+pub const LOG_SUBSCRIPTIONS_MAX: usize = 64;
+
+/// Maximum size in bytes of a Raft message from another manager: the largest entry, which has 32
+/// MiB, plus some overhead.
+pub const RAFT_MESSAGE_BYTES_MAX: usize = 40 << 20;
+
+/// Maximum number of snapshots that are received at the same time. Only the leader sends snapshots.
+/// But after a leader change, the transfers from the old and the new leader can overlap.
+pub const RECEIVED_SNAPSHOTS_MAX: usize = 2;
+
 // Rate limits on the work that one node can cause for the leader. Each message has a cost, which is
 // a duration. The leader adds the cost to the node's counter, and the counter decreases as time
 // passes. While the counter is above [`ALLOWANCE`], the leader reads no further messages of this
@@ -221,3 +277,49 @@ pub const NODE_LABELS_BYTES_MAX: usize = 32 << 10;
 /// Maximum value that a user can set as the restart limit of a service. A task stores the time of
 /// each restart in six bytes.
 pub const RESTART_ATTEMPTS_MAX: u32 = 10_000;
+
+/// Maximum number of networks of one service. Each network adds an interface to every task.
+pub const SERVICE_NETWORKS_MAX: usize = 64;
+
+/// Maximum number of aliases of a service on one network. Each node on the network stores the
+/// aliases.
+pub const ALIASES_MAX: usize = 64;
+
+/// Maximum length of a DNS name. *Source*: RFC 1035, section 2.3.4.
+pub const DNS_NAME_LEN_MAX: usize = 253;
+
+/// Maximum number of mounts, secrets and configs of one container. Each of them needs a mount in
+/// the kernel, and each mount slows down the start of the container.
+pub const MOUNTS_MAX: usize = 512;
+
+/// Maximum number of hooks of one container. They run one after the other, so each hook delays the
+/// start or the stop of the task.
+pub const HOOKS_MAX: usize = 32;
+
+/// Maximum number of disks that have a limit of one kind. Each limit is written to the cgroup when
+/// a task starts, and few machines have more disks.
+pub const DISKS_MAX: usize = 64;
+
+/// Maximum number of values in the list of one constraint. The scheduler checks every value for
+/// every node.
+pub const CONSTRAINT_VALUES_MAX: usize = 1_000;
+
+/// Maximum number of slots that have their own volumes. The service object stores the node of each
+/// such slot, and must fit into one message.
+pub const VOLUME_SLOTS_MAX: u32 = 10_000;
+
+/// Maximum number of services in one deploy, and also the maximum number of other objects. A larger
+/// stack is refused, because a deploy is planned under one lock of the state.
+pub const STACK_PARTS_MAX: usize = 1_024;
+
+/// Maximum size of a registry login in bytes. The tokens of some cloud registries have a few
+/// kilobytes.
+pub const LOGIN_BYTES_MAX: usize = 16 << 10;
+
+/// Maximum lifetime that a join token can have: one year. For a longer time, the user can create a
+/// token that never expires.
+pub const TOKEN_LIFE_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
+
+/// Highest limit for the number of times that a join token can be used: one million. No cluster has
+/// more nodes.
+pub const TOKEN_USES_MAX: u32 = 1_000_000;

@@ -7,16 +7,9 @@ use skep_proto::model::{AttachedContainer, Moment, NetworkAddress, NodeId, Objec
 use skep_proto::pb;
 
 use super::AccessError;
-use crate::limits::{ALLOWANCE, ATTACHMENT_PRICE};
+use crate::limits::{ALLOWANCE, ATTACHMENT_PRICE, ATTACHMENT_NAMES_MAX, ATTACHMENT_TEXT_LEN_MAX, ATTACHMENT_NAMES_BYTES_MAX};
 use crate::store::State;
 
-/// Maximum number of DNS names of a container on one network.
-const NAMES_MAX: usize = 64;
-/// Maximum length of a DNS name, and of the id of a container.
-const TEXT_LEN_MAX: usize = 253;
-/// Maximum total size of the names of one attachment, in bytes. A node object contains all
-/// attachments of the node, and must fit into one reply of the API.
-const NAMES_BYTES_MAX: usize = 1_024;
 
 /// Limits how often each node changes its attachments, so that one node cannot flood the Raft log.
 #[derive(Debug, Default)]
@@ -56,9 +49,9 @@ pub fn attachment(state: &State, request: pb::AttachmentRequest) -> Result<Attac
     let network = find_network(state, &word).ok_or(AccessError::NoNetwork)?;
     let read = |text: &String| Some(NetworkAddress { network, address: text.parse::<std::net::IpAddr>().ok()?.into() });
     let addresses: Option<Vec<NetworkAddress>> = addresses.iter().map(read).collect();
-    let is_short = |text: &String| (1..=TEXT_LEN_MAX).contains(&text.len());
+    let is_short = |text: &String| (1..=ATTACHMENT_TEXT_LEN_MAX).contains(&text.len());
     let bytes: usize = names.iter().map(String::len).sum();
-    let fits = names.len() <= NAMES_MAX && bytes <= NAMES_BYTES_MAX && names.iter().chain([&id]).all(is_short);
+    let fits = names.len() <= ATTACHMENT_NAMES_MAX && bytes <= ATTACHMENT_NAMES_BYTES_MAX && names.iter().chain([&id]).all(is_short);
     let addresses = addresses.filter(|addresses| fits && addresses.len() <= 2).ok_or(AccessError::Attachment)?;
     Ok(AttachedContainer { id, network, names, addresses })
 }

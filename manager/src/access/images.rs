@@ -7,18 +7,14 @@ use skep_proto::pb;
 
 use super::AccessError;
 use super::rules::OwnTask;
-use crate::limits::{ALLOWANCE, IMAGE_COPIES_MAX, IMAGE_COPIES_PER_NODE_MAX, IMAGE_REQUEST_PRICE};
+use crate::limits::{ALLOWANCE, IMAGE_COPIES_MAX, IMAGE_COPIES_PER_NODE_MAX, IMAGE_REQUEST_PRICE, IMAGE_SOURCES_MAX, IMAGE_SEARCH_MAX};
 use crate::store::State;
 
-/// Maximum number of nodes that a node asks for one image. Then its task fails.
-const SOURCES_MAX: usize = 8;
 
 /// Maximum number of sources that are chosen because of their tasks. The other places are for
 /// managers and other nodes, because an operator may have pulled the image there.
 const USERS_MAX: usize = 4;
 
-/// Maximum number of tasks, and of nodes, that one search reads.
-const SEARCHED_MAX: usize = 2_000;
 
 /// Returns whether a container names the image with this registry digest.
 fn uses(container: &ContainerSpec, digest: &str) -> bool {
@@ -56,14 +52,14 @@ pub fn sources(state: &State, task: &Task, digest: &str) -> Vec<NodeId> {
         let has_started = other.status.state == TaskState::Running || !other.status.container_id.is_empty();
         has_started && container(state, other).is_some_and(|spec| uses(spec, digest))
     };
-    let users = state.tasks_of(task.service).take(SEARCHED_MAX).filter(has_used).filter_map(|other| other.node);
+    let users = state.tasks_of(task.service).take(IMAGE_SEARCH_MAX).filter(has_used).filter_map(|other| other.node);
     let mut users: Vec<NodeId> = users.filter(can_send).collect();
     // Each task gets another order, so that many receivers do not ask the same sender.
     users.sort_unstable_by_key(|id| id.bits() ^ task.id.bits());
     users.dedup();
-    let others = state.managers().chain(state.nodes().take(SEARCHED_MAX)).map(|node| node.id).filter(can_send);
+    let others = state.managers().chain(state.nodes().take(IMAGE_SEARCH_MAX)).map(|node| node.id).filter(can_send);
     let mut seen = BTreeSet::new();
-    users.into_iter().take(USERS_MAX).chain(others).filter(|id| seen.insert(*id)).take(SOURCES_MAX).collect()
+    users.into_iter().take(USERS_MAX).chain(others).filter(|id| seen.insert(*id)).take(IMAGE_SOURCES_MAX).collect()
 }
 
 /// Limits the copies that run at the same time, and how often each node asks.
@@ -154,7 +150,7 @@ mod tests {
         world.set_node_state(2, NodeState::Down);
         world.edit_node(3, |node| node.description.platform.architecture = "aarch64".into());
         let found = sources(&world.state, world.state.task(task).unwrap(), DIGEST);
-        assert_eq!((found[0], found.len()), (node_id(10), SOURCES_MAX));
+        assert_eq!((found[0], found.len()), (node_id(10), IMAGE_SOURCES_MAX));
         assert!([1, 2, 3].iter().all(|number| !found.contains(&node_id(*number))), "{found:?}");
     }
 

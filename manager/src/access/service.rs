@@ -28,13 +28,10 @@ use super::attachment::AttachmentRate;
 use super::images::CopyLimits;
 use super::rules::{OwnTask, denies_privileges, file_changes, target};
 use crate::caller::{Caller, ForwardedBy};
-use crate::limits::{NETWORK_REPORT_BYTES_MAX, TUNNELS_MAX};
+use crate::limits::{NETWORK_REPORT_BYTES_MAX, TUNNELS_MAX, TUNNEL_ACCEPT_TIME_MAX, NETWORK_REPORT_TIME_MAX};
 use crate::store::{Change, Store, Topics, Transaction};
 use crate::sys;
 
-/// Maximum time to wait for a node to accept a tunnel. This includes the time that the node needs
-/// to connect to a new leader.
-const ACCEPT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Delay before a tunnel is offered again, if the node is not listening for offers.
 const OFFER_DELAY: Duration = Duration::from_millis(100);
@@ -42,9 +39,6 @@ const OFFER_DELAY: Duration = Duration::from_millis(100);
 /// Interval at which the stream of offers checks whether its node was removed.
 const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Maximum time for the report of a node about its networks. Its test packets need up to six
-/// seconds.
-const REPORT_TIME_MAX: Duration = Duration::from_secs(30);
 
 type Replies<T> = BoxStream<'static, Result<T, Status>>;
 type Parts = Streaming<pb::TunnelPart>;
@@ -188,7 +182,7 @@ impl AccessService {
             }
             from_node.await.ok()
         };
-        let from_node = timeout(ACCEPT_TIME_MAX, offering).await.ok().flatten();
+        let from_node = timeout(TUNNEL_ACCEPT_TIME_MAX, offering).await.ok().flatten();
         self.tunnels.lock().offered.remove(&key);
         from_node.ok_or_else(|| AccessError::Silent { node: self.hostname(node) })
     }
@@ -349,7 +343,7 @@ impl Tunnels for AccessService {
         let to_node = stream::once(ready(Ok(end))).chain(ReceiverStream::new(rest)).boxed();
         let offer = pb::TunnelOffer { wants_network_report: true, ..new_offer() };
         let from_node = self.connect(node, offer, to_node).await?;
-        let report = timeout(REPORT_TIME_MAX, read_report(relayed(from_node, &self.stop))).await.ok().flatten();
+        let report = timeout(NETWORK_REPORT_TIME_MAX, read_report(relayed(from_node, &self.stop))).await.ok().flatten();
         Ok(Response::new(report.ok_or_else(|| AccessError::NoReport { node: self.hostname(node) })?))
     }
 

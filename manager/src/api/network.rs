@@ -6,15 +6,10 @@ use std::net::SocketAddr;
 
 use skep_proto::model::{NetworkAttachment, ObjectId, ObjectKind, PortConfig, Protocol, PublishMode, ServiceSpec};
 
+use crate::limits::{SERVICE_NETWORKS_MAX, ALIASES_MAX, DNS_NAME_LEN_MAX};
 use super::{ApiError, lookup};
 use crate::store::State;
 
-/// Maximum number of networks of one service. Each network adds an interface to every task.
-const ATTACHMENTS_MAX: usize = 64;
-/// Maximum number of aliases on one network. Each node on the network stores the aliases.
-const ALIASES_MAX: usize = 64;
-/// Maximum length of a DNS name. *Source*: RFC 1035, section 2.3.4.
-const DNS_NAME_LEN_MAX: usize = 253;
 
 /// The reason why the networks or ports of a service are refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -92,7 +87,7 @@ pub(super) fn resolve_with(
 
 fn broken_attachment_rule(attachment: &NetworkAttachment, count: usize) -> Option<&'static str> {
     Some(match () {
-        () if count > ATTACHMENTS_MAX => "a service has at most 64 networks",
+        () if count > SERVICE_NETWORKS_MAX => "a service has at most 64 networks",
         () if attachment.aliases.len() > ALIASES_MAX => "a service has at most 64 aliases on one network",
         () if !attachment.driver_options.is_empty() => "driver options are not supported; omit them",
         () if attachment.is_local() && count > 1 => "a service on host, none or bridge can have no other network",

@@ -6,15 +6,10 @@ use skep_proto::model::grant::make_room;
 use skep_proto::model::{Cluster, Grant, JoinToken, Moment, NodeRole, TokenSecret};
 use skep_proto::pb;
 
+use crate::limits::{TOKEN_LIFE_MAX, TOKEN_USES_MAX};
 use super::error::ApiError;
 
-/// Maximum lifetime that a join token can have: one year. For a longer time, the user can create a
-/// token that never expires.
-const LIFE_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 
-/// Highest limit for the number of times that a join token can be used: one million. No cluster has
-/// more nodes.
-const USES_MAX: u32 = 1_000_000;
 
 /// The requested properties of a new join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,11 +28,11 @@ impl TokenOptions {
         let role = request.role().try_into()?;
         let life = Some(Duration::from_millis(request.valid_for_ms)).filter(|life| !life.is_zero());
         let uses = Some(request.uses).filter(|uses| *uses > 0);
-        if life.is_some_and(|life| life > LIFE_MAX) {
+        if life.is_some_and(|life| life > TOKEN_LIFE_MAX) {
             return Err(ApiError::TokenLife);
         }
-        if uses.is_some_and(|uses| uses > USES_MAX) {
-            return Err(ApiError::TokenUses { max: USES_MAX });
+        if uses.is_some_and(|uses| uses > TOKEN_USES_MAX) {
+            return Err(ApiError::TokenUses { max: TOKEN_USES_MAX });
         }
         Ok(Self { role, life, uses })
     }
@@ -182,7 +177,7 @@ mod tests {
     #[test]
     fn out_of_range_limits_of_a_join_token_are_refused() {
         assert!(matches!(options(u64::MAX, 0), Err(ApiError::TokenLife)));
-        assert!(matches!(options(0, USES_MAX + 1), Err(ApiError::TokenUses { .. })));
+        assert!(matches!(options(0, TOKEN_USES_MAX + 1), Err(ApiError::TokenUses { .. })));
         assert!(TokenOptions::new(&pb::TokenRequest::default()).is_err(), "the role is missing");
         let mut cluster = cluster();
         let unlimited = options(0, 0).unwrap().create(&mut cluster, TokenSecret::new(3), NOW);

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::limits::HELLO_TIME_MAX;
 use super::admission::{StreamAdmission, admit, leader_address, redirect};
 use super::allowance::price;
 use super::batch::PendingWrite;
@@ -33,8 +34,6 @@ use crate::store::Store;
 use crate::sys::{self, Clock};
 use open_session::OpenSession;
 
-/// A stream is closed if the agent sends no `Hello` message within this time.
-const HELLO_TIME_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of messages in the send queue of one connection. Further messages wait in the
 /// session. The session computes no new messages until all waiting messages are sent.
 const OUT_MAX: usize = 4;

@@ -9,11 +9,9 @@ use skep_proto::pb;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
+use crate::limits::LOG_READERS_MAX;
 use crate::store::Store;
 
-/// Maximum number of concurrent readers. Each reader needs a stream and some queues. A cluster
-/// rarely has more than a few readers.
-pub const READERS_MAX: usize = 256;
 
 /// Id of a subscription.
 pub type SubscriptionId = u128;
@@ -63,7 +61,7 @@ impl LogBroker {
     /// Creates a broker that serves readers and agents until `stop` is cancelled.
     #[must_use]
     pub fn new(store: Store, stop: CancellationToken) -> Self {
-        Self { store, reader_permits: Arc::new(Semaphore::new(READERS_MAX)), stop, state: Arc::default() }
+        Self { store, reader_permits: Arc::new(Semaphore::new(LOG_READERS_MAX)), stop, state: Arc::default() }
     }
 
     /// Registers the channel on which this node receives subscriptions. The channel replaces the

@@ -10,13 +10,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::limits::LOG_SUBSCRIPTIONS_MAX;
 use super::broker::{LogBroker, LogEvent, NodeSubscription, SubscriptionId};
 use super::error::LogError;
 use crate::caller::Caller;
 
-/// Maximum number of subscriptions that wait to be sent to an agent. Above the limit, a reader gets
-/// a warning instead of the lines of this node.
-const SUBSCRIPTIONS_MAX: usize = 64;
 
 impl LogBroker {
     fn identify_node<T>(&self, request: &Request<T>) -> Result<NodeId, LogError> {
@@ -78,7 +76,7 @@ impl log_broker_server::LogBroker for LogBroker {
 
     async fn listen(&self, request: Request<pb::ListenRequest>) -> Result<Response<Self::ListenStream>, Status> {
         let node = self.identify_node(&request)?;
-        let (sender, receiver) = mpsc::channel(SUBSCRIPTIONS_MAX);
+        let (sender, receiver) = mpsc::channel(LOG_SUBSCRIPTIONS_MAX);
         // This call drops the sender of the node's previous `Listen` stream, which closes the
         // previous stream.
         self.set_listener(node, sender);

@@ -7,15 +7,13 @@ use skep_proto::model::stack::{NAMESPACE_LABEL, find_cycle};
 use skep_proto::model::{Moment, Seed, ServiceId, ServiceName, ServiceSpec};
 use skep_proto::pb;
 
+use crate::limits::STACK_PARTS_MAX;
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas, removal};
 use super::objects::{KINDS, ObjectNames};
 use crate::api::login::login_change;
 use crate::api::{ApiError, validate};
 use crate::store::{Change, State};
 
-/// Maximum number of services in one deploy, and also the maximum number of other objects. A larger
-/// stack is refused, because a deploy is planned under one lock of the state.
-const PARTS_MAX: usize = 1_024;
 
 /// Plans the changes that make a stack match the request.
 ///
@@ -49,9 +47,9 @@ fn check(spec: &pb::StackSpec) -> Result<(), String> {
             "a name has only letters, digits, '-' and '_', and begins and ends with a letter or digit".to_owned()
         );
     }
-    if spec.services.is_empty() || spec.services.len().max(spec.objects.len()) > PARTS_MAX {
+    if spec.services.is_empty() || spec.services.len().max(spec.objects.len()) > STACK_PARTS_MAX {
         return Err(format!(
-            "a stack has 1 to {PARTS_MAX} services, and at most {PARTS_MAX} networks, secrets and configs"
+            "a stack has 1 to {STACK_PARTS_MAX} services, and at most {STACK_PARTS_MAX} networks, secrets and configs"
         ));
     }
     let names: BTreeSet<&str> = spec.services.iter().map(pb::StackService::name).collect();

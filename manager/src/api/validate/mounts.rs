@@ -7,13 +7,11 @@ use skep_proto::model::mount::{BindOptions, PROPAGATIONS, TmpfsOptions, VolumeOp
 use skep_proto::model::template::{Piece, pieces};
 use skep_proto::model::{ContainerSpec, FileReference, Mount, MountKind, OnChange};
 
+use crate::limits::MOUNTS_MAX;
 use super::container::{is_signal, no_zero, refuse};
 use super::invalid::Invalid;
 use super::{at_most, labels};
 
-/// Maximum number of mounts, secrets and configs of one container. Each of them needs a mount in
-/// the kernel, and each mount slows down the start of the container.
-const MOUNTS_MAX: usize = 512;
 
 /// The tmpfs options that have no value. The next list has the options that need a value. *Source:*
 /// tmpfs(5), Docker.

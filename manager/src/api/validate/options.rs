@@ -4,15 +4,12 @@
 use skep_proto::model::container::{CgroupSettings, Device, Hook, LogDriver, Privileges, UNCONFINED, Ulimit};
 use skep_proto::model::{ContainerSpec, HealthTest, TaskSpec};
 
+use crate::limits::{HOOKS_MAX, DISKS_MAX};
 use super::at_most;
 use super::container::{no_zero, refuse, user};
 use super::invalid::Invalid;
 
-/// Maximum number of hooks of one container. They run one after the other.
-const HOOKS_MAX: usize = 32;
 
-/// Maximum number of disks that have a limit of one kind.
-const DISKS_MAX: usize = 64;
 
 /// Names of the limits of a process. *Source:* getrlimit(2).
 const ULIMITS: &str =

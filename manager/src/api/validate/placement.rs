@@ -6,15 +6,9 @@ use skep_proto::model::{
 };
 
 use super::{Invalid, at_most};
-use crate::limits::{NAME_BYTES_MAX, PLACEMENT_MAX};
+use crate::limits::{NAME_BYTES_MAX, PLACEMENT_MAX, CONSTRAINT_VALUES_MAX, VOLUME_SLOTS_MAX};
 
-/// Maximum number of values in the list of one constraint. The scheduler checks every value for
-/// every node.
-const LIST_MAX: usize = 1_000;
 
-/// Maximum number of slots that have their own volumes. The service object stores the node of each
-/// such slot, and must fit into one message.
-const VOLUME_SLOTS_MAX: u32 = 10_000;
 
 /// Checks all settings that decide where and when the tasks of a service run.
 pub(super) fn check(spec: &ServiceSpec) -> Result<(), Invalid> {
@@ -41,7 +35,7 @@ fn rules(part: &Placement) -> Result<(), Invalid> {
 }
 
 fn constraint(part: &Constraint) -> Result<(), Invalid> {
-    at_most("values in one constraint", part.values().len(), LIST_MAX)?;
+    at_most("values in one constraint", part.values().len(), CONSTRAINT_VALUES_MAX)?;
     part.check().map_err(|rule| Invalid::Constraint { text: part.to_string(), rule })
 }
 

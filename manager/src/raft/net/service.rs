@@ -10,6 +10,7 @@ use skep_proto::pb::raft_server::{Raft, RaftServer};
 use tokio::sync::{Semaphore, mpsc};
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::limits::{RAFT_MESSAGE_BYTES_MAX, RECEIVED_SNAPSHOTS_MAX};
 use super::address_book::ReportedLevel;
 use super::refusal::{incompatible_levels, superseded};
 use crate::caller::{Caller, CallerError, CertifiedNode};
@@ -21,12 +22,7 @@ use crate::raft::run::{RaftCommand, RaftHandle, ReceivedSnapshot};
 use crate::store::{EpochClaim, State, Store};
 use crate::sys::Consensus as _;
 
-/// Maximum size of a message in bytes: the largest entry plus some overhead.
-const MESSAGE_BYTES_MAX: usize = 40 << 20;
 
-/// Maximum number of snapshots that are received at the same time. Only the leader sends snapshots.
-/// But after a leader change, the transfers from the old and the new leader can overlap.
-const RECEIVED_SNAPSHOTS_MAX: usize = 2;
 
 /// Maximum number of received snapshot frames that wait to be written to the file.
 const FRAMES_MAX: usize = 4;
@@ -50,7 +46,7 @@ impl RaftService {
     /// Returns the gRPC server.
     #[must_use]
     pub fn server(self) -> RaftServer<Self> {
-        RaftServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX)
+        RaftServer::new(self).max_decoding_message_size(RAFT_MESSAGE_BYTES_MAX)
     }
 
     fn admit<T>(&self, request: &Request<T>) -> Result<Sender, Status> {
