@@ -1,14 +1,19 @@
 //! Tests the upgrade of a running swarm to a version with a newer feature level. A daemon with
 //! `--feature-level-max 1` behaves like the older version.
 
+use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::{Duration, Instant};
 
-use crate::support::swarm::{Swarm, change};
-use crate::support::{Machine, SOON, can_run, wait_for, wait_for_value};
+use crate::support::swarm::{Swarm, voters};
+use crate::support::{Machine, SKEP, SOON, can_run, wait_for, wait_for_value};
 
 const OLD_VERSION: [&str; 2] = ["--feature-level-max", "1"];
+
+/// Pause between two writes. It leaves processor time for the daemons.
+const WRITE_PAUSE: Duration = Duration::from_millis(20);
 
 /// Restarts the daemon as the new or the old version.
 fn replace(machine: &mut Machine, is_old: bool) {
@@ -30,32 +35,74 @@ impl Drop for StopLoad<'_> {
     }
 }
 
-/// Creates services without a pause until `done` is set. Returns the names of all acknowledged
-/// services.
-fn write_until(machine: &Machine, prefix: &str, done: &AtomicBool) -> Vec<String> {
-    let mut written = Vec::new();
-    for number in 0.. {
-        if done.load(Ordering::Relaxed) {
-            break;
-        }
-        let name = format!("{prefix}{number}");
-        if change(machine, &name).code == 0 {
-            written.push(name);
-        }
-    }
-    written
+/// A client that creates services during the whole upgrade.
+#[derive(Default)]
+struct Load {
+    /// The name of each acknowledged service, and the time of the acknowledgment.
+    written: Mutex<Vec<(String, Instant)>>,
+    done: AtomicBool,
 }
 
-/// Replaces the daemon of one manager. Checks that the swarm accepts a change while this daemon is
-/// down, which proves that the quorum holds. Then waits until the manager votes again.
-fn replace_manager(swarm: &mut Swarm, index: usize, is_old: bool, step: &str) {
-    swarm.machines[index].stop();
-    let other = (index + 1) % 3;
-    swarm.change(other, &format!("without-{}-{step}", swarm.machines[index].hostname));
+impl Load {
+    /// Creates services until `done` is set. After a failure, it continues with the next manager.
+    fn run(&self, sockets: &[String]) {
+        let mut failures = 0;
+        for number in 0..u32::MAX {
+            if self.done.load(Ordering::Relaxed) {
+                break;
+            }
+            let (name, socket) = (format!("load{number}"), sockets[failures % sockets.len()].as_str());
+            let create = ["-H", socket, "service", "create", "-d", "--replicas", "0", "--name", &name, "skep/hello"];
+            if Command::new(SKEP).args(create).output().unwrap().status.success() {
+                self.written.lock().unwrap().push((name, Instant::now()));
+            } else {
+                failures += 1;
+            }
+            thread::sleep(WRITE_PAUSE);
+        }
+    }
+
+    /// Waits for the acknowledgment of a write that began after this call. This is the second
+    /// write, because the first one may have begun earlier.
+    #[track_caller]
+    fn wait_for_write(&self, what: &str) {
+        let count = || self.written.lock().unwrap().len();
+        let before = count();
+        wait_for(what, SOON, || (count() >= before + 2).then_some(()));
+    }
+}
+
+/// Replaces the daemon of one manager. The swarm must acknowledge a write while this daemon is
+/// down, which proves that the quorum holds. It must do so again after the manager has returned.
+fn replace_manager(swarm: &mut Swarm, load: &Load, index: usize, is_old: bool) {
     let machine = &mut swarm.machines[index];
+    machine.stop();
+    load.wait_for_write("a write while a manager is down");
     machine.options = if is_old { OLD_VERSION.map(str::to_owned).to_vec() } else { Vec::new() };
     machine.start();
-    swarm.wait_until("all managers to vote", |lines| crate::support::swarm::voters(lines) == 3);
+    wait_for("the manager to answer", SOON, || (machine.skep(&["node", "ls"]).code == 0).then_some(()));
+    swarm.wait_until("all managers to vote", |lines| voters(lines) == 3);
+    load.wait_for_write("a write after the manager has returned");
+}
+
+/// Upgrades three managers and then two workers. One manager is downgraded in between.
+fn upgrade(swarm: &mut Swarm, load: &Load) {
+    load.wait_for_write("a write before the upgrade");
+    replace_manager(swarm, load, 0, false);
+    replace_manager(swarm, load, 1, false);
+    create_config(&swarm.machines[0], "early").refused(1);
+    replace_manager(swarm, load, 1, true);
+    replace_manager(swarm, load, 1, false);
+    replace_manager(swarm, load, 2, false);
+    wait_for("the new feature level", SOON, || {
+        let result = create_config(&swarm.machines[1], "late");
+        (result.code == 0 || result.err.contains("is taken")).then_some(())
+    });
+    for worker in &mut swarm.machines[3..] {
+        replace(worker, false);
+        load.wait_for_write("a write after a worker has returned");
+    }
+    swarm.wait_until("all nodes to be ready", |lines| lines.iter().filter(|line| line.contains(" Ready")).count() == 5);
 }
 
 #[test]
@@ -75,43 +122,21 @@ fn acknowledged_changes_survive_a_rolling_upgrade() {
     let refused = create_config(&swarm.machines[0], "early").refused(1);
     assert!(refused.contains("feature level 1") && refused.contains("on all managers"), "{refused}");
 
-    // Upgrade two managers, and then downgrade one of them.
-    replace_manager(&mut swarm, 0, false, "up");
-    replace_manager(&mut swarm, 1, false, "up");
-    create_config(&swarm.machines[0], "early").refused(1);
-    replace_manager(&mut swarm, 1, true, "back");
-
-    // Upgrade the other machines while a client creates services. The client uses the first
-    // manager, which is already upgraded, so no restart interrupts it.
-    let written = Mutex::new(Vec::new());
-    let done = AtomicBool::new(false);
-    let (writer, managers) = (swarm.machines.remove(0), &mut swarm.machines);
+    let socket = |manager: &Machine| format!("unix://{}", manager.run_dir().join("skep.sock").display());
+    let sockets: Vec<String> = swarm.machines[..3].iter().map(socket).collect();
+    let load = Load::default();
     thread::scope(|scope| {
-        scope.spawn(|| {
-            let names = write_until(&writer, "load", &done);
-            written.lock().unwrap().extend(names);
-        });
-        let stop = StopLoad(&done);
-        for manager in &mut managers[..2] {
-            replace(manager, false);
-            wait_for("the manager to answer", SOON, || (manager.skep(&["node", "ls"]).code == 0).then_some(()));
-        }
-        wait_for("the new feature level", SOON, || {
-            let result = create_config(&managers[0], "late");
-            (result.code == 0 || result.err.contains("is taken")).then_some(())
-        });
-        drop(stop);
+        scope.spawn(|| load.run(&sockets));
+        let _stop = StopLoad(&load.done);
+        upgrade(&mut swarm, &load);
     });
-    swarm.machines.insert(0, writer);
-    for worker in &mut swarm.machines[3..] {
-        replace(worker, false);
-    }
-    swarm.wait_until("all nodes to be ready", |lines| lines.iter().filter(|line| line.contains(" Ready")).count() == 5);
 
-    let written = written.into_inner().unwrap();
-    assert!(!written.is_empty());
+    // The gap is only printed, because it depends on the load of the machine.
+    let written = load.written.into_inner().unwrap();
+    let gap = written.windows(2).map(|pair| pair[1].1.duration_since(pair[0].1)).max().unwrap();
+    eprintln!("{} writes were acknowledged; the longest gap between two of them was {gap:?}", written.len());
     let services = swarm.machines[1].column(&["service", "ls"], "{{.Name}}");
-    let lost: Vec<_> = written.iter().filter(|name| !services.contains(name)).collect();
+    let lost: Vec<_> = written.iter().map(|(name, _)| name).filter(|name| !services.contains(name)).collect();
     assert!(lost.is_empty(), "acknowledged writes are gone: {lost:?}");
     wait_for_value("the containers without a restart", before, || containers(&swarm));
 
@@ -120,5 +145,5 @@ fn acknowledged_changes_survive_a_rolling_upgrade() {
     let reason = swarm.machines[2].skep(&["node", "ls"]).refused(1);
     assert!(reason.contains("feature level 3") && reason.contains("install the newer version"), "{reason}");
     replace(&mut swarm.machines[2], false);
-    swarm.wait_until("all managers to vote", |lines| crate::support::swarm::voters(lines) == 3);
+    swarm.wait_until("all managers to vote", |lines| voters(lines) == 3);
 }
