@@ -7,9 +7,10 @@ use skep_proto::model::{AttachedContainer, Moment, NetworkAddress, NodeId, Objec
 use skep_proto::pb;
 
 use super::AccessError;
-use crate::limits::{ALLOWANCE, ATTACHMENT_PRICE, ATTACHMENT_NAMES_MAX, ATTACHMENT_TEXT_LEN_MAX, ATTACHMENT_NAMES_BYTES_MAX};
+use crate::limits::{
+    ALLOWANCE, ATTACHMENT_NAMES_BYTES_MAX, ATTACHMENT_NAMES_MAX, ATTACHMENT_PRICE, ATTACHMENT_TEXT_LEN_MAX,
+};
 use crate::store::State;
-
 
 /// Limits how often each node changes its attachments, so that one node cannot flood the Raft log.
 #[derive(Debug, Default)]
@@ -51,7 +52,9 @@ pub fn attachment(state: &State, request: pb::AttachmentRequest) -> Result<Attac
     let addresses: Option<Vec<NetworkAddress>> = addresses.iter().map(read).collect();
     let is_short = |text: &String| (1..=ATTACHMENT_TEXT_LEN_MAX).contains(&text.len());
     let bytes: usize = names.iter().map(String::len).sum();
-    let fits = names.len() <= ATTACHMENT_NAMES_MAX && bytes <= ATTACHMENT_NAMES_BYTES_MAX && names.iter().chain([&id]).all(is_short);
+    let fits = names.len() <= ATTACHMENT_NAMES_MAX
+        && bytes <= ATTACHMENT_NAMES_BYTES_MAX
+        && names.iter().chain([&id]).all(is_short);
     let addresses = addresses.filter(|addresses| fits && addresses.len() <= 2).ok_or(AccessError::Attachment)?;
     Ok(AttachedContainer { id, network, names, addresses })
 }

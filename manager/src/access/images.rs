@@ -7,14 +7,14 @@ use skep_proto::pb;
 
 use super::AccessError;
 use super::rules::OwnTask;
-use crate::limits::{ALLOWANCE, IMAGE_COPIES_MAX, IMAGE_COPIES_PER_NODE_MAX, IMAGE_REQUEST_PRICE, IMAGE_SOURCES_MAX, IMAGE_SEARCH_MAX};
+use crate::limits::{
+    ALLOWANCE, IMAGE_COPIES_MAX, IMAGE_COPIES_PER_NODE_MAX, IMAGE_REQUEST_PRICE, IMAGE_SEARCH_MAX, IMAGE_SOURCES_MAX,
+};
 use crate::store::State;
-
 
 /// Maximum number of sources that are chosen because of their tasks. The other places are for
 /// managers and other nodes, because an operator may have pulled the image there.
 const USERS_MAX: usize = 4;
-
 
 /// Returns whether a container names the image with this registry digest.
 fn uses(container: &ContainerSpec, digest: &str) -> bool {

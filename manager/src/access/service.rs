@@ -28,17 +28,15 @@ use super::attachment::AttachmentRate;
 use super::images::CopyLimits;
 use super::rules::{OwnTask, denies_privileges, file_changes, target};
 use crate::caller::{Caller, ForwardedBy};
-use crate::limits::{NETWORK_REPORT_BYTES_MAX, TUNNELS_MAX, TUNNEL_ACCEPT_TIME_MAX, NETWORK_REPORT_TIME_MAX};
+use crate::limits::{NETWORK_REPORT_BYTES_MAX, NETWORK_REPORT_TIME_MAX, TUNNEL_ACCEPT_TIME_MAX, TUNNELS_MAX};
 use crate::store::{Change, Store, Topics, Transaction};
 use crate::sys;
-
 
 /// Delay before a tunnel is offered again, if the node is not listening for offers.
 const OFFER_DELAY: Duration = Duration::from_millis(100);
 
 /// Interval at which the stream of offers checks whether its node was removed.
 const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-
 
 type Replies<T> = BoxStream<'static, Result<T, Status>>;
 type Parts = Streaming<pb::TunnelPart>;

@@ -4,11 +4,10 @@ use skep_image_reference::ImageReference;
 use skep_proto::model::{ServiceId, ServiceSpec};
 use skep_proto::pb;
 
-use crate::limits::LOGIN_BYTES_MAX;
 use super::ApiError;
 use super::validate::Invalid;
+use crate::limits::LOGIN_BYTES_MAX;
 use crate::store::Change;
-
 
 /// Returns the change that stores the registry login for the service's image. Returns `None` if the
 /// login is missing or empty. In the transaction, this change must come after the change of the

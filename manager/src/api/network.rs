@@ -6,10 +6,9 @@ use std::net::SocketAddr;
 
 use skep_proto::model::{NetworkAttachment, ObjectId, ObjectKind, PortConfig, Protocol, PublishMode, ServiceSpec};
 
-use crate::limits::{SERVICE_NETWORKS_MAX, ALIASES_MAX, DNS_NAME_LEN_MAX};
 use super::{ApiError, lookup};
+use crate::limits::{ALIASES_MAX, DNS_NAME_LEN_MAX, SERVICE_NETWORKS_MAX};
 use crate::store::State;
-
 
 /// The reason why the networks or ports of a service are refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -6,10 +6,8 @@ use skep_proto::model::grant::make_room;
 use skep_proto::model::{Cluster, Grant, JoinToken, Moment, NodeRole, TokenSecret};
 use skep_proto::pb;
 
-use crate::limits::{TOKEN_LIFE_MAX, TOKEN_USES_MAX};
 use super::error::ApiError;
-
-
+use crate::limits::{TOKEN_LIFE_MAX, TOKEN_USES_MAX};
 
 /// The requested properties of a new join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

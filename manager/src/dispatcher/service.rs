@@ -17,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::limits::HELLO_TIME_MAX;
 use super::admission::{StreamAdmission, admit, leader_address, redirect};
 use super::allowance::price;
 use super::batch::PendingWrite;
@@ -29,6 +28,7 @@ use super::session::say;
 use super::settings::SessionSettings;
 use crate::caller::{Caller, PeerAddress};
 use crate::group::{Leadership, Predecessor};
+use crate::limits::HELLO_TIME_MAX;
 use crate::proof::{Claim, proof};
 use crate::store::Store;
 use crate::sys::{self, Clock};

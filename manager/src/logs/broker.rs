@@ -12,7 +12,6 @@ use tokio_util::sync::CancellationToken;
 use crate::limits::LOG_READERS_MAX;
 use crate::store::Store;
 
-
 /// Id of a subscription.
 pub type SubscriptionId = u128;
 

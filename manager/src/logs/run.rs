@@ -16,7 +16,6 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::limits::LOG_READERS_MAX;
 use super::broker::{LogBroker, LogEvent, NodeSubscription, SubscriptionId};
 use super::error::LogError;
 use super::progress::{PlannedSubscription, ReadProgress, is_up, missing_message, reconnected_message, unfinished};
@@ -57,7 +56,7 @@ impl LogBroker {
         tasks: Vec<TaskId>,
         options: pb::LogOptions,
     ) -> Result<impl Stream<Item = Result<pb::ServiceLogsReply, Status>> + Send + use<>, LogError> {
-        let full = LogError::Full { max: LOG_READERS_MAX };
+        let full = LogError::Full { max: crate::limits::LOG_READERS_MAX };
         let permit = self.reader_permits.clone().try_acquire_owned().map_err(|_| full)?;
         let (sender, receiver) = mpsc::channel(REPLIES_MAX);
         let reader = Reader {

@@ -10,11 +10,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::limits::LOG_SUBSCRIPTIONS_MAX;
 use super::broker::{LogBroker, LogEvent, NodeSubscription, SubscriptionId};
 use super::error::LogError;
 use crate::caller::Caller;
-
+use crate::limits::LOG_SUBSCRIPTIONS_MAX;
 
 impl LogBroker {
     fn identify_node<T>(&self, request: &Request<T>) -> Result<NodeId, LogError> {

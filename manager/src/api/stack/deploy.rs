@@ -7,13 +7,12 @@ use skep_proto::model::stack::{NAMESPACE_LABEL, find_cycle};
 use skep_proto::model::{Moment, Seed, ServiceId, ServiceName, ServiceSpec};
 use skep_proto::pb;
 
-use crate::limits::STACK_PARTS_MAX;
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas, removal};
 use super::objects::{KINDS, ObjectNames};
 use crate::api::login::login_change;
 use crate::api::{ApiError, validate};
+use crate::limits::STACK_PARTS_MAX;
 use crate::store::{Change, State};
-
 
 /// Plans the changes that make a stack match the request.
 ///

@@ -7,11 +7,10 @@ use skep_proto::model::mount::{BindOptions, PROPAGATIONS, TmpfsOptions, VolumeOp
 use skep_proto::model::template::{Piece, pieces};
 use skep_proto::model::{ContainerSpec, FileReference, Mount, MountKind, OnChange};
 
-use crate::limits::MOUNTS_MAX;
 use super::container::{is_signal, no_zero, refuse};
 use super::invalid::Invalid;
 use super::{at_most, labels};
-
+use crate::limits::MOUNTS_MAX;
 
 /// The tmpfs options that have no value. The next list has the options that need a value. *Source:*
 /// tmpfs(5), Docker.

@@ -4,12 +4,10 @@
 use skep_proto::model::container::{CgroupSettings, Device, Hook, LogDriver, Privileges, UNCONFINED, Ulimit};
 use skep_proto::model::{ContainerSpec, HealthTest, TaskSpec};
 
-use crate::limits::{HOOKS_MAX, DISKS_MAX};
 use super::at_most;
 use super::container::{no_zero, refuse, user};
 use super::invalid::Invalid;
-
-
+use crate::limits::{DISKS_MAX, HOOKS_MAX};
 
 /// Names of the limits of a process. *Source:* getrlimit(2).
 const ULIMITS: &str =

@@ -6,9 +6,7 @@ use skep_proto::model::{
 };
 
 use super::{Invalid, at_most};
-use crate::limits::{NAME_BYTES_MAX, PLACEMENT_MAX, CONSTRAINT_VALUES_MAX, VOLUME_SLOTS_MAX};
-
-
+use crate::limits::{CONSTRAINT_VALUES_MAX, NAME_BYTES_MAX, PLACEMENT_MAX, VOLUME_SLOTS_MAX};
 
 /// Checks all settings that decide where and when the tasks of a service run.
 pub(super) fn check(spec: &ServiceSpec) -> Result<(), Invalid> {

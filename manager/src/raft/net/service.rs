@@ -10,19 +10,17 @@ use skep_proto::pb::raft_server::{Raft, RaftServer};
 use tokio::sync::{Semaphore, mpsc};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::limits::{RAFT_MESSAGE_BYTES_MAX, RECEIVED_SNAPSHOTS_MAX};
 use super::address_book::ReportedLevel;
 use super::refusal::{incompatible_levels, superseded};
 use crate::caller::{Caller, CallerError, CertifiedNode};
 use crate::feature::{ManagerLevels, check_peer};
+use crate::limits::{RAFT_MESSAGE_BYTES_MAX, RECEIVED_SNAPSHOTS_MAX};
 use crate::proof::{Claim, attached, proof};
 use crate::raft::disk::{RaftDir, snapshot};
 use crate::raft::error::RaftError;
 use crate::raft::run::{RaftCommand, RaftHandle, ReceivedSnapshot};
 use crate::store::{EpochClaim, State, Store};
 use crate::sys::Consensus as _;
-
-
 
 /// Maximum number of received snapshot frames that wait to be written to the file.
 const FRAMES_MAX: usize = 4;
