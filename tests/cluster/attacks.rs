@@ -103,7 +103,8 @@ impl AttackTest {
         end.cancel();
         attacker.join().expect("the attacker ends without a panic");
         let (median, allowed) = (median(times), (self.normal * 2).max(QUICK));
-        let medians = format!("the median of `service ls` was {:?} before the attack and {median:?} during it", self.normal);
+        let medians =
+            format!("the median of `service ls` was {:?} before the attack and {median:?} during it", self.normal);
         eprintln!("{medians}; {allowed:?} is allowed; managers grew by {grown} bytes");
         assert!(median <= allowed, "{medians}");
         assert!(grown < GROWTH_MAX, "a manager grew by {grown} bytes");

@@ -1,6 +1,7 @@
 //! Tests commands that remove a swarm, a node or a daemon. They must not remove anything else.
 
 use std::fs;
+use std::time::{Duration, Instant};
 
 use crate::managers::{managers, wait_for_status};
 use crate::support::swarm::{change, statuses};
@@ -119,7 +120,12 @@ fn leaving_by_force_warns_about_the_lost_quorum() {
     wait_for_status(&all[0], "m3 Ready Reachable");
     all[2].kill();
     wait_for_status(&all[0], "m3 Down Unreachable");
+    let begun = Instant::now();
     let result = all[1].skep(&["swarm", "leave", "--force"]);
+    let took = begun.elapsed();
+    eprintln!("the forced leave took {took:?}");
+    // A request to the managers is repeated for 20 seconds. The command must not wait for that.
+    assert!(took < Duration::from_secs(20), "the command took {took:?}: {}", all[1].log());
     assert!(
         result.code == 0 && result.err.contains("WARNING: the managers that remain cannot decide anything"),
         "{result:?}"
