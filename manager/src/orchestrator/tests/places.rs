@@ -185,7 +185,10 @@ fn missed_deadline_of_a_displaced_slot_stops_no_other_task() {
     let mut world = World::new(3);
     let service = world.create(one_on_each_node(1));
     world.plan_all(service);
-    world.place();
+    for slot in 1..=3u8 {
+        let task = world.head(service, slot.into()).id;
+        assign(&mut world, task, node_id(slot.into()));
+    }
     world.run_agents();
     assert_eq!(serving(&world, service), 3);
     world.update(service, |spec| {
