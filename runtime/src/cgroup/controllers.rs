@@ -1,5 +1,6 @@
-//! Describes the cgroup files that suspend a group, count its out-of-memory kills, and set the
-//! cpuset of the parent group. The files for limits are in the module [`limits`](super::limits).
+//! Describes the cgroup files for three purposes: to suspend a group, to count out-of-memory kills,
+//! and to set the cpuset of the parent group. The files for limits are in the module
+//! [`limits`](super::limits).
 //!
 //! The two cgroup versions have different files for most controllers.
 

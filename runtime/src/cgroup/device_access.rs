@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn container_with_custom_device_rules_uses_a_separate_parent_cgroup() {
+    fn custom_device_rules_need_a_separate_parent_cgroup() {
         let mut groups = [
             group(Version::V1, "memory", "/c/memory/skep/web"),
             group(Version::V1, "devices", "/c/devices/skep/web"),

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn runtime_mounts_all_hierarchies_on_a_machine_without_cgroup_mounts() {
+    fn machine_without_mounted_cgroups_gets_all_hierarchies() {
         let all =
             ["systemd:none,name=systemd", "memory:memory", "cpu,cpuacct:cpu,cpuacct", "devices:devices", "unified:"];
         assert_eq!(names(&[], HYBRID), all);

@@ -202,8 +202,8 @@ const BLOCK_FILES: [&str; 9] = [
     "io.max",
 ];
 
-/// Returns the settings for block I/O. Each I/O scheduler of the kernel has its own file for
-/// weights. So each weight is written to all of these files that exist.
+/// Returns the settings for block I/O. Each I/O scheduler of the kernel has its own file for the
+/// weight. So the weight is written to the file of every available scheduler.
 fn blocks(version: Version, limits: Limits<'_>, read: ReadFile<'_>) -> Vec<LimitSetting> {
     let weight = u64::from(limits.resources.block_weight);
     let weights = match version {

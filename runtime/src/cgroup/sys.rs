@@ -121,10 +121,9 @@ fn ensure(group: &ControlGroup, mount: &Path) -> Result<(), CgroupError> {
 /// container can have the same name.
 const HOST_GROUP: &str = "skep.host";
 
-/// Maximum number of rounds that move processes out of a group. Several rounds are needed because
-/// processes can fork during a round. If processes are left after the last round, the kernel does
-/// not enable the controller. Creating a container that needs this controller then fails, and the
-/// error names the file of the controller.
+/// Maximum number of attempts to move all processes out of a group. One attempt may not be enough,
+/// because processes can fork in the meantime. If processes remain, the kernel refuses to enable
+/// the controllers. Containers that need these controllers then cannot be created.
 const MOVES_MAX: u32 = 100;
 
 /// Enables controllers for the children of a v2 group. The kernel requires that the group contains
@@ -158,10 +157,10 @@ fn move_members(from: &Path, to: &Path) {
     }
 }
 
-/// Undoes [`enable_controllers`] if that function has moved processes to [`HOST_GROUP`]: disables
-/// the controllers, moves the processes back, and returns true. The caller must then keep the
-/// group, because the runtime did not create the group. Controllers that other groups still use
-/// stay enabled.
+/// Undoes [`enable_controllers`]: disables the controllers, and moves the processes from
+/// [`HOST_GROUP`] back to `group`. A controller stays enabled if another group still uses it.
+/// Returns true if [`HOST_GROUP`] existed. The caller must then keep `group`, because the runtime
+/// did not create it.
 fn disable_controllers(group: &Path, settings: &[Setting]) -> bool {
     let host_group = group.join(HOST_GROUP);
     if !host_group.exists() {
@@ -175,7 +174,7 @@ fn disable_controllers(group: &Path, settings: &[Setting]) -> bool {
     true
 }
 
-/// Returns every directory on the path from `mount` to `dir`, each with its parent directory.
+/// Returns a pair (parent, directory) for every directory on the path from `mount` to `dir`.
 fn ancestors_below(mount: &Path, dir: &Path) -> Vec<(PathBuf, PathBuf)> {
     let below = dir.ancestors().take_while(|level| *level != mount);
     let mut ancestors: Vec<(PathBuf, PathBuf)> =

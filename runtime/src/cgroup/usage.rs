@@ -50,9 +50,9 @@ fn add_old(usage: &mut ResourceUsage, group: &ControlGroup, read: ReadFile<'_>) 
     }
 }
 
-/// Prefixes of the cgroup v1 files that count block I/O. Each I/O scheduler has its own files. The
-/// kernel updates the files with the last prefix only if some disk has a limit. The runtime uses
-/// the first prefix whose files contain numbers.
+/// Name prefixes of the cgroup v1 files with block I/O statistics. Each I/O scheduler has its own
+/// files. The kernel updates the `blkio.throttle` files only if a disk has a limit. The runtime
+/// tries the prefixes in this order until it finds statistics.
 const BLOCK_POLICIES: [&str; 3] = ["blkio.bfq", "blkio", "blkio.throttle"];
 
 fn add_blocks(usage: &mut ResourceUsage, policy: &str, read: ReadFile<'_>) {
@@ -104,9 +104,8 @@ fn counters(text: &str) -> Vec<(String, u64)> {
     lines.filter_map(|(name, value)| Some((name.to_owned(), value.trim().parse().ok()?))).collect()
 }
 
-/// Calls `set` for each `Read` or `Write` line, such as `8:0 Read 4096`. Ignores other lines. The
-/// arguments of `set` are the usage of the disk, whether the line is a `Read` line, and the value
-/// in the line.
+/// Calls `set(disk_usage, is_read, value)` for each `Read` or `Write` line, such as `8:0 Read
+/// 4096`. Ignores other lines.
 fn add_block_lines(usage: &mut ResourceUsage, text: &str, set: impl Fn(&mut BlockUsage, bool, u64)) {
     for line in text.lines() {
         let mut words = line.split(' ');

@@ -28,8 +28,8 @@ pub fn named_addresses(endpoint: &Endpoint) -> impl Iterator<Item = IpAddr> {
     endpoint.addresses().filter(|_| endpoint.network().id != GATEWAY_NETWORK)
 }
 
-/// Removes the lines with the addresses of `endpoint` from the text of `/etc/hosts`, and returns
-/// the remaining text.
+/// Returns `text` without the lines that begin with an address of `endpoint`. `text` is the content
+/// of `/etc/hosts`.
 #[must_use]
 pub fn without_addresses(text: &str, endpoint: &Endpoint) -> String {
     let is_kept = |line: &&str| {

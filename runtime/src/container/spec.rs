@@ -345,6 +345,6 @@ pub struct ContainerInfo {
     pub exit: Option<Exit>,
 }
 
-/// Maximum time between the stop signal and SIGKILL. If a caller requests a longer time, the
-/// runtime uses this value instead, because the longer time is probably a typing error.
+/// Maximum time between the stop signal and SIGKILL. A longer grace period is probably a typing
+/// error, so the runtime reduces it to this value.
 pub const STOP_GRACE_MAX: Duration = Duration::from_secs(24 * 3600);

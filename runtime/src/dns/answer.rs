@@ -269,8 +269,8 @@ pub(super) mod tests {
         assert_eq!(simple_dns::header_buffer::rcode(&refused), Ok(RCODE::FormatError));
     }
 
-    /// Returns any bytes, or a plausible header with records of any type and content. Random bytes
-    /// alone would almost never pass the checks of the header.
+    /// Generates random bytes, or a plausible header followed by random records. Random bytes alone
+    /// would almost never form a valid header.
     fn any_message() -> impl Strategy<Value = Vec<u8>> {
         let bytes = |max: usize| prop::collection::vec(prop_oneof![0..16_u8, Just(0xc0_u8), any::<u8>()], 0..max);
         let record = (0..70_u8, bytes(30)).prop_map(|(kind, data)| {
@@ -287,7 +287,7 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn answer_to_an_arbitrary_message_has_its_id_and_a_limited_size(message in any_message()) {
+        fn random_message_never_gets_an_invalid_answer(message in any_message()) {
             for (transport, limit) in [(QueryTransport::Udp, UDP_BYTES_MAX), (QueryTransport::Tcp, u16::MAX)] {
                 if let Resolution::Answer(answer) = ask(&message, transport, 0) {
                     prop_assert!(is_answer_to(&message, &answer) && answer.len() <= usize::from(limit));
@@ -296,7 +296,7 @@ pub(super) mod tests {
         }
 
         #[test]
-        fn answer_to_a_corrupt_query_has_the_query_id_and_a_limited_size(
+        fn corrupt_query_never_gets_an_invalid_answer(
             changes in prop::collection::vec((0..40_usize, any::<u8>()), 0..6),
             tail in prop::collection::vec(any::<u8>(), 0..60),
         ) {

@@ -15,8 +15,8 @@
 //!   requested type.
 //! - Each container has its own limits for connections and forwarded queries. So a slow or dead
 //!   upstream server delays neither known names nor other containers.
-//! - All containers together have a limit for forwarded queries, too. A few queries of each
-//!   container do not count, so a flood from other containers cannot cut it off.
+//! - There is also a total limit for the forwarded queries of all containers. Each container has a
+//!   small reserve outside this limit, so other containers cannot block all its queries.
 //! - A container can use port 53 itself. The server's sockets use another port, and two firewall
 //!   rules in the namespace redirect the queries to that port (`network/port_alias.rs`).
 //!

@@ -34,12 +34,13 @@ const SOCKET_PORT: u16 = 61_053;
 /// for unknown names fail immediately.
 const FORWARDED_MAX: usize = 256;
 
-/// Number of queries that each container can always have at upstream servers. So other containers
-/// cannot cut it off.
+/// Number of in-flight queries to upstream servers that are reserved for each container. So a
+/// container can still resolve names when other containers have reached the shared limit.
 const FORWARDED_RESERVED: usize = 4;
 
-/// Maximum number of further queries that all containers together have at upstream servers. Each
-/// one needs a socket of the daemon. At the limit, queries for unknown names fail at once.
+/// Shared limit for the in-flight queries of all containers to upstream servers, in addition to the
+/// reserved queries. Each query needs a socket in the daemon. At the limit, queries for unknown
+/// names fail immediately.
 const FORWARDED_SHARED_MAX: usize = 1_024;
 
 /// Maximum number of TCP connections of one container. Further connections are closed at once.

@@ -182,8 +182,8 @@ impl ContainerFiles {
     }
 }
 
-/// Returns whether `path` exists in `layer`. Also returns true if a parent of `path` is a link or a
-/// file in this layer, because such a parent hides the path in the base layer.
+/// Returns true if `layer` hides `path` in the base layer. This is the case if `path` exists in
+/// `layer`, or if a parent of `path` is a link or a file there.
 fn has(layer: BorrowedFd<'_>, path: &[u8]) -> bool {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let found = openat2(layer, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH);

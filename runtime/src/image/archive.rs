@@ -121,8 +121,8 @@ impl ArchiveLimits {
     };
 }
 
-/// How much of the [`ArchiveLimits`] is already used. All layers of an image together must stay within the
-/// limits, even if they are unpacked at the same time.
+/// The bytes and members that an image has used so far. The [`ArchiveLimits`] apply to the total of
+/// all layers, even if the layers are unpacked at the same time.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Spending {
     image_bytes: u64,

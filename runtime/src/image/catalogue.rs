@@ -92,17 +92,16 @@ pub(crate) struct ImageRecord {
     pub(crate) tagged_s: u64,
 }
 
-/// The built-in image, and the identity of the executable from which the image was made.
+/// The id of the built-in image, and the stamp of the executable that the image contains.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Builtin {
     pub(crate) image: Digest,
     pub(crate) stamp: ExecutableStamp,
 }
 
-/// Identifies the executable from which the built-in image was made. The file attributes are enough
-/// for this, so the content is not read. The stamp includes the boot id (`boot`), so that the image
-/// is rebuilt after each boot. This is necessary because the image's copy of the executable is
-/// never synced to disk, and a power loss can damage it.
+/// Identifies the executable in the built-in image by its file attributes, without reading its
+/// content. The stamp includes the boot id, so the image is rebuilt after each boot. The reason is
+/// that the image is never synced to disk, so a power loss can damage it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ExecutableStamp {
     pub(crate) size_bytes: u64,
@@ -221,9 +220,9 @@ impl Catalogue {
         }
     }
 
-    /// Removes the layers and blobs that no image uses, unless they are in `kept`. A compressed
-    /// layer stays as long as the corresponding unpacked layer exists, because the compressed layer
-    /// may be the only copy of the archive.
+    /// Removes unused layers and blobs, except the digests in `kept`. A compressed layer stays as
+    /// long as its unpacked layer exists, because the original archive may not be stored anywhere
+    /// else.
     pub(crate) fn remove_unused_content(&mut self, kept: &BTreeMap<Digest, usize>) {
         let entries = || self.images.values().chain(self.removed.values());
         let used = used_layers(entries().map(|entry| &*entry.oci_config));

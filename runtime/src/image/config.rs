@@ -255,9 +255,9 @@ impl OciConfig {
         }
     }
 
-    /// Returns the platform of the image if this platform does not match `wanted`. Otherwise
-    /// returns `None`. An image without a platform matches every platform. The variant of the
-    /// processor is ignored, because image configurations do not state it reliably.
+    /// Returns `None` if the image can run on the platform `wanted`. Otherwise, returns the
+    /// platform of the image. An image without a platform can run everywhere. The processor variant
+    /// is ignored, because it is not reliable in image configurations.
     pub(crate) fn other_platform(&self, wanted: &Platform) -> Option<Platform> {
         let or_wanted = |said: &String, wanted: &String| if said.is_empty() { wanted.clone() } else { said.clone() };
         let platform = Platform {

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn child_image_inherits_the_platform_and_the_history_of_its_parent() {
+    fn child_image_inherits_metadata_from_the_parent_image() {
         let [one, two] = [b"1", b"2"].map(|bytes| Digest::of(bytes));
         let parent = json!({"architecture": "arm", "variant": "v6", "os": "linux", "container_config": {}, "author": "me",
             "rootfs": {"type": "layers", "diff_ids": [one]}, "history": [{"created_by": "ADD x", "empty_layer": null}]});

@@ -240,9 +240,8 @@ impl ImageError {
         }
     }
 
-    /// Creates the error for an archive that could not be read. If a reader of this crate stopped
-    /// because of an exceeded limit, the [`io::Error`] contains an [`ArchiveRefusal`]. The new
-    /// error then contains this refusal.
+    /// Creates the error for an archive that could not be read. If `source` contains an
+    /// [`ArchiveRefusal`], for example for an exceeded limit, the new error contains this refusal.
     pub(crate) fn input(source: io::Error) -> Self {
         if let Some(refusal) = source.get_ref().and_then(|inner| inner.downcast_ref::<ArchiveRefusal>()) {
             return Self::Archive { refusal: refusal.clone() };

@@ -82,8 +82,8 @@ impl Descriptor {
     }
 }
 
-/// Returns the short form of a name, or `None` for a name with a digest, because an image cannot be
-/// tagged with a digest.
+/// Returns the short form of an image name. Returns `None` if the name contains a digest, because
+/// such a name cannot be a tag.
 fn familiar_tag(text: &str) -> Result<Option<String>, ImageError> {
     let reference = parse_reference(text)?;
     Ok(reference.digest().is_none().then(|| reference.familiar()))

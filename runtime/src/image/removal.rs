@@ -123,8 +123,7 @@ impl Catalogue {
         self.names_of(id).is_empty() && !self.has_children(id)
     }
 
-    /// Finally deletes the images that a user has removed earlier, if no container needs these
-    /// images any more.
+    /// Forgets the images that a user has already removed and that no container needs any more.
     pub(crate) fn drop_removed(&mut self, users: &ImageUsers) {
         self.removed.retain(|id, _| users.contains(id));
     }
@@ -210,9 +209,8 @@ impl Catalogue {
         }
     }
 
-    /// Adds the removed layers to the result of a removal. Each layer is listed after an image that
-    /// contained the layer. `self` is the catalogue before the removal, and `layers` contains the
-    /// removed layers.
+    /// Inserts the removed `layers` into the list `removed`. Each layer comes after the first
+    /// deleted image that contained it. `self` must be the catalogue from before the removal.
     pub(crate) fn with_layers(&self, removed: Vec<RemovedImage>, layers: &[Digest]) -> Vec<RemovedImage> {
         let mut left: BTreeSet<&Digest> = layers.iter().collect();
         let mut result = Vec::new();

@@ -183,9 +183,9 @@ fn log_end(dir: &Path, numbers: &[u64]) -> (u64, u64) {
 /// long line count as one line.
 fn tail_start(dir: &Path, numbers: &[u64], query: &LogQuery, newest: (u64, u64)) -> Option<(u64, u64)> {
     let (mut start, mut missing) = (None, query.tail?);
-    // One flag for standard output and one for standard error. The flag is set when a record of
-    // that stream has been read. The files are read backwards, so each further partial record
-    // belongs to a line that was already counted.
+    // One flag for each of the two streams. The flag is set after this loop has read a record of
+    // the stream. The loop reads backwards, so a partial record is then part of a line that was
+    // already counted.
     let mut is_continued = [false; 2];
     for number in numbers.iter().rev() {
         let mut bytes = fs::read(dir.join(codec::file_name(*number))).unwrap_or_default();

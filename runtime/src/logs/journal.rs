@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn journal_entry_contains_the_log_line_and_the_configured_fields() {
+    fn log_line_is_encoded_as_a_journal_entry() {
         let fields = [("A".to_owned(), "one".to_owned()), ("B".to_owned(), "two\nlines".to_owned())];
         let line = LogLine { at_ms: 0, rest_ns: 0, stream: Stream::Stderr, bytes: vec![0xff], partial: true };
         let expected = [

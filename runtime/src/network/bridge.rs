@@ -161,9 +161,9 @@ pub(crate) fn next_change(
 }
 
 /// Returns the request that creates the bridge with a fixed hardware address. By default, a bridge
-/// uses the lowest address of its ports. That address could change when a container starts or ends.
-/// The other containers would then send packets to the old hardware address of the gateway until
-/// their neighbour entries expire.
+/// uses the lowest hardware address of its ports, which can change when a container starts or ends.
+/// The other containers would then use an outdated address for their gateway until their ARP
+/// entries expire.
 fn create(want: &Bridge, mtu: u32) -> Message {
     let info = Attributes::new().text(IFLA_INFO_KIND, "bridge");
     let attributes = Attributes::new()

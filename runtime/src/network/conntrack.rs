@@ -30,8 +30,8 @@ const UDP: u8 = 17;
 /// Describes which UDP connections are stale.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StaleConnections {
-    /// Pairs of a published port and a backend that no longer serves this port. A UDP connection is
-    /// stale if it goes through such a port to its removed backend.
+    /// The backends that were removed, each with its published port. UDP connections from such a
+    /// port to its removed backend are stale.
     pub(crate) removed_backends: Vec<(PortKey, PortBackend)>,
     /// Ports that were just published. A UDP connection to such a port is stale if the connection
     /// does not lead to a container. Such a connection began before the port was published.

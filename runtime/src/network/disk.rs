@@ -75,10 +75,9 @@ pub(super) fn is_forwarding_ipv6() -> bool {
     fs::read(setting_path("ipv6", "all", "forwarding")).is_ok_and(|value| value.trim_ascii() == b"1")
 }
 
-/// Enables IPv6 forwarding. The kernel has this setting only for the whole machine. With
-/// forwarding, a machine ignores router advertisements unless `accept_ra` is 2, and so the machine
-/// would lose its default route. To prevent this, `accept_ra` is first set to 2 on all interfaces
-/// that accept advertisements.
+/// Enables IPv6 forwarding for the whole machine. First changes `accept_ra` from 1 to 2 on each
+/// interface. Otherwise, the machine would ignore router advertisements while it forwards packets,
+/// and would lose its default route.
 pub(super) fn start_forwarding_ipv6<'a>(interfaces: impl Iterator<Item = &'a str>) -> Result<(), NetworkError> {
     if is_forwarding_ipv6() {
         return Ok(());

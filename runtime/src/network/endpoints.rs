@@ -79,9 +79,9 @@ impl EndpointTable {
         self.containers.iter().flat_map(|(id, endpoints)| endpoints.iter().map(move |endpoint| (id, endpoint)))
     }
 
-    /// Adds an endpoint to a container, and chooses the endpoint's addresses and interface name.
-    /// `later` contains the endpoints that will be added next. Interface names that these later
-    /// endpoints request are not chosen. After an error, nothing is leased.
+    /// Adds an endpoint to a container, and chooses the addresses and the interface name of the
+    /// endpoint. `later` contains the endpoints that will be added next, so that their interface
+    /// names stay free. After an error, nothing is leased.
     pub(crate) fn lease(
         &mut self,
         id: &ContainerId,

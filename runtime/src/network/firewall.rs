@@ -67,9 +67,8 @@ pub(crate) fn remove(rules: &[ListedRule], bridge: &str) -> Vec<Message> {
         .collect()
 }
 
-/// Returns the request that inserts `rule` after the rule with the handle `after`. If `after` is
-/// `None`, the rule becomes the first in the chain. Without the append flag, the kernel would
-/// insert `rule` before the given handle.
+/// Returns the request that inserts `rule` after the existing rule with the handle `after`. If
+/// `after` is `None`, the new rule becomes the first rule of the chain.
 fn insert(rule: &Rule, tag: &str, after: Option<u64>) -> Message {
     let attributes = Attributes::new()
         .text(NFTA_RULE_TABLE, TABLE)

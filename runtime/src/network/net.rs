@@ -64,9 +64,9 @@ impl Socket {
         Err(io::ErrorKind::Interrupted.into())
     }
 
-    /// Applies all messages atomically. Each message is paired with the index of the change that
-    /// the message belongs to. If the kernel rejects messages, returns the error and the change
-    /// index of the first rejected message.
+    /// Applies all messages atomically. The caller gives each message an index, which identifies
+    /// the change that the message belongs to. On failure, returns the index and the error of the
+    /// first rejected message.
     pub(super) fn batch(&mut self, messages: &[(usize, Message)]) -> Result<(), (usize, io::Error)> {
         let first = self.sequence.wrapping_add(1);
         let mut bytes = batch_boundary(NFNL_MSG_BATCH_BEGIN).to_bytes(self.next_sequence(), 0);

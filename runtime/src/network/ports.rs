@@ -119,9 +119,9 @@ impl Ports {
         self.backends.keys().copied()
     }
 
-    /// Returns whether `port` is unavailable to the container whose address is `own`. The port is
-    /// unavailable if another container already publishes it on the same address, and at least one
-    /// of the two containers needs the port exclusively.
+    /// Returns whether another container prevents the use of `port`. `own` is the address of the
+    /// container that wants the port. Two containers can share a port on the same address only if
+    /// neither needs the port exclusively.
     pub(crate) fn is_taken(&self, port: &PublishedPort, own: Ipv4Addr) -> bool {
         if port.published == 0 {
             return false;
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn exclusive_port_does_not_block_its_number_on_other_addresses() {
+    fn port_is_exclusive_only_on_one_address() {
         let port = |last, is_exclusive| {
             let address = Some([127, 0, 0, last].into());
             PublishedPort { published: 80, target: 80, address, is_exclusive, ..PublishedPort::default() }

@@ -61,10 +61,10 @@ pub(super) fn netlink(family: Family) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// Runs `work` in the network namespace `netns`. Returns a netlink socket for links and routes of
-/// this namespace, and the result of `work`. The calling thread enters the namespace and returns
-/// from it, which is much cheaper than a new thread. If it would not be allowed to return, a new,
-/// short-lived thread does the work instead.
+/// Runs `work` in the network namespace `netns`. Returns a netlink socket for the links and routes
+/// of `netns`, and the result of `work`. Normally, the calling thread enters `netns` temporarily,
+/// which is much cheaper than a new thread. A new thread is used only if the calling thread lacks
+/// the permission to re-enter its original namespace.
 pub(super) fn netlink_in<T: Send>(netns: BorrowedFd<'_>, work: impl FnOnce() -> T + Send) -> io::Result<(OwnedFd, T)> {
     let enter = || -> io::Result<(OwnedFd, T)> {
         enter_namespace(netns)?;
@@ -82,8 +82,8 @@ fn enter_namespace(netns: BorrowedFd<'_>) -> rustix::io::Result<()> {
     move_into_link_name_space(netns, Some(LinkNameSpaceType::Network))
 }
 
-/// The network namespace of the calling thread. The thread returns to it when this value is
-/// dropped, even after a panic.
+/// The original network namespace of the calling thread. When this value is dropped, the thread
+/// re-enters this namespace, even after a panic.
 struct HomeNamespace(OwnedFd);
 
 impl HomeNamespace {
@@ -96,8 +96,9 @@ impl HomeNamespace {
 }
 
 impl Drop for HomeNamespace {
-    /// Tries until it succeeds, because the thread must never run other work in the namespace of a
-    /// container. After the check in [`Self::open`], only a lack of memory can cause an error.
+    /// Re-enters the original namespace, and retries after each error. The thread must never run
+    /// other work in the namespace of a container. After the check in [`Self::open`], only a lack
+    /// of memory can cause an error.
     fn drop(&mut self) {
         while enter_namespace(self.0.as_fd()).is_err() {
             std::thread::yield_now();

@@ -210,10 +210,10 @@ pub fn enter_workdir(path: &str, may_create: bool) -> io::Result<()> {
     }
 }
 
-/// Creates the directory of a volume if this directory is missing in the image. If the root
-/// filesystem will be read-only, also turns the directory into a separate mount, which stays
-/// writable. This second step is skipped for a directory on another filesystem. For example, a
-/// second mount of `/proc` would cover the mounts that protect `/proc`.
+/// Creates the directory of a volume if it is missing in the image. With a read-only root
+/// filesystem, the directory also becomes a separate, writable mount. A directory on another
+/// filesystem gets no such mount, because a second mount of `/proc`, for example, would undo the
+/// protection of `/proc`.
 ///
 /// # Errors
 /// If a system call fails, for example because the path is a file.
@@ -247,9 +247,9 @@ pub fn read_text(path: &str, bound: u64) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Opens a regular file of the image. Refuses files on other filesystems, because this process
-/// still has all privileges, and a link could lead to the kernel log, for example. Uses the
-/// non-blocking mode, so that the call does not wait if the path is a pipe.
+/// Opens a regular file of the image. This process still has all privileges, so files on other
+/// filesystems are refused. Otherwise, a link could lead to the kernel log, for example. The call
+/// does not block, even if the path is a pipe.
 fn open_regular_file(path: &str) -> Option<fs::File> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let resolve = ResolveFlags::NO_XDEV | ResolveFlags::NO_MAGICLINKS;

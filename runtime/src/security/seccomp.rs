@@ -109,8 +109,8 @@ fn share_returns(program: &[FilterInstruction]) -> Vec<FilterInstruction> {
             reach[target] = reach[target].min(at + 1 + usize::from(skip_max));
         }
     }
-    // Build the result backwards. `kept` has the old position of each of its instructions, and
-    // `moved` has the index in `kept` for each old position.
+    // Build the result backwards. `kept` contains pairs of an old position and its instruction.
+    // `moved` maps each old position to an index in `kept`.
     let mut kept: Vec<(usize, FilterInstruction)> = Vec::new();
     let mut moved = vec![0; program.len()];
     for (at, mut i) in program.iter().copied().enumerate().rev() {

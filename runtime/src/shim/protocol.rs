@@ -210,9 +210,9 @@ pub enum ShimReply {
     Ended(i32),
 }
 
-/// A message from a new process of the container to the shim. Each message is one datagram. If the
-/// connection ends without a failure, the program was started, because `execve` closes the
-/// connection.
+/// A message from a new process of the container to the shim. Each message is one datagram. A
+/// successful `execve` closes the connection. So a closed connection without a failure report means
+/// that the program has started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InitReport {
     /// The process waits for the start request, which is the datagram [`START`].

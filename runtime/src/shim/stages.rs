@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn image_files_are_used_only_after_the_root_directory_is_changed() {
+    fn root_is_changed_before_image_files_are_used() {
         assert!(at(InitStage::EnterRoot) < at(InitStage::MountFilesystems));
         assert!(at(InitStage::EnterRoot) < at(InitStage::FindUser));
         assert!(at(InitStage::ChooseProfile) < at(InitStage::EnterRoot));

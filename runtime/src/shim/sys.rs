@@ -86,11 +86,11 @@ fn clone(namespaces: i32, group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
 }
 
 /// Reaps one ended child process, and returns its id and its exit code. If a signal ended the
-/// process, the code is 128 plus the number of the signal. Returns `None` if no child has ended.
-/// The process `kept` is never reaped. If the ended child is `kept`, the result is also `None`.
+/// child, the code is 128 plus the signal number. Returns `None` and reaps nothing if no child has
+/// ended, or if the ended child has the id `kept`.
 ///
-/// This function uses libc, because the safe libraries cannot return the process id together with a
-/// real-time signal.
+/// This function uses libc, because the safe wrappers cannot return the id of a child that was
+/// killed by a real-time signal.
 #[must_use]
 pub fn take_ended_child(kept: u32) -> Option<(u32, i32)> {
     let flags = libc::WEXITED | libc::WNOHANG;
@@ -187,8 +187,9 @@ pub fn close_on_exec() {
     unsafe { libc::close_range(3, libc::c_uint::MAX, flags) };
 }
 
-/// Closes all descriptors except the standard streams and `kept`. No other value in this process
-/// may own a descriptor. Such a value would later close a new descriptor with the same number.
+/// Closes all descriptors except the standard streams and `kept`. The caller must not have any
+/// other `File` or `OwnedFd`. Dropping such a value later could close an unrelated descriptor with
+/// the same number.
 pub fn close_all_except(kept: &OwnedFd) {
     let kept = kept.as_fd().as_raw_fd().cast_unsigned();
     for (first, last) in [(3, kept.saturating_sub(1)), (kept + 1, libc::c_uint::MAX)] {
@@ -208,8 +209,8 @@ pub fn close_inherited(first: u32) {
     unsafe { libc::close_range(first, libc::c_uint::MAX, 0) };
 }
 
-/// Ends the process with the exit code 0. Skips the exit handlers of the libraries, because they have
-/// nothing to do in a shim, but the kernel would have to map their code.
+/// Ends the process with the exit code 0, without running the exit handlers of libraries. A shim
+/// does not need these handlers, and loading their code would take time.
 pub fn exit_at_once() -> ! {
     // SAFETY: the call has no pointers and does not return.
     unsafe { libc::_exit(0) }

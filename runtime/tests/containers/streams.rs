@@ -121,8 +121,8 @@ fn wait_until_blocked(env: &TestEnv) {
         unchanged = if logged() == before { unchanged + 1 } else { 0 };
         before = logged();
         std::thread::sleep(Duration::from_millis(20));
-        // The program cannot block before it has filled the client's pipe of 64 KiB. An earlier
-        // stop is only a pause.
+        // The program can block only after it has filled the client's pipe (64 KiB). With less
+        // output, the program is only slow.
         unchanged > 10 && before > 64 << 10
     });
 }

@@ -52,7 +52,7 @@ fn backend_sees_the_client_address_through_any_machine() {
 }
 
 #[test]
-fn port_is_reachable_from_machines_containers_and_ipv6_clients() {
+fn ingress_port_is_reachable_for_every_kind_of_client() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, b) = (one.start(11), two.start(12));
     publish(&[&one, &two], &[&a], &IngressPort::default());

@@ -86,7 +86,7 @@ fn virtual_address_leads_only_to_its_current_backends() {
 }
 
 #[test]
-fn udp_flow_to_a_virtual_address_moves_away_from_a_removed_backend() {
+fn udp_packets_do_not_go_to_a_removed_backend() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, _b) = pair(&one, &two);
     let socket = a.namespace.inside(udp_socket);
@@ -134,7 +134,7 @@ fn deleted_devices_and_entries_are_repaired() {
 }
 
 #[test]
-fn restarted_mesh_removes_leftovers_without_interrupting_traffic() {
+fn cleanup_after_a_restart_does_not_interrupt_traffic() {
     let Some([mut one, two]) = machines(ipv4) else { return };
     let (a, b) = pair(&one, &two);
     balance(&one, 2, &[12]);

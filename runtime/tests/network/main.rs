@@ -49,7 +49,7 @@ fn connections_are_distributed_evenly_over_the_containers() {
 }
 
 #[test]
-fn container_gets_no_new_connections_after_its_port_is_unpublished() {
+fn unpublished_container_gets_no_new_connections() {
     if !enter_test_machine() {
         return;
     }
@@ -79,7 +79,7 @@ fn releasing_a_container_closes_its_published_port() {
 }
 
 #[test]
-fn containers_are_reachable_if_the_firewall_drops_packets_by_default() {
+fn default_drop_policy_of_the_firewall_does_not_block_containers() {
     for iptables in ["iptables", "iptables-legacy"] {
         if !enter_test_machine() {
             return;

@@ -98,7 +98,7 @@ fn networks_reach_each_other_only_through_published_ports() {
 }
 
 #[test]
-fn overlay_stays_isolated_from_a_host_network_with_the_same_subnet() {
+fn overlay_can_use_the_same_subnet_as_the_host() {
     if !enter_test_machine() {
         return;
     }
@@ -143,7 +143,7 @@ fn default_route_uses_the_endpoint_with_the_highest_priority() {
 }
 
 #[test]
-fn restarted_daemon_repairs_interfaces_and_removes_unknown_bridges() {
+fn network_interfaces_are_repaired_after_a_daemon_restart() {
     if !enter_test_machine() {
         return;
     }

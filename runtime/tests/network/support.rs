@@ -34,9 +34,9 @@ pub(crate) fn enter_test_machine() -> bool {
     enter_namespace()
 }
 
-/// Does the same as [`enter_test_machine`], but no other test runs at the same time. A test needs
-/// this if it expects a port to be free right after its socket was closed. A new child process of
-/// another test would keep the socket open until its `exec`.
+/// Does the same as [`enter_test_machine`], but no other test runs at the same time. Use this if a
+/// port must be free immediately after its socket is closed. Otherwise, another test could fork a
+/// process that keeps the socket open for a moment.
 pub(crate) fn enter_test_machine_alone() -> bool {
     GUARD.set(None);
     GUARD.set(Some(Box::new(TESTS.write().unwrap_or_else(PoisonError::into_inner))));

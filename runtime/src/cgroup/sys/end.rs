@@ -8,8 +8,9 @@ use std::thread;
 
 use super::{ControlGroup, REMOVE_PAUSE, REMOVE_TRIES, kill_all, members};
 
-/// Maximum number of groups that [`end_all`] visits. Processes in further nested groups are killed
-/// only if the kernel has the file `cgroup.kill`, which works recursively.
+/// Maximum number of groups that [`end_all`] visits. If there are more groups, their processes are
+/// killed only if the kernel supports `cgroup.kill`. This file also kills the processes of all
+/// subgroups.
 const GROUPS_MAX: usize = 10_000;
 
 /// Kills all processes in the groups and their subgroups, and waits until the processes have ended.

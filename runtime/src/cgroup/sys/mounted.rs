@@ -33,8 +33,8 @@ pub fn mounted() -> Result<Vec<Hierarchy>, CgroupError> {
 }
 
 /// If a needed hierarchy is hidden, creates a new mount namespace and mounts all hierarchies there.
-/// Returns whether this was necessary. The mounts of the machine do not change, and later mounts of
-/// the machine still appear in the new namespace.
+/// Returns true if it created the namespace. The mount table of the machine does not change. If the
+/// machine mounts a filesystem later, the new namespace sees this filesystem too.
 ///
 /// The process must have a single thread, because other threads would stay in the old namespace.
 ///

@@ -161,10 +161,10 @@ fn remove_leftovers(runtime: &Arc<Runtime>, name: &str) {
 /// this time, the daemon removes these files at its next start.
 const KILLED_SHIM_SECONDS: i64 = 5;
 
-/// Kills a shim that has not written its process id yet and whose working directory is `dir`.
-/// Returns whether there was such a shim. If the shim kept running, it could create the cgroups
-/// again after this daemon has removed them. No new shim can start in `dir`, because the directory
-/// was already removed.
+/// Kills the shim that works in `dir`, and returns true if there was one. This function is for a
+/// shim that has not stored its process id yet. Such a shim could create the cgroups again after
+/// this daemon has removed them. No new shim can start in `dir`, because the directory was already
+/// removed.
 fn kill_unregistered_shim(dir: &fs::File) -> bool {
     let Ok(dir_metadata) = dir.metadata() else { return false };
     let works_there = |pid: &str| {
@@ -185,9 +185,9 @@ fn kill_unregistered_shim(dir: &fs::File) -> bool {
 }
 
 /// Returns whether the cgroups called `name` belong to a container of another daemon. This can
-/// happen if two daemons use the same cgroup parent by mistake. The function finds the container's
-/// shim, which is the parent of the container's first process. The working directory of the shim is
-/// in the run directory of its daemon. A container without a shim belongs to no daemon.
+/// happen if two daemons use the same cgroup parent by mistake. The working directory of the
+/// container's shim identifies the daemon, because it is inside that daemon's run directory.
+/// Returns false if the container has no shim.
 pub(crate) fn belongs_to_other_daemon(runtime: &Runtime, name: &str) -> bool {
     let groups = devices::possible_groups(runtime, name);
     let own_run_dir = ContainerDirs::new(&runtime.config, name).run;

@@ -194,8 +194,9 @@ impl ContainerBuilder<'_> {
         fs::create_dir(run).map_err(file_error("create", run))?;
         match home {
             None => fs::create_dir(data).map_err(file_error("create", data))?,
-            // The directory `work` is created last. If it exists, an earlier container has used
-            // these files and may have changed the mode of its root directory. So keep this mode.
+            // If the directory `work` exists, an earlier container has used this writable layer.
+            // That container may have changed the mode of its root directory, so do not set the
+            // mode again.
             Some(_) if work.exists() => return Ok(()),
             Some(home) => fs::create_dir_all(home).map_err(file_error("create", home))?,
         }

@@ -55,9 +55,9 @@ fn send_signal(container: &Container, number: i32) -> Result<(), RuntimeError> {
     }
 }
 
-/// Kills the init process. The kernel then kills all processes in the pid namespace of that
-/// process. If the shim does not answer, this function kills the container's processes directly,
-/// and also kills the shim. The runtime detects the exit of a container only when the shim exits.
+/// Kills the container by sending SIGKILL to its init process through the shim. If the shim does
+/// not answer, kills the container's processes directly. In that case the shim is killed too,
+/// because the runtime treats a container as running until its shim exits.
 fn kill(container: &Container) {
     let Err(error) = signal(container, libc::SIGKILL) else { return };
     if let Some(init) = container.live_state.lock().init {

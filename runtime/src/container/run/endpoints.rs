@@ -182,8 +182,8 @@ impl EndpointChange<'_> {
         Ok(())
     }
 
-    /// Removes an endpoint. Then adds or removes the endpoint on the gateway network, depending on
-    /// whether the remaining endpoints need it.
+    /// Disconnects the container from a network. Afterwards, the container is on the gateway
+    /// network only if its remaining networks need a gateway.
     fn disconnect(&self, network_id: &str) -> Result<(), RuntimeError> {
         self.remove(network_id)?;
         let left = self.container.connections().endpoints;
@@ -316,9 +316,9 @@ pub(crate) fn adopt(runtime: &Runtime, container: &Container) -> Result<(), Runt
     EndpointChange { runtime, network, container, netns: netns.as_fd() }.announce()
 }
 
-/// Frees the DNS names and the published ports of an ended container. Also frees the addresses,
-/// because another container may request the same addresses. Exception: a container that is only on
-/// the default network keeps its address.
+/// Frees the DNS names, the published ports and the IP addresses of an ended container, so that
+/// other containers can use them. Exception: if the container is only on the default network, it
+/// keeps its IP address.
 pub(crate) fn end(runtime: &Runtime, container: &Container) -> Result<(), RuntimeError> {
     unwire(runtime, &container.id);
     if container.connections().endpoints.iter().all(|endpoint| endpoint.network().id == DEFAULT_NETWORK) {

@@ -143,9 +143,9 @@ fn namespaces(runtime: &Runtime, spec: &ContainerSpec) -> Result<SharedNamespace
     })
 }
 
-/// Returns the namespace of another container. If that container uses the namespace of the machine,
-/// returns [`SharedNamespace::Host`]. The new container then gets the same restrictions as every
-/// container that uses the namespace of the machine.
+/// Returns the namespace of the container `id`, so that a new container can share it. If this is
+/// the namespace of the machine, returns [`SharedNamespace::Host`]. So the restrictions for host
+/// namespaces also apply to the new container.
 fn namespace_of(
     runtime: &Runtime,
     kind: &'static str,
@@ -209,8 +209,9 @@ fn read_in_container(process: ProcessId, path: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Returns the hostname of a container. A container that shares the network of the machine or of
-/// another container also shares that hostname by default. *Source:* Docker.
+/// Returns the hostname of a container. If the container uses the network of the machine, its
+/// default hostname is the hostname of the machine. The same rule applies if it uses the network of
+/// another container. *Source:* Docker.
 fn hostname(id: &ContainerId, spec: &ContainerSpec, network: &NetworkFiles) -> Result<String, OptionError> {
     match (&spec.hostname, &spec.namespaces.uts) {
         (Some(_), NamespaceMode::Host) => {

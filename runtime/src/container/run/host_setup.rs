@@ -78,9 +78,8 @@ fn make_base_layer(base: &Path) -> io::Result<()> {
 }
 
 impl Runtime {
-    /// Prepares the machine before the first container is created. Later calls only check the
-    /// parent cgroup. They repair this cgroup if it was deleted, or if it was created again without
-    /// its settings.
+    /// Prepares the machine before the first container is created. On later calls, this function
+    /// only checks the parent cgroup, and repairs it if another program has deleted or replaced it.
     pub(super) fn set_up_host(&self) -> Result<(), RuntimeError> {
         let mut prepared = self.prepared.lock();
         if prepared.is_none() {

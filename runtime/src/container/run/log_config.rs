@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn syslog_options_are_checked_and_the_server_address_is_resolved() {
+    fn only_valid_syslog_options_are_accepted() {
         let syslog = |address: &str, facility: &str| LogTarget::Syslog {
             address: address.to_owned(),
             facility: facility.to_owned(),

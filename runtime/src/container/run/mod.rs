@@ -14,8 +14,8 @@
 //!   and name servers.
 //! - `endpoints.rs` connects containers to networks. `names.rs` gives their names to the DNS server,
 //!   and `name_files.rs` updates their files for name resolution.
-//! - `live.rs` contains the public functions for running containers. `streams.rs` connects clients
-//!   to the streams of a container, and starts exec programs in it.
+//! - `live.rs` contains the public functions that act on a running container. `streams.rs` connects
+//!   clients to the streams of a container, and starts exec programs.
 //! - `limits.rs` limits, pauses and resumes containers. `usage.rs` reads their resource usage and
 //!   their processes.
 //! - `steps.rs` contains functions for callers that stop and remove a container step by step.

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn change_of_a_container_concerns_only_the_containers_that_link_to_it() {
+    fn link_follows_the_address_of_the_target_container() {
         let [web, db] = ["web", "db"].map(|id| ContainerId::new(id).unwrap());
         let names = ContainerNames::default();
         names.publish(&web, &[endpoint("web", 2, Some("db"))]);

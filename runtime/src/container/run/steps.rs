@@ -1,5 +1,5 @@
-//! Functions for the single steps of stopping and removing a container. Callers use these functions
-//! if they must report each step to a user.
+//! Stops and removes a container in separate steps, so that the caller can report each step to a
+//! user.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -72,8 +72,8 @@ pub(crate) fn attach(container: &Container, streams: StreamSelection) -> Result<
     Ok(pipes.near)
 }
 
-/// Reopens the write end of a pipe, so that the client gets its own blocking mode. Otherwise all
-/// clients would share the mode, because they get the same write end from the shim.
+/// Reopens the write end of a pipe, so that each client can choose blocking or non-blocking mode.
+/// Without this, all clients would share one mode, because the shim gives them the same write end.
 fn reopen(pipe: OwnedFd) -> OwnedFd {
     // Without the non-blocking mode, this call would wait if the program has closed its end of the
     // pipe.
@@ -155,8 +155,8 @@ fn watch_exit(socket: OwnedFd) -> io::Result<watch::Receiver<Option<i32>>> {
     Ok(receiver)
 }
 
-/// Returns an error if the container has ended. Also returns an error if the container's shim has a
-/// different protocol version, because that shim could misunderstand the requests of this module.
+/// Returns an error if the container has ended, or if its shim has a different protocol version.
+/// Such a shim could misunderstand the requests.
 fn check(container: &Container, action: &'static str) -> Result<(), RuntimeError> {
     let id = || container.id.clone();
     if container.status() == ContainerStatus::Exited {

@@ -25,8 +25,8 @@ pub(crate) fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     Ok(registered?)
 }
 
-/// Converts the path of a program in another mount namespace to the path in this mount namespace.
-/// Fails if the converted path leads to a different file.
+/// Returns the path of `program` in this mount namespace. The given path leads through another
+/// mount namespace. Fails if the two paths lead to different files.
 fn local_path(program: &Path) -> io::Result<PathBuf> {
     let path = program.canonicalize()?;
     let (here, there) = (path.metadata()?, program.metadata()?);

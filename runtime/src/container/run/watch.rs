@@ -35,8 +35,8 @@ pub(crate) fn watch_shim(runtime: &Arc<Runtime>, container: &Arc<Container>) {
     let task = tokio::spawn(async move {
         wait_for(shim).await;
         let (Some(runtime), Some(container)) = (runtime.upgrade(), held.upgrade()) else { return };
-        // This call does not need a separate thread, because it blocks only for a short time: it
-        // reads a small file and changes the firewall once for the ports and for each network.
+        // This call blocks only for a short time, so it needs no separate thread. It only reads a
+        // small file and makes a few changes to the firewall.
         record_exit(&runtime, &container);
     });
     *container.watcher.lock() = Some(task);
@@ -50,8 +50,8 @@ async fn wait_for(shim: OwnedFd) {
     }
 }
 
-/// Records the exit of a container whose shim has ended. Unless the shim was killed, it has written
-/// the result to a file.
+/// Records the exit of a container after its shim has ended. Normally, the shim has written the
+/// exit code to a file. If the file is missing, the shim was killed.
 pub(crate) fn record_exit(runtime: &Runtime, container: &Container) {
     let recorded = fs::read(container.dirs.exit()).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
     let exit: Exit = recorded.unwrap_or_else(|| exit_of_killed_shim(container));

@@ -66,7 +66,7 @@ async fn dns_server_answers_even_if_the_container_binds_port_53() {
 }
 
 #[tokio::test]
-async fn dns_server_tolerates_faulty_upstream_servers_and_forged_answers() {
+async fn dns_server_tolerates_faulty_upstream_servers() {
     let namespace = new_namespace();
     let (dead, slow) = ("127.0.0.2".parse().unwrap(), "127.0.0.3".parse().unwrap());
     let _listener = serve(&namespace, Upstreams::Servers(vec![DNS_ADDRESS.into(), dead, slow]));
@@ -85,7 +85,7 @@ async fn dns_server_tolerates_faulty_upstream_servers_and_forged_answers() {
 }
 
 #[tokio::test]
-async fn containers_share_one_limit_for_forwarded_queries_and_each_keeps_a_reserve() {
+async fn query_flood_does_not_block_other_containers() {
     let (server, namespaces) = (NameServer::new(), [new_namespace(), new_namespace()]);
     let view = DnsView { networks: Vec::new(), upstreams: Upstreams::Servers(vec!["127.0.0.3".parse().unwrap()]) };
     let [flooder, other] = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone()).unwrap());

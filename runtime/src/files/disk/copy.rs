@@ -39,8 +39,8 @@ pub(crate) fn copy_directory(source: &FoundFile, target: &FoundFile) -> Result<(
 
 struct Copier<'a> {
     root: BorrowedFd<'a>,
-    /// The new directories on the path of the current file, each with the original directory. A new
-    /// directory gets its attributes when its content is complete.
+    /// The parent directories of the current file, as pairs (copy, original). A copy gets the
+    /// attributes of the original after all its files were copied.
     open: Vec<(FoundFile, FoundFile)>,
     links: HardLinks,
 }

@@ -172,9 +172,9 @@ impl Extractor<'_> {
         finish_file(place, file_type, &attributes).map_err(failed)
     }
 
-    /// Removes the existing file or directory at `place`. Exception: if a directory would replace a
-    /// directory, removes nothing and returns true. The caller then merges the new content into the
-    /// existing directory.
+    /// Removes the existing file or directory at `place`. Exception: if both the existing entry and
+    /// the new entry are directories, removes nothing and returns true. The caller then merges the
+    /// two directories.
     fn make_room(&self, place: Place<'_>, path: &MemberPath, is_dir: bool) -> Result<bool, FilesError> {
         let existing = match FoundFile::open(place.dir, place.name) {
             Err(Errno::NOENT) => return Ok(false),

@@ -42,8 +42,8 @@ struct UpperReader<'a> {
     /// The root filesystem of the image.
     image: BorrowedFd<'a>,
     mount_points: &'a MountPoints,
-    /// Directories that are held back until a file inside them is returned. These are unchanged
-    /// directories, and directories that the engine has created for mount points.
+    /// Directories that the reader returns only if it also returns a file inside them. This applies
+    /// to unchanged directories, and to directories that the engine created for mount points.
     waiting: Vec<(usize, UpperFile)>,
 }
 
@@ -52,10 +52,9 @@ impl<'a> UpperReader<'a> {
         Ok(Self { walk: Walk::new(upper)?, image, mount_points, waiting: Vec::new() })
     }
 
-    /// Returns a list that ends with the next file. The list begins with the parent directories of
-    /// this file, unless an earlier call has returned them. Returns an empty list at the end of the
-    /// layer. Skips files for which `is_wanted` returns false. `is_wanted` is not called for
-    /// directories.
+    /// Returns the next file as the last element of a list. The other elements are the parent
+    /// directories of this file that were not returned yet. The list is empty at the end of the
+    /// layer. `is_wanted` filters the files, but not the directories.
     fn next(&mut self, is_wanted: impl Fn(&UpperFile) -> bool) -> Result<Vec<UpperFile>, FilesError> {
         while let Some(file) = self.walk.next()? {
             let depth = self.walk.depth();
@@ -105,9 +104,8 @@ impl<'a> UpperReader<'a> {
         }
     }
 
-    /// Opens the file at `path` in the image. Does not follow links in the image. The reason: if
-    /// the container has replaced a link with a directory, the files in this directory must be
-    /// reported as new.
+    /// Opens the file at `path` in the image, without following links. The container may have
+    /// replaced a link with a directory, and the files in that directory must be reported as new.
     fn in_image(&self, path: &[u8]) -> Option<FoundFile> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH;

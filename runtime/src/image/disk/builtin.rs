@@ -54,10 +54,10 @@ pub(crate) struct BuiltinContents {
     pub(crate) stamp: ExecutableStamp,
 }
 
-/// Writes the layer of `skep/hello` and its skeleton to a temporary directory. The kernel copies
-/// the executable, and shares the disk blocks if the filesystem supports this. The layer gets the
-/// digest that a tar archive with the same files would have. The same executable always gives the
-/// same image.
+/// Writes the layer of `skep/hello` and its skeleton to a temporary directory. If the filesystem
+/// supports it, the copy of the executable shares its disk blocks with the original. The digest of
+/// the layer is computed as if the files were in a tar archive. The same executable always gives
+/// the same image.
 ///
 /// # Errors
 /// If the executable cannot be read, or if the disk is full.

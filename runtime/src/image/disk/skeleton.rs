@@ -163,8 +163,8 @@ pub(crate) struct RebuiltArchive {
     records: RecordReader,
     layer: PathBuf,
     skeleton: PathBuf,
-    /// The replaced files by their old path. Each entry contains the position of the file's record
-    /// in the skeleton, and the file's new name (a number).
+    /// The files that a later member has replaced. The key is the old path of the file. Each pair
+    /// in the value is (position in the skeleton, new file name). The new file name is a number.
     replaced: BTreeMap<Vec<u8>, Vec<(u64, u64)>>,
     /// The rest of the current file.
     file: Option<Take<File>>,
@@ -196,9 +196,9 @@ impl RebuiltArchive {
         Ok(rustix::fs::open(place, flags, Mode::empty())?.into())
     }
 
-    /// Returns the path to which a file was moved, or `None` if the file was not moved. A file is
-    /// moved when a later archive member replaces the file or one of its parent directories. If
-    /// several members do this, the first one determines the path.
+    /// Returns the new path of a moved file, or `None` if the file was not moved. A file is moved
+    /// when a later archive member replaces the file or one of its parent directories. Only the
+    /// first such replacement is relevant.
     fn place(&self, path: &[u8]) -> Option<PathBuf> {
         if self.replaced.is_empty() {
             return None;

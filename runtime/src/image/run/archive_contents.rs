@@ -1,6 +1,6 @@
-//! Reads a saved image in one pass. The manifest may be the last member of the archive, so all
-//! files that the manifest could refer to are kept. JSON documents are kept in memory, and layers
-//! are unpacked to disk.
+//! Reads the archive of a saved image in one pass. The manifest may come last, so this module keeps
+//! every file that the manifest might need. JSON documents stay in memory, and layers are unpacked
+//! to disk.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read};

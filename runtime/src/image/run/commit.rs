@@ -196,9 +196,8 @@ impl ImageStore {
         }
     }
 
-    /// Writes the index and replaces the catalogue. The pins are checked after the write. The
-    /// reason: the lock `state` is not held during the slow write, so a container can pin an image
-    /// in the meantime.
+    /// Writes the new index, checks the pins, and then replaces the catalogue. The pins are checked
+    /// this late because a container can pin an image during the slow write.
     fn publish(&self, before: &Catalogue, after: Catalogue) -> Result<(), ImageError> {
         let prepared = self.inner.dir.prepare_index(&after.index())?;
         {

@@ -27,7 +27,7 @@ use crate::image::digest::Digest;
 use crate::image::error::ImageError;
 use crate::image::oci::{Descriptor, Document, OciIndex, OciManifest, Platform};
 
-/// Maximum size of the frame with a digest in bytes. A SHA-512 digest has 135.
+/// Maximum size in bytes of a frame that contains a digest. A SHA-512 digest needs 135 bytes.
 const DIGEST_BYTES_MAX: u64 = 256;
 
 /// The parts of an image that a sender has.
@@ -113,7 +113,8 @@ impl ImageStore {
     }
 }
 
-/// Returns the index, if there is one, and the manifest. Checks that `digest` leads to the manifest.
+/// Returns the index, if there is one, and the manifest. Checks that `digest` matches the first of
+/// these documents, and that the index contains the digest of the manifest.
 fn verified_documents(digest: &Digest, index: Vec<u8>, manifest: Vec<u8>) -> Result<Vec<Document>, ImageError> {
     let has_index = !index.is_empty();
     let (first, rest) = if has_index { (index, manifest) } else { (manifest, Vec::new()) };

@@ -52,9 +52,8 @@ pub struct IncomingLayer {
 }
 
 impl ImageStore {
-    /// Begins to receive an image. The first element of `documents` is the registry's response for
-    /// the image name, which is an index or the manifest. The last element is the manifest. So
-    /// without an index, there is only one element.
+    /// Begins to receive an image. `documents` contains the index of the image, if the image has
+    /// one, and then the manifest.
     ///
     /// # Errors
     /// If the documents contradict each other, or if the image has too many layers.
@@ -200,8 +199,8 @@ fn check_diff_id(layer: &Digest, expected: &Digest, found: &Digest) -> Result<()
 struct CopyingReader<R> {
     input: R,
     copy: File,
-    /// Computes the SHA-512 digest of the layer if the manifest identifies the layer by SHA-512.
-    /// Otherwise `None`, because [`unpack`] computes the SHA-256 digest.
+    /// The SHA-512 hasher, if the manifest identifies the layer by SHA-512. `None` for SHA-256,
+    /// because [`unpack`] already computes that digest.
     hasher: Option<Hasher>,
     layer: Digest,
     size_bytes: u64,
@@ -221,8 +220,8 @@ impl<R: Read> CopyingReader<R> {
     /// SHA-256.
     ///
     /// # Errors
-    /// If the copy could not be written, or if the input was longer than the layer. `read` has
-    /// already returned an error for the same problem, but this error is more precise.
+    /// If the copy could not be written, or if the input was longer than the layer. In both cases
+    /// `read` has failed too, but with a less precise error.
     fn finish(self, path: &Path) -> Result<Option<Digest>, ImageError> {
         if let Some(error) = self.write_error {
             return Err(ImageError::disk("write", path, error));

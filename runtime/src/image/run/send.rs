@@ -105,8 +105,8 @@ impl ImageStore {
         Ok(OutgoingImage { store: self.clone(), id, config, manifest, index, layers, leases: leases.into() })
     }
 
-    /// Returns a stored manifest of the image whose compressed layers are all in the store. Prefers
-    /// a manifest that belongs to `repository`. Returns `None` if there is no such manifest.
+    /// Returns a stored manifest of the image, or `None` if no manifest is usable. A manifest is
+    /// usable if the store has all its compressed layers. Prefers a manifest from `repository`.
     fn stored_manifest(&self, catalogue: &Catalogue, id: &Digest, repository: &str) -> Option<(Document, OciManifest)> {
         let record = &catalogue.entry(id)?.record;
         let dir = &self.inner.dir;

@@ -108,8 +108,8 @@ impl ImageStore {
         image.inspect_err(|_| self.undo_pin(user, &id, fresh))
     }
 
-    /// Removes the pin that a failed call of [`Self::pin`] has added. Does nothing if `user` had
-    /// already pinned this image before that call.
+    /// Undoes a failed call of [`Self::pin`]. `fresh` says whether that call added a new pin. An
+    /// older pin is kept.
     fn undo_pin(&self, user: &str, id: &Digest, fresh: bool) {
         let mut state = self.inner.state.lock();
         if let Some(images) = state.pins.get_mut(user).filter(|_| fresh) {

@@ -144,7 +144,7 @@ mod tests {
     use crate::network::netlink::replies;
 
     #[test]
-    fn entries_of_an_endpoint_are_unchanged_after_encoding_and_parsing() {
+    fn encoded_entries_of_an_endpoint_are_parsed_correctly() {
         let addresses = vec!["10.0.0.5".parse().unwrap(), "fd00::5".parse().unwrap()];
         let entries = of_endpoints(&[OverlayEndpoint { addresses, hardware: [2, 0, 0, 0, 0, 5], peer: 3 }]);
         assert_eq!(entries.len(), 4);

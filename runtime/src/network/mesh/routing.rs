@@ -111,9 +111,10 @@ pub(super) fn delete_rules(name: &str) -> [Message; 2] {
     rules(RTM_DELRULE, 0, name)
 }
 
-/// Returns the requests for the two routing rules. The second rule sends marked packets to
-/// [`ANSWER_TABLE`]. But packets that arrive from the ingress device are marked too, so that the
-/// reverse path filter accepts them. So the first rule keeps those packets in the main table.
+/// Returns the requests for two routing rules. The first rule selects the main table for packets
+/// from the ingress device. The second rule selects [`ANSWER_TABLE`] for all other marked packets.
+/// The first rule is needed because packets from the ingress device also get a mark, to pass the
+/// reverse path filter.
 fn rules(kind: u16, flags: u16, name: &str) -> [Message; 2] {
     let arriving = Attributes::new().text(FRA_IIFNAME, name).u32(FRA_TABLE, RT_TABLE_MAIN.into());
     let marked = Attributes::new().u32(FRA_FWMARK, ANSWER_MARK.0).u32(FRA_FWMASK, ANSWER_MARK.1);

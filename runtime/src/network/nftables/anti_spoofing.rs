@@ -53,8 +53,7 @@ const ELEMENTS_MAX: usize = 1000;
 const META_PROTOCOL: u32 = 1;
 const META_IIF: u32 = 4;
 const META_PKTTYPE: u32 = 19;
-/// Packet types. The first means that a frame is for this machine. The second means that a frame is
-/// for one other interface.
+/// Packet types: a frame for this machine, and a unicast frame for another interface.
 const FOR_MACHINE: [u8; 1] = [0];
 const FOR_OTHER: [u8; 1] = [3];
 /// Protocol numbers in a frame.
@@ -118,8 +117,8 @@ pub(crate) struct PortRule {
     frame: ForbiddenFrame,
 }
 
-/// A kind of forbidden frames. Source addresses outside the subnet are allowed, because a container
-/// may route packets of other networks.
+/// A kind of frame that a port must not send. A source address outside the subnet is allowed,
+/// because a container may route packets from other networks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ForbiddenFrame {
     /// The sender's hardware address is not the hardware address of the port.

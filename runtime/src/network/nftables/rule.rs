@@ -50,9 +50,8 @@ const VERDICT: u32 = 0;
 /// Numbers of the comparison operators.
 pub(super) const EQUAL: u32 = 0;
 pub(super) const DIFFERENT: u32 = 1;
-/// Bits that describe a connection. The status bit means that the destination of the connection was
-/// rewritten. The state bits mean that the connection is established, or related to an established
-/// connection.
+/// Bits that describe a connection. `STATUS_DNAT` means that the destination was rewritten.
+/// `STATE_KNOWN` means that the connection is established, or related to an established connection.
 const STATUS_DNAT: u32 = 0x20;
 const STATE_KNOWN: u32 = 0x6;
 

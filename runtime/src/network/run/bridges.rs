@@ -171,9 +171,8 @@ impl Bridges {
         }
     }
 
-    /// Removes bridges whose networks no longer exist on this node. The bridges are removed from
-    /// the kernel and from `links`. Disables IPv6 forwarding again if only these networks needed
-    /// it.
+    /// Removes the bridges of deleted networks from the kernel and from `links`. Also disables IPv6
+    /// forwarding if Skep enabled it and no remaining network needs it.
     fn remove_unwanted(&mut self, links: &mut Vec<Link>) -> Result<(), NetworkError> {
         let is_ours = |link: &Link| bridge::belongs_to(link, &self.main);
         let has_mark = links.iter().any(|link| is_ours(link) && bridge::has_ipv6_mark(link));
@@ -222,10 +221,10 @@ impl Bridges {
         bridges.map(|link| link.name.clone()).collect()
     }
 
-    /// Returns the interfaces that had forwarding enabled before Skep enabled it. If the alias of a
-    /// Skep bridge lists these interfaces, uses that list. Otherwise, reads the current settings of
-    /// the interfaces. If forwarding is on for `default`, the result is empty: Skep has already
-    /// changed the settings, so the original state is lost.
+    /// Returns the interfaces that forwarded packets before Skep changed the settings. Normally,
+    /// this list is stored in the alias of a bridge. Without a stored list, the function reads the
+    /// current settings. But if the setting `default` is already on, the original settings are
+    /// lost, and the result is empty.
     fn find_forwarding_links(&self) -> BTreeSet<String> {
         let stored = self.others.iter().find_map(forwarding::from_alias);
         stored.unwrap_or_else(|| {

@@ -65,8 +65,8 @@ impl<'a> Inside<'a> {
         self.request("switch on the interface", &link::switch_on(index))
     }
 
-    /// Sets the default route of each address family, unless an endpoint in `before` already has
-    /// this route. The interfaces must be up and must have their addresses.
+    /// Updates the default routes for IPv4 and IPv6 after the endpoints have changed from `before`
+    /// to `after`. The interfaces must be up and must have their addresses.
     pub(super) fn move_routes(&mut self, before: &[Endpoint], after: &[Endpoint]) -> Result<(), NetworkError> {
         let families: [fn(&NetworkSpec) -> Option<&Subnet>; 2] = [|n| Some(&n.ipv4), |n| n.ipv6.as_ref()];
         for subnet in families {

@@ -69,9 +69,9 @@ impl Links {
         self.attached.insert((id.clone(), bridge.to_owned()), index);
     }
 
-    /// Creates the macvlan or ipvlan interface of an endpoint in the container's namespace, and
-    /// returns the interface's temporary name. The final name is set later. At creation, the kernel
-    /// would refuse the final name if an interface of the machine has the same name.
+    /// Creates the macvlan or ipvlan interface of an endpoint in the container's namespace. Returns
+    /// a temporary interface name. The final name is set later, because the kernel would refuse it
+    /// now if the machine has an interface with that name.
     pub(super) fn make_child(
         &mut self,
         id: &ContainerId,

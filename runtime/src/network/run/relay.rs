@@ -203,8 +203,8 @@ async fn run(table: Arc<PortTable>, events: OwnedFd) {
     }
 }
 
-/// Serves one client on each ready port. A port is ready if it has new clients or datagrams.
-/// Returns the number of ready ports, or the last unexpected error.
+/// Serves one client on each port that has a new connection or datagram. Returns the number of
+/// these ports, or the last unexpected error.
 fn serve_ready_ports(table: &Arc<PortTable>, buffer: &mut [u8]) -> io::Result<usize> {
     let mut ready = Vec::with_capacity(EVENTS_MAX);
     epoll::wait(&table.events, spare_capacity(&mut ready), Some(&Timespec::default()))?;
@@ -312,8 +312,8 @@ fn connect_client(
     Ok(UdpClient { backend, socket, answers: answers.abort_handle(), last_sent: Instant::now() })
 }
 
-/// Sends the answers of a container to the client. Returns if the container sends no answer for
-/// [`CLIENT_IDLE`].
+/// Sends the answers of a container to the client. Ends when the container has been silent for the
+/// time [`CLIENT_IDLE`].
 async fn relay_answers(table: Arc<PortTable>, number: u64, socket: Arc<UdpSocket>, path: DatagramPath) {
     let mut buffer = vec![0; BUFFER_BYTES];
     while let Ok(received) = timeout(CLIENT_IDLE, socket.recv(&mut buffer)).await {

@@ -129,8 +129,8 @@ impl Reservation {
     }
 }
 
-/// Reserves a port. `is_explicit` is true if the user has asked for this address. Otherwise, it is
-/// not an error if the machine does not support IPv6.
+/// Reserves a port. `is_explicit` is true if the user has asked for this address. Missing support
+/// for IPv6 is an error only in that case.
 fn open(key: PortKey, is_explicit: bool) -> Result<Reservation, NetworkError> {
     let PortKey { protocol, port, address } = key;
     if protocol == Protocol::Sctp && address.is_ipv6() {

@@ -114,9 +114,9 @@ impl NetworkState {
         self.restored.insert(id.clone());
     }
 
-    /// Creates the bridges and the tables when the first address is leased. Does not change
-    /// existing tables until all restored containers have published their ports. Otherwise, the
-    /// rules of these ports would be removed.
+    /// Creates the bridges and the tables when the first address is leased. After a restart of the
+    /// daemon, the tables stay unchanged until the first reconcile. An earlier update would remove
+    /// the rules of ports that are not published again yet.
     fn prepare(&mut self) -> Result<(), NetworkError> {
         if self.is_prepared {
             return Ok(());

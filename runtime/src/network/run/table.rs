@@ -108,10 +108,9 @@ impl Table {
         self.repair_legacy()
     }
 
-    /// Makes the table drop all packets between interfaces that do not belong to Skep, except for
-    /// the traffic in `allowed`. If `allowed` is `None`, no such packets are dropped. `ipv6` has
-    /// the same role for IPv6, and lists the allowed bridges. The change takes effect at the next
-    /// repair.
+    /// Restricts the forwarding between interfaces that do not belong to Skep. `allowed` is the
+    /// permitted IPv4 traffic, and `ipv6` contains the bridges with permitted IPv6 traffic. `None`
+    /// means no restriction. The change takes effect at the next repair.
     pub(super) fn restrict_forwarding(&mut self, allowed: Option<ForeignTraffic>, ipv6: Option<BTreeSet<String>>) {
         if (&allowed, &ipv6) != (&self.foreign, &self.foreign_ipv6) {
             (self.foreign, self.foreign_ipv6) = (allowed, ipv6);

@@ -49,7 +49,7 @@ fn permissive_profile_allows_newer_system_calls() {
 }
 
 #[test]
-fn seccomp_rules_can_depend_on_capabilities_architecture_and_kernel_version() {
+fn seccomp_rule_applies_only_within_its_scope() {
     let rule = |name: &str, scope: &str| format!(r#"{{"names": ["{name}"], "action": "SCMP_ACT_ALLOW", {scope}}}"#);
     let rules = [
         rule("mount", r#""includes": {"caps": ["CAP_SYS_ADMIN"]}"#),
@@ -109,7 +109,7 @@ fn seccomp_conditions_for_the_same_argument_are_alternatives() {
 
 #[cfg(target_arch = "x86_64")]
 #[test]
-fn seccomp_profile_allows_32_bit_calls_only_if_the_architecture_is_listed() {
+fn seccomp_profile_must_enable_32_bit_calls_explicitly() {
     let rules = r#""syscalls": [{"names": ["read", "socketcall"], "action": "SCMP_ACT_ALLOW"}]"#;
     let with = |more: &str| compiled(&format!(r#"{{"defaultAction": "SCMP_ACT_ERRNO", {more} {rules}}}"#));
     let call = Call { architecture: compat::ARCHITECTURE, number: 102, arguments: [0; 6] };
@@ -159,7 +159,7 @@ fn error_message_tells_why_a_seccomp_profile_is_invalid() {
 }
 
 #[test]
-fn filter_instructions_are_unchanged_after_encoding_and_decoding() {
+fn encoded_filter_is_decoded_correctly() {
     let program = compiled(
         r#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["bpf"], "action": "SCMP_ACT_ERRNO"}]}"#,
     );

@@ -121,7 +121,7 @@ fn system_calls_of_other_architectures_are_refused() {
 
 #[cfg(target_arch = "x86_64")]
 #[test]
-fn seccomp_filter_refuses_forbidden_system_calls_of_32_bit_programs() {
+fn seccomp_filter_also_restricts_32_bit_programs() {
     let program = filter(CapabilitySet::default());
     let cases = [
         ("exit", 1, 0, ALLOW),

@@ -83,7 +83,8 @@ pub(super) struct Execs {
     /// Becomes readable when a child process of the shim has ended. The shim must reap every ended
     /// child, because zombie processes would prevent the container from ending.
     ended: SignalFd,
-    /// Ids and exit codes of ended processes that the shim cannot assign to a program yet.
+    /// Process ids and exit codes of ended processes. The shim does not know yet which exec
+    /// programs these processes belong to.
     unclaimed: Vec<(u32, i32)>,
     /// The limit on open files for exec programs. The shim itself has a higher limit.
     open_files: Rlimit,
@@ -126,9 +127,8 @@ pub(super) struct Exec {
 impl Execs {
     /// Prepares the shim for exec programs.
     pub(super) fn new() -> io::Result<Self> {
-        // New processes must begin in the shim's own pid namespace. So undo the earlier `setns`
-        // call, which the shim makes if its container shares the pid namespace of another
-        // container.
+        // New processes must begin in the shim's own pid namespace. The shim may have selected the
+        // pid namespace of another container earlier, so select its own namespace again.
         setns(File::open("/proc/self/ns/pid")?, CloneFlags::CLONE_NEWPID)?;
         let mut signals = SigSet::empty();
         signals.add(Signal::SIGCHLD);

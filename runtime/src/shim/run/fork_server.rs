@@ -33,8 +33,9 @@ pub(super) struct ShimDefaults {
     pub(super) is_protected: bool,
     /// The system call filter for the default capabilities.
     filter: (CapabilitySet, Vec<FilterInstruction>),
-    /// Buffer for the configuration, and later for the output of the program. The fork server fills
-    /// it with zeros, so that a shim needs its own copy only of the pages that it really uses.
+    /// Buffer for the configuration, and later for the output of the program. The fork server
+    /// allocates and zeroes it once. All shims then share its pages, and a page is copied only when
+    /// a shim writes to it.
     pub(super) buffer: Vec<u8>,
 }
 

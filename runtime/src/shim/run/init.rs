@@ -86,11 +86,10 @@ impl Init {
     /// Starts an exec program in a running container. If something fails, reports the error and
     /// returns the exit code.
     ///
-    /// This process is not in the pid namespace of the container, so it is invisible in the
-    /// container. This process enters the other namespaces and drops all privileges that the
-    /// program will not have. Only after that, it creates the process that is visible in the
-    /// container. So no program in the container can attach to a process with more privileges or
-    /// with descriptors of the machine, even with `SYS_PTRACE`. *Source:* CVE-2016-9962,
+    /// This process is invisible in the container, because it is in another pid namespace. First,
+    /// it enters the container's other namespaces and drops its extra privileges. Only then does it
+    /// create the visible process. So even with `SYS_PTRACE`, the container cannot take over a
+    /// process that has more privileges or descriptors of the machine. *Source:* CVE-2016-9962,
     /// CVE-2024-21626.
     pub(super) fn run_in_container(mut self: Box<Self>) -> ExitCode {
         let _ = rustix::thread::set_name(c"skep:exec");

@@ -117,9 +117,9 @@ fn open_shared_memory(process: ProcessId) -> io::Result<OwnedFd> {
     opened.map_err(|e| io::Error::other(format!("open {SHARED_MEMORY} of the other container: {}", io::Error::from(e))))
 }
 
-/// Sets the resource limits, and forbids new privileges if this was requested. With the option
-/// `init`, this process stays in the container as the first process. The program must not read the
-/// memory of this process, so this function clears the dumpable flag of this process.
+/// Sets the resource limits and, if requested, the flag `no_new_privs`. With the option `init`,
+/// also clears the dumpable flag. This process then stays in the container, and the program must
+/// not be able to read its memory.
 pub(super) fn set_limits(options: &ShimOptions) -> io::Result<()> {
     if options.has_init {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;

@@ -83,9 +83,9 @@ impl OutputStream {
         Ok(())
     }
 
-    /// Returns the descriptors that the shim must wait for. If `is_paused` is set, the shim does
-    /// not read the program's output, so that the program has to wait. The kernel reports a
-    /// disconnected client even without a poll flag.
+    /// Returns the descriptors that the shim must poll. If `is_paused` is set, the program's output
+    /// is left out, so the program has to wait. Clients are always included, so that the shim
+    /// notices when they disconnect.
     pub(super) fn waiting_for(&self, is_paused: bool) -> impl Iterator<Item = (OutputEvent, PollFd<'_>)> {
         let source = self.source.iter().filter(move |_| self.pending.is_empty() && !is_paused);
         let source = source.map(|source| (OutputEvent::Source, PollFd::new(source, PollFlags::IN)));

@@ -200,8 +200,8 @@ impl Shim {
         all
     }
 
-    /// Reads a report of the init process. If the socket is closed without a report, the program
-    /// was started, because `execve` closes the socket.
+    /// Reads a report of the init process. A successful `execve` closes the socket. So a closed
+    /// socket without a report means that the program has started.
     fn read_status(&mut self) {
         let Some(socket) = &self.status else { return };
         let mut message = [0; DATAGRAM_MAX];

@@ -186,7 +186,7 @@ fn damaged_archive_is_refused() {
 
 /// The programs `xz` and `unpigz` of the container must not run: they can be malicious.
 #[test]
-fn compressed_archive_is_unpacked_without_programs_of_the_container() {
+fn decompression_does_not_run_programs_of_the_container() {
     needs_root!();
     let container = Container::new();
     for program in ["xz", "unpigz", "gzip", "unxz"] {

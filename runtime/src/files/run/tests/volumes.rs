@@ -9,7 +9,7 @@ use super::*;
 use crate::files::copy_from_image;
 
 #[test]
-fn directory_copy_preserves_content_and_attributes_and_hard_links() {
+fn copied_directory_is_identical_to_the_original() {
     needs_root!();
     let container = Container::new();
     container.put("layer1/data/gone", "").put("layer1/data/a", "old").put("layer2/data/a", "new");

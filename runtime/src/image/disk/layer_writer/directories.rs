@@ -95,8 +95,9 @@ impl LayerWriter {
         Ok(())
     }
 
-    /// Handles a part of a path that is not a directory. Replaces a whiteout with a directory.
-    /// Returns [`WriteError::ThroughLink`] for a symbolic link, and refuses other files.
+    /// Replaces a whiteout with a directory, and opens the directory. Returns
+    /// [`WriteError::ThroughLink`] if the file is a symbolic link. Refuses all other types of
+    /// files.
     fn replace_whiteout(&mut self, names: &[&[u8]], budget: Option<&mut Budget<'_>>) -> Result<OwnedFd, WriteError> {
         let name = names.last().expect("the list has at least one name");
         match (self.file_kind(name)?, budget) {

@@ -216,7 +216,7 @@ fn error_for_a_missing_layer_contains_its_path() {
 }
 
 #[test]
-fn image_import_keeps_owners_and_modes_and_attributes_of_files() {
+fn imported_files_keep_their_metadata() {
     let Some(()) = root_or_skip("only root can change the owner of a file") else { return };
     let fixture = Fixture::new();
     let capability = [1, 0, 0, 2, 0, 32, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];

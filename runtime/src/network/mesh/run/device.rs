@@ -71,9 +71,9 @@ impl VxlanDevice {
         self.status.report(self.part(), network_id)
     }
 
-    /// Updates the device. Removes the device if `spec` is `None` or an error. An error means that
-    /// a part which protects the device is missing, and the device must not exist without this
-    /// protection.
+    /// Updates the device, or removes it if `spec` is `None` or an error. An error means that
+    /// something which protects the device is missing, such as the guard table. The device must not
+    /// exist without this protection.
     pub(super) fn update(
         &mut self,
         spec: Result<Option<DeviceSpec>, MeshError>,
@@ -213,8 +213,8 @@ impl DeviceEntries<'_> {
         self.claims.get(&key)?.value(key, self.locate)
     }
 
-    /// Returns whether a notification contradicts the desired entries. Notifications about our own
-    /// changes never do, because they match the desired entries.
+    /// Returns whether the notifications show that an entry may differ from its desired value. Our
+    /// own changes match the desired values, so they do not have this effect.
     fn is_suspect(&self, notices: &Notices) -> bool {
         let mut own = notices.entries.get(&self.index).into_iter().flatten();
         notices.is_incomplete || own.any(|entry| entry.value != self.wanted(entry.key))

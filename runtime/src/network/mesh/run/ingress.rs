@@ -147,9 +147,8 @@ impl Ingress {
         }
     }
 
-    /// Updates the table for answers. `before` is the earlier index of the device. If the device
-    /// has changed, the table is replaced, because older kernels remove the chain of a device
-    /// together with the device.
+    /// Updates the table for answers. `before` is the old index of the device. A new device needs a
+    /// new table, because older kernels remove the table's chain together with the old device.
     fn update_answers(&mut self, before: Option<u32>, pass: &mut Pass<'_>) {
         let (table, content) = &mut self.answers;
         if before != self.device.index() {
@@ -184,8 +183,8 @@ impl Ingress {
         pass.finish(ROUTES, &mut self.routes, result.map_err(|source| MeshError::Device { name, source }));
     }
 
-    /// Deletes the UDP flows to `ports` on this machine, unless a flow leads to a current target.
-    /// Flows that began before the port was published are deleted, too.
+    /// Deletes the stale UDP flows to `ports` on this machine. A flow is stale if it does not lead
+    /// to a current target, for example because it began before the port was published.
     fn delete_stale_flows(&mut self, ports: &BTreeSet<u16>, socket: &mut Socket) -> io::Result<()> {
         if ports.is_empty() {
             return Ok(());

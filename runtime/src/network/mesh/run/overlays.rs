@@ -203,8 +203,8 @@ impl Overlays {
         }
     }
 
-    /// Returns two things for each overlay: its changes, and the virtual addresses that can have
-    /// stale flows.
+    /// Returns a pair for each changed overlay: the changes to its table content, and the virtual
+    /// addresses that may have stale flows.
     fn take_changes(&mut self) -> BTreeMap<String, (ContentChanges, Vec<IpAddr>)> {
         let mut changed = BTreeMap::new();
         for (id, OverlayState { balancers, content, .. }) in &mut self.by_id {

@@ -37,7 +37,8 @@ struct Search {
     failed: u32,
 }
 
-/// Tests paths that all have the same address family, and sets `passed_size` of each path.
+/// Measures the largest packet size that passes each path, and stores it in `passed_size`. All
+/// paths must have the same address family.
 pub(super) fn measure(paths: &mut [(PeerPath, SocketAddr)]) -> io::Result<()> {
     let Some((_, first)) = paths.first() else { return Ok(()) };
     let socket = EchoSocket::open(first.is_ipv4())?;

@@ -32,8 +32,9 @@ const ALONE: LocalPeer = LocalPeer { number: 0, address: IpAddr::V4(Ipv4Addr::LO
 /// A failed part is tried again after this many periodic checks.
 const RETRY_CHECKS: u64 = 4;
 
-/// All devices are compared with the kernel after this many periodic checks. This is needed because
-/// the kernel sends no notification for some changes, for example for changed settings.
+/// Number of periodic checks between two full comparisons of all devices with the kernel. Full
+/// comparisons are needed because the kernel does not report every change, for example of a
+/// setting.
 const DEVICE_CHECKS: u64 = 240;
 
 /// The desired state, and the last known state of the kernel.
@@ -271,9 +272,10 @@ impl MeshState {
         MeshReport { is_complete: self.is_complete, parts: parts.collect(), repairs, paths: Vec::new() }
     }
 
-    /// Returns the paths to test, each with the address that answers test packets. Only peers that
-    /// share a port or an overlay with this machine are sure to answer. The list starts after the
-    /// number of this machine, so that different machines test different peers first.
+    /// Returns the paths to test, each with the destination address for the test packets. A peer
+    /// may not answer unless it shares a port or an overlay with this machine. The list starts with
+    /// the next peer number after this machine's number, so each machine tests a different peer
+    /// first.
     pub(super) fn paths(&self) -> Vec<(PeerPath, SocketAddr)> {
         let sharing = |is_encrypted: bool| -> BTreeSet<u16> {
             let is_chosen = |spec: &Overlay| spec.is_encrypted || !is_encrypted;

@@ -194,8 +194,8 @@ mod tests {
     use super::super::super::tables::balancer;
     use super::*;
 
-    /// Installs a table, and tries to delete it through another socket. Returns whether the
-    /// deletion succeeded, and the number of repairs in the next two updates.
+    /// Installs a table, tries to delete it through another socket, and then updates the table
+    /// twice. Returns whether the deletion succeeded, and how many repairs the updates made.
     fn delete_from_outside(can_own: bool) -> Option<(bool, usize)> {
         if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
             assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "cannot create a network namespace: {error}");

@@ -1,6 +1,6 @@
-//! Keeps the encrypted tunnel in its desired state. The tunnel is either a WireGuard device of the
-//! kernel, or a TUN device for which this process runs the WireGuard protocol. The two kinds are
-//! compatible with each other.
+//! Keeps the encrypted tunnel in its desired state. The tunnel is a WireGuard device of the kernel,
+//! or a TUN device. With a TUN device, this process implements WireGuard itself. Both kinds of
+//! tunnel can talk to each other.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the settings file of the tunnel")]
 
 use std::collections::{BTreeMap, BTreeSet};

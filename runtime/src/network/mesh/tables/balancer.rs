@@ -33,9 +33,9 @@ pub(crate) fn layout(contents: &[&TableContent]) -> TableLayout {
     let mut layout = TableLayout::default();
     layout.sets.extend([Set::Backends(IpVersion::V4), Set::Backends(IpVersion::V6)]);
     layout.sets.extend(contents.iter().flat_map(|content| content.elements.keys()));
-    // This rule keeps connection tracking active. The kernel tracks connections only while some
-    // rule needs this. Without this rule, removing the last backend would end the translation of
-    // open connections, and the kernel would skip this chain.
+    // This rule keeps connection tracking active: the kernel tracks connections only while a rule
+    // needs the tracking. Without this rule, the kernel would stop translating open connections
+    // after the last backend is removed.
     let mut rules = vec![rule().translated().accept()];
     for set in layout.sets() {
         let Set::Virtual(version, count) = set else { continue };
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn cost_of_adding_a_virtual_address_is_independent_of_table_size() {
+    fn new_virtual_address_needs_a_fixed_number_of_changes() {
         let mut content = TableContent::default();
         set(&mut content, address(0), Some(&[address(1), address(2)]));
         content.take_changes();

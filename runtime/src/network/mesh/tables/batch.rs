@@ -70,9 +70,8 @@ impl TableId {
         batch
     }
 
-    /// Returns the requests that change the layout from `old` to `new`, and that apply `changes`.
-    /// Each object is created before anything refers to it, and deleted after the last reference is
-    /// gone.
+    /// Returns the requests that replace the layout `old` with `new` and apply `changes`. The order
+    /// of the requests ensures that nothing ever refers to a missing object.
     pub(crate) fn update(&self, old: &TableLayout, new: &TableLayout, changes: &[&ContentChanges]) -> Vec<Message> {
         let (mut deleted, mut added) = (ElementLists::new(), ElementLists::new());
         for ((set, key), (before, after)) in changes.iter().flat_map(|changes| &changes.elements) {

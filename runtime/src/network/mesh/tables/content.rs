@@ -73,8 +73,8 @@ impl TableContent {
         record(&mut self.changes.chains, name, (old, rule));
     }
 
-    /// Returns a list that is stored in a map. The key of each value consists of `prefix` and an
-    /// index that starts at 0.
+    /// Reads a list from the map `set`. The key of each list item is `prefix` followed by the index
+    /// of the item, starting at 0.
     pub(super) fn list(&self, set: Set, prefix: &[u8]) -> Vec<Bytes> {
         let elements = self.elements.get(&set);
         (0..).map_while(|index| elements?.get(&indexed(prefix, index)).cloned()).collect()
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_one_value_from_a_long_list_changes_only_two_set_elements() {
+    fn removal_from_a_long_list_changes_only_two_elements() {
         let mut content = TableContent::default();
         content.put_list(Set::PortBackends, b"web", values(0..200));
         content.take_changes();

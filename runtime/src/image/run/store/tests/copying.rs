@@ -14,7 +14,7 @@ fn name(document: &Document) -> ImageReference {
     ImageReference::parse(&format!("reg.io/web@{}", document.digest())).unwrap()
 }
 
-/// Returns an image for the platform of this machine, with one layer for each content.
+/// Returns an image for the platform of this machine. Each element of `contents` becomes one layer.
 fn native(contents: &[&[u8]]) -> RemoteImage {
     let mut image = remote(&contents.iter().map(|content| tar(content)).collect::<Vec<_>>());
     let replaced = |document: &Document, old: &str, new: &str| {

@@ -72,7 +72,7 @@ fn image_in_use_cannot_be_removed() {
 }
 
 #[test]
-fn stopped_container_can_start_after_forced_removal_of_its_image() {
+fn forcibly_removed_image_stays_usable_for_a_stopped_container() {
     let mut fixture = Fixture::new();
     let web = image(&fixture, b"a", "web");
     fixture.store.keep_for_container("c", "web", true).unwrap();

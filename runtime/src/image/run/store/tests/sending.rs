@@ -138,10 +138,10 @@ fn layer_is_compressed_once_for_all_pushes() {
     assert_eq!(fixture.count("blobs"), 0);
 }
 
-/// Two images share a layer. The compressed copy of this layer was pulled with the image that is
-/// removed. The store may still need this copy to send the other image.
+/// A pulled image and an imported image share a layer. After the removal of the pulled image, the
+/// store needs the compressed copy of this layer to send the imported image.
 #[test]
-fn shared_layer_can_be_sent_after_the_pulled_image_was_removed() {
+fn shared_layer_can_be_sent_after_one_image_is_removed() {
     let fixture = Fixture::new();
     fixture.pull(&remote(&[tar(b"one")]), "reg.io/web").unwrap();
     let saved = fixture.save(&["reg.io/web"]).unwrap();
