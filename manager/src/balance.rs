@@ -80,8 +80,8 @@ pub fn unfinished(state: &State, service: &Service) -> usize {
     state.tasks_of(service.id).filter(|task| task.is_move && is_wanted(task)).filter(has_old_task).count()
 }
 
-/// Returns at most `limit` moves, the most important one first. A node gets tasks only if it has
-/// been ready since `ready_by`.
+/// Returns at most `limit` moves, the most important one first. A node gets tasks only if it became
+/// ready no later than `ready_by`.
 #[must_use]
 pub fn moves<'a>(state: &'a State, service: &'a Service, limit: usize, ready_by: Moment) -> Vec<Move<'a>> {
     let mut shares = shares(state, service, ready_by);
@@ -137,8 +137,8 @@ fn shares<'a>(state: &'a State, service: &'a Service, ready_by: Moment) -> Vec<S
         }
     };
     let mut shares: Vec<Share<'a>> = state.nodes().map(|node| share(node)).collect();
-    // The scheduler would use only the nodes that violate the fewest soft rules. So a task moves
-    // only to such a node. A task never leaves a node that violates fewer rules than the target.
+    // Like the scheduler, choose only target nodes that violate the fewest soft rules. Never move a
+    // task to a node that violates more rules than the task's current node.
     let best = shares.iter().filter(|share| share.room > 0).map(|share| share.misses).min().unwrap_or(0);
     shares.iter_mut().filter(|share| share.misses > best).for_each(|share| share.room = 0);
     for task in state.slots(service.id).filter_map(|(_, tasks)| movable(state, &tasks)) {

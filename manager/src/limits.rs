@@ -82,19 +82,20 @@ pub const CONNECTION_WINDOW: u32 = 256 * CALL_WINDOW;
 pub const TUNNELS_MAX: usize = 128;
 
 /// Maximum size in bytes of a node's report about its networks. A larger report is refused. The
-/// limit has room for about 10,000 devices, tables and ports.
+/// limit is enough for about 10,000 devices, tables and ports.
 pub const NETWORK_REPORT_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum number of images that are copied between nodes at the same time. All their bytes pass
-/// the leader. Further nodes wait. The copies fit into [`CONNECTION_WINDOW`] beside the tunnels.
+/// Maximum number of images that are copied between nodes at the same time. At the limit, other
+/// nodes must wait. All copies pass through the leader, and [`CONNECTION_WINDOW`] is large enough
+/// for the copies and the tunnels together.
 pub const IMAGE_COPIES_MAX: usize = 32;
 
-/// Maximum number of images that one node receives at the same time. An agent copies one image after
-/// the other, but its last copy may still be counted.
+/// Maximum number of images that one node receives at the same time. An agent copies one image at a
+/// time, but the leader may not have noticed the end of the previous copy yet.
 pub const IMAGE_COPIES_PER_NODE_MAX: usize = 2;
 
-/// Maximum duration of the copy of an image. It allows 4 GB at 10 Mbit/s. Then the copy breaks, so
-/// that a sender cannot delay a task for ever.
+/// Time limit for copying one image, so that a slow sender cannot delay a task forever. This time
+/// is enough for 4 GB at 10 Mbit/s.
 pub const IMAGE_COPY_TIME_MAX: Duration = Duration::from_secs(3_600);
 
 /// Maximum size in bytes of a message in a tunnel. Both ends send at most 32 KiB at once.
@@ -171,8 +172,8 @@ pub const LOG_MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// names. A container usually has fewer than five.
 pub const ATTACHMENT_NAMES_MAX: usize = 64;
 
-/// Maximum length of a DNS name, and of the id of a container, in an attachment. No DNS name is
-/// longer, and an id has 64 characters.
+/// Maximum length of a DNS name or a container id in a network attachment. A valid DNS name is
+/// never longer, and a container id has 64 characters.
 pub const ATTACHMENT_TEXT_LEN_MAX: usize = 253;
 
 /// Maximum total size of the names of one attachment, in bytes. A node object contains all
@@ -183,16 +184,16 @@ pub const ATTACHMENT_NAMES_BYTES_MAX: usize = 1_024;
 /// to connect to a new leader.
 pub const TUNNEL_ACCEPT_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum time for the report of a node about its networks. Its test packets need up to six
-/// seconds.
+/// Maximum time to wait for a node's report about its networks. The node sends test packets for up
+/// to six seconds.
 pub const NETWORK_REPORT_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum number of nodes that a node asks for one image. Then its task fails. Each attempt delays
-/// the error for an image that no node has.
+/// Maximum number of other nodes that a node asks for one image. If none of them has the image, the
+/// task fails. With a higher limit, the user would wait longer for this error.
 pub const IMAGE_SOURCES_MAX: usize = 8;
 
-/// Maximum number of tasks, and of nodes, that one search for an image reads. Any node can start a
-/// search, so its cost must not grow with the size of the cluster.
+/// A search for an image reads at most this many tasks and this many nodes. Any node can start a
+/// search, so the cost of a search must not grow with the size of the cluster.
 pub const IMAGE_SEARCH_MAX: usize = 2_000;
 
 // Limits on the streams of agents and managers.
@@ -252,8 +253,8 @@ pub const REFUSAL_PRICE: Duration = Duration::from_millis(100);
 /// is above [`ALLOWANCE`]. This cost allows a burst of 500 calls, and then 50 a second.
 pub const ATTACHMENT_PRICE: Duration = Duration::from_millis(20);
 
-/// Cost of a request for the sources of an image, or for a copy. Each copy writes a line to the log.
-/// These calls have their own counter. It allows 100 calls at once, and then 10 a second.
+/// Cost of a request to find or copy an image. Each copy causes a log message. These requests have
+/// their own cost counter. This cost allows a burst of 100 requests, and then 10 a second.
 pub const IMAGE_REQUEST_PRICE: Duration = Duration::from_millis(100);
 
 // Limits on the objects that users create. A list of objects is a stream with one message for each
@@ -296,8 +297,8 @@ pub const MOUNTS_MAX: usize = 512;
 /// start or the stop of the task.
 pub const HOOKS_MAX: usize = 32;
 
-/// Maximum number of disks that have a limit of one kind. Each limit is written to the cgroup when
-/// a task starts, and few machines have more disks.
+/// Maximum number of disks in one I/O limit of a container, such as the read rate. The value for
+/// each disk is written to the cgroup when a task starts. Few machines have more disks.
 pub const DISKS_MAX: usize = 64;
 
 /// Maximum number of values in the list of one constraint. The scheduler checks every value for

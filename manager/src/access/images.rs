@@ -12,8 +12,9 @@ use crate::limits::{
 };
 use crate::store::State;
 
-/// Maximum number of sources that are chosen because of their tasks. The other places are for
-/// managers and other nodes, because an operator may have pulled the image there.
+/// Maximum number of sources that are chosen because they have run tasks with the image. The
+/// remaining sources are managers and other nodes, because an operator may have pulled the image
+/// there.
 const USERS_MAX: usize = 4;
 
 /// Returns whether a container names the image with this registry digest.
@@ -30,7 +31,7 @@ fn container<'a>(state: &'a State, task: &Task) -> Option<&'a ContainerSpec> {
 /// Returns the task for which a node may get an image.
 ///
 /// # Errors
-/// If the task should not run on this node, or does not name the image.
+/// If the task should not run on this node, or does not use the image.
 pub fn permit<'a>(state: &'a State, node: NodeId, image: &pb::TaskImage) -> Result<&'a Task, AccessError> {
     let id = TaskId::from_bytes(&image.task)?;
     OwnTask::find(state, node, id)?;
@@ -38,8 +39,9 @@ pub fn permit<'a>(state: &'a State, node: NodeId, image: &pb::TaskImage) -> Resu
     state.task(id).filter(names_image).ok_or(AccessError::OtherImage { task: id })
 }
 
-/// Returns the nodes that may have an image of a task. The managers do not know the images of nodes.
-/// So nodes that have run the service with this image come first, then managers, then other nodes.
+/// Returns the nodes that may have the image of a task. The managers do not know which images a
+/// node has. So the list begins with nodes that have run the service with this image. Managers
+/// follow, and then other nodes.
 #[must_use]
 pub fn sources(state: &State, task: &Task, digest: &str) -> Vec<NodeId> {
     let platform = task.node.and_then(|id| state.node(id)).map(|node| &node.description.platform);
@@ -54,7 +56,7 @@ pub fn sources(state: &State, task: &Task, digest: &str) -> Vec<NodeId> {
     };
     let users = state.tasks_of(task.service).take(IMAGE_SEARCH_MAX).filter(has_used).filter_map(|other| other.node);
     let mut users: Vec<NodeId> = users.filter(can_send).collect();
-    // Each task gets another order, so that many receivers do not ask the same sender.
+    // Each task uses a different order, so that the nodes do not all ask the same sender.
     users.sort_unstable_by_key(|id| id.bits() ^ task.id.bits());
     users.dedup();
     let others = state.managers().chain(state.nodes().take(IMAGE_SEARCH_MAX)).map(|node| node.id).filter(can_send);
@@ -144,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn node_that_runs_the_image_is_asked_first_and_unsuitable_nodes_are_not_asked() {
+    fn node_with_the_image_is_asked_first() {
         let (mut world, [task, _, running]) = world();
         world.report(running, TaskState::Running);
         world.set_node_state(2, NodeState::Down);

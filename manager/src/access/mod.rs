@@ -8,8 +8,9 @@
 //!   The node accepts the offer by opening a new stream.
 //! - **Attachable networks.** When a user connects a container to an attachable network, the node
 //!   asks for the container's addresses ([`attachment`]). The store keeps these addresses.
-//! - **Images.** A node that cannot reach a registry opens a tunnel to a node that may have the image
-//!   of its task ([`images`]). Nodes have no port for each other, so these bytes pass the leader, too.
+//! - **Images.** If a node cannot reach a registry, it opens a tunnel to another node that may have
+//!   the image ([`images`]). Nodes cannot connect to each other directly, so the image also passes
+//!   through the leader.
 //! - **Invariants.** A node gets data only for a task that is assigned to it, should run, and has
 //!   not ended. Each tunnel is logged with its user. A slow tunnel delays no other stream.
 //! - **Crash and leader change.** This component has no files. Nodes ask the next leader again.

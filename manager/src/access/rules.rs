@@ -97,8 +97,8 @@ pub fn file_changes(changed: &ChangedObjects) -> Option<pb::FileChanges> {
     (!objects.is_empty()).then_some(pb::FileChanges { objects })
 }
 
-/// Returns whether the cluster denies privileged programs in tasks. Such a program belongs to the
-/// same groups of options as a privileged hook.
+/// Returns whether the cluster forbids users to run privileged programs in tasks. This is the case
+/// if the cluster denies the option `Privileged` or `Capabilities`.
 #[must_use]
 pub fn denies_privileges(state: &State) -> bool {
     let denied = state.cluster().map(|cluster| cluster.spec.denied).unwrap_or_default();

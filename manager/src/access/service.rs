@@ -191,8 +191,8 @@ fn new_offer() -> pb::TunnelOffer {
     pb::TunnelOffer { id: sys::random_bits().to_be_bytes().to_vec(), ..pb::TunnelOffer::default() }
 }
 
-/// Returns the parts that one end of a tunnel sends. An error follows them if the stream ends,
-/// breaks or is stopped before this end has sent all its data.
+/// Passes on the data from one end of a tunnel. If the stream ends before the data is complete, the
+/// returned stream ends with an error.
 fn relayed<S>(parts: S, stop: &CancellationToken) -> Replies<pb::TunnelPart>
 where
     S: Stream<Item = Result<pb::TunnelPart, Status>> + Send + 'static,
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn node_is_in_the_table_of_listeners_only_while_its_newest_stream_is_open() {
+    async fn listener_is_registered_while_its_newest_stream_is_open() {
         let (table, node) = (Arc::<Mutex<TunnelTable>>::default(), NodeId::new(1));
         let (mut old, mut new) = (Listener::new(&table, node), Listener::new(&table, node));
         assert_eq!(old.next_offer(|| true).await, None);
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn report_of_a_node_counts_only_if_it_is_complete_and_not_too_large() {
+    async fn incomplete_or_oversized_network_report_is_rejected() {
         let read = |parts: Vec<pb::TunnelPart>| read_report(stream::iter(parts).map(Ok).boxed());
         let report = pb::NetworkReport { is_complete: true, ..pb::NetworkReport::default() };
         let bytes = report.encode_to_vec();

@@ -103,9 +103,9 @@ impl<'a> NodeProgressBuilder<'a> {
             self.state.slot(task.service, task.slot).skip_while(|other| other.id != task.id).skip(1).collect();
         let next = newer.iter().rev().find(|next| next.is_live());
         let failed = newer.iter().rev().find(|ended| ended.status.state.is_failure());
-        // If the replacement already has a node and no earlier replacement has failed, the old task
-        // stops as soon as the replacement runs. The minimum number of running tasks does not delay
-        // this.
+        // Usually the old task stops as soon as its replacement runs. The minimum number of running
+        // tasks matters only if the replacement has no node, or if an earlier replacement has
+        // failed.
         let is_held = failed.is_some() || next.is_none_or(|next| next.node.is_none());
         let minimum = if is_held { self.minimum_reason(task) } else { None };
         let failed = failed.map(|ended| format!("its replacement failed: {}", ended.status.error));

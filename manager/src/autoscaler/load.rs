@@ -1,9 +1,9 @@
 //! Computes how many replicas a service needs for its current load.
 //!
 //! The needed number of replicas is the total load of all tasks, divided by the target load of one
-//! task. A slot without a measurement counts as idle if the service would grow, and as fully used
-//! if the service would shrink. So tasks that start slowly or do not answer cause no further
-//! change.
+//! task. Some tasks have no measurement, because they start slowly or do not answer. Such a task
+//! must not cause scaling. So it counts as idle when the service would grow, and as fully used when
+//! the service would shrink.
 
 use skep_proto::model::autoscale::millis_text;
 use skep_proto::model::{Autoscale, TaskSpec};

@@ -16,8 +16,8 @@ pub const PERIOD: Duration = Duration::from_secs(3);
 /// may only show a short peak, such as the start of a program.
 const ROUNDS_MIN: u32 = 2;
 
-/// One scaling step may always add this many replicas. A larger step at most doubles the number of
-/// replicas, so that one wrong measurement cannot fill the cluster.
+/// Number of replicas that the autoscaler may always add at once. A larger service may at most
+/// double its size, so that one wrong measurement cannot fill the cluster.
 const GROWTH_ALWAYS: u32 = 4;
 
 /// The data that the autoscaler keeps between two rounds.
@@ -35,7 +35,8 @@ struct Trend {
     /// The spec version and the number of replicas during these rounds.
     basis: (u64, u32),
     rounds: u32,
-    /// Among the replica counts that these rounds needed, the one closest to the current count.
+    /// Each of these rounds needed some number of replicas. This is the number that is closest to
+    /// the current number.
     need: ReplicaNeed,
 }
 

@@ -113,10 +113,10 @@ fn progress(nodes: &[RotationNode]) -> RotationProgress {
     }
 }
 
-/// Returns the cluster object as it must be after the rotation: with the new root and without the
-/// old root. Join tokens contain the digest of the root, so all old tokens become invalid. The two
-/// given tokens replace the standard tokens, and the limited tokens are removed. Returns `None` if
-/// no rotation is running.
+/// Returns the cluster object as it must be after the rotation, or `None` if no rotation is
+/// running. The new root replaces the old root. All join tokens become invalid, because they
+/// contain the digest of the old root. So `worker_token` and `manager_token` replace the standard
+/// tokens, and the limited tokens are removed.
 #[must_use]
 pub fn finished(cluster: &Cluster, worker_token: String, manager_token: String) -> Option<Cluster> {
     let mut after = cluster.clone();

@@ -31,8 +31,8 @@ impl ClockLag {
         Self { as_of: now, late: Duration::ZERO }
     }
 
-    /// Returns the lag of a check that was planned for `due`. The leader read the waiting messages
-    /// from `began` to `ended`.
+    /// Returns the lag of a check. `due` is the planned time of the check. `began` and `ended` say
+    /// when the leader began and finished reading the waiting messages.
     #[must_use]
     pub fn measured(due: Moment, began: Moment, ended: Moment) -> Self {
         Self { as_of: began, late: ended.since(due) }

@@ -25,8 +25,8 @@ use crate::store::{ObservedStatus, State};
 /// written again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Stores two times for each silent node: when the node sent its last message, and when the fence
-/// time of its next task ends.
+/// Stores two times for each silent node: the time of the node's last message, and the next time at
+/// which one of its tasks counts as stopped.
 #[derive(Clone, Debug, Default)]
 pub struct FenceTimers {
     heard: BTreeMap<NodeId, Moment>,
@@ -45,8 +45,8 @@ impl FenceTimers {
         };
     }
 
-    /// Restarts the timers of a node after the status "down" was committed. The node may have
-    /// received more tasks before that commit, but it receives none afterwards.
+    /// Restarts the timers of a node after its status "down" was committed. This is necessary
+    /// because the node may have received more tasks until that commit.
     pub fn restart(&mut self, state: &State, node: NodeId) {
         if let Some(&heard) = self.heard.get(&node) {
             self.start(state, node, heard);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn task_of_a_silent_node_is_considered_stopped_after_its_fence_time() {
+    fn task_is_considered_stopped_after_its_fence_time() {
         let (world, task) = world();
         let (mut fences, heard) = (FenceTimers::default(), world.now);
         fences.start(&world.state, node_id(1), heard);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_of_a_leaving_node_are_immediately_reported_as_stopped() {
+    fn tasks_are_reported_as_stopped_when_their_node_leaves() {
         let (world, task) = world();
         let left = tasks(&tasks_of_leaving_node(&world.state, node_id(1), world.now));
         assert!(left.contains(&task) && left.len() == 2, "tasks of every service: {left:?}");

@@ -74,9 +74,8 @@ impl HeartbeatSettings {
         Self { period, previous_grace: None }
     }
 
-    /// Changes the heartbeat period. Nodes learn of the new period only after some time. So if the
-    /// old grace period is longer than the new one, the old value still applies for one more grace
-    /// period.
+    /// Changes the heartbeat period. The nodes need some time to learn the new period. So a shorter
+    /// grace period takes effect only after one old grace period has passed.
     pub fn set_period(&mut self, period: Duration, now: Moment) {
         let grace = self.grace(now);
         if std::mem::replace(&mut self.period, period) != period {
@@ -98,10 +97,10 @@ impl HeartbeatSettings {
     }
 }
 
-/// Returns how much time a node gets to reach a new leader, if the node was alive under the
-/// previous leader. The result is the grace period, plus the time that the new leader needs to
-/// accept all agents. Docker doubles the grace period instead. In a small cluster, doubling would
-/// only delay the replacement of the tasks that ran on the dead leader's machine.
+/// Returns how much time the nodes get to connect to a new leader. The result is the grace period,
+/// plus the time that the new leader needs to accept all agents. Docker doubles the grace period
+/// instead. But in a small cluster, that only delays the replacement of tasks from the old leader's
+/// machine.
 #[must_use]
 pub fn return_grace(period: Duration, nodes: usize) -> Duration {
     grace(period).max(RETURN_TIME_MIN) + RETURN_COST.saturating_mul(u32::try_from(nodes).unwrap_or(u32::MAX))
@@ -240,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn shorter_grace_period_applies_after_the_old_period_has_ended() {
+    fn shorter_grace_period_takes_effect_with_a_delay() {
         let mut settings = HeartbeatSettings::new(SECOND * 10);
         settings.set_period(SECOND, Moment(1_000));
         assert_eq!(settings.period(), SECOND);

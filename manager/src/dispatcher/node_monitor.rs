@@ -94,7 +94,7 @@ pub struct NodeMonitor {
     /// For each node without a session, the last node state that the monitor has written. This
     /// write may not be committed yet.
     written_states: BTreeMap<NodeId, NodeState>,
-    /// For each node without a session, a time after which no message from the node has arrived.
+    /// For each node without a session, the time since which the node has certainly been silent.
     heard: BTreeMap<NodeId, Moment>,
     fence: FenceTimers,
 }
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_of_the_former_leader_includes_its_earlier_silence() {
+    fn silence_of_the_former_leader_shortens_its_grace_period() {
         let (mut world, _) = two_nodes();
         world.edit_node(1, |node| node.manager = Some(ManagerStatus { raft_id: 7, address: "a:1".into() }));
         for (silent, left) in [(0, 2_910), (2_000, 910), (60_000, 500)] {
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn new_tasks_of_a_node_that_is_going_down_are_reported_as_stopped() {
+    fn late_tasks_on_a_down_node_are_reported_as_stopped() {
         let (mut world, mut monitor, fence) = nodes_with_fenced_tasks();
         let silent = world.now;
         world.now = monitor.wake_at().unwrap();
@@ -604,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_of_a_silent_node_are_considered_stopped_after_their_fence_time() {
+    fn tasks_are_considered_stopped_after_their_fence_time() {
         let (mut world, mut monitor, fence) = nodes_with_fenced_tasks();
         let heard = world.now + SECOND;
         while world.state.nodes().any(|node| node.status.state != NodeState::Down) {
@@ -648,7 +648,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_of_a_leaving_node_are_immediately_reported_as_stopped() {
+    fn tasks_are_reported_as_stopped_when_their_node_leaves() {
         let (world, mut monitor, _) = nodes_with_fenced_tasks();
         let left = SessionEvent::Ended { node: node_id(1), end: SessionEnd::Leaving, heard: world.now };
         assert_eq!(stopped_count(&monitor.handle_event(&world.state, world.now, left)), 1);

@@ -27,9 +27,9 @@ pub struct Session {
     credentials: Option<NodeCredentials>,
     /// Whether the agent must renew its certificate now.
     is_to_renew: bool,
-    /// The certificate policy that was last sent. It consists of the role, the digest of the new
-    /// root certificates, and whether the agent had to renew its certificate. The digest is empty
-    /// if the agent already trusted these roots.
+    /// The certificate policy that was last sent to the agent. It has three parts: the node's role,
+    /// the digest of the new root certificates, and whether the agent must renew its certificate.
+    /// The digest is empty if the agent already trusted these roots.
     sent_policy: Option<(NodeRole, Vec<u8>, bool)>,
     /// The reason why items of a report were refused. It is sent to the agent with the next
     /// acknowledgement.
@@ -187,9 +187,10 @@ impl Session {
         }
     }
 
-    /// Returns messages about all earlier decisions, followed by a confirmation. The confirmation
-    /// says that this manager was still the leader after it received heartbeat `seq`. Returns
-    /// nothing if the node is not ready, because the node's tasks may already have replacements.
+    /// Returns the messages that confirm heartbeat `seq`. First come all changes that the node has
+    /// not received yet. The last message says that this manager was still the leader after it
+    /// received the heartbeat. Returns nothing if the node is not ready, because the node's tasks
+    /// may already have replacements.
     pub fn confirm_leadership(&mut self, seq: u64, state: &State) -> Vec<pb::ManagerMessage> {
         if state.node(self.node).is_none_or(|node| node.status.state != NodeState::Ready) {
             return Vec::new();

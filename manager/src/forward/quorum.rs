@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn error_message_for_a_lost_quorum_explains_the_possible_solutions() {
+    fn error_about_a_lost_quorum_suggests_solutions() {
         let text = status_text(&[1, 2, 3], &[1]);
         for words in ["2 of its 3 managers do not answer", "m2 at 10.0.0.2:2377, m3 at 10.0.0.3:2377", "2 are needed"] {
             assert!(text.contains(words), "{text}");

@@ -42,9 +42,8 @@ const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Delay before another attempt if the leader did not answer, or if the state does not contain the
 /// leader yet.
 const RECHECK_DELAY: Duration = Duration::from_millis(100);
-/// Time that a former leader gets to answer a call after another manager was elected. If the former
-/// leader is alive, it learns of the election at the same time as this manager, and then ends its
-/// calls.
+/// After an election, this manager still waits this long for answers from the former leader. A
+/// former leader that is alive learns of the election at the same time, and then ends its calls.
 const LATE_ANSWER_TIME_MAX: Duration = Duration::from_millis(300);
 /// Maximum number of attempts for a read-only call that loses its connection to the leader.
 const LOSSES_MAX: u32 = 3;

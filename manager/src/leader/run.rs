@@ -20,10 +20,9 @@ use crate::{allocator, api, ca, membership, orchestrator, scheduler};
 /// whether it has lost leadership.
 const RESTART_DELAY: Duration = Duration::from_millis(50);
 
-/// The leader waits for its loops to end at most this many times, each time for [`END_WAIT`]. A
-/// loop ends at its next await point, and the sessions of agents end within a second. A loop that
-/// still runs after ten seconds is stuck in a computation. The process must then exit, because
-/// nothing else can stop the loop.
+/// Number of times that the leader waits [`END_WAIT`] for its loops to end. Normally they end
+/// within a second. A loop that still runs after ten seconds is stuck in a computation. The process
+/// must then exit, because nothing else can stop the loop.
 const END_WAITS: u32 = 10;
 const END_WAIT: Duration = Duration::from_secs(1);
 

@@ -36,9 +36,9 @@ struct ReadPosition {
     at: u64,
     /// Number of lines with exactly this time that the reader got.
     lines: usize,
-    /// Number of lines that must still be skipped among those with the timestamp
-    /// [`ReadPosition::at`]. All older lines are skipped too. This field is set while the task's
-    /// log is read again after a failure.
+    /// Set while the task's log is read again after a failure. The reader already has all lines
+    /// before [`ReadPosition::at`], and this many lines with exactly that timestamp. These lines
+    /// are skipped.
     skip: Option<usize>,
 }
 

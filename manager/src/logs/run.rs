@@ -112,8 +112,8 @@ struct OpenSubscription {
     /// Time of the last event, or time when the subscription was sent if there was no event yet.
     last_event_at: Instant,
     started: bool,
-    /// The receiver of the subscription's events. The receiver is stored here until the reader has
-    /// received the lines of the last event.
+    /// The channel for the subscription's events. It is kept here, and not read, until the lines of
+    /// the previous event have been sent to the user.
     parked: Option<mpsc::Receiver<LogEvent>>,
 }
 

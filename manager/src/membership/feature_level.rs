@@ -8,8 +8,7 @@ use crate::store::State;
 /// Returns the newest level that every manager supports, if it is higher than the current one.
 ///
 /// Returns `None` while a manager is not connected, because that manager may come back with an
-/// older version. Here, the managers also include nodes that will join the Raft group soon, and
-/// members that will be removed soon.
+/// older version. This includes managers that are still joining or leaving the Raft group.
 #[must_use]
 pub fn next_level(state: &State, group: &Group) -> Option<FeatureLevel> {
     let newest = group.members.iter().map(|member| member.newest_level.filter(|_| member.is_reachable));

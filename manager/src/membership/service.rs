@@ -240,10 +240,10 @@ impl Membership for MembershipService {
 }
 
 impl MembershipService {
-    /// Accepts the epoch that another manager sent, and returns whether the epoch was accepted. The
-    /// epoch must be later than ours, and the caller must prove that it has the state of that
-    /// epoch. The proof must identify the caller, because there is no other reason to trust the
-    /// addresses in the request.
+    /// Handles an epoch that another manager has sent. Returns `true` if the epoch is accepted. It
+    /// must be later than this manager's epoch, and the caller must prove that it has the cluster
+    /// state. The proof must contain the caller's node id. Otherwise the addresses in the request
+    /// could not be trusted.
     fn accept_epoch(&self, caller: Caller, request: pb::RaftProbeRequest) -> bool {
         let pb::RaftProbeRequest { epoch: Some(epoch), managers, proof } = request else { return false };
         let Caller::Node(CertifiedNode { node, .. }) = caller else { return false };

@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flood_from_one_address_does_not_end_connections_of_other_clients() {
+    fn connection_flood_does_not_disconnect_other_clients() {
         let mut table = ConnectionTable::new(100, 100);
         let (worker, _) = table.add(&"worker", "worker's");
         for _ in 0..1_000 {

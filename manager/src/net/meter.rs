@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn amount_of_received_data_is_limited_until_the_handshake_is_complete() {
+    async fn client_may_send_only_limited_data_during_the_handshake() {
         let (mut client, server) = tokio::io::duplex(64);
         let mut server = Metered::new(server, 10);
         let mut read = [0; 8];

@@ -3,9 +3,8 @@
 //!
 //! A slot is displaced in three cases:
 //! - The slot never had a task on a node.
-//! - The node of the slot's last task was lost. If the update had already stopped that task, there
-//!   is one more condition: the new task would fit on the lost node. Otherwise the update is the
-//!   cause, not the lost node.
+//! - The node of the slot's last task was lost. If the update had already stopped that task, the
+//!   slot is displaced only if its new task would fit on the lost node.
 //! - Another slot, which was not running, has taken the capacity that this slot's last task used.
 //!   So the service has as many running tasks as before.
 //!
@@ -78,9 +77,9 @@ impl<'a> Arrivals<'a> {
         arrivals
     }
 
-    /// Returns whether the capacity that this task used was taken by a slot that was not running.
-    /// The capacity may instead have gone to a slot whose old task was stopped by the update. That
-    /// slot has freed capacity on its old node, so the search continues there.
+    /// Returns whether a slot that was not running has taken the capacity that the task `last` has
+    /// freed. The capacity may also have gone to a slot whose old task was stopped by the update.
+    /// That old task has freed capacity too, so the search continues with that task.
     ///
     /// Compare both the times and the versions to decide what happened later. Times alone are not
     /// sufficient, because they come from the clocks of different leaders. Versions alone are not

@@ -162,8 +162,7 @@ pub(super) fn runs_on_drained_node(view: &PlannerView<'_>, task: &Task) -> bool 
     task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Drained
 }
 
-/// Among the replacements of the old task, returns the newest one that ended without being told to
-/// stop.
+/// Returns the newest replacement of `old` that has ended by itself, without a request to stop.
 fn last_failed_replacement<'a>(tasks: &SlotTasks<'a>, old: &Task) -> Option<&'a Task> {
     let newer = tasks.all.iter().rev().copied().take_while(|task| task.id != old.id);
     let mut ended = newer.filter(|task| task.status.state.has_ended_by_itself());

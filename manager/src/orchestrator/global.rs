@@ -76,9 +76,9 @@ fn reconcile_slot<'a>(
     phase
 }
 
-/// Returns whether the slot still counts towards the update's parallelism while its node is briefly
-/// away. This is true if the slot already has its new task. The node will soon return or be marked
-/// down. Until then, the update must not stop an additional task.
+/// Returns whether the slot of a disconnected node still counts towards the update's parallelism.
+/// This is the case if the slot already has its new task. The update must not stop another task
+/// instead, because the node will soon return or be marked down.
 fn keeps_its_place(view: &PlannerView<'_>, node: &Node, tasks: &SlotTasks<'_>) -> bool {
     matches!(node.status.state, NodeState::Disconnected | NodeState::Unknown)
         && update::under_way(view).is_some()

@@ -130,9 +130,9 @@ impl Planner {
         refused
     }
 
-    /// Handles a batch that was refused because the disk is full. Returns `true` if the batch only
-    /// added tasks: the loop then continues with the next batch. Otherwise all services must be
-    /// planned again, and the next round proposes additional tasks separately.
+    /// Handles a batch that was refused because the disk is full. Returns `true` if the batch did
+    /// nothing but add tasks. The loop can then continue with the next batch. After `false`, all
+    /// services must be planned again, and the next round puts new tasks into separate batches.
     pub fn handle_full_disk(&mut self, batch: &TransactionBatch, now: Moment) -> bool {
         self.is_disk_full = true;
         if batch.has_only_additional_tasks {

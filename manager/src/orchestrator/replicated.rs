@@ -139,10 +139,10 @@ fn surplus_free_slots(slots: &[SlotTasks<'_>], phases: &[SlotPhase], missing: us
     surplus_free_slots
 }
 
-/// Sorts slots so that a scale-down can remove slots from the end. The nodes with the most tasks of
-/// this service must lose tasks first. So each slot gets a rank among the slots on its node, with
-/// running slots first. Then all slots are sorted by rank. Slots without a node or with several
-/// tasks come last, because their removal has the least effect.
+/// Sorts the slots so that the last ones are the best to remove in a scale-down. The nodes with the
+/// most tasks of this service must lose tasks first. So the function numbers the slots on each
+/// node, running slots first, and sorts all slots by this number. Slots without a node or with
+/// several tasks come last, because their removal has the least effect.
 fn order_by_value(slots: &[SlotTasks<'_>], mut indexes: Vec<usize>) -> Vec<usize> {
     indexes.sort_by_key(|&index| !runs(&slots[index]));
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();

@@ -142,9 +142,9 @@ fn counted_restarts(view: &PlannerView<'_>, policy: &RestartPolicy, task: &Task)
     task.restarts.iter().copied().filter(|&at| at >= since).collect()
 }
 
-/// Records a restart. `at` is the time when the successor may start, so that the restart counts
-/// even if the window is shorter than the restart delay. Keeps only as many restarts as the limit
-/// needs, and none if there is no limit.
+/// Adds a restart to the list. `at` is the start time of the successor. With an earlier time, a
+/// long restart delay could push the restart out of the restart window. The list keeps at most
+/// `max_attempts` entries, and is empty if restarts are not limited.
 fn record_restart(policy: &RestartPolicy, restarts: &mut Vec<Moment>, at: Moment) {
     let Some(max) = policy.max_attempts else {
         restarts.clear();

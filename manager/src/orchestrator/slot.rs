@@ -216,9 +216,9 @@ fn roll_back(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: 
 }
 
 /// Stops older tasks that are no longer needed. A task is not needed if it has ended, or if a newer
-/// task runs on a suitable node. A task on a lost or drained node is needed only while it is
-/// running. On a drained node, even a running task is not needed in two cases: another task of the
-/// slot runs on a suitable node, or the newest task also runs on a drained node.
+/// task runs on a suitable node. A task on a lost or drained node is not needed unless it is
+/// running. A running task on a drained node is stopped if the slot has a running task on a
+/// suitable node. It is also stopped if the slot's newest task runs on a drained node.
 fn stop_superseded(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let runs = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let last = tasks.wanted().rfind(runs).map(|task| task.id);

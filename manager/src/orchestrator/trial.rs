@@ -5,9 +5,10 @@
 //! monitor time of all tasks, because a task may have ended while there was no leader. In the code,
 //! this time is also called the *trial*.
 //!
-//! **A failure** is a task of the newest spec that ends within its monitor time, or that fails
-//! later and is not restarted. There are three exceptions: the task ends with code 0 and needs no
-//! restart, the task was moved, or one node rejected the task but another node may accept it.
+//! **Failure.** A task of the newest spec fails if it ends within its monitor time. It also fails
+//! if it ends later with an error and is not restarted. Three cases are not failures: the task ends
+//! with code 0 and needs no restart, the task was moved, or one node rejected the task but another
+//! node may accept it.
 //!
 //! **Deadline.** A new task also fails if it should run but does not start within the deadline of
 //! the update. This can happen if the task fits on no node, if its image cannot be pulled, or if it
@@ -40,8 +41,8 @@ pub(super) fn end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     (end > view.now).then_some(end)
 }
 
-/// Returns the end of the new task's monitor time, if an update with `start-first` must keep the
-/// old task until then. Returns `None` if the old task may stop now.
+/// In an update with `start-first`, the old task must run until the monitor time of the new task
+/// ends. Returns that time, or `None` if the old task may stop now.
 pub(super) fn old_task_stop_time(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: &Task) -> Option<Moment> {
     let is_newest = tasks.head().is_some_and(|head| head.id == new.id);
     if !view.service.rollout().start_first || !is_newest {

@@ -162,8 +162,8 @@ impl<'a> Rollout<'a> {
     /// Checks the slots in `unplaced`. If a slot's new task fits on a node, the slot counts as
     /// starting.
     fn check_unplaced(&mut self, view: &PlannerView<'_>) {
-        // A displaced slot does not cause the failure action when it misses its deadline. If it
-        // counted as running, the update would stop one more task than its parallelism allows.
+        // A displaced slot that has missed its deadline must not count as running. Otherwise the
+        // update would stop one more task than its parallelism allows.
         self.displaced = displaced::among(view, &self.overdue).len();
         self.running -= self.displaced;
         let waits = |tasks: &SlotTasks<'_>| tasks.head().is_some_and(|head| room::will_get_node(view, tasks, head));
@@ -203,10 +203,10 @@ impl<'a> Rollout<'a> {
             }
             return;
         }
-        // Handle an update that has replaced no tasks, such as the start of a new service. A
-        // failure does not pause such an update: the failed tasks are just restarted. An outdated
-        // task can appear in the meantime because its node has returned. That task is replaced only
-        // after the new tasks keep running.
+        // Some updates replace no tasks, for example the start of a new service. A failure does not
+        // pause such an update. But an outdated task can appear later, when a lost node returns.
+        // After a failure, that task is replaced only when all new tasks have run for the monitor
+        // time.
         let has_failed = status.is_some_and(|status| {
             status.state == UpdateState::Updating && !status.replaces && status.failure.is_some()
         });
@@ -246,21 +246,20 @@ impl<'a> Rollout<'a> {
         places.saturating_sub(self.taken_places + missing.max(self.starting + self.idle.len()))
     }
 
-    /// Returns how many slots would have a running task now if there were no update. The result is
-    /// the number at the start of the update, or the current number if that is higher. The current
-    /// number includes slots whose new task has a node but is not running yet. The update may have
-    /// stopped the old tasks of these slots, or the new tasks may use capacity that the update has
-    /// freed. Displaced slots do not count.
+    /// Returns how many slots would have a running task now if there were no update. This is the
+    /// higher of two numbers: the running slots at the start of the update, and the running slots
+    /// now. The second number includes slots whose new task has a node but is not running yet.
+    /// Displaced slots do not count.
     fn expected(&self, view: &PlannerView<'_>) -> usize {
         let ran = under_way(view).map_or(0, |status| usize::try_from(status.running).unwrap_or(usize::MAX));
         ran.max(self.running + self.placed).min(self.slots - self.displaced)
     }
 
-    /// Returns the change that records the start of the update and the number of running slots. The
-    /// change is written together with the first updated slot. The recorded number grows if more
-    /// slots are running now than at the start. Otherwise an update could stop all tasks of a
-    /// service that was not running when the update started. The number shrinks if slots have lost
-    /// their node, because their new tasks may use the capacity that the next stopped task frees.
+    /// Returns the change that stores the start of the update and the number of running slots
+    /// ([`Self::expected`]). Returns `None` if both are already stored. The number must grow when
+    /// more slots run. Otherwise the update could stop all tasks of a service that was down at
+    /// first. The number must shrink when slots lose their node, because these slots may take the
+    /// capacity that the update frees.
     fn begin(&self, view: &PlannerView<'_>) -> Option<Change> {
         let running = u32::try_from(self.expected(view)).unwrap_or(u32::MAX);
         match under_way(view) {

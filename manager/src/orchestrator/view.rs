@@ -158,9 +158,10 @@ impl<'a> PlannerView<'a> {
         self.service.revision_of(task).map(AsRef::as_ref)
     }
 
-    /// Returns whether the task's node violates both the constraints of the task's revision and the
-    /// current constraints of the service. Always returns `false` if the node is not active: tasks
-    /// on paused nodes stay there, and tasks on drained nodes are moved anyway.
+    /// Returns whether the task must leave its node because of the constraints. The node must
+    /// violate both the task's own constraints and the service's current constraints. Always
+    /// returns `false` if the node is not active: tasks on paused nodes stay there, and tasks on
+    /// drained nodes are moved anyway.
     pub(super) fn is_misplaced(&self, task: &Task) -> bool {
         let active = |node: &&Node| node.spec.availability == Availability::Active;
         let Some(node) = self.node_of(task).filter(|node| self.is_constrained && active(node)) else { return false };

@@ -32,8 +32,8 @@ pub(super) struct WorkQueue {
     now: BTreeSet<ServiceId>,
     later: BTreeMap<ServiceId, Moment>,
     cooling_down: BTreeMap<ServiceId, Moment>,
-    /// When the last cooldown would end without [`COOLDOWN_MAX`]. The cooldowns of all services run
-    /// one after another.
+    /// The cooldowns of all services run one after another. This is the time at which the last one
+    /// would end if there were no [`COOLDOWN_MAX`].
     cooldowns_end: Moment,
     nodes_at: Option<Moment>,
     scan_at: Moment,
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn planner_spends_at_most_a_ninth_of_its_time_on_large_services() {
+    fn cooldown_limits_the_planning_time_of_large_services() {
         let one = plans_per_service(1);
         assert!((500..650).contains(&one), "{one}");
         assert!((4..9).contains(&plans_per_service(100)), "{}", plans_per_service(100));

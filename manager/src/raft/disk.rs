@@ -91,10 +91,10 @@ impl RaftDir {
         Arc::clone(&self.key_ring.lock().keys)
     }
 
-    /// Stores the data key. If `sealed` is `true`, the data key is encrypted with the node key;
-    /// otherwise it is stored unencrypted. A key that was stored unencrypted before is replaced
-    /// when encryption is turned on, and the result is then `true`. In that case, the caller must
-    /// continue the Raft log in a new file and write a new snapshot.
+    /// Stores the data key. If `sealed` is `true`, the data key is encrypted with the node key.
+    /// Otherwise it is stored unencrypted. When encryption is turned on, a new data key replaces
+    /// the old one, and the function returns `true`. The caller must then start a new log file and
+    /// write a new snapshot.
     pub(super) fn set_key_sealed(&self, node_key: &NodeKey, sealed: bool) -> Result<bool, RaftError> {
         let mut key_ring = self.key_ring.lock();
         let replaced = if sealed { key::replace(&self.path, node_key)? } else { None };

@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_replaced_by_a_snapshot_stay_deleted_after_a_restart() {
+    fn restart_does_not_restore_replaced_log_entries() {
         let mut log = Log::new(new_cluster_base(1));
         assert!(log.append(vec![entry(2, 1), entry(3, 1)]));
         log.reset_to(SnapshotMetadata { index: 9, term: 4, ..SnapshotMetadata::default() });

@@ -145,9 +145,9 @@ impl LocalMember {
         changes.filter_map(|change| change.missing_level(level)).max().map(|needed| Refusal::Level { needed, level })
     }
 
-    /// Registers a read. If the read must wait for unfinished writes, the read is answered together
-    /// with the last entry that this leader has proposed. The read need not wait for entries of
-    /// earlier leaders, because a new leader has already applied them.
+    /// Registers a read. If `awaits_writes` is set, the read is answered when the last proposed
+    /// entry has been applied. Entries of earlier leaders need no such wait, because a new leader
+    /// has already applied them.
     fn read(&mut self, Proposal { awaits_writes, reply, .. }: Proposal) {
         if awaits_writes {
             self.append_batch();

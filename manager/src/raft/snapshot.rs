@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_frames_and_headers_are_unchanged_after_encoding_and_decoding() {
+    fn snapshot_format_survives_a_round_trip() {
         let metadata = SnapshotMetadata { index: 9, term: 2, ..SnapshotMetadata::default() };
         for frame in [Frame::Metadata(metadata), Frame::Chunk(SnapshotChunk::default()), Frame::End] {
             assert_eq!(Frame::decode(&frame.encode()), Some(frame));

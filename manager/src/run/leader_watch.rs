@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn leaderless_follower_reports_reachable_members_only_after_a_delay() {
+    async fn follower_without_a_leader_delays_its_reachability_report() {
         assert_eq!(reachable_after(2, LONG).await, BTreeSet::new());
         assert_eq!(reachable_after(2, Duration::ZERO).await, BTreeSet::from([1]));
         assert_eq!(reachable_after(1, LONG).await, BTreeSet::from([1]), "a former leader knows its reachable members");

@@ -19,18 +19,18 @@ use crate::group::Group;
 use crate::store::EpochClaim;
 use crate::sys::Consensus as _;
 
-/// This manager asks the other managers after it has had no leader, or has not been a voter, for
-/// this long. The time covers several elections. It doubles after each round of requests, because
-/// the other managers may have no leader either.
+/// This manager asks the other managers about its membership if it has no leader, or is not a
+/// voter, for this long. The time is enough for several elections. The waiting time doubles after
+/// each attempt, because the other managers may have no leader either.
 const LEADERLESS_TIME: Duration = Duration::from_secs(2);
 const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(24);
 
 /// Time limit for one manager to answer. That manager may first have to wait for a leader.
 const ASK_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum number of managers that are asked to check one claim that the cluster has a later epoch.
-/// There is also a pause before the next claim is checked. Both limit the work that a node can
-/// cause with such claims.
+/// Maximum number of managers that are asked when a node claims that the cluster has a later epoch.
+/// This limit, and a pause after each claim, prevent a node from causing much work with false
+/// claims.
 const CLAIM_MANAGERS_MAX: usize = 16;
 const CLAIM_PAUSE: Duration = Duration::from_secs(1);
 

@@ -19,8 +19,8 @@ pub(super) struct TaskRequirements<'a> {
     pub(super) priority: u32,
     pub(super) revision: &'a Revision,
     pub(super) placement: &'a Placement,
-    /// The affinities. Each affinity refers to a service, and is stored with the nodes on which
-    /// this pass has placed tasks of that service.
+    /// The affinities to other services. Each entry also has the nodes on which this pass has
+    /// placed tasks of the other service.
     pub(super) neighbors: Vec<(Neighbor<'a>, BTreeSet<usize>)>,
 }
 

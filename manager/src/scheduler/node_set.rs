@@ -75,10 +75,10 @@ impl<'a> NodeSet<'a> {
         Self { state, candidates, service: None, service_tasks, taken: BTreeMap::new(), placed: Vec::new() }
     }
 
-    /// Selects the service of the next group, and finds out how many of the service's tasks should
-    /// run on each node. If the service has no more tasks than there are nodes, this function
-    /// counts the tasks. Otherwise it reads the per-node counts from the store. All groups of a
-    /// service follow one another, so one selected service at a time is sufficient.
+    /// Selects a service, and finds out how many of its tasks should run on each node. For a small
+    /// service, the function counts the tasks. If there are more tasks than nodes, it reads the
+    /// counts from the store instead. Only one service is selected at a time, because a pass
+    /// handles all groups of a service in a row.
     pub(super) fn select_service(&mut self, service: ServiceId) {
         if self.service.replace(service) == Some(service) {
             return;

@@ -119,8 +119,9 @@ impl<'a> PassBuilder<'a> {
     /// Places the tasks of one group. Tasks that can run on one node only come first.
     fn place_group(&mut self, service: &Service, need: &TaskRequirements<'_>, tasks: &BTreeSet<TaskId>) -> Unplaced {
         let (state, mut left, mut free) = (self.state, Unplaced::default(), Vec::new());
-        // Only one node has the volumes of a slot, so every such task must come before the free
-        // tasks. The API limits the number of slots with volumes.
+        // A task with slot volumes can run on one node only, so it must be placed before the tasks
+        // that can run anywhere. Finding all such tasks is cheap, because the API limits the number
+        // of slots with volumes.
         let has_volumes = !service.placement_status.volume_nodes.is_empty() && need.revision.task.has_slot_volumes();
         for task in tasks.iter().filter_map(|id| state.task(*id)) {
             if self.remaining() == 0 || (!has_volumes && free.len() >= self.remaining()) {

@@ -28,8 +28,9 @@ const VICTIMS_MAX: usize = 1_024;
 /// begins at a random node, so later passes examine other nodes.
 pub(super) const SEARCHED_TASKS_MAX: u32 = 20_000;
 
-/// Maximum number of tasks that one group reads in total. The scheduler reads a node again when it
-/// chooses victims there. Their change starts the next pass, which continues.
+/// Maximum total number of tasks that the scheduler reads for one group. This is higher than
+/// [`SEARCHED_TASKS_MAX`], because the tasks of a node are read again when victims are chosen
+/// there. At the limit, the next pass continues the work.
 const READ_TASKS_MAX: u32 = 3 * SEARCHED_TASKS_MAX;
 
 type Amounts = BTreeMap<Resource, u64>;
@@ -103,8 +104,8 @@ impl<'a> Preemption<'a> {
     }
 
     /// Returns the tasks that must stop on a node so that the waiting task fits. Returns `None` if
-    /// stopping tasks cannot free enough resources there.
-    /// After the group has read `limit` tasks, only a node that needs no victims is accepted.
+    /// stopping tasks cannot free enough resources there. Once `limit` tasks have been read for
+    /// this group, no further victims are chosen.
     fn victims_on(
         &mut self,
         nodes: &NodeSet<'_>,
@@ -113,8 +114,8 @@ impl<'a> Preemption<'a> {
         limit: u32,
     ) -> Option<Vec<&'a Task>> {
         let (state, candidate, may_read) = (self.state, nodes.get(index), self.read < limit);
-        // Stopping tasks are always read. Otherwise, a pass could stop more tasks although an
-        // earlier pass has already made room.
+        // Check a node with stopping tasks even if the limit is reached. Otherwise this pass could
+        // stop more tasks although an earlier pass has already freed enough resources.
         if !(may_read || candidate.has_stopping_tasks()) || !need.lacks_only_resources(nodes, index) {
             return None;
         }
@@ -130,7 +131,8 @@ impl<'a> Preemption<'a> {
         if !may_read {
             return None;
         }
-        // One very large node must not use up the limit before its victims are chosen.
+        // Cap the count, so that a single very large node cannot reach `READ_TASKS_MAX` during the
+        // search. Its victims could then never be chosen.
         self.read += candidate.active.min(SEARCHED_TASKS_MAX);
         let tasks = state.tasks_on(candidate.node.id).filter(|task| task.holds_resources());
         let mut others: Vec<&Task> = tasks.filter(|task| self.may_stop(task, need)).collect();

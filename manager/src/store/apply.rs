@@ -47,8 +47,9 @@ pub(super) struct ApplyContext<'a> {
     /// Whether resources of a node became free. This matters only if a task is still waiting for
     /// the scheduler after the transaction.
     pub(super) freed: bool,
-    /// The services that a later change of this deploy of a stack updates. Another service may take
-    /// their ports now, because their own update is refused if they keep these ports.
+    /// The services that will be updated later in this transaction, if the transaction deploys a
+    /// stack. Other services may already take their ports. This is safe: if the later update keeps
+    /// such a port, the update is refused.
     pub(super) updated_later: BTreeSet<ServiceId>,
     /// The last service that was marked as changed. A batch often has many tasks of one service in
     /// a row. This field avoids marking that service again for each task.
@@ -118,8 +119,8 @@ impl<'a> ApplyContext<'a> {
         Ok(self.effects)
     }
 
-    /// Applies each change that the rules accept. Returns the refusals of the others, each with the
-    /// position of its change.
+    /// Tries to apply each change, and continues after a refusal. Returns the index of each refused
+    /// change and the reason.
     pub(super) fn refusals(mut self, changes: &[Change]) -> Vec<(usize, Refusal)> {
         self.updated_later = updated_by_stack(changes);
         let results = changes.iter().map(|change| self.apply_change(change.clone()));
@@ -290,7 +291,8 @@ impl<'a> ApplyContext<'a> {
     }
 }
 
-/// Returns the services that these changes update, if they are a deploy or a rollback of a stack.
+/// If these changes deploy or roll back a stack, returns the services that are updated. Otherwise
+/// returns an empty set.
 fn updated_by_stack(changes: &[Change]) -> BTreeSet<ServiceId> {
     let Some((Change::ChangeStack { .. }, others)) = changes.split_last() else { return BTreeSet::new() };
     let updated = |change: &Change| match change {

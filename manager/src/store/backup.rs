@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn backup_with_missing_or_repeated_or_misplaced_parts_is_refused() {
+    fn backup_with_a_wrong_sequence_of_parts_is_refused() {
         for (parts, expected) in [
             (vec![], BackupError::Cut),
             (vec![header(), chunk()], BackupError::Cut),

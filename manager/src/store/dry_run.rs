@@ -1,7 +1,8 @@
 //! Finds the changes of a stack that `apply` would refuse, without a write.
 //!
 //! The real rules run on a small copy of the state, so a plan needs no second set of rules. The
-//! copy has no tasks, and only the services that the changes touch or conflict with.
+//! copy contains no tasks. It contains only the changed services, and the services that could
+//! conflict with them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,8 +15,8 @@ use super::index::NodeEntry;
 use super::{Change, Refusal, State};
 
 impl State {
-    /// Returns the refusals for the changes of a stack, each with the position of its change. The
-    /// changes after a refused one are checked without it.
+    /// Checks the changes of a stack without applying them. Returns the index of each change that
+    /// would be refused, and the reason. After a refusal, the check continues with the next change.
     #[must_use]
     pub fn dry_run(&self, changes: &[Change], at: Moment) -> Vec<(usize, Refusal)> {
         ApplyContext::new(&mut self.copy_for(changes), at).refusals(changes)

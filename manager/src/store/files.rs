@@ -211,9 +211,9 @@ impl State {
         }
     }
 
-    /// Returns the references to an object that must stay valid, and the service of each reference.
-    /// A reference must stay valid if it is in the current spec, in an older spec whose tasks
-    /// should still run, or in the spec to which an unfinished update may roll back.
+    /// Returns the services that still need an object, each with its reference to the object. Three
+    /// kinds of specs count: the current spec, older specs whose tasks should still run, and the
+    /// spec to which an unfinished update may roll back.
     pub fn file_users(&self, id: ObjectId) -> Vec<(&Arc<Service>, &FileReference)> {
         let is_wanted = |(_, file): &(ObjectKind, &FileReference)| file.id == Some(id);
         let mut users = Vec::new();

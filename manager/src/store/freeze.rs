@@ -83,10 +83,9 @@ impl State {
         Some(self.frozen.remove(position))
     }
 
-    /// Reads `count` positions of a frozen task table, starting at `from`. Returns the tasks at
-    /// these positions, and the next position. The next position is `None` at the end. The whole
-    /// result is `None` if an installed snapshot has replaced the state, because the frozen state
-    /// is then lost.
+    /// Reads `count` positions of a frozen task table, starting at `from`. Returns the tasks, and
+    /// the next position if there is one. Returns `None` if the frozen state no longer exists,
+    /// because a snapshot from another manager has replaced the state.
     pub(super) fn frozen_tasks(&self, id: &FrozenId, from: usize, count: usize) -> Option<(Vec<&Task>, Option<usize>)> {
         let frozen = self.frozen.iter().find(|frozen| frozen.id == *id)?;
         let end = from.saturating_add(count).min(frozen.positions);

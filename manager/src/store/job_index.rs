@@ -1,8 +1,9 @@
-//! An index of the slots of a replicated job. With it, the orchestrator does not read the slots
+//! An index of the slots of a replicated job. The orchestrator uses this index to skip the slots
 //! that have finished their work.
 //!
-//! A slot is *closed* if all its tasks have ended and are marked as stopped, and each of their runs
-//! has succeeded in the slot. Every other slot with tasks is *open*.
+//! A slot is *closed* if two conditions hold. First, all its tasks have ended and are marked as
+//! stopped. Second, every job run with a task in this slot also has a successful task there. Every
+//! other slot with tasks is *open*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,8 @@ use skep_proto::model::{Task, TaskState};
 #[derive(Clone, Debug, Default)]
 pub struct JobIndex {
     open: BTreeSet<u32>,
-    /// For each run: the closed slots in which it has succeeded. No entry is empty.
+    /// For each job run, the closed slots in which the run has succeeded. A run without such slots
+    /// has no entry.
     closed: BTreeMap<u64, NumberRanges>,
 }
 
@@ -109,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_is_closed_only_if_all_its_tasks_are_over_and_all_its_runs_have_succeeded() {
+    fn slot_is_closed_only_after_all_its_work_is_done() {
         let success = ended(1, TaskState::Complete, DesiredState::Shutdown);
         for (other, is_closed) in [
             (ended(1, TaskState::Failed, DesiredState::Shutdown), true),

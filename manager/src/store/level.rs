@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn service_without_new_settings_is_allowed_at_the_oldest_feature_level() {
+    fn plain_service_needs_only_the_oldest_feature_level() {
         assert_eq!(creation(|_| ()).missing_level(feature::OLDEST), None);
     }
 

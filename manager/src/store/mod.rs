@@ -32,8 +32,8 @@
 //! A task is a record of about 300 bytes in one dense table. The indexes refer to a task by a
 //! handle of four bytes (`task_table.rs`). A placement takes about a microsecond. So the largest
 //! plan, 100,000 placements, holds the write lock for a tenth of a second. Most changes by a user
-//! hold it for microseconds. The removal of a secret or config and a new version of one visit
-//! only the services that refer to it (`files.rs`).
+//! hold the lock for microseconds. When a secret or config is removed or updated, only the services
+//! that use it are checked (`files.rs`).
 //!
 //! # Crash and leader change
 //! After a restart, the state is rebuilt from the last snapshot ([`StateBuilder`]) and the Raft

@@ -45,7 +45,8 @@ pub struct State {
     /// Hard anti-affinities. Each pair has the lower-case name of the avoided service, and the id
     /// of the service that has the rule.
     pub(super) avoided: BTreeSet<(String, ServiceId)>,
-    /// The secrets and configs that a revision or the previous spec of a service refers to.
+    /// The secrets and configs that each service uses, either in one of its revisions or in its
+    /// previous spec.
     pub(super) files: BTreeSet<(ObjectId, ServiceId)>,
     /// Tasks that wait for the scheduler, by service and spec version.
     pub(super) waiting: BTreeMap<(ServiceId, u64), BTreeSet<TaskId>>,

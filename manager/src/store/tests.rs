@@ -411,7 +411,7 @@ fn unaffected_objects_are_not_marked_as_changed() {
 }
 
 #[test]
-fn irrelevant_change_of_a_node_does_not_mark_services_as_changed() {
+fn irrelevant_node_change_does_not_affect_services() {
     let mut store = TestStore::with_running_task();
     let mut global = service(2, "global");
     global.spec = spec("global", Mode::Global);

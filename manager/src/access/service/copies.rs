@@ -35,8 +35,9 @@ impl AccessService {
         Ok(pb::ImageSources { sources: found.into_iter().map(source).collect() })
     }
 
-    /// Connects `node` with the sender that its first message names. The offer to the sender contains
-    /// the checked digest, so the receiver cannot ask for another image in the tunnel.
+    /// Opens a tunnel through which `node` receives an image. The first message of `node` says
+    /// which node must send the image. This manager checks the digest of the image and passes it to
+    /// the sender, so `node` cannot ask for another image later.
     pub(super) async fn open_copy(
         &self,
         node: NodeId,

@@ -45,7 +45,7 @@ fn paused_node_is_reported_as_converged() {
 }
 
 #[test]
-fn drain_of_a_down_node_converges_when_replacements_are_running() {
+fn drain_of_a_down_node_waits_only_for_replacements() {
     let (mut world, service, old) = drained();
     world.set_node_state(1, NodeState::Down);
     let new = replace(&mut world, service, old[0]);
@@ -75,7 +75,7 @@ fn node_progress_explains_why_tasks_remain_on_a_drained_node() {
 }
 
 #[test]
-fn node_progress_shows_that_the_availability_minimum_blocks_a_drain() {
+fn blocked_drain_reports_the_minimum_number_of_tasks() {
     let (mut world, service, old) = drained();
     world.update(service, |spec| spec.min_available = MinAvailable::Percent(100));
     assert_eq!(reasons(&progress_of(&world, 1))[0].2, "web must keep 1 of 1 tasks running, and only 1 run");

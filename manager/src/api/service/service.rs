@@ -25,8 +25,8 @@ const SERVICES_PAGE_MAX: usize = 1;
 /// Maximum number of progress messages that are queued for a slow client. Progress is computed only
 /// when the queue is not full, so a slow client gets fewer messages instead of stale messages.
 pub(super) const PROGRESS_MAX: usize = 1;
-/// After each progress report, the pause is this many times longer than the computation of the
-/// report. The pause limits the load that clients cause when they watch very large services.
+/// The pause after a progress report is the computation time of the report, multiplied by this
+/// factor. The pause limits the load from clients that watch very large services.
 const PAUSE_FACTOR: u32 = 10;
 
 impl ControlService {
@@ -114,8 +114,8 @@ impl ControlService {
     fn check_spec(&self, spec: Option<pb::ServiceSpec>, message: &'static str) -> Result<ServiceSpec, ApiError> {
         let mut spec = ServiceSpec::try_from(required(spec, message, "spec")?)?;
         validate::service(&spec)?;
-        // Most specs do not refer to the state. They must not wait for the lock while Raft applies
-        // other changes.
+        // Most specs can be checked without the state. For such specs, avoid the state lock,
+        // because Raft may hold it.
         if !spec.task.networks.is_empty() || !spec.ports.is_empty() || !spec.task.container.hostname.is_empty() {
             let state = self.store.read();
             network::resolve(&state, &mut spec)?;
@@ -274,8 +274,8 @@ async fn watch(
     }
 }
 
-/// Pauses after a progress report. The longer the computation of the report took, the longer the
-/// pause is. There is no pause if the computation took less than a millisecond.
+/// Pauses after a progress report. The pause grows with `cost`, the computation time of the report.
+/// There is no pause if `cost` is less than a millisecond.
 pub(super) async fn pause_after(cost: Duration) {
     if cost >= Duration::from_millis(1) {
         tokio::time::sleep(cost * PAUSE_FACTOR).await;

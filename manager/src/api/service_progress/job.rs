@@ -58,7 +58,8 @@ impl JobCount {
     }
 }
 
-/// Returns the slots of a job with their tasks, without the closed slots of its index.
+/// Returns the slots of a job with their tasks. For a replicated job, omits the slots that have
+/// finished their work.
 fn open_slots<'a>(state: &'a State, service: &Service) -> Vec<(Slot, Vec<&'a Task>)> {
     let Some(index) = state.job_index(service.id).filter(|_| !service.spec.mode.is_global()) else {
         return state.slots(service.id).collect();

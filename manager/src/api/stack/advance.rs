@@ -13,8 +13,8 @@ use super::progress::{failure, is_satisfied, stored_progress};
 use super::rollback::restore;
 use crate::store::{Change, State};
 
-/// The object of a stack whose first deploy was rolled back stays for this time, so that users can
-/// read the reason in its history.
+/// If the first deploy of a stack is rolled back, the stack object is kept for this time. So users
+/// can still read why the deploy failed.
 const UNDONE_KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 
 /// The next step of a stack.
@@ -111,15 +111,15 @@ fn handle_failure(
     }
 }
 
-/// Returns whether the stack had no services before its newest revision. The services of an earlier
-/// deploy may be in use even if that deploy was never completed, so no rollback removes them.
+/// Returns whether the stack had no services before its newest revision. A rollback must not remove
+/// older services, because they may be in use even if their deploy was never completed.
 fn is_first_deploy(draft: &StackDraft<'_>, stack: &StackContent) -> bool {
     let [only] = &stack.revisions[..] else { return false };
     draft.live.values().all(|service| service.meta.created_at.0 >= only.created_at)
 }
 
-/// Returns the change that marks a deploy as failed, after the store has refused to roll the deploy
-/// back. `was` is the version that the stack had when the rollback was planned.
+/// Returns the change that marks a deploy as failed. This is needed if the store has refused the
+/// rollback of the deploy. `was` is the version of the stack on which the rollback was based.
 #[must_use]
 pub fn give_up(state: &State, (name, was): (&str, u64), failure: &str, refusal: &str) -> Option<Change> {
     let (object, stack) = state.stack(name).filter(|(object, _)| object.meta.version == was)?;

@@ -185,7 +185,7 @@ impl<'a> StackDraft<'a> {
                     | Refusal::File(FileError::Missing { .. })
                     | Refusal::Network(NetworkRefusal::Missing(_))
             );
-            // A missing object is only the result of a problem that the plan already has.
+            // If an object is missing, the cause is another problem that the plan already contains.
             let is_known = |problem: &pb::StackProblem| is_missing || (problem.subject == subject && !problem.missing);
             if !self.plan.problems.iter().any(is_known) {
                 self.refuse(subject, &refusal);
@@ -193,8 +193,8 @@ impl<'a> StackDraft<'a> {
         }
     }
 
-    /// Reports the taken ports. The store's rules would not reach the ports of a service whose
-    /// secret is missing.
+    /// Reports the ports that are already in use. The store checks ports too, but not if it has
+    /// already refused the service because of a missing secret.
     fn check_ports(&mut self) {
         let (mut refusals, mut published) = (Vec::<(String, Refusal)>::new(), BTreeMap::new());
         for (id, spec) in self.wanted.values() {
@@ -216,7 +216,8 @@ impl<'a> StackDraft<'a> {
     pub(super) fn finish(mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> StackTransaction {
         self.check_ports();
         let history = self.history();
-        // A client may still wait for the undone deploy, so its number is not used again.
+        // Do not reuse the revision number of a deploy that was rolled back, because a client may
+        // still wait for that deploy.
         let undone = self.state.stack(self.name).and_then(|(_, stack)| stack.undone_deploy());
         let newest = history.and_then(|stack| stack.revisions.last()).or(undone);
         self.plan.revision = newest.map_or(0, |newest| newest.number);
@@ -273,9 +274,8 @@ impl<'a> StackDraft<'a> {
         }
     }
 
-    /// Returns a revision that describes the current services, unless the history already has such
-    /// a revision. With this revision, a rollback can restore the services that really ran before
-    /// the deploy.
+    /// Returns a revision that describes the services as they are now, so that a rollback can
+    /// restore them. Returns `None` if the history needs no such revision.
     pub(super) fn found(&self, now: Moment) -> Option<pb::StackRevision> {
         let newest = self.history().and_then(|stack| stack.revisions.last());
         let found = self.live_revision(now);

@@ -4,9 +4,9 @@
 //!   deploy. A service belongs to a stack only through Docker's stack label. So stacks from `docker
 //!   stack deploy` work in the same way, although they have no such object.
 //! - **Input and output.** [`deploy`] compares a wanted stack with the state, and [`rollback`] does
-//!   the same for an earlier revision. Both return one transaction and its description.
-//!   `stack plan` shows this description, so the plan and the deploy cannot differ. A dry run of
-//!   the transaction adds the refusals of the store to it.
+//!   the same for an earlier revision. Both return one transaction and its description. `stack
+//!   plan` shows this description, so the plan and the deploy cannot differ. A dry run finds the
+//!   changes that the store would refuse, and adds them to the description.
 //! - **Invariants.** A deploy changes everything or nothing. An unchanged stack causes no write.
 //!   A deploy never changes the content of a secret or config. New content gets a new object, and
 //!   the old one stays while the history refers to it. The history contains no data of secrets.

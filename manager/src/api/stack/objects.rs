@@ -18,8 +18,8 @@ pub(super) const NAME_LABEL: &str = "skep.stack.name";
 /// The kinds of objects that a stack can have.
 pub(super) const KINDS: [ObjectKind; 3] = [ObjectKind::Network, ObjectKind::Secret, ObjectKind::Config];
 
-/// Maps the kind of a stack's object and its name in the request to its id and its name in the
-/// cluster.
+/// The objects of a stack. The key is the object's kind and its name in the request. The value is
+/// the object's id and its name in the cluster.
 pub(super) type ObjectNames = BTreeMap<(ObjectKind, String), (ObjectId, String)>;
 
 /// Returns the objects that a stored spec refers to.

@@ -19,8 +19,9 @@ const CHECK_PERIOD: Duration = Duration::from_secs(30);
 /// Delay after a proposal that has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// After each round, the pause is this many times longer than the planning took. The planning reads
-/// all tasks of the services that change, so the pause limits the load during a very large deploy.
+/// The pause after a round is the planning time of the round, multiplied by this factor. The pause
+/// limits the load during a very large deploy, because planning reads all tasks of the changed
+/// services.
 const PAUSE_FACTOR: u32 = 10;
 
 /// Runs the loop until this manager loses leadership or `stop` is cancelled.

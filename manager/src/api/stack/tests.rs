@@ -212,7 +212,7 @@ fn one_deploy_can_move_a_port_between_services() {
 }
 
 #[test]
-fn two_services_swap_their_ports_in_a_deploy_and_in_its_rollback() {
+fn two_services_can_swap_their_ports() {
     let mut world = world();
     let with_ports = |a, b| request(vec![with_port(service("a", "v1"), a), with_port(service("b", "v1"), b)]);
     let owners = |world: &World| [81, 82].map(|port| world.state.published_by(Protocol::Tcp, port).unwrap());
@@ -307,7 +307,7 @@ fn failed_first_deploy_removes_only_what_it_has_created() {
 }
 
 #[test]
-fn failure_stays_if_no_earlier_revision_was_completed_or_the_user_wants_no_rollback() {
+fn failed_deploy_stays_if_rollback_is_impossible_or_disabled() {
     let mut world = world();
     let failing = request(vec![service("a", "v1"), service("b", "bad")]);
     world.deploy(&pb::DeployStackRequest { no_rollback: true, ..failing });

@@ -39,7 +39,8 @@ fn constraint(part: &Constraint) -> Result<(), Invalid> {
 
 fn spread(key: &str) -> Result<(), Invalid> {
     let label = key.strip_prefix("node.labels.").or_else(|| key.strip_prefix("engine.labels."));
-    // Any other key with these words is probably a typing error, and not the name of a label.
+    // A key without a prefix is the name of a label. An unknown key that begins with `node.` or
+    // `engine.` is probably a typing error.
     let is_bare = !["node.", "engine."].iter().any(|prefix| key.to_ascii_lowercase().starts_with(prefix));
     if label.or(is_bare.then_some(key)).is_some_and(|name| !name.is_empty()) {
         return Ok(());

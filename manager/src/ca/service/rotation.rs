@@ -64,8 +64,8 @@ impl CaService {
         self.rotation_progress()
     }
 
-    /// Returns the nodes that the new rotation does not wait for. These nodes are down, and an
-    /// earlier or cancelled rotation has already abandoned them.
+    /// Returns the nodes that the new rotation will not wait for. These are the nodes that are down
+    /// and were already abandoned by an earlier rotation.
     fn nodes_to_abandon(&self, cluster: &Cluster) -> BTreeSet<NodeId> {
         let down: Vec<_> = {
             let state = self.store.read();

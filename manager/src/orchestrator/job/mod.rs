@@ -18,8 +18,8 @@
 //! - A scheduled time starts at most one run: one change adds the run and stores the next time.
 //!
 //! **Cost.** During a large run, a plan skips the slots that have succeeded
-//! ([`crate::store::JobIndex`]). So the end of a task costs the same with any number of
-//! completions. If a skipped slot exceeds the task history limit, it is cleaned up after the run.
+//! ([`crate::store::JobIndex`]). So the planning time does not grow with the number of completed
+//! tasks. If a skipped slot exceeds the task history limit, the slot is cleaned up after the run.
 //!
 //! **Lost nodes.** The managers cannot know whether a task on a lost node has finished its work. So
 //! the slot gets another task, and its program can run twice.

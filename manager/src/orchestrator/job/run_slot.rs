@@ -50,9 +50,9 @@ impl<'a> RunSlot<'a> {
         self.tasks.all.iter().copied().filter(|task| task.job_iteration == self.iteration)
     }
 
-    /// Returns whether the slot counts towards the limit of concurrent tasks. A slot that has
-    /// succeeded can still have a replacement that waits for a node. This task counts until it is
-    /// stopped, because the scheduler may assign it first, and the store then refuses the stop.
+    /// Returns whether the slot counts towards the limit of concurrent tasks. Even a slot that has
+    /// succeeded counts while it has a replacement task that is not stopped yet. The scheduler may
+    /// still assign that task to a node, and the task would then run.
     pub(super) fn is_busy(&self, view: &PlannerView<'_>) -> bool {
         matches!(self.state, RunSlotState::Active(_)) || self.own().any(|task| task.is_live() || may_run(view, task))
     }

@@ -52,9 +52,9 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
     history::remove_when_due(view, stored, draft);
 }
 
-/// Returns the slots that a plan must read, in order. During a large run, these are only the open
-/// slots, and the returned index describes the others. The tasks of a run that has left the history
-/// must be deleted, so the plan then reads all slots.
+/// Returns the slots that a plan must read, in order. During a large run, skips the slots that have
+/// finished their work, and also returns the index that describes these slots. No slot is skipped
+/// if tasks of a deleted run still exist, because the plan must delete these tasks.
 pub(in super::super) fn read_slots<'a>(
     view: &PlannerView<'a>,
     status: &JobStatus,

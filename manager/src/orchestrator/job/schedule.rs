@@ -10,10 +10,9 @@ use super::super::view::PlannerView;
 /// takes much less time.
 const MISSED_AFTER: Duration = Duration::from_secs(60);
 
-/// Largest expected clock skew between two leaders. The stored time of the next run may be later
-/// than this leader expects. If the difference is smaller than this value, the leader keeps the
-/// stored time. Otherwise a leader with a slow clock would repeat a run. A larger difference comes
-/// from a wrong clock, so the time is computed again.
+/// Largest expected difference between the clocks of two leaders. A leader with a slow clock finds
+/// that the stored time of the next run is later than expected. Up to this difference, the leader
+/// keeps the stored time, so that no run is repeated. Above it, the leader computes the time again.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3600);
 
 /// Starts or skips the run that is due, and sets the time of the next run.

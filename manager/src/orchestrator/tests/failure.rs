@@ -62,7 +62,7 @@ pub(super) fn is_bad(image: &str, _: Slot) -> bool {
 
 /// Swarm rule 19.
 #[test]
-fn update_that_ignores_failures_reaches_every_slot_without_converging() {
+fn update_can_continue_through_all_slots_despite_failures() {
     for condition in [RestartCondition::Any, RestartCondition::None] {
         let mut spec = reacting(3, FailureAction::Continue);
         spec.task.restart.condition = condition;
@@ -116,7 +116,7 @@ fn nowhere(spec: &mut ServiceSpec) {
 
 /// Weakness O1.
 #[test]
-fn task_without_a_node_triggers_the_failure_action_at_its_deadline() {
+fn unschedulable_task_fails_the_update_at_the_deadline() {
     for (action, expected) in
         [(FailureAction::Pause, UpdateState::Paused), (FailureAction::Rollback, UpdateState::Completed)]
     {

@@ -88,7 +88,7 @@ fn job_runs_each_slot_once_within_its_concurrency_limit() {
 }
 
 #[test]
-fn large_job_reads_only_its_open_slots_and_completes_each_slot_once_in_each_run() {
+fn plan_for_a_large_job_skips_finished_slots() {
     let mut spec = job(10, 100);
     (spec.job.history, spec.task.restart.delay) = (Some(2), Duration::ZERO);
     let (mut world, service) = start(2, spec);
@@ -201,7 +201,7 @@ fn loss_or_drain_of_a_node_is_not_a_job_failure() {
 }
 
 #[test]
-fn replacement_stops_if_the_lost_task_turns_out_to_be_complete() {
+fn late_success_of_a_lost_task_stops_its_replacement() {
     let (mut world, service) = start(2, job(1, 1));
     let old = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);
@@ -213,7 +213,7 @@ fn replacement_stops_if_the_lost_task_turns_out_to_be_complete() {
 }
 
 #[test]
-fn next_slot_waits_until_the_needless_replacement_of_a_successful_task_is_stopped() {
+fn unneeded_replacement_counts_towards_the_concurrency_limit() {
     let (mut world, service) = start(2, job(1, 2));
     let old = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);
@@ -230,7 +230,7 @@ fn next_slot_waits_until_the_needless_replacement_of_a_successful_task_is_stoppe
 }
 
 #[test]
-fn global_job_continues_if_a_node_is_removed_after_its_task_has_failed() {
+fn global_job_does_not_retry_on_a_removed_node() {
     for failure in [TaskState::Failed, TaskState::Rejected] {
         let (mut world, service) = start(2, spec(Mode::GlobalJob));
         let tasks: Vec<TaskId> = world.state.tasks().map(|task| task.id).collect();
@@ -332,7 +332,7 @@ fn slow_leader_clock_does_not_disturb_the_job_schedule() {
 }
 
 #[test]
-fn scheduled_job_has_a_limited_history_and_is_not_started_by_updates() {
+fn scheduled_job_is_started_only_by_its_schedule() {
     let mut spec = scheduled(ConcurrencyPolicy::Forbid, MissedRuns::RunOnce);
     spec.job.history = Some(2);
     let (mut world, service) = start(1, spec);

@@ -1,5 +1,6 @@
-//! Tests of the number of tasks that an update stops at once, when new tasks find no node or start
-//! late. A *place* is one unit of the update's parallelism.
+//! Tests that an update does not stop too many tasks at once, even if new tasks find no node or
+//! start late. An update with a parallelism of N has N *places*, and each slot that is being
+//! updated takes one place.
 
 use std::time::Duration;
 
@@ -62,7 +63,7 @@ fn update_parallelism_includes_unscheduled_tasks() {
 }
 
 #[test]
-fn update_parallelism_includes_a_task_displaced_by_another_service() {
+fn update_waits_if_another_service_takes_the_freed_capacity() {
     let (mut world, service, free) = update_with_exchanged_nodes();
     let other = world.create(ServiceSpec { name: ServiceName::new("other").unwrap(), ..one_on_each_node(1) });
     let task = world.task(other, Slot::Replica(1));
@@ -72,7 +73,7 @@ fn update_parallelism_includes_a_task_displaced_by_another_service() {
 }
 
 #[test]
-fn update_parallelism_includes_an_unstarted_task_on_a_lost_node() {
+fn unstarted_task_on_a_lost_node_counts_towards_parallelism() {
     let (mut world, service) =
         World::up(3, ServiceSpec { mode: Mode::Replicated { replicas: 2 }, ..one_on_each_node(1) });
     let free = (1..=3).find(|node| world.state.tasks_on(node_id(*node)).next().is_none()).unwrap();
@@ -137,7 +138,7 @@ fn planned_stop_is_refused_after_the_parallelism_is_reduced() {
 }
 
 #[test]
-fn update_parallelism_includes_a_slot_whose_removal_was_refused() {
+fn slot_counts_towards_parallelism_after_a_refused_removal() {
     let (mut world, service) = World::up(1, replicated(3));
     world.update(service, |spec| spec.task.force_update += 1);
     world.plan_all(service);
@@ -149,7 +150,7 @@ fn update_parallelism_includes_a_slot_whose_removal_was_refused() {
 }
 
 #[test]
-fn update_parallelism_includes_a_global_slot_during_a_daemon_restart() {
+fn global_slot_counts_towards_parallelism_during_a_daemon_restart() {
     let (mut world, service) = World::up(3, ServiceSpec { mode: Mode::Global, ..replicated(0) });
     world.update(service, |spec| spec.task.force_update += 1);
     world.plan_all(service);

@@ -79,7 +79,7 @@ fn failed_rollback_is_paused() {
 
 /// Weakness O7.
 #[test]
-fn automatic_rollback_skips_failed_specs_and_keeps_the_replica_count() {
+fn automatic_rollback_skips_failed_specs() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(2, FailureAction::Pause));
     world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 3 });
     world.update(service, image("bad"));
@@ -128,7 +128,7 @@ fn aborted_update_returns_to_the_last_completed_spec() {
 
 /// Weakness O7.
 #[test]
-fn full_history_first_drops_versions_that_only_changed_the_replica_count() {
+fn spec_history_drops_replica_count_changes_first() {
     let (mut world, service) = World::up_at_newest_level(1, reacting(1, FailureAction::Pause));
     world.update(service, image("second"));
     world.update(service, image("third"));

@@ -46,7 +46,7 @@ fn single_writer_is_replaced_only_after_the_lost_task_has_stopped() {
 }
 
 #[test]
-fn single_writer_replacement_also_waits_for_an_unstarted_lost_task() {
+fn unstarted_single_writer_on_a_lost_node_blocks_its_replacement() {
     let mut world = World::new(2);
     let service = world.create(single_writer(1));
     world.plan_all(service);
@@ -124,7 +124,7 @@ fn single_writer_on_a_drained_node_stops_before_its_replacement_starts() {
 }
 
 #[test]
-fn drain_keeps_a_single_writer_to_respect_the_availability_minimum() {
+fn minimum_task_count_blocks_the_drain_of_a_single_writer() {
     let (mut world, service) = World::up(2, ServiceSpec { min_available: MinAvailable::Tasks(1), ..single_writer(1) });
     world.set_availability(1, Availability::Drain);
     world.settle(service);
@@ -149,7 +149,7 @@ fn single_writer_moves_if_its_node_no_longer_satisfies_the_constraints() {
 }
 
 #[test]
-fn scaling_to_zero_and_back_does_not_bypass_single_writer_protection() {
+fn single_writer_protection_survives_scaling_to_zero() {
     let (mut world, service) = World::up(2, single_writer(1));
     world.set_node_state(1, NodeState::Down);
     for replicas in [0, 1] {

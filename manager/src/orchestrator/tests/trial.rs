@@ -202,7 +202,7 @@ fn update_waits_for_the_monitor_time_between_tasks() {
 }
 
 #[test]
-fn start_first_update_keeps_the_old_task_during_the_monitor_time() {
+fn overlapping_update_keeps_the_old_task_during_the_monitor_time() {
     let (mut world, service) = up_for_a_minute(1, watched(1, true));
     world.update(service, force);
     world.settle(service);
@@ -355,10 +355,10 @@ fn one_on_each_of_four() -> (World, ServiceId) {
     (world, service)
 }
 
-/// Tests the loss of a node during an update. First adds `more` replicas, which fit on no node.
-/// Then starts the update. The node `lost` is lost after `turns` rounds, and the update continues.
-/// If `again` is true, another update follows. Returns how many tasks with the newest spec are then
-/// running on the other nodes.
+/// Tests the loss of a node during an update. The function adds `more` replicas, which fit on no
+/// node, and starts an update. After `turns` rounds, the node with the number `lost` is lost. If
+/// `again` is true, a second update follows. Returns how many tasks with the newest spec run on the
+/// other nodes at the end.
 fn lose_in_an_update(
     lose: fn(&mut World, u32),
     (lost, more, turns): (u32, u32, u32),
@@ -403,7 +403,7 @@ fn update_continues_after_a_node_is_lost() {
 }
 
 #[test]
-fn unschedulable_update_stops_at_most_one_task_despite_a_lost_node() {
+fn node_loss_does_not_make_an_update_stop_extra_tasks() {
     let nowhere = Constraint::new("node.hostname", true, "nowhere");
     for too_large in [false, true] {
         for lose in LOSSES {
@@ -430,7 +430,7 @@ fn unschedulable_update_stops_at_most_one_task_despite_a_lost_node() {
 
 /// Weakness O12.
 #[test]
-fn start_first_update_stops_an_old_task_that_blocks_the_new_task() {
+fn overlapping_update_stops_a_blocking_old_task() {
     for (own_port, stops) in [(443, true), (444, false)] {
         let mut spec = watched(1, true);
         spec.ports = vec![port(80, 443, PublishMode::Host)];
@@ -454,7 +454,7 @@ fn start_first_update_stops_an_old_task_that_blocks_the_new_task() {
 }
 
 #[test]
-fn start_first_update_keeps_the_old_task_until_the_scheduler_decides() {
+fn overlapping_update_waits_for_a_slow_scheduler() {
     let (mut world, service) = up_for_a_minute(2, watched(1, true));
     world.update(service, force);
     world.plan_all(service);
@@ -507,7 +507,7 @@ fn update_of_a_global_service_pauses_if_a_new_task_fails() {
 
 /// Weakness O12.
 #[test]
-fn start_first_update_stops_the_old_task_to_free_node_capacity() {
+fn overlapping_update_stops_the_old_task_to_free_capacity() {
     for limits_the_count in [false, true] {
         let mut spec = watched(1, true);
         match limits_the_count {

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn member_refuses_to_vote_for_a_candidate_without_the_lost_entries() {
+    fn candidate_without_the_lost_entries_gets_no_vote() {
         let loss = LogLoss { acknowledged: 9, last_index: 5, term: 7 };
         for (log_term, index, gets_it) in [(7, 9, true), (8, 6, true), (7, 8, false), (6, 20, false)] {
             for kind in [MessageType::MsgRequestVote, MessageType::MsgRequestPreVote] {

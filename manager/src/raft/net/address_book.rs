@@ -108,7 +108,7 @@ mod tests {
     use crate::store::{Change, ChangedObjects};
 
     #[test]
-    fn reported_manager_address_is_tried_before_the_stored_address() {
+    fn reported_address_is_tried_before_the_stored_address() {
         let mut state = State::default();
         let manager = Some(ManagerStatus { raft_id: 7, address: "10.0.0.1:2377".into() });
         let node = skep_proto::model::Node { manager, ..node(1) };

@@ -72,9 +72,9 @@ impl RaftDriver {
         self.report();
     }
 
-    /// Returns whether a snapshot is needed so that files with an old data key can be deleted.
-    /// Sometimes a second snapshot is needed, because these files contain entries that are newer
-    /// than the first snapshot.
+    /// Returns whether a snapshot is needed to replace the files that use an old data key. One
+    /// snapshot is not always enough, because such a file can contain entries that are newer than
+    /// the snapshot.
     fn needs_snapshot_for_new_key(&self, entries: u64) -> bool {
         self.io.dir.keys().has_old_keys() && (!self.snapshot_has_new_key || (entries > 0 && self.io.wal.has_old_key()))
     }

@@ -355,7 +355,7 @@ fn waiting_for_earlier_writes_does_not_add_a_log_entry() {
 }
 
 #[test]
-fn single_member_answers_read_requests_without_confirming_leadership() {
+fn single_member_needs_no_confirmation_for_a_read() {
     let mut group = Group::new(10);
     let at_once = |group: &Group, id: u64| group.stores[&id].barrier().now_or_never().is_some();
     assert!(at_once(&group, 1), "no other member can have acknowledged a write");

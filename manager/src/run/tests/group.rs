@@ -52,12 +52,13 @@ pub(super) fn free_address() -> SocketAddr {
         let offset = (std::process::id() % 100 * 200 + NEXT.fetch_add(1, Ordering::Relaxed)) % 20_000;
         SocketAddr::from((Ipv4Addr::LOCALHOST, 10_000 + u16::try_from(offset).unwrap()))
     };
-    // A test listener could stay open in a new child process of another test, so only connect.
+    // Check the port by connecting to it, not by listening on it. A child process of another test
+    // could inherit a listening socket and keep the port busy.
     std::iter::repeat_with(next).find(|address| TcpStream::connect(address).is_err()).unwrap()
 }
 
-/// Creates a directory for a manager, in memory if there is enough room. On a disk, the writes of
-/// other tests can delay a leader until the other managers elect a new one.
+/// Creates a directory for a manager. Uses `/dev/shm` if it has enough free space. On a real disk,
+/// the writes of other tests can slow the leader down and cause an election.
 fn manager_dir() -> tempfile::TempDir {
     let has_room = rustix::fs::statvfs("/dev/shm").is_ok_and(|memory| memory.f_bavail * memory.f_frsize > 1 << 30);
     let dir = if has_room { tempfile::tempdir_in("/dev/shm") } else { tempfile::tempdir() };

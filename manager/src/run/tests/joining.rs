@@ -64,7 +64,7 @@ async fn invalid_join_requests_are_rejected_with_a_reason() {
 }
 
 #[tokio::test]
-async fn caller_without_a_certificate_can_only_fetch_the_root_certificate() {
+async fn anonymous_caller_can_only_fetch_the_root_certificate() {
     let world = World::new(LONG_HEARTBEAT).await;
     let anonymous = world.connect(None).await;
     let root = CaClient::new(anonymous.clone()).get_root(pb::GetRootRequest {}).await.unwrap().into_inner();
@@ -185,7 +185,7 @@ async fn token_for_one(world: &World) -> String {
 }
 
 #[tokio::test]
-async fn repeated_join_attempt_gets_the_same_node_id_until_the_node_connects() {
+async fn repeated_join_request_gets_the_same_node_id() {
     let world = World::new(LONG_HEARTBEAT).await;
     let token = token_for_one(&world).await;
     let first = join_by(&world, &token, attempt(1)).await.unwrap();

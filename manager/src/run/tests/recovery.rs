@@ -84,7 +84,7 @@ async fn former_managers_stop_when_they_notice_the_new_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn forced_new_cluster_at_a_new_address_finds_the_former_managers() {
+async fn recovered_cluster_finds_former_managers_after_an_address_change() {
     let mut hosts = three_hosts().await;
     let survivor = (leader(&hosts).await + 1) % 3;
     let former_hosts: Vec<usize> = (0..3).filter(|&host| host != survivor).collect();

@@ -100,7 +100,8 @@ async fn agent_is_informed_of_each_role_change() {
 
 #[tokio::test]
 async fn silent_node_is_marked_as_down() {
-    // With this period, a pause of the test does not count as silence of both nodes.
+    // Use a long heartbeat period, so that both nodes stay ready if the test process pauses
+    // briefly.
     let world = World::new(Duration::from_millis(1_200)).await;
     let (silent, beating) = (world.join().await, world.join().await);
     let beating_agent = world.open_session(&beating).await;

@@ -120,7 +120,7 @@ fn anti_affinity_applies_in_both_directions_within_one_pass() {
 }
 
 #[test]
-fn scheduler_runs_again_after_placing_the_target_of_an_affinity() {
+fn affinity_to_a_newly_placed_service_triggers_another_pass() {
     let mut world = cluster(2);
     let db = world.add("db", 1, |_| {});
     let web = world.add("web", 1, |spec| {
@@ -192,7 +192,7 @@ fn low_priority_task_cannot_take_resources_freed_by_preemption() {
 }
 
 #[test]
-fn preemption_respects_equal_priorities_and_the_availability_minimum() {
+fn preemption_does_not_stop_protected_tasks() {
     for (priority, minimum, stopped) in [(1, 0, 0), (0, 3, 0), (0, 2, 2)] {
         let mut world = cluster(1);
         let other = world.add_on(1, "other", 4, |spec| {
@@ -206,7 +206,7 @@ fn preemption_respects_equal_priorities_and_the_availability_minimum() {
 }
 
 #[test]
-fn tasks_of_a_global_service_share_the_limit_of_the_search_and_stop_no_needless_task() {
+fn global_tasks_share_one_preemption_search_limit() {
     let (mut world, count) = (cluster(2), SEARCHED_TASKS_MAX / 2);
     let tiny = |spec: &mut ServiceSpec| spec.task.reservations.nano_cpus = 4 * CPU / u64::from(count);
     world.add_on(1, "first", count, tiny);
@@ -220,7 +220,7 @@ fn tasks_of_a_global_service_share_the_limit_of_the_search_and_stop_no_needless_
 }
 
 #[test]
-fn pass_reads_only_as_many_tasks_as_it_can_place_even_after_a_move() {
+fn moving_task_does_not_bypass_the_placement_limit() {
     let mut world = cluster(1);
     let count = u32::try_from(PLACED_MAX).unwrap();
     let service = world.add("web", count, |_| {});

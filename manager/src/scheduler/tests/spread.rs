@@ -119,7 +119,7 @@ fn second_spread_preference_distributes_tasks_within_each_zone() {
 
 /// Swarm rule 42, weaknesses S4 and S5.
 #[test]
-fn replacement_avoids_the_node_of_the_failed_task_for_four_minutes() {
+fn scheduler_temporarily_avoids_a_node_after_a_task_failure() {
     for (age, avoided) in [(0, true), (200, true), (240, false)] {
         let mut world = World::new(2);
         let others = world.create(named("others"));

@@ -21,7 +21,8 @@ const USERS_SHOWN: usize = 10;
 /// Number of older versions of an object that are kept although no service uses them.
 const UNUSED_VERSIONS_MAX: usize = 4;
 
-/// Maximum size of all older versions of one object in bytes. A snapshot sends them in one message.
+/// Maximum total size in bytes of the older versions of one object. These versions must fit into
+/// one message of a snapshot.
 const OLDER_BYTES_MAX: usize = 2 << 20;
 
 impl ApplyContext<'_> {
@@ -34,7 +35,7 @@ impl ApplyContext<'_> {
         }
         self.state.resolve_files(spec)?;
         let denied = self.state.cluster().map(|cluster| cluster.spec.denied).unwrap_or_default();
-        // A forbidden option is still allowed in a container spec that the service already had. So
+        // A forbidden option is accepted if the service already had exactly this container spec. So
         // the service can keep that spec or roll back to it.
         let previous = before.and_then(|before| before.previous_spec.as_deref()).map(|spec| &spec.task);
         let known = || before.iter().flat_map(|before| before.revisions.values()).map(|it| &it.task).chain(previous);

@@ -23,8 +23,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Records that a task of the service moves. If `was` is 0, the version of the service is
-    /// neither checked nor changed.
+    /// Stores the status of the latest task move in the service. `was` is the expected version of
+    /// the service. If `was` is 0, the version is neither checked nor changed.
     pub(in super::super) fn set_move_status(
         &mut self,
         id: ServiceId,

@@ -103,9 +103,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns the status for an update that replaces an unfinished update. The status keeps the
-    /// number of slots that had a running task before the first of these updates. Otherwise, each
-    /// of several quick updates could stop one more running task.
+    /// Returns the status for a new update that interrupts an unfinished update. The new status
+    /// copies the number of running slots from the old status. Otherwise several quick updates
+    /// could each stop one more running task.
     ///
     /// The pause of a user stays, unless the new spec asks for other tasks.
     fn replaced_update(&self, service: &Service, spec: &ServiceSpec) -> Option<UpdateStatus> {

@@ -47,8 +47,8 @@ impl RecentChanges {
         self.count
     }
 
-    /// Returns the changes that were added since the total number of changes was `seen` (see
-    /// [`RecentChanges::count`]).
+    /// Returns the changes that a watcher has not seen yet. `seen` is the value of
+    /// [`RecentChanges::count`] at the watcher's last check.
     pub(super) fn since(&self, seen: Option<u64>) -> ChangedTasks {
         let missed = seen.and_then(|seen| usize::try_from(self.count - seen).ok());
         match missed.filter(|missed| *missed <= self.last.len()) {

@@ -126,7 +126,7 @@ fn invalid_template_is_refused_on_creation_and_on_update() {
 }
 
 #[test]
-fn registry_logins_and_old_secret_versions_are_stored_but_not_returned() {
+fn stored_credentials_are_hidden_from_clients() {
     let mut state = with_key();
     let (id, mut spec) = (ServiceId::new(1), spec("web", Mode::Global));
     spec.task.container.image = "registry.example/web".into();
@@ -148,7 +148,7 @@ fn registry_logins_and_old_secret_versions_are_stored_but_not_returned() {
 }
 
 #[test]
-fn forbidden_container_option_blocks_new_specs_but_not_scaling() {
+fn forbidden_option_is_refused_only_in_new_container_specs() {
     let mut state = with_key();
     let privileged = |name| {
         let mut spec = using(name, FileReference { on_change: OnChange::Roll, ..FileReference::named("key") });

@@ -66,7 +66,7 @@ fn network_can_be_removed_immediately_after_its_services() {
 }
 
 #[test]
-fn service_keeps_its_virtual_addresses_until_it_switches_to_dns_round_robin() {
+fn service_keeps_its_virtual_addresses_during_an_update() {
     let mut world = World::with_networks(1);
     let network = world.network("back", &["10.1.0.0/24", "fd00:1::/64"]);
     let web = world.service_on("web", &[network]);

@@ -70,7 +70,7 @@ async fn new_epoch_keeps_all_entries_of_the_old_log() {
 }
 
 #[test]
-fn failed_start_of_a_new_epoch_does_not_change_the_raft_directory() {
+fn raft_directory_is_unchanged_if_a_new_epoch_fails() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("manager");
     assert!(matches!(start_new_epoch(&path), Err(RaftError::Empty { .. })));
@@ -90,7 +90,7 @@ fn failed_start_of_a_new_epoch_does_not_change_the_raft_directory() {
 }
 
 #[test]
-fn new_epoch_replaces_the_unfinished_directory_of_an_earlier_attempt() {
+fn new_epoch_replaces_an_unfinished_directory() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("manager");
     let old = follower(&path);

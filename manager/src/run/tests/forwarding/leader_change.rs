@@ -145,7 +145,7 @@ async fn error_message_contains_the_address_of_the_unreachable_leader() {
 }
 
 #[tokio::test]
-async fn call_is_not_forwarded_to_a_wrong_manager_at_the_leader_address() {
+async fn follower_checks_the_leader_identity_before_forwarding() {
     let group = ForwardingGroup::new(3).await;
     group.cluster.set_address(group.manager(1).identity.node, 1, group.manager(3).address).await;
     let refused = status(&response(start_call(&group, 2, "CreateHang")).await);
