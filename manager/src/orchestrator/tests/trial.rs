@@ -202,7 +202,7 @@ fn update_waits_for_the_monitor_time_between_tasks() {
 }
 
 #[test]
-fn overlapping_update_keeps_the_old_task_during_the_monitor_time() {
+fn start_first_update_keeps_the_old_task_during_the_monitor_time() {
     let (mut world, service) = up_for_a_minute(1, watched(1, true));
     world.update(service, force);
     world.settle(service);
@@ -430,7 +430,7 @@ fn node_loss_does_not_make_an_update_stop_extra_tasks() {
 
 /// Weakness O12.
 #[test]
-fn overlapping_update_stops_a_blocking_old_task() {
+fn start_first_update_stops_a_blocking_old_task() {
     for (own_port, stops) in [(443, true), (444, false)] {
         let mut spec = watched(1, true);
         spec.ports = vec![port(80, 443, PublishMode::Host)];
@@ -454,7 +454,7 @@ fn overlapping_update_stops_a_blocking_old_task() {
 }
 
 #[test]
-fn overlapping_update_waits_for_a_slow_scheduler() {
+fn start_first_update_waits_for_a_slow_scheduler() {
     let (mut world, service) = up_for_a_minute(2, watched(1, true));
     world.update(service, force);
     world.plan_all(service);
@@ -507,7 +507,7 @@ fn update_of_a_global_service_pauses_if_a_new_task_fails() {
 
 /// Weakness O12.
 #[test]
-fn overlapping_update_stops_the_old_task_to_free_capacity() {
+fn start_first_update_stops_the_old_task_to_free_capacity() {
     for limits_the_count in [false, true] {
         let mut spec = watched(1, true);
         match limits_the_count {

@@ -70,7 +70,7 @@ fn stop_first_update_waits_until_the_old_task_has_stopped() {
 
 /// Swarm rules 11 and 15.
 #[test]
-fn overlapping_update_starts_the_new_task_first() {
+fn start_first_update_starts_the_new_task_first() {
     let (mut world, service) =
         World::up(1, rolling(1, UpdateConfig { start_first: true, ..update_without_monitoring() }));
     world.update(service, force);
@@ -213,7 +213,7 @@ fn new_task_waits_for_a_stop_grace_period_of_several_minutes() {
 }
 
 #[test]
-fn overlapping_update_completes_if_the_new_task_succeeds() {
+fn start_first_update_completes_if_the_new_task_succeeds() {
     let mut spec = rolling(1, UpdateConfig { start_first: true, ..UpdateConfig::default() });
     spec.task.restart.condition = RestartCondition::OnFailure;
     let (mut world, service) = World::up(1, spec);
