@@ -35,13 +35,15 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".skep.v1.TunnelPart.copy")
         .boxed(".skep.v1.AgentMessage.message.hello")
         .boxed(".skep.v1.BackupPart.part.chunk")
-        // A log entry can have thousands of small changes. Each one would be as large as these.
+        // Box these large variants. Otherwise, each of the thousands of small changes in a Raft
+        // entry would need as much memory as the largest variant.
         .boxed(".skep.v1.Change.change.put_cluster")
         .boxed(".skep.v1.Change.change.put_node")
         .boxed(".skep.v1.Change.change.create_service")
         .boxed(".skep.v1.Change.change.update_service")
         .boxed(".skep.v1.Change.change.change_stack")
-        // Each layer of the gRPC server would copy the spec, which has about two kilobytes.
+        // Box the spec, which has about two kilobytes. Otherwise, each layer of the gRPC server
+        // would copy it.
         .boxed(".skep.v1.CreateServiceRequest.spec")
         .btree_map(".")
         .compile_fds(descriptors)?;

@@ -31,10 +31,10 @@ const TCP_MAX: Duration = Duration::from_secs(1);
 /// tenth of this time, but is slower when thousands of agents connect at once.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 
-/// Time in milliseconds after which the kernel closes the connection if the manager has not
-/// acknowledged the sent data. Heartbeats are sent regularly, so this timeout always detects a lost
-/// connection. The timeout is short, because a new leader marks a node as down if the node does not
-/// connect within three seconds.
+/// Time in milliseconds for the manager to acknowledge sent data. After this time, the kernel
+/// closes the connection. Heartbeats are sent regularly, so this timeout always detects a lost
+/// connection. The timeout is short, because a node must connect to a new leader within three
+/// seconds, or it is marked as down.
 const SILENCE_MS_MAX: u32 = 2_000;
 
 /// Interval of HTTP/2 pings on an idle connection. The pings detect connections that hang before a

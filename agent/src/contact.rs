@@ -75,8 +75,8 @@ impl LeaderContact {
     }
 
     /// Returns whether a task may start. `after` is the time without contact after which the task
-    /// must stop. A contact of an earlier process is not enough, because this process may not know
-    /// all decisions that the managers made before that contact.
+    /// must stop. The last contact must have happened in this process. Otherwise, this process
+    /// could have missed a decision of the managers.
     #[must_use]
     pub fn allows_start(&self, after: Duration) -> bool {
         self.is_from_this_process && self.allows_running(after)
@@ -89,8 +89,8 @@ impl LeaderContact {
         self.last.map_or(Duration::ZERO, |last| (last + after).saturating_sub(self.now))
     }
 
-    /// Returns the time that has passed since a task had to stop. `after` is the time without
-    /// contact after which the task must stop.
+    /// Returns how much time has passed since the stop deadline of a task. The deadline is the time
+    /// of the last contact plus `after`.
     #[must_use]
     pub fn overdue(&self, after: Duration) -> Duration {
         self.last.map_or(Duration::MAX, |last| self.now.saturating_sub(last + after))

@@ -30,8 +30,9 @@ use crate::task::TaskInput;
 use crate::worker::{TaskList, Worker, WorkerEffect};
 use crate::write_schedule::WriteSchedule;
 
-/// Minimum number of heartbeats within the time that a task may run without contact with a leader.
-/// With this number, the task keeps running even if two heartbeats and one answer are lost.
+/// Some tasks must stop after a time limit without leader contact. The node sends at least this
+/// number of heartbeats within that limit. So such a task keeps running even if two heartbeats and
+/// one answer are lost.
 const HEARTBEATS_MIN: u32 = 4;
 
 /// The state machine of one node.
@@ -425,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn node_description_is_resent_after_the_data_path_settings_arrive() {
+    fn new_data_path_makes_the_node_resend_its_description() {
         let mut machine = NodeMachine::new(NodeId::new(1), String::new(), Vec::new(), Seed::new(1), Moment(0));
         let mut sends = |complete| {
             let change = Some(pb::network_change::Change::DataPath(pb::DataPath::default()));
@@ -553,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn time_of_the_last_leader_contact_is_stored_before_a_task_starts() {
+    fn leader_contact_is_stored_before_a_task_starts() {
         let (mut machine, _) = fenced();
         machine.step(Moment(0), TaskId::new(7), TaskInput::Prepared(Ok(())));
         assert!(machine.begin_write(Moment(0)).is_some());

@@ -53,10 +53,9 @@ pub const MANAGERS_MAX: usize = 64;
 const UNANSWERED_MAX: u32 = 2;
 
 /// Minimum time without a message before a manager is considered dead, even with a short heartbeat
-/// interval. The time must be long enough for a manager that is busy with thousands of new
-/// connections. The time must also be short, because a new leader marks the node as down after
-/// three seconds. In a large swarm, heartbeats are less frequent, and both the agent and the leader
-/// wait longer.
+/// interval. This time is a compromise. A manager with thousands of new connections answers slowly,
+/// but a new leader marks the node as down after three seconds. In a large swarm, both the agent
+/// and the leader wait longer.
 const SILENCE_MIN: Duration = Duration::from_millis(2_900);
 
 /// Minimum heartbeat interval, even if a manager requests a shorter one.

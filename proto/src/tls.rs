@@ -127,8 +127,8 @@ pub(crate) fn certificates(pem: &str, what: &'static str) -> Result<Vec<Certific
     read.map_err(|source| TlsError::Pem { what, source })
 }
 
-/// Clamps `now` to the validity period of the certificate. An expired certificate passes a check at
-/// the returned time.
+/// Returns the time that is closest to `now` and at which the certificate is valid. With this time,
+/// an expired certificate passes the verification.
 #[must_use]
 pub fn nearest_valid_time(certificate: &CertificateDer<'_>, now: UnixTime) -> UnixTime {
     let Some((from, until)) = validity(certificate) else { return now };

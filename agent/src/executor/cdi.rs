@@ -65,8 +65,8 @@ pub fn read_devices(text: &str) -> Result<Vec<CdiDevice>, String> {
 }
 
 impl CdiDevice {
-    /// Adds the device to a container. Devices of one vendor share many settings, which are added
-    /// only once. If the user has specified a mount, it overrides the mount of the device.
+    /// Adds the device to a container. Devices of one vendor share many settings, and each setting
+    /// is added only once. A mount from the user overrides a mount from the device.
     pub fn add_to(&self, spec: &mut ContainerSpec) {
         add_missing(&mut spec.env, &self.env, |a, b| a == b);
         add_missing(&mut spec.groups, &self.groups, |a, b| a == b);

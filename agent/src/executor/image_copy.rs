@@ -1,5 +1,5 @@
-//! Gets an image from another node if its registry is unavailable, and sends images to other nodes.
-//! A tunnel through the leader carries the bytes. The image store verifies them.
+//! Copies images between nodes. A node needs such a copy if the image's registry is unavailable.
+//! The data goes through a tunnel via the leader, and the image store verifies the data.
 
 use std::convert::Infallible;
 use std::io;
@@ -22,15 +22,15 @@ use tonic::{Code, Status, Streaming};
 use super::manager::ManagerLink;
 use super::tunnel::{outgoing, relay};
 
-/// Maximum time in which the leader or the other node sends nothing, or reads nothing. Then the
-/// copy fails.
+/// A copy fails if the leader or the other node is idle for this time. Idle means that it does not
+/// send or does not read.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Delay before the next request while the leader has too many copies.
 const BUSY_DELAY: Duration = Duration::from_secs(2);
 
-/// Maximum number of requests while the leader has too many copies. After these ten minutes, the
-/// task fails.
+/// Maximum number of attempts to start a copy while the leader is busy with other copies. These
+/// attempts take ten minutes. After the last attempt, the task fails.
 const BUSY_ATTEMPTS_MAX: u32 = 300;
 
 /// The reason why this node did not get an image from another node.
@@ -114,7 +114,8 @@ impl ImageReceiver {
         let (images, name) = (self.images.clone(), name.clone());
         let receiving = spawn_blocking(move || images.receive_copy(&name, far));
         let relaying = async move {
-            // The thread reports a broken tunnel, because it reads the end of its socket too early.
+            // Ignore errors. If the tunnel breaks, the receiving thread gets an early EOF and
+            // reports the error.
             let _ = relay(&mut near, out, inbound).await;
             drop(near);
             std::future::pending::<Infallible>().await

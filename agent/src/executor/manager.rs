@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn task_fetches_its_files_only_if_one_of_their_sources_may_have_changed() {
+    fn task_ignores_changes_of_unrelated_secrets() {
         let link = ManagerLink::default();
         let mut notices = link.file_changes();
         let mut wakes = |objects: &[u8], count: usize| {

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn container_gets_the_quota_the_disk_limits_and_the_profile_of_its_task() {
+    fn container_gets_the_limits_of_its_task() {
         let config = config(|spec| {
             (spec.cgroup.cpu_quota_us, spec.cgroup.cpu_period_us) = (5_000, 20_000);
             spec.cgroup.device_write_bps = [("/dev/sda".into(), 7)].into();

@@ -32,8 +32,8 @@ use crate::sys::ExecError;
 /// task.
 const OUTPUT_SHOWN: usize = 200;
 
-/// Maximum time to wait until a task has closed a file that has a new version. After this time, the
-/// file is rewritten nevertheless, because some programs never close it.
+/// Maximum time to wait for a task to close a secret or config file that must be updated. After
+/// this time, the file is overwritten anyway, because some programs never close their files.
 const READERS_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The parts of the daemon that tasks need in addition to the engine.
@@ -288,7 +288,8 @@ impl Supervisor {
         }
     }
 
-    /// Writes the files that have changed. Returns the ids of the objects on which the files depend.
+    /// Writes the files that have changed. Returns the ids of the secrets and configs from which
+    /// the files are made.
     async fn replace_files(&self, task: TaskId, files: Vec<ReceivedFile>) -> io::Result<Vec<Vec<u8>>> {
         for ReceivedFile { position, data, signal, .. } in &files {
             let Some(file) = self.dir(task).open_if_changed(*position as usize, data)? else { continue };

@@ -10,8 +10,8 @@ use nix::libc::{self, c_int};
 /// The command that chooses the signal of a descriptor. *Source*: `asm-generic/fcntl.h`.
 const F_SETSIG: c_int = 10;
 
-/// Lets every other `open` of the file wait until `file` is closed. The kernel also ends the lease
-/// if this process dies.
+/// Takes a write lease. Every other attempt to open the file then waits until `file` is closed. The
+/// kernel also ends the lease if this process dies.
 ///
 /// # Errors
 /// [`io::ErrorKind::WouldBlock`] if the file is open elsewhere. Another error if the kernel has no
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reader_cannot_open_a_leased_file_and_does_not_end_the_holder() {
+    fn write_lease_blocks_readers() {
         let file = NamedTempFile::new_in("/dev/shm").or_else(|_| NamedTempFile::new()).unwrap();
         take_write_lease(file.as_file()).unwrap();
         let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(file.path());

@@ -140,9 +140,10 @@ impl TaskDir {
 /// Replaces the content of a file in place. A rename would not work, because the container has
 /// bind-mounted this inode.
 ///
-/// Waits until no reader has the file open, and lets new readers wait during the write. So each
+/// Waits until no reader has the file open. New readers are blocked during the write, so each
 /// reader gets one complete version. Returns `false` if the file was written without this
-/// protection, because it stayed open for `wait_max` or because the kernel has no leases.
+/// protection. That happens if the file stays open for `wait_max`, or if the kernel does not
+/// support leases.
 pub(super) async fn overwrite(mut file: File, data: &[u8], wait_max: Duration) -> io::Result<bool> {
     let leasing = async {
         loop {
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn file_that_stays_open_gets_its_new_version_after_the_time_limit() {
+    async fn open_file_is_overwritten_after_a_timeout() {
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let (_reader, writer) = opened_twice(dir.path());
         assert!(!overwrite(writer, b"new", Duration::from_millis(10)).await.unwrap());

@@ -27,8 +27,8 @@ const WAITING_PARTS_MAX: usize = 4;
 /// users of these tunnels get an error from the manager.
 const TUNNELS_MAX: usize = 128;
 
-/// Serves the connection of an offer. The user gets the Docker API, but only for the container of
-/// the task, or the report about this node's networks.
+/// A function that serves the connection of a tunnel. It provides either the Docker API for the
+/// container of one task, or a report about this node's networks.
 pub type ServeGuest = dyn Fn(UnixStream, pb::TunnelOffer) -> BoxFuture<'static, ()> + Send + Sync;
 
 /// The Docker API of this node. The daemon provides the implementation, because the agent does not
@@ -98,8 +98,9 @@ pub async fn relay(
         loop {
             let length = match reader.read(&mut buffer).await {
                 Ok(length) => length,
-                // The other end has closed the socket without reading all its input. The kernel
-                // reports this only after all its output.
+                // The peer has closed the socket without reading all data. The kernel reports this
+                // error only after we have read everything that the peer has sent. So treat the
+                // error as EOF.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => 0,
                 Err(error) => return Status::from(error),
             };

@@ -75,9 +75,9 @@ async fn fetch(namespace: File, port: u16, path: &str) -> io::Result<Vec<u8>> {
     Ok(answer)
 }
 
-/// Returns the number that an HTTP answer contains, in thousandths. Error messages never include
-/// the answer. The reason is that a task in the host network can specify any port of the node, so
-/// the answer could be the data of another program.
+/// Parses the number in an HTTP answer, and returns it in thousandths. Error messages never include
+/// the answer, because the answer could be the data of another program: a task in the host network
+/// can specify any port of the node.
 fn read_number(answer: &[u8]) -> io::Result<u64> {
     let text = String::from_utf8_lossy(answer);
     let status = text.strip_prefix("HTTP/1.").and_then(|rest| rest.split_whitespace().nth(1)?.parse::<u16>().ok());

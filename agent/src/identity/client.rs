@@ -33,7 +33,7 @@ pub struct JoinOptions {
     /// Digest of the root certificate of the expected cluster.
     pub digest: RootDigest,
     /// The join token, or `None` if the machine lost the token in a power failure. Without a token,
-    /// the managers only return the result that this join attempt already had.
+    /// the node can only fetch the result of an earlier request with the same attempt id.
     pub token: Option<JoinToken>,
     /// Description of the machine.
     pub description: NodeDescription,

@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn error_for_a_damaged_identity_file_contains_the_path_and_advice() {
+    fn error_for_a_damaged_identity_file_contains_advice() {
         let dir = tempfile::tempdir().unwrap();
         let vault = Vault::at(dir.path());
         let key = rcgen::KeyPair::generate().unwrap();

@@ -51,8 +51,9 @@ pub fn check_trust(roots: &str) -> Result<(), IdentityError> {
     Ok(())
 }
 
-/// Describes the certificates of a node to the managers. The result contains two digests: one of
-/// the trusted root that directly signed the node's certificate, and one of all trusted roots.
+/// Describes the certificates of a node for the managers. The field `root` is the digest of the
+/// root certificate that has directly signed the node's certificate. The field `trust` is the
+/// digest of all trusted root certificates together.
 #[must_use]
 pub fn credentials(identity: &Identity) -> pb::Credentials {
     let roots: Vec<CertificateDer<'_>> =

@@ -169,7 +169,8 @@ impl TaskLog {
 struct OutgoingLines<'a> {
     reader: &'a Reader,
     merge: Merge<TaskId, LogLine>,
-    /// The agent reads these logs again as soon as their current lines have been sent.
+    /// The logs that have unsent lines in `merge`. The agent continues to read a log as soon as
+    /// these lines have been sent.
     sent_logs: BTreeMap<TaskId, TaskLog>,
     batch: LineBatch,
     out: mpsc::Sender<pb::PublishRequest>,

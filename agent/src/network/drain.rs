@@ -12,11 +12,13 @@ use super::sockets::TcpSocket;
 /// A connection counts as idle if the task has answered and then sent nothing for this time.
 const IDLE_AFTER: Duration = Duration::from_millis(500);
 
-/// Time that a program has after its stop signal even if the drain has used the whole grace period.
-/// It must be well below the margin after which the managers start the successor of a task.
+/// Minimum time that a program gets to exit after its stop signal, even if draining has used the
+/// whole grace period. This time must be much shorter than the safety margin that the managers wait
+/// before they start a replacement task.
 const EXIT_TIME_MIN: Duration = Duration::from_secs(5);
 
-/// Returns the time between the stop signal and the kill, after a drain that took `drained`.
+/// Returns how long a program may run between its stop signal and SIGKILL. `drained` is the part of
+/// the grace period that was already used for draining.
 pub(super) fn rest_of_grace(grace: Duration, drained: Duration) -> Duration {
     grace.saturating_sub(drained).max(grace.min(EXIT_TIME_MIN))
 }
@@ -98,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_counts_towards_the_grace_period_but_leaves_time_to_exit() {
+    fn draining_shortens_the_remaining_grace_period() {
         let rest = |grace, drained| rest_of_grace(Duration::from_secs(grace), Duration::from_secs(drained)).as_secs();
         assert_eq!([rest(60, 0), rest(60, 20), rest(60, 61), rest(2, 2), rest(0, 1)], [60, 40, 5, 2, 0]);
     }

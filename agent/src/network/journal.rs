@@ -1,8 +1,8 @@
 //! Decides what is written to the file with the stored view.
 //!
-//! The file contains a copy of the view, followed by the pages that have arrived since. Each page
-//! has its length in front. A new copy is written only when the pages are as large as the last
-//! copy. So the average cost of a change does not depend on the size of the view.
+//! The file contains a full copy of the network view, followed by the pages of later updates. Each
+//! page begins with its length. A new copy is written only when the pages together are as large as
+//! the last copy. So the average cost of a change does not depend on the size of the view.
 
 use prost::Message;
 use skep_proto::pb;
@@ -38,8 +38,8 @@ impl ViewJournal {
         }
     }
 
-    /// Returns the write after which the file describes `view`. If this write fails, the caller
-    /// must replace the journal with a new one.
+    /// Returns the data that must be written to bring the file up to date with `view`. If the write
+    /// fails, the caller must replace the journal with a new journal.
     pub(super) fn next_write(&mut self, view: &NetworkView) -> JournalWrite {
         if self.room.is_some() {
             return JournalWrite { replaces: false, pages: std::mem::take(&mut self.waiting) };
@@ -57,8 +57,8 @@ impl JournalWrite {
     }
 }
 
-/// Returns the view in a file, or `None` if the file does not begin with a copy. A crash can leave
-/// a part of a page at the end, which is ignored.
+/// Parses the network view from the content of a file. Returns `None` if the file does not begin
+/// with a full copy of the view. Ignores an incomplete last page, which a crash can cause.
 pub(super) fn read_view(mut bytes: &[u8]) -> Option<NetworkView> {
     let mut pages = std::iter::from_fn(|| pb::NetworkUpdate::decode_length_delimited(&mut bytes).ok());
     let copy = pages.next().filter(|copy| copy.complete && !copy.more)?;
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn update_with_several_pages_is_restored_completely_or_not_at_all() {
+    fn update_with_several_pages_is_restored_atomically() {
         let mut stored = StoredView::default();
         stored.add_peer(1, true);
         stored.add_peer(2, false);

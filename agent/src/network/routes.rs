@@ -62,9 +62,8 @@ impl NetworkView {
         self.service(network, service).iter().flat_map(|it| addresses(&it.virtual_addresses)).map(balancer).collect()
     }
 
-    /// Returns all tasks of a service on a network that have not ended. A task must also be
-    /// reachable before it is ready and while it stops, because the task may open outgoing
-    /// connections.
+    /// Returns the endpoints of a service's tasks on a network. This includes tasks that are
+    /// starting or stopping, because these tasks may open outgoing connections.
     pub(super) fn endpoints(&self, network: ObjectId, service: ServiceId) -> Vec<OverlayEndpoint> {
         let endpoint = |task: &pb::NetworkEndpoint| {
             let hardware = hardware_address(task.addresses.iter().find_map(|text| text.parse().ok())?);
@@ -252,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn stopping_task_gets_connections_only_as_the_last_local_backend() {
+    fn ingress_prefers_a_ready_task_to_a_stopping_task() {
         let targets = BTreeMap::from([((Protocol::Tcp, 8080), 8000)]);
         let old = LocalTask { address: [172, 16, 0, 2].into(), targets, is_leaving: true };
         let new = LocalTask { address: [172, 16, 0, 3].into(), targets: BTreeMap::new(), is_leaving: false };

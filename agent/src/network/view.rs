@@ -148,8 +148,8 @@ impl NetworkView {
         self.changed.peers.insert(number);
     }
 
-    /// Returns the parts that have changed since the last call, including the services that have a
-    /// task on a changed peer.
+    /// Returns the parts of the view that have changed since the last call. If a peer has changed,
+    /// all services with a task on that peer also count as changed.
     pub(super) fn take_changed(&mut self) -> ChangedParts {
         let mut changed = std::mem::take(&mut self.changed);
         if changed.peers.is_empty() {

@@ -1,4 +1,4 @@
-//! Writes the task list to disk before any step or report that depends on the stored list.
+//! Writes the task list to disk. Some steps and reports must wait until this write is complete.
 
 use std::time::Duration;
 

@@ -146,14 +146,14 @@ impl Agent {
     /// Sends the new autolock version to the managers. Call this after the vault has applied the
     /// autolock change.
     pub async fn refresh(&self) {
-        // Ignore errors. They only mean that the agent has ended, and the daemon sees this in the
+        // Sending fails only if the agent has ended. The daemon detects that through the agent's
         // view.
         let _ = self.commands.send(Command::Refresh).await;
     }
 
     /// Requests a new certificate as soon as possible, for example to apply a new role.
     pub async fn renew(&self) {
-        // Ignore errors. They only mean that the agent has ended, and the daemon sees this in the
+        // Sending fails only if the agent has ended. The daemon detects that through the agent's
         // view.
         let _ = self.commands.send(Command::Renew).await;
     }
@@ -161,7 +161,7 @@ impl Agent {
     /// Adds a manager (HOST:PORT). The agent tries this manager next, and again whenever all other
     /// managers have failed.
     pub async fn add_manager(&self, manager: String) {
-        // Ignore errors. They only mean that the agent has ended, and the daemon sees this in the
+        // Sending fails only if the agent has ended. The daemon detects that through the agent's
         // view.
         let _ = self.commands.send(Command::AddManager(manager)).await;
     }
@@ -169,7 +169,7 @@ impl Agent {
     /// Switches to a certificate from the manager on this machine. This manager issues a
     /// certificate if no other manager is reachable. The certificate is already on disk.
     pub async fn use_identity(&self, identity: Identity) {
-        // Ignore errors. They only mean that the agent has ended, and the daemon sees this in the
+        // Sending fails only if the agent has ended. The daemon detects that through the agent's
         // view.
         let _ = self.commands.send(Command::UseIdentity(Box::new(identity))).await;
     }

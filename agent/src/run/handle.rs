@@ -104,8 +104,8 @@ impl Driver {
         self.apply(now, effects);
     }
 
-    /// Ignores a message that announces a later epoch or the removal of this node, unless the
-    /// message contains a valid proof.
+    /// Filters out false claims. A message may announce a later epoch or the removal of this node.
+    /// Such a message is ignored unless it contains a valid proof.
     ///
     /// A removed manager still has its certificate, but only current managers can create proofs.
     /// Without this check, a removed manager could make this node ignore all other managers or
@@ -251,7 +251,8 @@ impl Driver {
     }
 
     pub(super) fn written(&mut self, now: Moment, Written { result, room, is_almost_full }: Written) {
-        // The end of a task causes a write, so its files are deleted right after its end.
+        // The task list is written whenever a task ends. So this code frees the task's disk space
+        // soon after the task has ended.
         if is_almost_full && self.freeing.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
             let executor = Arc::clone(&self.executor);
             self.freeing = Some(tokio::spawn(async move { executor.free_disk_space().await }));

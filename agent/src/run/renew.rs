@@ -115,7 +115,7 @@ impl Renewal {
         self.until.is_some_and(|until| until <= now)
     }
 
-    /// Tries each manager in turn to get a new certificate, over connections that accept expired
+    /// Requests a new certificate from one manager after the other. The connections accept expired
     /// certificates.
     pub(crate) fn begin_with_any(&mut self, now: Moment, managers: Vec<String>, connector: Arc<dyn Connect>) {
         if self.under_way.is_some() || self.due.is_none_or(|due| due > now) {

@@ -57,9 +57,9 @@ const TROUBLED_CALLS: usize = 4;
 /// before it tries all managers again.
 const GOAL_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum time from a broken connection to the next connection attempt. An agent that ignores the
-/// broken connection also connects again, because the manager is silent. But that takes at least
-/// 2.4 seconds: 2.9 seconds of silence, minus one heartbeat interval.
+/// Maximum time from a broken connection to the next connection attempt. Even an agent that misses
+/// the failure would reconnect, because the manager is silent. But that would take at least 2.4
+/// seconds, which is longer than this limit.
 const RECONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum time for a clean stop. The steps in progress take a few milliseconds.

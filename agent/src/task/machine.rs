@@ -150,9 +150,9 @@ impl TaskMachine {
         effects
     }
 
-    /// Reports a new state. A final state is written to disk first, because the task must never run
-    /// again. The start of a task can be written later, because a restarted daemon sees that the
-    /// container was started.
+    /// Reports a new state. A final state is written to disk before the report, because the task
+    /// must never run again. Other states can be written later, because a restarted daemon can read
+    /// them from the container.
     fn report_change(&self, effects: &mut Vec<TaskEffect>) {
         if self.state >= TaskState::Running {
             effects.push(TaskEffect::Persist(self.state.is_terminal()));

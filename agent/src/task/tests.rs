@@ -182,7 +182,7 @@ fn task_can_be_stopped_before_its_first_health_check() {
 }
 
 #[test]
-fn task_that_exits_before_readiness_is_never_reported_as_running() {
+fn unready_task_is_never_reported_as_running() {
     let unhealthy = Exited { error: Some("unhealthy container".into()), ..exit(0) };
     for (exit, state) in [(exit(0), TaskState::Complete), (unhealthy, TaskState::Failed)] {
         let mut task = at(TaskState::Starting);

@@ -110,8 +110,8 @@ impl Worker {
         let held = self.tasks.get(&id);
         let template = held.and_then(|held| self.template(held));
         let grace = template.map_or(STOP_GRACE_DEFAULT, |template| template.spec.container.stop_grace);
-        // The grace period begins when the time limit for a disconnected node expires, even if the
-        // agent notices the expiry later. So subtract the time that has passed since the expiry.
+        // The grace period begins at the task's stop deadline, even if the agent notices the
+        // deadline late. So subtract the time that has passed since the deadline.
         let after = template.and_then(|template| template.spec.on_disconnect.stops_after());
         let overdue =
             after.filter(|after| !self.contact.allows_running(*after)).map(|after| self.contact.overdue(after));

@@ -112,7 +112,7 @@ fn complete_set_of_assignments_removes_unlisted_tasks() {
 }
 
 #[test]
-fn agent_keeps_an_ended_task_until_the_managers_delete_the_task() {
+fn ended_task_is_kept_until_the_managers_delete_it() {
     let mut worker = running(&[task(1, 1), task(2, 1)]);
     worker.step(NOW, TaskId::new(1), TaskInput::Exited(Exited::default()));
     worker.begin_session();
@@ -230,7 +230,7 @@ fn reassigned_task_waits_until_its_old_container_is_removed() {
 }
 
 #[test]
-fn reassigned_task_can_be_removed_while_its_old_container_exists() {
+fn old_container_does_not_prevent_removal_of_a_reassigned_task() {
     let id = TaskId::new(1);
     let mut worker = Worker::new(NODE);
     let stop = worker.restore(NOW, TaskList::default(), vec![(id, Recovered::Created)]);

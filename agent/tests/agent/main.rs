@@ -168,7 +168,7 @@ async fn manager_receives_all_task_statuses_again_in_a_new_session() {
 }
 
 #[tokio::test]
-async fn task_exit_during_a_disconnection_is_reported_to_the_next_manager() {
+async fn task_exit_is_reported_after_a_reconnect() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor = Arc::default();
     let (agent, session) = running(dir.path(), &mut manager, &executor, &ids(1..3)).await;
@@ -275,7 +275,7 @@ async fn task_missing_from_the_complete_assignment_set_is_removed() {
 }
 
 #[tokio::test]
-async fn containers_are_removed_on_swarm_leave_but_not_on_daemon_stop() {
+async fn containers_are_removed_only_when_the_node_leaves() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     for leaving in [false, true] {

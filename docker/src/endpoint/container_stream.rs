@@ -145,8 +145,8 @@ struct Attachment {
     log: LogRequest,
     /// The log lines that were written before the client attached, if the client wants them.
     old_lines: Option<mpsc::Receiver<LogItem>>,
-    /// Returns the streams as soon as the container runs. `None` if the client wants only the old
-    /// lines.
+    /// A future that yields the program's streams as soon as the container runs. `None` if the
+    /// client wants only the old log lines.
     started: Option<BoxFuture<'static, Result<ProgramStreams, ContainerError>>>,
     options: AttachOptions,
     stop: CancellationToken,

@@ -49,7 +49,8 @@ async fn start(mut call: Call) -> Answer {
     let body: ExecStart = call.json_or_default().await?;
     let (containers, id, size) = (call.api.config.containers.clone(), call.name.clone(), body.terminal_size());
     let spec = containers.startable_exec(&id)?.spec;
-    // The program may be older than the restriction, or another client may have created it.
+    // Check the privileges again. The exec may have been created before the swarm denied privileged
+    // programs, or by another client.
     call.guest.iter().try_for_each(|guest| guest.admit_program(spec.privileged))?;
     if body.detach {
         containers.start_exec(&id, true, size).await?;
@@ -84,9 +85,9 @@ fn start_error(error: ContainerError) -> String {
     }
 }
 
-/// Sends an error message as if it were output of the program, because `docker exec` cannot show an
-/// error of this call in any other way. `docker exec` then exits with the program's exit code, for
-/// example 127 if the program does not exist.
+/// Sends an error message as program output, because `docker exec` cannot show this error in any
+/// other way. `docker exec` then returns the program's exit code, for example 127 if the program
+/// does not exist.
 async fn show(mut connection: ClientConnection, message: &str, has_frames: bool) {
     let mut text = format!("{message}\r\n").into_bytes();
     if has_frames {

@@ -26,7 +26,8 @@ routes! {
     POST "/networks/{}/disconnect" => disconnect,
 }
 
-/// Length of the ids that clients show. A shorter beginning of an id can be a word such as `db`.
+/// Length of a short id, as shown by clients. A shorter id prefix, such as `db`, could also be the
+/// name of a network.
 const SHORT_ID_LEN: usize = 12;
 
 /// A network of this machine.
@@ -36,8 +37,8 @@ pub(super) enum FoundNetwork {
 }
 
 impl FoundNetwork {
-    /// Finds a network by its name, its id, or the beginning of its id. Names come first, also the
-    /// names of the swarm's networks. For such a name, the error is "not found".
+    /// Finds a local network by its name, its id, or an id prefix. A name has priority over an id
+    /// prefix. So the result is "not found" if a short prefix is also the name of a swarm network.
     pub(super) async fn find(call: &Call, text: &str) -> Result<Self, ApiError> {
         let found = Self::find_local(&call.api.config, text);
         let is_prefix = match &found {

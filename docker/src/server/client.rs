@@ -30,8 +30,8 @@ const HEAD_CHECKS_MAX: usize = 1000;
 /// never notice that a client's machine has lost power.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
-/// Time for which the server keeps reading after a client has closed its socket. This lets the
-/// server execute the last request of a client that does not wait for the answer.
+/// After a client has closed its socket, the server keeps reading for this time. So the last
+/// request is executed even if the client does not wait for the answer.
 const LAST_REQUEST_TIME: Duration = Duration::from_millis(200);
 
 /// A connection that [`super::DockerApi::serve`] accepts.

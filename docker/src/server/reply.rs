@@ -88,8 +88,9 @@ impl Reply {
         self
     }
 
-    /// Returns an answer that sends `head`, which must end with an empty line. The server then
-    /// gives the connection to `run`, and closes it when `run` ends.
+    /// Returns an answer that takes over the connection. The server sends `head`, which must end
+    /// with an empty line. Then the server passes the connection to the function `run`, and closes
+    /// the connection when this function ends.
     pub(crate) fn take_over<F, Run>(head: String, run: F) -> Self
     where
         F: FnOnce(ClientConnection) -> Run + Send + 'static,

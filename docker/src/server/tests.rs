@@ -281,7 +281,7 @@ async fn panic_in_a_handler_does_not_close_the_connection() {
 }
 
 #[tokio::test]
-async fn stream_starts_immediately_and_ends_when_the_client_disconnects() {
+async fn stream_ends_when_the_client_disconnects() {
     let mut session = Session::begin().await;
     session.send("GET /test/never HTTP/1.1\r\nHost: x\r\n\r\n").await;
     assert!(session.read_until("\r\n\r\n").await.starts_with("HTTP/1.1 200"));
@@ -302,7 +302,7 @@ async fn client_gets_the_response_after_a_half_close() {
 }
 
 #[tokio::test]
-async fn error_in_a_started_response_does_not_change_the_http_status() {
+async fn late_error_does_not_change_the_http_status() {
     let mut session = Session::begin().await;
     session.send(post("/test/early-error", "", "")).await;
     assert!(session.read_until("{\"message\":\"no such thing\"}\n").await.starts_with("HTTP/1.1 404"));
@@ -376,7 +376,7 @@ async fn invalid_image_archive_gets_status_200_and_an_error_line() {
 }
 
 #[tokio::test]
-async fn terminal_attachment_is_unframed_and_ends_with_the_detach_keys() {
+async fn client_can_detach_from_a_terminal() {
     let mut session = Session::begin().await;
     session.send(post("/test/attach?tty=1", "Connection: Upgrade\r\nUpgrade: tcp\r\n", "")).await;
     session.send("typed\x10ignored").await;

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn container_inherits_labels_ports_and_health_check_from_the_image() {
+    fn container_inherits_the_defaults_of_its_image() {
         let mut config = ContainerConfig { exposed_ports: texts(&["80/tcp", "443/tcp"]), ..ContainerConfig::default() };
         config.spec.labels = BTreeMap::from([("a".to_owned(), "own".to_owned())]);
         add(&mut config, &image());

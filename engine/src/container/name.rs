@@ -35,9 +35,9 @@ pub(super) fn valid(text: &str) -> Option<&str> {
     is_valid.then_some(name)
 }
 
-/// Returns a name such as `eager_turing`. `random` selects the words. `tries` is the number of
-/// generated names that were already in use. After [`PLAIN_TRIES`] tries, the name ends with a
-/// number, because most names without a number may be in use.
+/// Returns a random name such as `eager_turing`. `random` selects the words. `tries` is the number
+/// of earlier attempts, whose names were already in use. After [`PLAIN_TRIES`] attempts, a number
+/// is appended to make the name unique.
 pub fn generated(random: u64, tries: u32) -> String {
     let [first, second, third, fourth, ..] = random.to_ne_bytes();
     let word = |words: &[&'static str; 64], byte: u8| words[usize::from(byte % 64)];

@@ -107,8 +107,8 @@ impl Record {
         self.is_transient && !self.config.auto_remove
     }
 
-    /// Returns the data for the events `mount` or `unmount`: the name of each volume, and the
-    /// attributes of its event.
+    /// Returns the name and the event attributes of each volume. They are used for the events
+    /// `mount` and `unmount`.
     pub(super) fn volume_events(&self, is_mount: bool) -> Vec<(String, BTreeMap<String, String>)> {
         let event = |volume: &VolumeMount| {
             let driver = if volume.driver.is_empty() { "local" } else { &volume.driver };

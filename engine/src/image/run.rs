@@ -162,8 +162,9 @@ impl Images {
     }
 
     /// Regularly checks the free disk space, and removes unused images if the disk is almost full.
-    /// Never returns; drop the future to end it. Register all containers with
-    /// [`ImageStore::keep_for_container`] before this call, or their images may be removed.
+    /// Never returns; drop the future to end it. The caller must first register all containers with
+    /// [`ImageStore::keep_for_container`]. Otherwise, the images of these containers could be
+    /// removed.
     pub async fn collect_garbage(&self, watermarks: DiskWatermarks) {
         let mut ticks = tokio::time::interval(COLLECT_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -320,7 +321,7 @@ mod tests {
 
     /// *Source:* dockerd 28.5.
     #[test]
-    fn image_events_have_the_same_order_and_attributes_as_in_docker() {
+    fn image_events_are_the_same_as_in_docker() {
         let (_directory, images) = images();
         import(&images, b"1", "web");
         images.tag("web", "other:1").unwrap();
@@ -347,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn image_details_and_history_come_from_the_stored_configuration() {
+    fn image_details_come_from_the_stored_configuration() {
         let (_directory, images) = images();
         let base = import(&images, b"12345", "base");
         let new = skep_runtime::image::NewLayer {

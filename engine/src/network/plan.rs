@@ -173,9 +173,9 @@ impl UsedAddresses<'_> {
         Ok(subnet(&WantedSubnet { net, ..WantedSubnet::default() }))
     }
 
-    /// Refuses a subnet that overlaps with another network, or whose bridge would conflict with a
-    /// route of the machine. A subnet inside a larger route is allowed, because routing prefers the
-    /// longer prefix.
+    /// Refuses a subnet that overlaps with another network, or that conflicts with a route of the
+    /// machine. The subnet may be part of a larger routed range, because the kernel prefers the
+    /// route with the longer prefix.
     fn check(&self, subnet: IpNet, driver: &NetworkDriver) -> Result<(), NetworksError> {
         let network = self.network_at(&subnet).map(|network| format!("network {}", network.name));
         let route = self.routes.iter().find(|to| *driver == NetworkDriver::Bridge && subnet.contains(*to));

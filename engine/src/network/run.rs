@@ -148,7 +148,8 @@ impl Networks {
             return Ok(default);
         }
         let mut by_name = self.0.by_name.lock();
-        // The beginning of an id does not count, because it can be the name of an overlay network.
+        // Do not search by id prefix, because the same text could be the name of an overlay
+        // network.
         let network = by_name.values_mut().find(|it| it.spec.name == reference || it.spec.id == reference);
         let network = network.ok_or_else(|| NetworksError::NotFound { reference: reference.to_owned() })?;
         network.users.extend(user.map(str::to_owned));
@@ -262,7 +263,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn container_does_not_get_a_network_by_the_beginning_of_its_id() {
+    fn container_cannot_select_a_network_by_id_prefix() {
         let dir = tempfile::tempdir().unwrap();
         let (networks, _) = open(dir.path());
         let id = networks.create(named("net-a")).unwrap().spec.id;

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn login_does_not_change_other_settings_in_the_docker_config_file() {
+    fn login_keeps_other_settings_in_the_config_file() {
         let mut config = DockerConfig::parse(r#"{"psFormat": "table", "auths": {"a.io": {"auth": "x"}}}"#).unwrap();
         config.insert("docker.io", Some(&password("me", "secret")));
         config.insert("b.io", None);

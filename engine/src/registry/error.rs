@@ -157,8 +157,8 @@ impl RegistryError {
         matches!(self, Self::Image(ImageError::NoSpace { .. } | ImageError::Disk { .. }))
     }
 
-    /// Returns whether the registry gave no usable answer. It has then neither denied access nor
-    /// said that the image is missing.
+    /// Returns whether the registry is unreachable or has a temporary failure. Returns `false` if
+    /// the registry has denied access or does not have the image.
     #[must_use]
     pub fn is_unavailable(&self) -> bool {
         match self {

@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_delay_requested_by_the_registry_is_used_up_to_a_limit() {
+    fn registry_can_request_a_limited_retry_delay() {
         let after = |text| Backoff::default().next(retry_after(text), 0);
         assert_eq!(after("30"), Some(Duration::from_secs(30)));
         assert_eq!(after("0"), Some(DELAY_MIN));

@@ -267,8 +267,8 @@ mod tests {
     }
 
     proptest! {
-        /// Each document can refer many times to earlier documents, and some references have odd
-        /// values.
+        /// The search must always terminate. In this test, each document can refer to earlier
+        /// documents many times, and some references have unusual values.
         #[test]
         fn search_ends_for_any_combination_of_documents(
             indexes in prop::collection::vec(prop::collection::vec((0..50_usize, 0..5_u8), 0..20), 1..30)

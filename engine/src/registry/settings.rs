@@ -133,9 +133,9 @@ impl RegistrySettings {
     /// Returns whether connections to a server may be unencrypted or have an invalid certificate.
     /// `server` is HOST or HOST:PORT, and `addresses` are the addresses of the next connection.
     ///
-    /// Unless the operator has listed the server by name, *every* address must be a loopback
-    /// address or belong to a listed network. If one address were enough, a DNS server could switch
-    /// off the encryption by adding a loopback address to its answer.
+    /// A server is insecure if the operator has listed its name. Otherwise, *every* address must be
+    /// a loopback address or belong to a listed network. One such address is not enough, because a
+    /// DNS server could then disable the encryption by adding a loopback address to its answer.
     pub(super) fn is_insecure(&self, server: &str, addresses: &[IpAddr]) -> bool {
         let is_listed = |address: &IpAddr| {
             let address = address.to_canonical();

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn request_with_different_options_does_not_match_an_existing_volume() {
+    fn volume_does_not_match_a_request_with_other_options() {
         let record = VolumeRecord::new(request("v", &[("type", "tmpfs"), ("device", "tmpfs")]), 1);
         assert!(record.fits(&request("v", &[])));
         assert!(record.fits(&request("v", &[("device", "tmpfs"), ("type", "tmpfs")])));

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn file_reference_has_a_default_target_and_needs_a_numeric_owner() {
+    fn file_owner_must_be_numeric() {
         let read = |uid: &str| {
             FileReference::try_from(pb::FileReference {
                 name: "a".into(),

@@ -95,8 +95,8 @@ impl TryFrom<pb::UpdateStatus> for UpdateStatus {
                 pb::UpdateState::Unspecified if part.completed => UpdateState::Completed,
                 pb::UpdateState::Unspecified => UpdateState::Updating,
             },
-            // Older versions of Skep stored no update state. They stored an update only if the
-            // update replaced tasks. So `replaces` is true if the state is missing.
+            // A missing state means that an older version of Skep has stored this update. Such
+            // versions stored only updates that replaced tasks, so `replaces` is true.
             replaces: part.replaces || state == pb::UpdateState::Unspecified,
             started_at: Moment(part.started_at),
             completed_at: moment(part.completed_at),

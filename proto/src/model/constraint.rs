@@ -319,7 +319,7 @@ mod tests {
 
     /// Swarm weakness S2.
     #[test]
-    fn every_constraint_operator_can_be_parsed_checked_and_printed() {
+    fn every_constraint_operator_is_supported() {
         let table = [
             ("node.labels.zone==east", true),
             ("node.labels.zone!=a b", true),

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn file_template_can_use_secrets_and_variables_and_task_fields() {
+    fn file_template_expands_all_kinds_of_placeholders() {
         let cases = [
             ("password={{ secret \"key\" }}\n", "password={{hunter2}}\n"),
             ("{{env \"ID\"}}/{{env \"I\"}}", "n4/"),

@@ -21,7 +21,8 @@ pub struct ParseIdError {
 #[must_use]
 pub fn to_text(mut number: u128) -> String {
     let mut text = [b'0'; ID_TEXT_LEN];
-    // A division of 128 bits is slow. So each one splits off as many digits as fit into 64 bits.
+    // Dividing a 128-bit number is slow. So each division produces 12 digits at once, which is the
+    // most that fits into 64 bits.
     const CHUNK_DIGITS: usize = 12;
     const CHUNK_BASE: u128 = 36u128.pow(12);
     for chunk in text.rchunks_mut(CHUNK_DIGITS) {

@@ -192,7 +192,8 @@ impl JobStatus {
         self.runs.binary_search_by_key(&iteration, |run| run.iteration).ok().map(|index| &self.runs[index])
     }
 
-    /// Returns the reason why a new run cannot start now, or `None` if a new run may start.
+    /// Checks whether a new run can start now. Returns `None` if it can, and otherwise an
+    /// explanation.
     #[must_use]
     pub fn obstacle(&self, policy: ConcurrencyPolicy) -> Option<String> {
         let active: Vec<&JobRun> = self.runs.iter().filter(|run| run.is_active()).collect();

@@ -18,8 +18,8 @@ pub const UNLOCK_PREFIX: &str = "SWMKEY-1-";
 pub const UNLOCK_KEY_LEN: usize = 32;
 
 /// Maximum number of previous unlock keys that the swarm stores. A manager that was offline during
-/// a key rotation needs the previous key. If that key is no longer stored, the operator needs an
-/// own copy of the key, or the manager must join again.
+/// a key rotation needs the previous key. If that key is no longer stored, the operator must have
+/// kept a copy. Otherwise, the manager must join again.
 const PREVIOUS_KEYS_MAX: usize = 8;
 
 /// The key that unlocks managers. The key is erased from memory on drop. `Debug` prints only the

@@ -33,8 +33,8 @@ pub struct Node {
     pub manager: Option<ManagerStatus>,
     /// PEM of the certificate that was issued last.
     pub certificate: String,
-    /// Fingerprint of the key that the node used when it requested the last certificate. If the
-    /// node never received that certificate, the node still uses this key.
+    /// Fingerprint of the key with which the node authenticated its last certificate request. If
+    /// the new certificate never arrived, the node still uses this key.
     pub proven_key: Option<KeyFingerprint>,
 }
 

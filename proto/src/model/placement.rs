@@ -39,8 +39,8 @@ pub struct Placement {
     /// Priority of the tasks. If a task fits on no node, it can preempt tasks with a lower
     /// priority.
     pub priority: u32,
-    /// How long a slot waits if the node with the slot's volumes is unavailable. After this time,
-    /// the slot's task starts on another node, with empty volumes. `None`: the slot waits forever.
+    /// How long a slot waits for an unavailable node that has the slot's volumes. After this time,
+    /// the task starts on another node, with empty volumes. `None`: the slot waits forever.
     pub volume_move_after: Option<Duration>,
     /// Minimum time between two automatic rebalancing moves. `None`: tasks are not moved
     /// automatically.

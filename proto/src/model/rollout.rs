@@ -178,10 +178,10 @@ impl Service {
         record.map(|record| &record.spec).or(previous)
     }
 
-    /// Returns the spec version that is restored if an update fails. This is the newest spec that
-    /// has the same tasks as the last completed spec. So a rollback skips earlier failed updates,
-    /// but keeps a recent change of the replica count. If no spec was completed, returns the
-    /// previous version.
+    /// Returns the spec version to restore if an update fails. The function first finds the last
+    /// spec whose update was completed. Then it returns the newest past version that describes
+    /// the same tasks and has not failed. So a rollback keeps a recent change of the replica count.
+    /// If no update was completed, returns the previous version.
     #[must_use]
     pub fn last_good_version(&self) -> Option<u64> {
         let newest_first = || self.history.past.iter().rev();

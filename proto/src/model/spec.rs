@@ -204,8 +204,8 @@ pub struct PortConfig {
     pub mode: PublishMode,
     /// If set, the port is open only on this address of a node. `None`: all addresses.
     pub bind_address: Option<IpAddr>,
-    /// Whether a node without a ready task refuses connections to an ingress port, instead of
-    /// forwarding them.
+    /// If `true`, a node does not forward connections on this ingress port to other nodes. A node
+    /// without a ready task then refuses the connections.
     pub local_only: bool,
 }
 

@@ -52,8 +52,8 @@ impl StackContent {
         self.revisions.last().map(pb::StackRevision::state)
     }
 
-    /// Returns the first deploy of the stack if it has failed and was rolled back. The stack then
-    /// has no services. Every other rollback adds a revision.
+    /// Returns the first deploy of the stack if this deploy has failed and was rolled back. The
+    /// stack then has no services. A rollback of a later deploy adds a new revision instead.
     #[must_use]
     pub fn undone_deploy(&self) -> Option<&pb::StackRevision> {
         self.revisions.last().filter(|newest| newest.state() == pb::StackState::RolledBack)

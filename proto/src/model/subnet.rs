@@ -49,8 +49,8 @@ impl Subnet {
         size - reserved.len() as u128
     }
 
-    /// Returns how many addresses can still be allocated. `taken` may contain addresses outside
-    /// `range`, which a user has chosen. Such addresses do not reduce the result.
+    /// Returns how many addresses can still be allocated. Addresses in `taken` that are outside
+    /// `range` do not reduce the result. Such addresses exist if users have chosen them by hand.
     #[must_use]
     pub fn free(&self, taken: &BTreeSet<IpAddr>) -> u128 {
         let (first, size) = self.span();
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn allocation_skips_reserved_addresses_and_both_ends_of_the_subnet() {
+    fn allocation_skips_unusable_addresses() {
         let mut subnet = Subnet::new(net("10.0.0.0/29"));
         subnet.reserved.insert("printer".into(), "10.0.0.4".parse().unwrap());
         assert_eq!(give_all(subnet), ["10.0.0.2", "10.0.0.3", "10.0.0.5", "10.0.0.6"]);

@@ -254,8 +254,8 @@ impl Task {
         self.desired.is_live() && !self.status.state.is_terminal()
     }
 
-    /// Returns whether the task uses resources of its node. This is true from the assignment until
-    /// the end of the task is reported.
+    /// Returns whether the task uses resources of its node. A task uses resources from its
+    /// assignment until the agent reports its end.
     #[must_use]
     pub fn holds_resources(&self) -> bool {
         self.node.is_some() && self.status.state >= TaskState::Assigned && !self.status.state.is_terminal()

@@ -27,8 +27,8 @@ impl TaskMachine {
         (TaskState::Starting..=TaskState::Running).contains(&self.state)
     }
 
-    /// Returns `true` if the program may be running, unless it is already being stopped because the
-    /// node was disconnected.
+    /// Returns whether the task needs a timer for its disconnect limit. This is the case if the
+    /// program may be running, and the task is not yet being stopped because of a disconnection.
     #[must_use]
     pub fn needs_stop_timer(&self) -> bool {
         self.may_run() && self.disconnected.is_none()

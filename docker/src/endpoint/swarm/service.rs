@@ -91,7 +91,7 @@ fn container_of(spec: &mut pb::ServiceSpec) -> Option<&mut pb::ContainerSpec> {
 }
 
 /// Pins the image of the spec to a digest. Returns a warning if the digest cannot be found. Does
-/// nothing since API version 1.30, because newer clients pin the image themselves if they want to.
+/// nothing for API version 1.30 or later, because such clients pin the image themselves.
 async fn pin_image(call: &Call, spec: &mut pb::ServiceSpec) -> Vec<String> {
     let Some(container) = container_of(spec).filter(|_| call.version < ApiVersion(1, 30)) else { return Vec::new() };
     let credentials = call.registry_credentials();

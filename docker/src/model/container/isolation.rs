@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn container_can_share_namespaces_with_the_machine_or_another_container() {
+    fn container_can_share_namespaces() {
         let text = r#"{"HostConfig":{"PidMode":"host","IpcMode":"container:web","UTSMode":"host","NetworkMode":"container:web"}}"#;
         let namespaces = translate(text).unwrap().namespaces;
         let web = ContainerId::new("web").unwrap();

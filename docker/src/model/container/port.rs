@@ -70,9 +70,9 @@ pub(super) fn exposed(body: &ContainerBody) -> Result<Vec<String>, ApiError> {
     Ok(exposed)
 }
 
-/// Returns the published ports of a request. As in Docker, only exposed ports are published. If the
-/// client sends a range of host ports, the ports in `used` are skipped, because other containers
-/// have published them.
+/// Returns the published ports of a request. As in Docker, only exposed ports are published. `used`
+/// contains the host ports of other containers. These ports are skipped when a port is chosen from
+/// a range.
 pub(super) fn published(
     body: &ContainerBody,
     image_ports: &[String],

@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn create_request_is_reconstructed_for_containers_from_other_apis() {
+    fn missing_create_request_is_computed_from_the_configuration() {
         let port = PublishedPort { published: 8080, target: 80, ..PublishedPort::default() };
         let spec = ContainerSpec { image: "web".to_owned(), ports: vec![port], ..ContainerSpec::default() };
         let restart = RestartPolicy::OnFailure { tries: 3 };

@@ -135,8 +135,8 @@ pub(crate) fn wants_object(filters: &Filters, object: &pb::Object) -> bool {
         && filters.allows_labels(&spec.labels)
 }
 
-/// Returns whether `name` passes the filter `name`. It passes if the filter is not set, or if it
-/// begins with one of the filter's values.
+/// Returns true if the filter "name" is not set, or if `name` begins with one of the filter's
+/// values.
 fn allows_name(filters: &Filters, name: &str) -> bool {
     let is_prefix = |wanted: &str| name.get(..wanted.len()).is_some_and(|start| start.eq_ignore_ascii_case(wanted));
     !filters.has("name") || filters.values("name").any(is_prefix)

@@ -70,7 +70,8 @@ impl ServiceLogFormat {
         bytes
     }
 
-    /// Returns the bytes that tell the client why the log is incomplete. The client then fails.
+    /// Formats an error message that tells the client why the log is incomplete. The client exits
+    /// with an error after this message.
     pub(crate) fn error(&self, reason: &str) -> Vec<u8> {
         self.frame(OutputStream::DaemonError, format!("Error grabbing logs: {reason}\n").as_bytes())
     }

@@ -53,9 +53,9 @@ pub(super) fn subnet(part: &pb::Subnet) -> Value {
     }))
 }
 
-/// Returns `host`, `bridge` or `none` as a network of the swarm, or `None` for another name. The
-/// name also serves as the id. The `docker` command writes this id into the spec of a service, so
-/// it must be the same on all nodes.
+/// Describes the network `host`, `bridge` or `none` as a swarm network. Returns `None` for any
+/// other name. The name also serves as the id. The id must be the same on all nodes, because the
+/// `docker` command writes it into the spec of a service.
 pub(crate) fn built_in(name: &str) -> Option<Value> {
     let (_, driver) = [("host", "host"), ("bridge", "bridge"), ("none", "null")].into_iter().find(|it| it.0 == name)?;
     let mut shown = overlay(&pb::Object::default());
@@ -127,7 +127,8 @@ fn without_prefix(address: &str) -> &str {
     address.split('/').next().unwrap_or_default()
 }
 
-/// Returns the value of `Containers`, which lists the given tasks that run on the network.
+/// Returns the JSON field `Containers` of a network. The field has one entry for each running task
+/// on the network.
 pub(crate) fn containers(tasks: &[pb::TaskEntry], network_id: &str) -> Value {
     let running = tasks.iter().filter_map(|entry| running_task(entry, network_id));
     let container = |task: NetworkTask<'_>| {

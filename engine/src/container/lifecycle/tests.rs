@@ -93,7 +93,7 @@ fn stop_request_cancels_a_pending_container_restart() {
 }
 
 #[test]
-fn container_stays_in_created_state_after_a_failed_first_start() {
+fn failed_first_start_does_not_change_the_container_state() {
     let mut lifecycle = Lifecycle::default();
     lifecycle.start_failed(127, "not found".to_owned());
     assert_eq!((lifecycle.state, lifecycle.exit_code), (ContainerState::Created, 127));
@@ -119,7 +119,7 @@ fn container_killed_by_a_reboot_has_exit_code_255() {
 }
 
 #[test]
-fn always_restart_policy_starts_a_stopped_container_after_a_reboot() {
+fn restart_policy_can_start_a_stopped_container_after_a_reboot() {
     let mut stopped = running();
     stopped.request_end(EndReason::Stop);
     stopped.exited(&exit(0), RestartPolicy::Always);

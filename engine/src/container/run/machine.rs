@@ -28,7 +28,7 @@ const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 pub(super) trait Machine: Debug + Send + Sync {
     /// Returns the current time in Unix nanoseconds.
     fn now_ns(&self) -> u64;
-    /// Returns the runtime. Calls need the runtime to access the files of a container, or to change
+    /// Returns the runtime. The engine needs it to access the files of a container, and to change
     /// the networks of a running container.
     fn runtime(&self) -> &Arc<Runtime>;
     fn network_host(&self) -> Arc<dyn NetworkHost>;

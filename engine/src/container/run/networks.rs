@@ -129,8 +129,8 @@ impl Engine {
         let connected = async {
             // A stopped container needs no endpoint now, but the request must be valid.
             let endpoint = self.endpoint(&old, &request).await?;
-            // Store the record first. After a crash, the next run then has every network that the
-            // current run had.
+            // Store the record before the network is connected. So the container does not lose a
+            // connected network if the daemon crashes.
             self.replace_record(container, with_networks(&old, requests)).await?;
             if is_running
                 && let Err(error) = update_run(container, self.machine.runtime().connect(&container.id, endpoint).await)

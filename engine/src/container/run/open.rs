@@ -205,8 +205,8 @@ fn is_complete(record: &Record, has_run: bool) -> bool {
     has_run || !record.is_transient || record.config.auto_remove
 }
 
-/// Derives the lifecycle of a transient container from the state of its run. With `auto_remove`, a
-/// past exit is not recorded here. The daemon later handles it as a new exit, and removes the
+/// Computes the lifecycle of a transient container from the runtime's information. If `auto_remove`
+/// is set, an exit is not recorded here. The daemon handles that exit later, and then removes the
 /// container.
 fn transient_lifecycle(run: Option<&ContainerInfo>, auto_remove: bool) -> Lifecycle {
     let mut lifecycle = Lifecycle::default();

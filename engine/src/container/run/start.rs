@@ -188,8 +188,9 @@ impl Engine {
         self.start_checks(container);
     }
 
-    /// Removes a run whose program could not be started. A transient container is an exception: its
-    /// files belong to the run, so the run stays until the container is started again or removed.
+    /// Cleans up after a failed start: removes the container's run from the runtime. The run of a
+    /// transient container is kept, because it owns the container's files. Such a run stays until
+    /// the container is started again or removed.
     async fn undo_start(&self, container: &Container) {
         let (record, was_prepared) = {
             let mut current = container.current();

@@ -246,8 +246,9 @@ fn part_of(bytes: &Bytes, start: u64, end: u64) -> Bytes {
     bytes.slice(at(start)..at(end))
 }
 
-/// Returns the number of stored bytes in the header `Range`, for example 100 for `0-99`. The value
-/// `0-0` can mean one byte or none, so the upload must then begin again.
+/// Reads the header `Range`, and returns how many bytes the registry has stored. For example,
+/// `0-99` means 100 bytes. Returns `None` for `0-0`, which can mean one byte or no bytes. The
+/// upload must then begin again.
 fn stored_end(headers: &HeaderMap) -> Option<u64> {
     let (_, last) = headers.get(RANGE)?.to_str().ok()?.trim_start_matches("bytes=").split_once('-')?;
     last.parse::<u64>().ok().filter(|last| *last > 0)?.checked_add(1)

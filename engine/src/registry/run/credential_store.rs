@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_credentials_file_causes_an_error_and_is_not_changed() {
+    fn damaged_credentials_file_is_not_overwritten() {
         let directory = tempfile::tempdir().unwrap();
         let store = CredentialStore { path: directory.path().join("config.json") };
         fs::write(store.path(), "{").unwrap();

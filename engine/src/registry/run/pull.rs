@@ -23,8 +23,8 @@ const WAITING_PIECES_MAX: usize = 8;
 
 /// The documents of the chosen image.
 struct FoundImage {
-    /// The document that the name refers to. If this document is an index, the list also contains
-    /// the manifest.
+    /// The manifest of the image. If the image name refers to an index, the list contains both the
+    /// index and the manifest.
     documents: Vec<Document>,
     config: Document,
 }

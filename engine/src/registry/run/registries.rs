@@ -62,7 +62,8 @@ pub struct PulledImage {
     pub is_new: bool,
 }
 
-/// Name, platform and fingerprint of the credentials. Requests with the same key share one pull.
+/// Identifies a pull by the image name, the platform, and a fingerprint of the credentials.
+/// Requests with the same key share one pull.
 type PullKey = (String, Platform, Option<Digest>);
 type PullResult = Result<PulledImage, Arc<RegistryError>>;
 type PullWork = BoxFuture<'static, PullResult>;
@@ -136,7 +137,7 @@ impl Registries {
     /// Enables an event after each pull. This also applies to all clones of this value. Only the
     /// first call has an effect.
     pub(crate) fn publish_pulls(&self, events: &Events) {
-        // Ignore an error, because it only means that an earlier call has set the events.
+        // An error only means that an earlier call has already enabled the events. So ignore it.
         let _ = self.events.set(events.clone());
     }
 

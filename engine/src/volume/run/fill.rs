@@ -91,8 +91,8 @@ impl Volumes {
         if fs::symlink_metadata(&complete).is_ok_and(|found| found.is_dir()) {
             move_content(&complete, data).map_err(|source| VolumeError::Fill { name: name.to_owned(), source })?;
         }
-        // Skip missing directories. On a read-only volume, removing them would fail with another
-        // error than "not found".
+        // Skip directories that do not exist. On a read-only volume, the attempt to remove them
+        // would fail with a "read-only" error instead of "not found".
         for rest in [complete, staging.join(INCOMPLETE)].iter().filter(|rest| fs::symlink_metadata(rest).is_ok()) {
             remove_tree(rest).map_err(file_error("remove", rest))?;
         }

@@ -211,8 +211,8 @@ impl ClusterSpecBody {
         refuse_if(has_driver, "TaskDefaults.LogDriver", "each service has its own log driver")
     }
 
-    /// Returns the request for a new root certificate, if the client wants one. A client raises
-    /// `ForceRotate` for this. `stored` is its value before the request.
+    /// Returns the request for a new root certificate, if the client wants one. The client can ask
+    /// for it by changing the counter `ForceRotate`. `stored` is the old value of this counter.
     pub(crate) fn into_rotation(self, stored: u64) -> Option<pb::RotateRootRequest> {
         let AuthorityBody { signing_ca_cert: certificate, signing_ca_key: key, force_rotate, .. } = self.ca_config;
         let is_wanted = ![0, stored].contains(&force_rotate) || !certificate.is_empty() || !key.is_empty();

@@ -173,7 +173,8 @@ impl PrivilegesBody {
         };
         let modes = [("default", ""), ("disabled", UNCONFINED)];
         let apparmor = choice("AppArmor mode", &self.app_armor.mode, &modes)?;
-        // Docker's API has no field for the name of a profile, so an update keeps a stored name.
+        // Docker's API cannot express the name of an AppArmor profile. So an update must keep the
+        // stored profile name.
         if apparmor == UNCONFINED || privileges.apparmor == UNCONFINED {
             apparmor.clone_into(&mut privileges.apparmor);
         }

@@ -44,7 +44,7 @@ async fn restarted_daemon_handles_missed_exits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restart_policy_selects_the_containers_to_start_after_a_reboot() {
+async fn restart_policies_apply_after_a_reboot() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     bed.world.state.lock().image.volumes = vec!["/data".into()];
@@ -202,7 +202,7 @@ async fn durable_container_survives_a_power_failure_at_any_point() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_files_of_a_transient_container_remain_after_any_daemon_crash() {
+async fn daemon_crash_leaks_no_files_of_a_transient_container() {
     crash_at_each_step(removed_at_end("sleep"), false).await;
     crash_at_each_step(removed_at_end("sleep"), true).await;
 }

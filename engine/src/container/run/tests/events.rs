@@ -19,7 +19,7 @@ const END: [&str; 2] = ["network disconnect", "die (exit 0)"];
 const START: [&str; 2] = ["network connect", "start"];
 
 #[tokio::test(start_paused = true)]
-async fn container_publishes_events_from_its_creation_to_its_removal() {
+async fn container_publishes_all_lifecycle_events() {
     let bed = TestBed::new(1);
     let mut events = bed.events.subscribe(None);
     let containers = bed.open().await;
@@ -75,7 +75,7 @@ async fn kill_event_contains_the_number_of_the_signal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forced_removal_publishes_a_kill_event_before_the_destroy_event() {
+async fn forced_removal_publishes_a_kill_event() {
     let (_bed, containers, mut events) = begin("sleep").await;
     containers.remove("c1", FORCE).await.unwrap();
     assert_eq!(seen(&mut events), ["kill (9)", "network disconnect", "die (exit 137)", "destroy"]);

@@ -243,7 +243,7 @@ async fn task_container_is_prepared_in_the_runtime_when_created() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn image_volume_of_a_swarm_task_is_removed_with_the_task_and_after_a_reboot() {
+async fn anonymous_volume_is_removed_with_its_swarm_task() {
     let bed = TestBed::new(1);
     bed.world.state.lock().image = ImageConfig { volumes: vec!["/data".into()], ..ImageConfig::default() };
     let containers = bed.open().await;

@@ -334,7 +334,7 @@ async fn mirrors_are_tried_first_and_get_no_credentials() {
 }
 
 #[tokio::test]
-async fn error_message_contains_the_address_of_the_unreachable_registry() {
+async fn connection_error_contains_the_registry_address() {
     let node = Node::new();
     let error = node.pull("localhost:1/web").await.unwrap_err();
     let text = cause(&error).to_string();
