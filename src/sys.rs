@@ -18,9 +18,9 @@ use mimalloc::MiMalloc;
 /// and never changes afterwards.
 static USES_LIBC: AtomicBool = AtomicBool::new(false);
 
-/// Sets [`USES_LIBC`]. This cannot wait for `main`, because the standard library allocates earlier.
-/// Only glibc passes the arguments of the program to such a function. A process counts as a daemon
-/// if any argument is `daemon`. A wrong guess is harmless, because it changes only the speed.
+/// A function that sets [`USES_LIBC`]. It runs before `main`, because the standard library already
+/// allocates memory before `main`. Only glibc passes the program's arguments to such a function. A
+/// process counts as a daemon if any argument is `daemon`. A wrong guess affects only the speed.
 #[cfg(target_env = "gnu")]
 #[used]
 #[unsafe(link_section = ".init_array")]
@@ -28,7 +28,7 @@ static CHOOSE: unsafe extern "C" fn(std::ffi::c_int, *const *const std::ffi::c_c
     unsafe extern "C" fn choose(count: std::ffi::c_int, arguments: *const *const std::ffi::c_char) {
         // SAFETY: glibc passes a list of `count` pointers.
         let arguments = unsafe { std::slice::from_raw_parts(arguments, usize::try_from(count).unwrap_or(0)) };
-        // SAFETY: each of these pointers points to a text that ends with a zero byte.
+        // SAFETY: each of these pointers points to a string that ends with a zero byte.
         let is_daemon = arguments.iter().any(|word| unsafe { std::ffi::CStr::from_ptr(*word) } == c"daemon");
         USES_LIBC.store(!is_daemon, Ordering::Relaxed);
     }

@@ -29,8 +29,8 @@ const REPLICAS_MAX: usize = 10_000;
 /// a busy machine. It is also longer than the interval at which the manager checks all objects.
 const PROGRESS_TIME_MAX: Duration = Duration::from_secs(90);
 
-/// The program counts nodes or tasks, and then pauses at least this many times as long as the
-/// counting took. So counting uses at most 5% of the manager's time.
+/// After each count of nodes or tasks, the program pauses. The pause lasts at least the duration of
+/// the count multiplied by this factor. So counting uses at most 5% of the manager's time.
 const PAUSE_FACTOR: u32 = 20;
 
 /// Resource usage of both processes at one time.
@@ -47,8 +47,8 @@ struct Bench {
     nodes: Child,
 }
 
-/// Measures how long the nodes need to join and the tasks need to start. Also measures the memory
-/// use, and the load of an idle cluster.
+/// Measures the time until all nodes have joined, and the time until all tasks have started. Also
+/// measures the memory usage and the load of an idle cluster.
 pub(crate) async fn measure(size: Size) -> anyhow::Result<()> {
     // Use a real disk, because the default temporary directory may be in memory.
     let dir = tempfile::tempdir_in("/var/tmp").context("make a directory for the state")?;

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn digest_with_an_unknown_algorithm_or_a_wrong_length_is_refused() {
+    fn malformed_digest_is_refused() {
         let long = format!("{HEX}{HEX}");
         for digest in [
             String::new(),

@@ -107,7 +107,7 @@ pub(crate) fn warning(progress: &pb::ServiceProgress, target: &ConvergenceTarget
 }
 
 /// Returns whether the service can no longer converge. This is the case if at least one task has
-/// failed, and every task is either running or has ended and will not be restarted.
+/// failed, and no more tasks will be started or restarted.
 pub(crate) fn cannot_converge(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> bool {
     let (current, ended) = (progress.spec_version >= target.spec_version, progress.ended);
     let is_rolling_back = progress.update() == pb::UpdateState::RollbackStarted;
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn command_waits_for_the_monitor_time_after_all_tasks_have_started() {
+    fn command_waits_until_the_monitor_time_has_passed() {
         let watched = pb::ServiceProgress { desired: 4, running: 4, spec_version: 2, ..Default::default() };
         assert_eq!(phase(&watched, &target(2, false)), WaitPhase::Verifying(Duration::from_secs(4)));
         assert_eq!(phase(&watched, &target(3, false)), WaitPhase::Working, "the progress is of an older version");

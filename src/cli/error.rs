@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn error_message_for_a_broken_connection_contains_the_innermost_cause() {
+    fn connection_error_shows_the_innermost_cause() {
         let cause = std::io::Error::other(std::io::Error::other("broken pipe"));
         let error = anyhow::Error::from(tonic::Status::from_error(Box::new(cause)));
         let message = message(&error);

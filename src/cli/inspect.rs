@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_for_a_missing_object_says_why_the_swarm_was_not_searched() {
+    fn error_says_why_the_swarm_was_not_searched() {
         assert!(not_found_error("web", None).to_string().contains("service, node, task, config or secret"));
         let locked = miss(Status::failed_precondition("this manager is locked: ...").into());
         let Ok(Miss::Unavailable(locked)) = locked else { panic!("{locked:?}") };

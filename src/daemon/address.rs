@@ -52,8 +52,9 @@ fn parse(text: &str, port: u16) -> Option<SocketAddr> {
 /// address is chosen automatically only on a machine without IPv4.
 ///
 /// # Errors
-/// If `asked` is neither an IP address nor an interface that has an IP address. If the node does
-/// not listen on the address. If the function must choose an address, but finds none or several.
+/// In three cases: `asked` is neither an IP address nor an interface with an IP address; the node
+/// does not listen on the address; or the function must choose an address, but finds none or
+/// several.
 pub(crate) fn advertise(
     asked: &str,
     listen: SocketAddr,

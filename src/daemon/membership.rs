@@ -130,8 +130,8 @@ struct Active {
     identity: Identity,
     agent: Agent,
     manager: Option<Manager>,
-    /// Latest epoch of the cluster that this node knows. The agent may not have had a session in
-    /// this epoch yet.
+    /// Latest cluster epoch that is known to this node. It can be newer than the epoch of the
+    /// agent's last session.
     known_epoch: ClusterEpoch,
     /// Whether the node has received addresses of managers in the epoch `known_epoch`.
     has_new_managers: bool,
@@ -324,7 +324,7 @@ impl Membership {
     }
 }
 
-/// The node cannot create or join a swarm, because it is an active member of one.
+/// The node cannot create or join a swarm, because it already belongs to a swarm.
 #[derive(Debug, thiserror::Error)]
 #[error("become part of a swarm: this node is part of one already; use `skep swarm leave` to leave it first")]
 pub(crate) struct AlreadyAMember;

@@ -40,7 +40,8 @@ struct ObjectSummary {
     name: String,
     /// A new version causes an event, even if all `values` stay the same.
     version: u64,
-    /// An event contains the old and the new text of each value that has changed.
+    /// Pairs of a name and a value. If a value changes, the event contains the old and the new
+    /// value.
     values: Vec<(&'static str, String)>,
 }
 

@@ -36,8 +36,9 @@ const CONNECTIONS_MAX: u32 = 256;
 /// limit matters only for clients that connect but send nothing.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Time for which a keep-alive connection waits for one more request after the stop signal. The
-/// answer tells the client to connect again. A close without this notice could cross a request.
+/// After SIGTERM or SIGINT, a keep-alive connection waits this long for one more request. The
+/// answer to that request tells the client to reconnect. If the server closed the connection
+/// immediately, a request in flight could be lost.
 const LAST_REQUEST_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Idle timeout of a connection. Closing an idle connection allows a waiting client to connect.
@@ -107,7 +108,7 @@ impl Server {
         });
     }
 
-    /// Answers requests until the client disconnects, or until the server stops and has answered
+    /// Answers requests until the client disconnects. If the server is stopping, answers at most
     /// one more request.
     async fn answer(self, stream: TcpStream) {
         let (Self { requests, stop }, asked) = (self, Notify::new());

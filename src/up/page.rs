@@ -41,8 +41,8 @@ pub(super) async fn serving<'a>(plan: &'a UpPlan, manager: &Daemon) -> anyhow::R
     Ok(plan.nodes.iter().filter(serves).collect())
 }
 
-/// Requests the page from each node until the node answers. This is faster than waiting for the
-/// monitor time of the service, and it also tests the published port.
+/// Requests the web page from each node, and retries until the node answers. This is faster than
+/// waiting for the monitor time of the service, and it also tests the published port.
 ///
 /// # Errors
 /// If a node has not answered in time. The error contains the reason of the last failure.

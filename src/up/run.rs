@@ -88,8 +88,8 @@ impl NodeLocation {
         plan::make_plan(nodes, &self.data_dir, &self.run_dir, &self.cgroup_parent)
     }
 
-    /// Removes the directories. If they existed before `skep up`, removes only the files that this
-    /// command created. Prints which files remain.
+    /// Removes the run directory and the data directory. If a directory existed before `skep up`,
+    /// removes only the files that were created by `skep up`. Tells the user what remains.
     fn clear(&self, existing: ExistingNode) -> anyhow::Result<()> {
         if !existing.daemon {
             remove_dir(&self.run_dir)?;

@@ -54,7 +54,7 @@ fn assert_exit_code(result: &CommandResult, code: i32) {
 }
 
 #[test]
-fn create_command_prints_the_service_id_and_waits_for_convergence() {
+fn service_creation_waits_for_convergence() {
     let fake = FakeDaemon::start(state(&[], vec![stuck(), running(1)]));
     let result = fake.run("service create --name web -e A=1 busybox sleep 1000");
     assert_exit_code(&result, 0);
@@ -165,7 +165,7 @@ fn service_list_supports_formats_and_filters() {
 }
 
 #[test]
-fn inspect_command_prints_found_services_despite_a_missing_service() {
+fn missing_service_does_not_prevent_inspecting_other_services() {
     let fake = FakeDaemon::start(state(&["web"], Vec::new()));
     let result = fake.run("service inspect web nosuch");
     assert_exit_code(&result, 1);

@@ -265,7 +265,7 @@ fn flood_of_node_descriptions_does_not_slow_down_the_managers() {
 }
 
 #[test]
-fn flood_of_attachments_from_a_worker_is_refused_and_other_workers_can_attach() {
+fn flood_of_network_attachments_does_not_block_other_workers() {
     if !can_run() {
         return;
     }

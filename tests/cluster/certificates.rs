@@ -87,7 +87,7 @@ fn ids(machine: &Machine) -> (String, String) {
 }
 
 #[test]
-fn locked_manager_recovers_from_an_expired_certificate_after_unlocking() {
+fn manager_renews_an_expired_certificate_after_unlocking() {
     if !can_run() {
         return;
     }

@@ -153,8 +153,7 @@ fn tasks_and_log_streams_survive_a_kill_of_the_leader() {
     let killed = Instant::now();
     swarm.machines[leader].kill();
     let at = &swarm.machines[follower];
-    // Without a leader, a change waits for the next leader. But an in-flight change to the old
-    // leader may fail.
+    // Retry the change, because it may fail if it is forwarded to the dead leader.
     wait_for_change(at, "after");
     eprintln!("leader killed to a change made through a follower: {:?}", killed.elapsed());
 

@@ -17,8 +17,8 @@ use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 enum KillTime {
     /// As soon as this file exists.
     FileExists(&'static str),
-    /// This long after the daemon has created `join.json`. At this time, the managers handle the
-    /// request.
+    /// When this delay has passed since the daemon created `join.json`. The managers are then
+    /// handling the join request.
     After(Duration),
 }
 

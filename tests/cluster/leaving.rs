@@ -124,7 +124,8 @@ fn leaving_by_force_warns_about_the_lost_quorum() {
     let result = all[1].skep(&["swarm", "leave", "--force"]);
     let took = begun.elapsed();
     eprintln!("the forced leave took {took:?}");
-    // A request to the managers is repeated for 20 seconds. The command must not wait for that.
+    // A failed request to the managers is retried for 20 seconds. The command must not wait for
+    // these retries.
     assert!(took < Duration::from_secs(20), "the command took {took:?}: {}", all[1].log());
     assert!(
         result.code == 0 && result.err.contains("WARNING: the managers that remain cannot decide anything"),

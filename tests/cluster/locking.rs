@@ -200,8 +200,9 @@ fn key_files(machine: &Machine) -> [PathBuf; 3] {
     ["lock.json", "certificates/node.pem", "manager/key"].map(|name| machine.data_dir().join(name))
 }
 
-/// Turns autolock on and kills the daemon in the middle of the change. The directory `obstacle`
-/// prevents the write of one file, so the change stops there. Returns the unlock key.
+/// Enables autolock, and kills the daemon before all key files are encrypted. To stop the
+/// encryption, creates a directory at the path `obstacle`, where the daemon must write a file.
+/// Returns the unlock key.
 pub(crate) fn kill_during_autolock(machine: &mut Machine, obstacle: &Path) -> String {
     fs::create_dir(obstacle).unwrap();
     let key = std::thread::scope(|scope| {

@@ -46,7 +46,8 @@ fn drain_command_respects_the_availability_minimum() {
     label(&manager, "m2", "zone=a");
     let pinned = ["--constraint", "node.labels.zone==a", "--replicas", "3", "--min-available", "2", "skep/hello"];
     manager.skep(&[&["service", "create", "--name", "pin"], &pinned[..]].concat()).ok();
-    // The command must reach its timeout each time. Its message shows how far the drain has come.
+    // The drain cannot finish, so each attempt must time out. The error message shows the progress
+    // of the drain.
     wait_for("the drain to stop at the minimum", SOON, || {
         let sentence = manager.skep(&["node", "update", "--availability", "drain", "--timeout", "3s", "m2"]).refused(4);
         let parts = ["pin must keep 2 of 3 tasks running, and only 2 run", "no suitable node"];

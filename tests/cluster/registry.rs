@@ -11,7 +11,8 @@ use crate::support::{Machine, SKEP, SOON, TestNetwork, busybox_tar, can_run, wai
 /// Address of the registry in the network between the machines.
 const REGISTRY: &str = "10.99.0.1:5000";
 
-/// The login for a private registry, and its line in the registry's list of users.
+/// User name and password for a private registry. `USERS` is the matching line in the registry's
+/// password file.
 const LOGIN: &str = "me:hunter2";
 const USERS: &str = "me:$2b$04$abcdefghijklmnopqrstuuV3duMsC0HpUex6N9qapiuOHHWkwRXVm\n";
 

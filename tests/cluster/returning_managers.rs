@@ -95,7 +95,7 @@ fn old_managers_join_a_forced_new_cluster_at_another_address() {
 }
 
 #[test]
-fn manager_with_an_empty_log_finishes_its_join_after_a_restart() {
+fn manager_with_an_empty_raft_log_finishes_joining() {
     if !can_run() {
         return;
     }

@@ -53,7 +53,7 @@ fn shop_example_can_be_deployed_in_order_and_removed() {
 }
 
 #[test]
-fn services_and_secret_of_a_stack_are_updated_and_rolled_back_together() {
+fn all_parts_of_a_stack_change_together() {
     if !can_run() {
         return;
     }

@@ -28,8 +28,8 @@ fn traces(machine: &Machine) -> Vec<String> {
     found
 }
 
-/// Returns whether `process` is the directory of a process that has `run_dir` in its arguments or
-/// as its working directory. The daemon itself does not count.
+/// Returns whether a process uses `run_dir` in its arguments or as its working directory. `process`
+/// is the path `/proc/PID`. Returns false for the daemon itself.
 fn belongs_to(process: &str, run_dir: &str, daemon: &str) -> bool {
     let arguments = fs::read(format!("{process}/cmdline")).unwrap_or_default();
     let workdir = fs::read_link(format!("{process}/cwd")).unwrap_or_default();

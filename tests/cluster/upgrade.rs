@@ -62,8 +62,8 @@ impl Load {
         }
     }
 
-    /// Waits for the acknowledgment of a write that began after this call. This is the second
-    /// write, because the first one may have begun earlier.
+    /// Waits until the swarm acknowledges a new write. The function waits for two writes, because
+    /// the first write may have begun before this call.
     #[track_caller]
     fn wait_for_write(&self, what: &str) {
         let count = || self.written.lock().unwrap().len();
@@ -72,8 +72,9 @@ impl Load {
     }
 }
 
-/// Replaces the daemon of one manager. The swarm must acknowledge a write while this daemon is
-/// down, which proves that the quorum holds. It must do so again after the manager has returned.
+/// Restarts one manager with the old or the new version. The swarm must acknowledge a write while
+/// the manager is down, which proves that the swarm has a quorum. The swarm must acknowledge
+/// another write after the restart.
 fn replace_manager(swarm: &mut Swarm, load: &Load, index: usize, is_old: bool) {
     let machine = &mut swarm.machines[index];
     machine.stop();
@@ -112,7 +113,8 @@ fn acknowledged_changes_survive_a_rolling_upgrade() {
     }
     let old = |machine: &mut Machine| machine.options = OLD_VERSION.map(str::to_owned).to_vec();
     let mut swarm = Swarm::with(3, 2, old);
-    // A stopped node counts as down after three seconds. So leave no room for its tasks elsewhere.
+    // A stopped node counts as down after three seconds. Fill all nodes, so that no task can move
+    // to another node.
     let full = ["--replicas", "5", "--replicas-max-per-node", "1", "skep/hello"];
     swarm.machines[0].skep(&[&["service", "create", "--name", "web"], &full[..]].concat()).ok();
     let containers = |swarm: &Swarm| swarm.machines.iter().map(Machine::container_pids).collect::<Vec<_>>();

@@ -356,8 +356,8 @@ impl SimAgent {
         self.run_machine(ctx, NodeMachine::leave)
     }
 
-    /// Kills the agent, or cuts the power of the whole machine. An in-flight step may still start
-    /// its task. Returns the tasks that were started in this way.
+    /// Kills the agent, or cuts the power of the whole machine. If the agent is killed while it
+    /// starts a task, the task may start anyway. Returns an observation for each such task.
     pub(crate) fn crash(&mut self, ctx: &mut SimContext, is_power_cut: bool) -> Vec<Observation> {
         let Some(daemon) = self.daemon.take() else { return Vec::new() };
         ctx.log(format_args!("agent {} {}", self.index, if is_power_cut { "loses its power" } else { "is killed" }));

@@ -261,8 +261,8 @@ impl FakeExecutor {
         self.report_exit(ctx, task);
     }
 
-    /// Handles the end of the agent. Each executor step in progress may or may not take effect.
-    /// Returns the tasks that these steps have started.
+    /// Simulates the end of the agent's process. Each running executor step is randomly either
+    /// finished or dropped. Returns the tasks that were started by the finished steps.
     pub(crate) fn stop_daemon(&mut self, ctx: &mut SimContext) -> Vec<TaskId> {
         self.awaited.clear();
         let steps: Vec<u64> = self.steps.keys().copied().collect();

@@ -154,8 +154,8 @@ impl Simulation {
         }
     }
 
-    /// Makes a manager that has no leader ask another manager whether it was removed from the
-    /// group. A removed manager deletes its Raft log, and its node switches to its current role.
+    /// Checks whether a manager may have been removed from the Raft group. If so, this manager
+    /// sends a membership query to a random manager. The check repeats periodically.
     pub(super) fn check_membership(&mut self, manager: usize, incarnation: u32) {
         let own = &self.managers[manager];
         if own.is_retired || own.incarnation != incarnation || own.daemon.is_none() {

@@ -186,8 +186,8 @@ impl SimContext {
         self.net.remove_if_closed(id);
     }
 
-    /// Schedules the time at which this side notices that the connection is broken. It is a random
-    /// time, at most `within` from now.
+    /// Schedules an event that tells `side` that the connection is broken. The delay is random, and
+    /// at most `within`.
     pub(crate) fn disconnect_within(&mut self, id: ConnId, side: Side, within: Micros) {
         if self.net.is_open(id, side) {
             let delay = self.rng.between(0, within);

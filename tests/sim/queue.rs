@@ -43,8 +43,8 @@ pub(crate) enum ProposalOwner {
     FeatureLevel,
     /// A manager that joins the group.
     Join,
-    /// The read barrier before the leader tells a manager whether it was removed. Contains the
-    /// index and the incarnation of that manager.
+    /// The read barrier for a membership query, in which a manager asks whether it was removed.
+    /// Fields: index and incarnation of the asking manager.
     MembershipQuery(usize, u32),
 }
 

@@ -42,8 +42,8 @@ impl Simulation {
         }
     }
 
-    /// Processes the waiting inputs of a manager's Raft thread. A planned write failure happens in
-    /// this round.
+    /// Processes the queued inputs of a manager's Raft thread. If a write failure is planned for
+    /// this manager, the failure is injected now.
     pub(super) fn run_due_raft_round(&mut self, index: usize, incarnation: u32) {
         if self.managers[index].incarnation == incarnation {
             let crash = self.managers[index].write_failure.take();

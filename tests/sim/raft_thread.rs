@@ -120,8 +120,8 @@ impl SimRaftThread {
         self.read_only = None;
     }
 
-    /// Drops the inputs of a read-only member. Proposals are refused, except read barriers on a
-    /// leader.
+    /// Drops the inputs of a read-only member, and refuses its proposals. If the member is the
+    /// leader, read barriers still succeed.
     fn reject_inputs(&mut self, inputs: Vec<RaftInput>, leads: bool) -> RaftRound {
         for input in inputs {
             if let RaftInput::Propose(proposal) = input {

@@ -20,8 +20,8 @@ use super::time::{MS, Micros, SECOND};
 /// The newest feature level that the old version supports.
 pub(super) const OLD: FeatureLevel = FeatureLevel(NEWEST.0 - 1);
 
-/// If the link between two managers is cut, one manager needs at most this time to notice that the
-/// other's process has ended.
+/// Maximum time until a manager notices the end of another manager's process, if the link between
+/// them is cut.
 const NOTICE_MAX: Micros = 5 * SECOND;
 
 /// Maximum time until the operator upgrades a manager that is too old.

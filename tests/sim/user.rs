@@ -277,7 +277,8 @@ fn random_rollout(rng: &mut SimRng) -> UpdateConfig {
     }
 }
 
-/// Returns settings for an update or a rollback with a failure action and a short deadline.
+/// Returns random settings for an update or a rollback. The settings include a failure action and a
+/// short deadline.
 fn random_reaction(rng: &mut SimRng, may_roll_back: bool) -> UpdateConfig {
     use FailureAction::{Continue, Pause, Rollback};
     let actions: &[FailureAction] =

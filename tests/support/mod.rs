@@ -33,8 +33,8 @@ pub(crate) const SOON: Duration = Duration::from_secs(60);
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(400);
 
-/// Options that a command gets unless the test sets them: the command, the option and its value.
-/// With these values, a node is down after 5.8 seconds without a heartbeat.
+/// Default options for commands in tests. Each entry contains a command, an option and a value.
+/// With these values, a node counts as down after 5.8 seconds without a heartbeat.
 const TEST_DEFAULTS: [([&str; 2], &str, &str); 3] = [
     (["service", "create"], "--update-monitor", "1ms"),
     (["swarm", "init"], "--raft-election", "4s"),
@@ -52,7 +52,8 @@ pub(crate) const SKEP: &str = env!("CARGO_BIN_EXE_skep");
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// Every network holds this lock. A network that must be alone holds it for writing.
+/// Every test network holds this lock for reading. A test that must run alone holds the lock for
+/// writing.
 static PROCESSORS: RwLock<()> = RwLock::new(());
 
 /// Returns whether a test that needs root can run. If it cannot, prints SKIP with the reason, or
@@ -105,9 +106,9 @@ pub(crate) fn wait_for_value<T: PartialEq<E> + Debug, E: Debug>(what: &str, expe
     });
 }
 
-/// Writes an executable script. A child process writes the file. If this process opened it, a new
-/// child process of another test could inherit the descriptor, and the kernel would refuse to
-/// execute the file.
+/// Writes an executable script by running `sh`. The test process must not open the file itself. A
+/// child process of another test could inherit the file descriptor, and the kernel would then
+/// refuse to execute the script.
 pub(crate) fn write_script(path: &Path, text: &str) {
     let status =
         Command::new("sh").args(["-c", r#"printf %s "$1" >"$0" && chmod 755 "$0""#]).arg(path).arg(text).status();
@@ -125,14 +126,14 @@ pub(crate) struct TestNetwork {
 }
 
 impl TestNetwork {
-    /// Creates a network without machines. A test must have only one network at a time, because
-    /// the second one could wait for a test that waits for the first one.
+    /// Creates a network without machines. A test must have only one network at a time. Creating a
+    /// second network could cause a deadlock with a test that calls [`Self::alone`].
     pub(crate) fn new() -> Self {
         Self::holding(Some(PROCESSORS.read().unwrap_or_else(PoisonError::into_inner)), None)
     }
 
-    /// Waits until no other test has a network, and creates one. The other tests wait until this
-    /// network is dropped.
+    /// Creates a network for a test that must run alone. The call blocks while another test has a
+    /// network. Other tests then block until this network is dropped.
     pub(crate) fn alone() -> Self {
         Self::holding(None, Some(PROCESSORS.write().unwrap_or_else(PoisonError::into_inner)))
     }

@@ -87,7 +87,8 @@ fn write_root(files: &VmFiles, guest: &Guest<'_>, file: File) -> io::Result<()> 
     root.finish()
 }
 
-/// Reads the output until the emulator ends. The record also gets the time of each line.
+/// Reads the console output until the emulator ends. Also writes each line to the file `record`,
+/// with a timestamp.
 fn listen(console: impl io::Read + Send + 'static, mut record: File) -> Transcript {
     let (begun, (sender, lines)) = (Instant::now(), mpsc::channel());
     thread::spawn(move || {

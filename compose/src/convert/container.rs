@@ -16,8 +16,8 @@ impl Converter<'_> {
         let text = |key| service.get(key).text();
         let texts = |key| service.get(key).texts();
         let flag = |key| service.get(key).flag();
-        // Mark these keys as read. They are present only if a file is missing, and the loader has
-        // already reported that.
+        // Mark these keys as read. They remain in the service only if their file is missing. The
+        // loader has already reported the missing file.
         service.get("env_file");
         service.get("label_file");
         Ok(pb::ContainerSpec {

@@ -1,4 +1,4 @@
-//! Converts the keys that say how many tasks run, where, and how they are restarted and updated.
+//! Converts the keys for the number of tasks, and for their placement, restarts and updates.
 
 use skep_proto::model::{Constraint, Platform, RestartPolicy, UpdateConfig};
 use skep_proto::pb;

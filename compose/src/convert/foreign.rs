@@ -1,7 +1,7 @@
 //! The Compose keys that a swarm does not support.
 //!
-//! If the service still works as intended without such a key, the user gets a notice. Otherwise,
-//! the user gets an error.
+//! Such a key causes a notice if the service works correctly without the key. Otherwise, the key
+//! causes an error.
 
 use super::field::Fields;
 use super::stack::Converter;
@@ -51,8 +51,9 @@ impl Converter<'_> {
         if socket.flag()? {
             return Err(socket.error("is not possible in a stack; mount the socket of the node in \"volumes\""));
         }
-        // A swarm already does what the following keys request. All ports of a task are open on its
-        // networks, and all tasks use the user namespace of their node.
+        // The following keys are accepted, because they describe the normal behavior of a swarm.
+        // All ports of a task are open on its networks, and all tasks use the user namespace of
+        // their node.
         service.get("expose").texts()?;
         service.get("userns_mode").choice(&[("host", ())])?;
         service.get("isolation").choice(&[("default", ())])?;

@@ -151,7 +151,7 @@ impl<'a> Converter<'a> {
         Err(field.place.error(format!("the stack has no service {key:?}; {advice}")))
     }
 
-    /// Returns the labels in a field, plus a label with the name of the stack.
+    /// Reads labels from `field`, and adds a label that contains the name of the stack.
     pub(super) fn labels(&self, field: Field<'_>) -> Result<BTreeMap<String, String>> {
         let mut labels = field.pairs()?;
         labels.insert(NAMESPACE_LABEL.to_owned(), self.project.name.clone());

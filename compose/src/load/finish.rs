@@ -90,8 +90,8 @@ impl Loader<'_> {
     }
 }
 
-/// Gives each variable without a value in the `environment` of a service or hook the value that it
-/// has for the project. Removes the variable if it has none.
+/// Completes the `environment` of a service or hook. If a variable has no value, its value is
+/// copied from `variables`. If `variables` has no value either, the variable is removed.
 fn inherit_variables(owner: &mut YamlNode, variables: &Variables) {
     let Some(environment) = owner.get_mut("environment").and_then(YamlNode::map_mut) else { return };
     environment.retain(|name, node| {

@@ -210,8 +210,8 @@ impl Loader<'_> {
         Ok(documents)
     }
 
-    /// Reads a text file. Removes the byte order mark and converts the line ends to `
-    /// `. The outer error is fatal. The inner error is a read error, which the caller may tolerate.
+    /// Reads a text file. Removes the byte order mark and replaces CRLF by LF. The outer error is
+    /// fatal. The inner error is a read error, which the caller may tolerate.
     pub(super) fn text(&mut self, path: &str) -> Result<io::Result<String>> {
         let (place, bytes) = (self.place(path), self.machine.read(path));
         self.budget.spend(bytes.as_ref().map_or(0, Vec::len).max(FILE_BYTES_MIN), &place)?;

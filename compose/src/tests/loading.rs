@@ -50,7 +50,7 @@ fn environment_of_a_service_overrides_its_env_files() {
 }
 
 #[test]
-fn variable_of_a_hook_without_a_value_gets_the_value_of_the_project() {
+fn hook_inherits_variable_values_from_the_project() {
     let hooks =
         "post_start: [{command: a, environment: [TAG, UNSET]}]\npre_stop: [{command: b, environment: {TAG: null}}]";
     let stack = stack(&web(hooks));

@@ -83,8 +83,8 @@ fn send(
     mut reader: FrameReader<BufReader<File>>,
     out: &mpsc::Sender<pb::SwarmRestoreRequest>,
 ) -> Result<(), BackupFileError> {
-    // A part is sent only after the next one was verified. So the daemon never gets the last part
-    // of a damaged file.
+    // Send each part only after the next part was verified. So if the file is damaged, the daemon
+    // never gets the last part.
     let mut found = None;
     while let Some(frame) = reader.next()? {
         let part = pb::BackupPart::decode(frame.as_slice()).map_err(|_| BackupFileError::NotABackup)?;

@@ -94,8 +94,8 @@ impl PathStat {
 /// Copies files between a container and this machine.
 ///
 /// # Errors
-/// If a file cannot be read or written, or unless exactly one of the two arguments refers to a
-/// container.
+/// If a file cannot be read or written. Also if both arguments are local paths, or if both are
+/// paths in containers.
 pub(super) async fn run(client: &DockerClient, flags: &CopyFlags) -> anyhow::Result<Exit> {
     let (bytes, destination) = match (Place::read(&flags.source), Place::read(&flags.destination)) {
         (Place::Container(container, path), Place::Local(local)) => {

@@ -178,7 +178,7 @@ fn exit_code(message: &str) -> Exit {
     }
 }
 
-/// Checks that standard input is a terminal. A container with a TTY cannot be used otherwise.
+/// Checks that standard input is a terminal. This is required for a container with a TTY.
 pub(super) fn check_terminal() -> anyhow::Result<()> {
     if io::stdin().is_terminal() {
         return Ok(());

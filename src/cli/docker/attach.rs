@@ -32,8 +32,8 @@ const INPUT_BYTES: usize = 16 * 1024;
 pub(crate) struct AttachSettings {
     /// Whether standard input is sent to the program.
     pub(crate) has_input: bool,
-    /// Path of the call that changes the size of the program's terminal, or `None` if the program
-    /// has no terminal. `{}` stands for `id`.
+    /// URL path of the API call that resizes the program's terminal. In the path, `{}` is a
+    /// placeholder for `id`. The field is `None` if the program has no terminal.
     pub(crate) resize_path: Option<&'static str>,
     /// The id that replaces `{}` in `resize_path`.
     pub(crate) id: String,

@@ -43,8 +43,8 @@ impl Signals {
         select_all(waits).await.0
     }
 
-    /// Forwards all signals to a container. If no container is given, the first signal ends the
-    /// client. Returns the error with which the client must exit.
+    /// Forwards all signals to `container`. If `container` is `None`, the first signal terminates
+    /// the client. Returns only when the client must exit, with the error to report.
     pub(super) async fn forward(&mut self, client: &DockerClient, container: Option<&str>) -> anyhow::Error {
         let mut interrupts = 0;
         loop {

@@ -26,8 +26,8 @@ pub(crate) struct TaskTunnel {
 }
 
 impl TaskTunnel {
-    /// Looks up a task by name at the managers. Returns `None` if the managers know no such service
-    /// or task, or if this node is not a manager.
+    /// Asks the managers for the task with the given name. Returns `None` if no service or task has
+    /// this name, or if this node is not a manager.
     ///
     /// # Errors
     /// If the service exists but has no such task, or if the managers do not answer.

@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn long_env_file_is_read_in_linear_time() {
-        // The file is so long that a search of the whole list for each line needs many minutes.
+        // With this many lines, an algorithm with quadratic run time would need many minutes.
         let lines: Vec<String> = (0..100_000).map(|number| format!("V{number}=1")).collect();
         let text = lines.join("\n") + "\nV0=2";
         let (sender, result) = mpsc::channel();

@@ -27,8 +27,9 @@ pub(crate) struct PortRemoval {
 }
 
 impl PortRemoval {
-    /// Parses the same notation as [`ports()`]. A target port alone selects all published ports
-    /// that are forwarded to it. If the text has an address, a mode or a scope, it must match too.
+    /// Parses the same notation as [`ports()`]. If the text contains only a target port, all
+    /// published ports with this target are selected. An address, a mode or a scope in the text
+    /// narrows the selection.
     ///
     /// # Errors
     /// If the text is not a port.
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_with_an_address_a_mode_or_a_scope_selects_only_matching_ports() {
+    fn port_removal_can_filter_by_address_mode_or_scope() {
         let there = ["1:80", "127.0.0.1:2:80", "published=3,target=80,mode=host", "published=4,target=80,scope=local"];
         let there = there.map(|text| ports(text).unwrap()[0]);
         for (text, wanted) in [

@@ -79,8 +79,8 @@ fn version(name: &ImageReference) -> String {
     name.digest().map_or_else(|| name.tag().to_owned(), ToString::to_string)
 }
 
-/// Returns the last lines of the output, which are the same as in Docker. Scripts read the last
-/// line, which is the full name of the image.
+/// Returns the final lines of the output, in Docker's format. The last line must be the full name
+/// of the image, because scripts read it.
 fn footer(name: &ImageReference, pulled: &pb::PulledImage, quiet: bool) -> String {
     let separator = if name.digest().is_some() { '@' } else { ':' };
     let full = format!("{}/{}{separator}{}\n", name.registry(), name.path(), version(name));
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_of_many_layers_summarizes_completed_layers_in_one_line() {
+    fn many_completed_layers_are_shown_as_one_line() {
         let mut layers = vec![layer(LayerState::Done, 0); 30];
         layers.push(layer(LayerState::Unpacking, 0));
         let shown = lines(&layers, ProgressOutput::Terminal(80));

@@ -17,7 +17,8 @@ use crate::cli::list::collect;
 use crate::cli::output::{now, print};
 use crate::exit::Exit;
 
-/// Number of nodes that are examined at the same time. Each one needs a tunnel of the leader.
+/// Maximum number of nodes that are examined at the same time. The leader must open one tunnel for
+/// each of these nodes.
 const PARALLEL_MAX: usize = 32;
 
 /// Flags of `network doctor`.
@@ -57,7 +58,8 @@ pub(crate) async fn doctor(host: &str, flags: &DoctorFlags) -> anyhow::Result<Ex
     Err(CommandError { exit: Exit::Failed, message: faults.join("\n") }.into())
 }
 
-/// Returns the reports of these nodes in the order of their hostnames. No names mean all nodes.
+/// Returns the reports of the nodes in `refs`, sorted by hostname. If `refs` is empty, examines all
+/// nodes.
 async fn examine_nodes(daemon: &Daemon, refs: Vec<String>) -> anyhow::Result<Vec<NodeReport>> {
     let entries = collect(daemon.control().list_nodes(pb::ListNodesRequest { refs }).await?.into_inner()).await?;
     let examining = entries.into_iter().filter_map(|entry| entry.node).map(|node| examine_node(daemon, node));
@@ -220,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_of_the_cluster_name_their_node_and_a_missing_report_is_a_fault() {
+    fn summary_shows_the_node_of_each_fault() {
         let reports = [("a", Ok(report(&[1450]))), ("b", Ok(report(&[0]))), ("c", Err("it is down".to_owned()))];
         let (text, objects, faults) = summary(&reports.map(|(node, report)| (node.to_owned(), report)), Moment(0));
         assert!(text.starts_with("Node a:\nPART") && text.ends_with("Node c:\nThere is no report.\n"), "{text}");

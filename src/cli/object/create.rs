@@ -28,8 +28,8 @@ pub(crate) struct ObjectCreateFlags {
     /// Template driver, if the content has placeholders; the only driver is golang
     #[arg(long, value_name = "DRIVER", default_value = "", hide_default_value = true)]
     template_driver: String,
-    // In Docker, this flag selects a plugin. Skep has no such plugins. But scripts for Docker use
-    // the flag, so it has its own error message.
+    // In Docker, this flag selects a plugin. Skep has no such plugins. The flag exists only so that
+    // scripts written for Docker get a clear error message.
     #[arg(short, long, hide = true)]
     driver: Option<String>,
     /// Name of the new object

@@ -40,8 +40,8 @@ pub(super) fn conflicting_field(before: &ServiceSpec, mine: &ServiceSpec, theirs
     all.into_iter().find(is_contested).map(|path| path.rsplit('/').next().unwrap_or_default().to_owned())
 }
 
-/// Returns the name of a field that was changed in `mine`, but has another value in `current`. A
-/// later `--force` is ignored, because such an update also replaces the tasks.
+/// Returns the name of a field whose change from `before` to `mine` is missing in `current`.
+/// Ignores the field `ForceUpdate`, because a later `--force` also replaces the tasks.
 pub(crate) fn overwritten_field(before: &ServiceSpec, mine: &ServiceSpec, current: &ServiceSpec) -> Option<String> {
     let current = fields(current);
     let is_lost =

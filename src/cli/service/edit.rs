@@ -83,9 +83,9 @@ impl ListEdits {
     }
 
     /// Removes and adds published ports. A new port replaces an existing port that has the same
-    /// published number and protocol. If the new port has no published number, it replaces only an
-    /// identical port. A port on another address is never replaced, because the user probably
-    /// expects to get both ports.
+    /// published number and protocol. If the two ports have different addresses, the function fails
+    /// instead, because the user probably wants both. A new port without a published number
+    /// replaces only an identical port.
     fn edit_ports(&self, current: &mut Vec<PortConfig>) -> anyhow::Result<()> {
         let gone = read(&self.publish_rm, PortRemoval::read)?;
         current.retain(|port| !gone.iter().any(|gone| gone.covers(port)));
@@ -120,7 +120,8 @@ impl ListEdits {
     }
 }
 
-/// Returns the error for a new port that has the number of the port `old`, but another address.
+/// Returns the error for a port conflict: a new port has the same number as `old`, but a different
+/// address.
 fn address_conflict(old: &PortConfig) -> anyhow::Error {
     let PortConfig { published, target, protocol, .. } = old;
     let address = old.bind_address.map_or_else(|| "all addresses".to_owned(), |address| address.to_string());

@@ -20,7 +20,8 @@ struct Position {
     at: u64,
     /// Number of printed lines whose time is `at`.
     count: u32,
-    /// Number of lines whose time is `at` and that were received again since the last interruption.
+    /// Number of lines with the time `at` that have arrived a second time since the last
+    /// interruption.
     repeated: u32,
 }
 

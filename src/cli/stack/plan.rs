@@ -8,8 +8,8 @@ use skep_proto::pb::{self, StackAction};
 use crate::cli::service::conflict::changes;
 use crate::cli::service::list::without_digest;
 
-/// Returns three values for an action: the symbol and the verb for a plan, and the verb for the
-/// report of a deploy.
+/// Returns a symbol and two verbs for an action, such as `+`, `create` and `Creating`. A plan shows
+/// the symbol and the first verb. A deploy shows the second verb.
 fn words(action: StackAction) -> Option<(char, &'static str, &'static str)> {
     match action {
         StackAction::Create => Some(('+', "create", "Creating")),

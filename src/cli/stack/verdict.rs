@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_first_deploy_is_rolled_back_when_its_services_are_gone() {
+    fn rollback_of_a_new_stack_waits_for_service_removal() {
         let mut progress = progress(&[StackState::RolledBack], false);
         assert_eq!(verdict(&progress, 1), Verdict::Waiting);
         progress.services.clear();

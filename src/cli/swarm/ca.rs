@@ -179,8 +179,8 @@ fn line(progress: &pb::RotationProgress) -> String {
     line
 }
 
-/// Returns the command line that makes the rotation stop waiting for a node. If the node is a
-/// manager, the command line first demotes it, because a manager cannot vote without a valid
+/// Returns the command line that excludes a node from the root certificate rotation. If the node is
+/// a manager, the command line first demotes it, because a manager cannot vote without a valid
 /// certificate.
 fn abandon_command(wait: &pb::RotationWait) -> String {
     let name = &wait.name;

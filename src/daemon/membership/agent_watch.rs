@@ -142,9 +142,9 @@ impl Membership {
         Ok(())
     }
 
-    /// Returns the manager settings for this node, and the latest epoch that the node knows. The
-    /// node must join the managers of this epoch. So the function fails if the node has neither an
-    /// address of such a manager nor an agent session with one.
+    /// Returns the manager settings for this node, and the latest known epoch. The node must join
+    /// the managers of this epoch. So the function fails if no manager of this epoch has been found
+    /// yet.
     async fn manager_settings(
         &self,
         swarm: SwarmFile,

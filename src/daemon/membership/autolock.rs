@@ -219,8 +219,8 @@ impl Membership {
 }
 
 impl Membership {
-    /// Unlocks the vault with the unlock key from the cluster state. A running manager can have a
-    /// locked vault if the previous daemon ended before it had encrypted any key.
+    /// Unlocks the vault with the unlock key from the cluster state. This is needed if the previous
+    /// daemon crashed after locking the vault, but before encrypting any key file.
     fn open_vault(&self, lock: &Autolock) -> anyhow::Result<()> {
         let Some(asked) = self.vault.required_key() else { return Ok(()) };
         match lock.find(asked) {

@@ -120,10 +120,9 @@ impl Membership {
         }
     }
 
-    /// Connects this node to another manager of its swarm, after the node has lost all known
-    /// managers. So the node does not need to leave the swarm and join again. Returns `None` if the
-    /// node still has a manager, if it is not part of a swarm, or if the token is for another
-    /// swarm.
+    /// Connects this node to a new manager address of its own swarm. This helps a node that has
+    /// lost all known managers: it does not need to leave and join again. Returns `None` if the
+    /// node still has a manager, or if the token is not for the node's current swarm.
     pub(crate) async fn reconnect(&self, options: &JoinOptions) -> Option<anyhow::Result<Identity>> {
         let (identity, mut view) = {
             let state = self.state.lock().await;

@@ -159,9 +159,9 @@ impl Membership {
         disk::remove_swarm(&self.config.data_dir)
     }
 
-    /// Removes the containers and the secrets of all tasks, and the networks of the swarm. Keeps
-    /// containers that users have created directly. If no such container exists, also removes the
-    /// network and the cgroups for containers.
+    /// Removes the containers of tasks, their secrets, and the swarm networks. Containers that were
+    /// created directly by users are kept. If no container remains, also removes the local
+    /// container network and the cgroups.
     async fn remove_tasks(&self) -> anyhow::Result<()> {
         let MembershipConfig { containers, runtime, .. } = &self.config;
         for info in runtime.list().iter().filter(|info| task_id(info).is_some()) {

@@ -87,9 +87,9 @@ impl Membership {
         Ok(if swarm.manager { address.to_string() } else { address.ip().to_string() })
     }
 
-    /// Returns the address at which the other nodes reach this manager. The first choice is the
-    /// advertised address, then the listen address. If that is a wildcard address, returns the
-    /// source address of the route to `manager`.
+    /// Returns the address at which the other nodes reach this manager. This is the advertised
+    /// address if one is set, and otherwise the listen address. A wildcard listen address is
+    /// replaced by the source address of the route to `manager`.
     pub(super) fn advertised_for(&self, addresses: &NodeAddresses, manager: &str) -> anyhow::Result<String> {
         if !addresses.advertise.is_empty() {
             let ip =

@@ -22,7 +22,7 @@ use crate::daemon::address::{self, NodeAddresses};
 use crate::daemon::disk::{self, SwarmFile};
 use crate::daemon::run::candidates;
 
-/// Time to wait before checking whether the swarm has a leader. A manager needs a few election
+/// Delay before the daemon checks whether the swarm has a leader. A manager needs a few election
 /// timeouts to notice that the leader has failed.
 const LEADER_LOSS_TIME: Duration = Duration::from_secs(5);
 
@@ -101,8 +101,8 @@ impl Membership {
             active.swarm = swarm;
             self.store_swarm_file(&active.swarm);
         }
-        // Restart the manager in both cases: as the only manager if the change succeeded, and
-        // otherwise with its old state.
+        // Always restart the manager. After a success, it starts as the only manager. After a
+        // failure, it starts with its old state.
         let opened = self.open_manager(&active.swarm, &active.identity).await;
         let advertise = active.swarm.advertise.clone();
         let mut lost_managers = Vec::new();
@@ -188,8 +188,8 @@ impl Membership {
         })
     }
 
-    /// Stops the manager of this node after it has lost its Raft membership, and archives its
-    /// state. If the role of the node is still "manager", the node then rejoins as a new manager.
+    /// Stops the local manager and archives its state. Call this when the manager is no longer a
+    /// Raft member. If the node's role is still "manager", the node then rejoins as a new manager.
     /// Returns `false` only on failure.
     pub(super) async fn retire_manager(&self, reason: RetiredReason) -> bool {
         let mut state = self.state.lock().await;
@@ -255,8 +255,8 @@ impl Membership {
         manager.store().watch_retired().borrow().clone()
     }
 
-    /// Returns a future that ends when this node's manager learns that it is no longer one of the
-    /// swarm's managers. The future holds no lock.
+    /// Returns a future that completes when the local manager learns that it has lost its Raft
+    /// membership. The future holds no lock.
     pub(super) async fn watch_retired(&self) -> impl Future<Output = ()> + use<> {
         let retired = match &*self.state.lock().await {
             State::Active(active) => active.manager.as_ref().map(|manager| manager.store().watch_retired()),

@@ -168,8 +168,8 @@ pub(super) async fn changing_descriptions(target: Target, identity: &Identity) {
     }
 }
 
-/// Connects containers to the network `open` and disconnects them, with 16 calls at a time. The
-/// attack has its full strength when the leader has stored a call and has refused one for its rate.
+/// Connects containers to the network `open` and disconnects them, with 16 parallel calls. The
+/// attack is at full strength when the leader refuses a call because of the rate limit.
 pub(super) async fn changing_attachments(target: Target, identity: &Identity) {
     let connect = TlsConnect::new(identity).unwrap();
     for manager in target.managers.iter().cycle() {
@@ -177,7 +177,8 @@ pub(super) async fn changing_attachments(target: Target, identity: &Identity) {
         let mut client = TaskAccessClient::new(channel);
         // Only the leader stores a call.
         if client.set_attachment(attachment(0, "open", false)).await.is_ok() {
-            // Calls for an unknown network need no write. So even a slow disk reaches the limit.
+            // Calls for an unknown network need no disk write. So the attack reaches the rate limit
+            // even if the disk is slow.
             let networks = ["open", "unknown"].into_iter().cycle();
             join_all((0..16).zip(networks).map(|(number, network)| toggle(&target, client.clone(), number, network)))
                 .await;

@@ -252,8 +252,8 @@ fn manager_with_an_old_log_gets_the_missing_entries() {
     fs::remove_dir_all(&state).unwrap();
     copy_directory(&copy, &state);
     swarm.machines[victim].start();
-    // Only a heartbeat of the same leader reveals the loss. If a write or an election adds an entry
-    // first, the victim catches up like any manager that is behind, and logs nothing.
+    // The victim detects its lost entries only from a heartbeat of the old leader. If a write or an
+    // election adds an entry first, the victim just catches up and prints no warning.
     wait_for("the victim to detect the loss, or a new entry", SOON, || {
         let has_detected = swarm.machines[victim].log().contains("lost acknowledged log entries");
         (has_detected || swarm.machines[leader].applied_index() > index).then_some(())

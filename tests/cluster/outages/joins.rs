@@ -30,7 +30,7 @@ fn assert_unchanged(result: CommandResult, machine: &Machine, words: &[&str]) {
 }
 
 #[test]
-fn join_with_an_invalid_token_or_address_fails_with_an_explanation() {
+fn invalid_join_fails_with_an_explanation() {
     if !can_run() {
         return;
     }

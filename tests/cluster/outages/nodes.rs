@@ -121,7 +121,8 @@ fn swarm_survives_an_address_change_of_all_machines() {
         return;
     }
     let mut swarm = Swarm::new(3, 1);
-    // A stopped node counts as down after three seconds. So leave no room for its tasks elsewhere.
+    // A stopped node counts as down after three seconds. Fill all nodes, so that no task can move
+    // to another node.
     let full = ["--replicas", "4", "--replicas-max-per-node", "1", "skep/hello"];
     swarm.machines[0].skep(&[&["service", "create", "--name", "web"], &full[..]].concat()).ok();
     // With a long heartbeat period, no node is reported as lost while the machines start.

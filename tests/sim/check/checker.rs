@@ -50,8 +50,8 @@ pub(crate) struct InvariantChecker {
 }
 
 impl InvariantChecker {
-    /// Checks the objects that a Raft entry has changed. Returns the tasks that have ended
-    /// according to their own node.
+    /// Checks the objects that were changed by a Raft entry. Returns each task whose node has
+    /// reported that the task has ended.
     pub(crate) fn check_entry(&mut self, state: &State, changes: &ChangedObjects) -> Result<Vec<TaskId>, Violation> {
         tasks::invariant_task_count_is_bounded(state)?;
         self.invariant_feature_level_never_falls(state)?;

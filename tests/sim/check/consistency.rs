@@ -154,8 +154,8 @@ fn is_linearizable(operations: &[Operation<'_>], first: Option<StoredSpec>) -> b
     false
 }
 
-/// Returns the calls that can take effect next. Such a call started before the earliest answer to
-/// any remaining call.
+/// Returns the calls that can take effect next. A call qualifies if no other remaining call was
+/// answered before this call started.
 fn next_calls(operations: &[Operation<'_>], applied: &CallSet) -> Vec<usize> {
     let open = || (0..operations.len()).filter(|index| !contains(applied, *index));
     let bound = open().map(|index| operations[index].ended).min().unwrap_or(Micros::MAX);

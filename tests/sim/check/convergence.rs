@@ -142,8 +142,8 @@ fn slot_status(state: &State, service: &Service, tasks: &[&Task]) -> SlotStatus 
         [] => match newest_task(tasks) {
             Some(last) if is_finished(service, last) => SlotStatus::Finished,
             None => SlotStatus::Empty,
-            // A slot of a global service keeps its history while its node needs no task. An
-            // unneeded slot of a replicated service must disappear.
+            // In a global service, an unneeded slot keeps its ended tasks. In a replicated service,
+            // an unneeded slot must disappear.
             Some(last) if last.status.state.is_terminal() && matches!(last.slot, Slot::Node(_)) => SlotStatus::Empty,
             Some(_) => SlotStatus::Unfinished,
         },
@@ -171,8 +171,8 @@ fn runs_on_available_node(state: &State, task: &Task) -> bool {
     is_running(task) && kept
 }
 
-/// Returns whether `min_available` keeps a single writer on its drained node. A single writer must
-/// stop before its successor starts, but `min_available` may not allow this stop.
+/// Returns whether a single-writer task must stay on its drained node because of `min_available`.
+/// Such a task must stop before its successor starts, but `min_available` can forbid this stop.
 fn is_kept_by_minimum(state: &State, service: &Service, task: &Task) -> bool {
     let Mode::Replicated { replicas } = service.spec.mode else { return false };
     let node = task.node.and_then(|node| state.node(node));
@@ -342,8 +342,8 @@ fn invariant_history_is_limited(state: &State) -> Verdict {
             };
             let kept =
                 tasks.len() - tasks.iter().filter(|task| task.desired == DesiredState::Remove).filter(off).count();
-            // One extra task may be kept. It is either the last task of a finished slot, or the
-            // task to which the slot would return if the unfinished update fails.
+            // A slot may keep one extra task in two cases. A finished slot keeps its last task.
+            // During an update, a slot keeps its old task, which is needed if the update fails.
             let is_open = service.update_status.as_ref().is_some_and(|status| status.state != UpdateState::Completed);
             let record = usize::from(is_open || newest_task(&tasks).is_some_and(|last| !last.desired.is_live()));
             if kept > limit.max(live + record) {

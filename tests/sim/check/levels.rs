@@ -22,9 +22,9 @@ impl InvariantChecker {
         violated("feature_level_never_falls", format!("it was {before} and is {now}"))
     }
 
-    /// An old manager must stop before the Raft entry that raises the feature level above its own
-    /// level. Otherwise, it would apply later entries differently than the new managers. The same
-    /// rule holds if an operator installs the old version after the level was raised.
+    /// A manager with the old version must not apply the Raft entry that raises the feature level.
+    /// Otherwise, it would apply later entries differently than the new managers. The rule also
+    /// holds if an operator installs the old version after the level was raised.
     pub(crate) fn invariant_old_managers_stop_before_the_new_level(
         &self,
         version: FeatureLevel,

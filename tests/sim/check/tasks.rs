@@ -24,8 +24,7 @@ pub(crate) struct SeenTask {
 }
 
 impl SeenTask {
-    /// Returns whether the task was running when it was last seen, and the managers have asked it
-    /// to stop since then.
+    /// Returns whether the managers have asked this running task to stop since the previous check.
     fn was_stopped(self, now: &Task) -> bool {
         let is_asked = self.desired.is_live() && now.desired == DesiredState::Shutdown;
         let has_failed = !matches!(now.status.state, TaskState::Running | TaskState::Shutdown);
@@ -123,9 +122,9 @@ impl InvariantChecker {
         Ok(ends && is_reported_by_node(task))
     }
 
-    /// Returns whether the task may run although its slot has another task. There are three cases:
-    /// the update is start-first, the node of the other task is unavailable, or this task replaces
-    /// a task that was allowed as an extra.
+    /// Returns whether the task may run although its slot has another task. This is allowed in
+    /// three cases. The update order is `start-first`. Or the node of the other task is
+    /// unavailable. Or the predecessor of this task was also allowed as a second task.
     fn may_be_extra(&self, state: &State, task: &Task) -> bool {
         let recent = |at: Option<&Micros>| at.is_some_and(|at| self.now - at <= PLAN_AGE_MAX);
         let starts_first = recent(self.start_first_at.get(&task.service));

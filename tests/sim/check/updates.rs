@@ -12,8 +12,8 @@ use super::{InvariantChecker, Verdict, violated};
 /// The slots of a service that an update has stopped.
 #[derive(Debug, Default)]
 pub(super) struct StoppedSlots {
-    /// The slots that have had no running task since the update stopped them. The value is the node
-    /// and the revision of the stopped task.
+    /// The slots in which the update has stopped the old task, and no new task has run yet. The
+    /// value is the node and the revision of the old task.
     down: BTreeMap<Slot, (NodeId, Arc<Revision>)>,
     /// Other slots that started a task with the newest spec while the slots in `down` had no
     /// running task.
@@ -46,10 +46,9 @@ impl InvariantChecker {
     /// A new spec may contain a program that crashes. So an update must not stop more running tasks
     /// than it may replace at once. By default, this is one task.
     ///
-    /// The update may stop the next task once a new task has run for the monitor time, even if that
-    /// new task ends later. So the check runs only when the update stops a task. A slot counts as
-    /// down from the stop of its old task to the start of its new task. A slot does not count in
-    /// these cases:
+    /// The check runs only when the update stops a task. At other times, more slots may be down,
+    /// because a new task can end after its monitor time. A slot is "down" if its old task was
+    /// stopped and its new task has not started yet. These cases are exceptions:
     /// - A new task has failed, and the user has asked the update to go on.
     /// - The old task could not have stayed on its node.
     /// - No node has enough free resources for the new task, because another slot has taken them.
@@ -83,8 +82,8 @@ impl InvariantChecker {
         let most = usize::try_from(service.rollout().parallelism).unwrap_or(usize::MAX);
         let down: Vec<Slot> =
             self.updates.get(&service.id).into_iter().flat_map(|slots| slots.down.keys().copied()).collect();
-        // The stop of a task on a lost node changes nothing. Other slots may still be down from an
-        // earlier update with a higher parallelism.
+        // Fail only if this log entry has added a slot to `down`. The other slots may be down
+        // because of an earlier update with a higher parallelism.
         let has_grown = stopped.iter().any(|task| down.contains(&task.slot));
         if most == 0 || down.len() <= most || !has_grown {
             return Ok(());
@@ -93,8 +92,8 @@ impl InvariantChecker {
         violated("update_respects_its_parallelism", details)
     }
 
-    /// Forgets the slots whose old task could not have stayed on its node, and the slots that
-    /// should not run any more.
+    /// Removes a slot from `down` if the slot needs no task any more, or if its old task had to
+    /// leave its node anyway.
     fn forget_lost_slots(&mut self, state: &State, service: ServiceId) {
         let Some(slots) = self.updates.get_mut(&service) else { return };
         let unavailable = &self.unavailable_at;
@@ -114,7 +113,8 @@ impl StoppedSlots {
         self.down.contains_key(&slot)
     }
 
-    /// Forgets each slot whose node resources were taken by one of the slots in `gained`.
+    /// Removes a slot from `down` if its new task waits for resources that were taken by a slot in
+    /// `gained`.
     fn settle(&mut self, state: &State, service: &Service) {
         if self.gained.is_empty() {
             return;

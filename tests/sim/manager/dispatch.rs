@@ -374,8 +374,8 @@ fn read_message(daemon: &mut ManagerDaemon, ctx: &mut SimContext, conn: ConnId, 
     progress
 }
 
-/// Handles a message of an agent. Returns the progress, and the number of a heartbeat that needs a
-/// confirmation.
+/// Handles a message from an agent. Returns the progress of the session. If the message is a
+/// heartbeat that must be confirmed, also returns the heartbeat's number.
 fn handle_message(
     session: &mut SimSession,
     message: pb::AgentMessage,

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use super::lines::{COUNTDOWN, has_bar};
 use crate::cli::format::units::ellipsis;
 
-/// The indentation of continuation lines. They are needed if a line is too long for the terminal.
+/// The indentation of continuation lines. A line that is too long for the terminal is wrapped into
+/// such lines.
 const INDENT: &str = "     ";
 
 /// Kind of output that the progress is written to.

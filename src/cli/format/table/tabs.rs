@@ -8,8 +8,8 @@ const PADDING: usize = 3;
 
 /// Aligns lines of cells. The last cell of a line is not padded and does not widen its column.
 ///
-/// If a line has fewer cells than the previous line, the missing columns end at this line. If later
-/// lines have these columns again, their widths are calculated separately.
+/// A line that has no cell in a column interrupts that column. The parts of the column above and
+/// below this line get separate widths.
 pub(crate) fn align(lines: &[Vec<String>]) -> String {
     align_with(lines, MIN_WIDTH, PADDING)
 }

@@ -126,8 +126,8 @@ impl<'v> Evaluator<'v> {
         Ok(Flow::Next)
     }
 
-    /// Sets the loop variables of a `range`. With one variable, it gets the current element. With
-    /// two variables, they get the key and the element.
+    /// Sets the loop variables of a `range`. A single variable gets the current element. If there
+    /// are two variables, the first gets the key and the second gets the element.
     fn bind_pair<'t: 'v>(&mut self, pipeline: &'t Pipeline, key: Value, element: &SharedValue<'v>) {
         match pipeline.variables.as_slice() {
             [only] => self.bind(only, element.clone(), pipeline.assigns),

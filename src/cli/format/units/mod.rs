@@ -1,5 +1,5 @@
-//! Reads and formats sizes in bytes, numbers of CPUs, and durations. Also shortens and sorts ids
-//! and names.
+//! Parses and formats byte sizes, CPU counts and durations. Also contains functions that shorten or
+//! sort ids and names.
 //!
 //! *Invariants*: Numbers are parsed exactly, without floats. For example, `0.1` CPU is exactly
 //! 100,000,000 billionths. For durations of at least one millisecond, [`parse_duration`] is the

@@ -29,8 +29,8 @@ pub(super) fn schedule(service: &pb::Service) -> Option<Schedule> {
     service.spec.as_ref()?.job.as_ref()?.schedule.clone()?.try_into().ok()
 }
 
-/// Waits for the run that starts when a job is created or updated. For a scheduled job, no run
-/// starts at that moment, so the command only prints the time of the next run.
+/// Creating or updating a job starts a run. This function waits until that run has ended. A
+/// scheduled job starts no run immediately, so the function only prints the time of the next run.
 ///
 /// # Errors
 /// Same as [`wait_for_run`].
