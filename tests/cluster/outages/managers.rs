@@ -160,7 +160,7 @@ fn whole_swarm_can_restart_in_any_order() {
         wait_for("all ten to be seen running", SOON, || {
             let result =
                 swarm.machines[0].skep(&["service", "ls", "--filter", "name=web", "--format", "{{.Replicas}}"]);
-            (result.code == 0 && result.out.trim() == "10/10").then_some(())
+            (result.code == 0 && result.out.trim() == "10/10 (max 2 per node)").then_some(())
         });
         wait_for_value(&format!("the containers after the order {order:?}"), before.clone(), || pids(&swarm));
         swarm.change(order[0].min(2), &format!("round-{round}"));

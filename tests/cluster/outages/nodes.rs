@@ -139,7 +139,7 @@ fn swarm_survives_an_address_change_of_all_machines() {
     swarm.wait_until("all nodes to be connected", |lines| {
         lines.iter().filter(|line| line.contains(" Ready")).count() == 4 && voters(lines) == 3
     });
-    wait_for_replicas(&swarm.machines[1], "4/4");
+    wait_for_replicas(&swarm.machines[1], "4/4 (max 1 per node)");
     wait_for_value("the containers without a restart", before, || pids(&swarm));
     // The machines must remember the new addresses.
     for machine in &mut swarm.machines {
