@@ -85,7 +85,8 @@ impl Files {
     /// # Errors
     /// If the disk is full.
     pub fn check_room(&self) -> Result<(), AgentError> {
-        let room = rustix::fs::statvfs(&self.dir).map_or(u64::MAX, |disk| disk.f_bfree.saturating_mul(disk.f_frsize));
+        let room = rustix::fs::statvfs(&self.dir)
+            .map_or(u64::MAX, |disk| usable_blocks(disk.f_bfree, disk.f_bavail).saturating_mul(disk.f_frsize));
         let full = || AgentError::Write { path: self.dir.clone(), source: io::Error::from(Errno::NOSPC) };
         if room < ROOM_MIN { Err(full()) } else { Ok(()) }
     }
@@ -229,9 +230,21 @@ pub(crate) fn replace_and_wipe(path: &Path, bytes: &[u8], mode: u32) -> io::Resu
     before.map_or(Ok(()), |before| wipe(&before))
 }
 
+/// Returns how many blocks root can still use. `available` excludes the blocks that are reserved for
+/// root. On ext4, `free` includes up to 4,096 blocks that not even root can use.
+fn usable_blocks(free: u64, available: u64) -> u64 {
+    available.max(free.saturating_sub(4_096))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn full_ext4_disk_has_no_usable_blocks() {
+        assert_eq!([usable_blocks(4_096, 0), usable_blocks(1_310, 0)], [0, 0]);
+        assert_eq!([usable_blocks(5_000, 0), usable_blocks(100, 100)], [904, 100]);
+    }
 
     #[test]
     fn error_message_for_a_damaged_task_list_says_what_to_do() {

@@ -78,8 +78,7 @@ fn template<'a>(value: &'a str, next_lines: &mut impl Iterator<Item = &'a str>) 
     }
 }
 
-/// Returns the replacement for an escape sequence such as `
-/// ` within double quotes.
+/// Returns the replacement for an escape sequence such as `\n` within double quotes.
 fn escape(letter: char) -> Option<&'static str> {
     let meanings = [('n', "\n"), ('r', "\r"), ('t', "\t"), ('\\', "\\"), ('$', "$$")];
     meanings.into_iter().find_map(|(escaped, meaning)| (escaped == letter).then_some(meaning))
