@@ -3,6 +3,7 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use rustix::fs::statfs;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
@@ -66,6 +67,11 @@ fn read(path: &str) -> Result<String, CgroupError> {
 /// Creates a mount namespace that still receives the machine's mounts but does not pass its own
 /// mounts to the machine.
 fn own_namespace() -> io::Result<()> {
+    // Keep the old namespace open. If it were destroyed, `/proc/self/exe` could show a wrong path,
+    // and the runtime could not protect the shim's program.
+    static OLD_NAMESPACE: OnceLock<fs::File> = OnceLock::new();
+    let old = fs::File::open("/proc/thread-self/ns/mnt")?;
+    OLD_NAMESPACE.get_or_init(|| old);
     crate::shim::sys::unshare(UnshareFlags::NEWNS)?;
     Ok(mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::DOWNSTREAM)?)
 }

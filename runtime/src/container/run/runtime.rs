@@ -316,7 +316,7 @@ fn open_shim_program(config: &RuntimeConfig) -> Option<OwnedFd> {
     let program = Path::new(config.shim_command.first()?);
     let program_fd = sys::open_readonly(program);
     if let Err(e) = &program_fd {
-        tracing::warn!(error = %e, "the shim's program cannot be protected from containers: the kernel is older than 5.12");
+        tracing::warn!(error = %e, "the shim's program cannot be protected from containers");
     }
     program_fd.ok()
 }
