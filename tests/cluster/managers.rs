@@ -8,6 +8,11 @@ use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 pub(crate) fn managers(network: &TestNetwork, count: usize) -> Vec<Machine> {
     let first = network.machine();
     first.init();
+    with_more_managers(network, first, count)
+}
+
+/// Lets new managers join `first` until the swarm has `count` managers.
+pub(crate) fn with_more_managers(network: &TestNetwork, first: Machine, count: usize) -> Vec<Machine> {
     let mut all = vec![first];
     for _ in 1..count {
         let next = network.machine();
