@@ -111,7 +111,9 @@ fn ports(ports: &[PortConfig]) -> Result<(), Invalid> {
 fn host_ports(spec: &ServiceSpec) -> Result<(), Invalid> {
     let host = spec.ports.iter().find(|port| port.mode == PublishMode::Host && port.published != 0);
     let Some(PortConfig { published: port, .. }) = host.copied() else { return Ok(()) };
-    match (spec.mode, spec.task.placement.max_replicas_per_node) {
+    // The autoscaler does not validate the spec again, so the spec must be valid at its maximum.
+    let mode = spec.autoscale.as_ref().map_or(spec.mode, |it| Mode::Replicated { replicas: it.max_replicas });
+    match (mode, spec.task.placement.max_replicas_per_node) {
         (Mode::Replicated { replicas }, Some(per_node)) if per_node > 1 && replicas > 1 => {
             Err(Invalid::HostPort { port, replicas, per_node })
         }

@@ -1,5 +1,5 @@
 use skep_proto::model::{
-    Availability, Constraint, ContainerSpec, MinAvailable, NodeRole, Protocol, ServiceName, UpdateConfig,
+    Autoscale, Availability, Constraint, ContainerSpec, MinAvailable, NodeRole, Protocol, ServiceName, UpdateConfig,
 };
 
 use super::*;
@@ -73,6 +73,29 @@ fn duplicate_published_port_is_refused() {
     assert_eq!(check(port(80, ingress), port(80, ingress)), Err(Invalid::PortTwice { port: 80 }));
     assert_eq!(check(port(80, ingress), port(81, host)), Ok(()));
     assert_eq!(check(port(0, ingress), port(0, ingress)), Ok(()), "the allocator chooses two numbers");
+}
+
+#[test]
+fn host_port_is_checked_against_the_maximum_of_the_autoscaler() {
+    let check = |max_replicas: Option<u32>, per_node: u32| {
+        with(|spec| {
+            spec.mode = Mode::Replicated { replicas: 1 };
+            spec.ports = vec![port(8080, PublishMode::Host)];
+            spec.task.placement.max_replicas_per_node = Some(per_node);
+            spec.autoscale = max_replicas.map(|max_replicas| Autoscale {
+                min_replicas: 1,
+                max_replicas,
+                cpu_percent: Some(70),
+                memory_percent: None,
+                metric: None,
+                quiet: Duration::ZERO,
+            });
+        })
+    };
+    assert_eq!(check(Some(8), 3), Err(Invalid::HostPort { port: 8080, replicas: 8, per_node: 3 }));
+    assert_eq!(check(Some(8), 1), Ok(()));
+    assert_eq!(check(Some(1), 3), Ok(()));
+    assert_eq!(check(None, 3), Ok(()));
 }
 
 #[test]
