@@ -22,6 +22,11 @@ pub(crate) struct RolloutChecker {
 }
 
 impl RolloutChecker {
+    /// Returns a service as it was at the last call of [`RolloutChecker::check`].
+    pub(super) fn last_seen(&self, id: ServiceId) -> Option<&Service> {
+        self.last_seen.get(&id).map(Arc::as_ref)
+    }
+
     /// Checks a service that has changed. `replaced` are the running tasks that the update has just
     /// stopped.
     pub(super) fn check(&mut self, state: &State, service: &Arc<Service>, replaced: &[&Task]) -> Verdict {

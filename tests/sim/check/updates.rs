@@ -79,7 +79,7 @@ impl InvariantChecker {
             }
         }
         self.forget_lost_slots(state, service.id);
-        let most = usize::try_from(service.rollout().parallelism).unwrap_or(usize::MAX);
+        let most = usize::try_from(self.parallelism(state, service, &stopped)).unwrap_or(usize::MAX);
         let down: Vec<Slot> =
             self.updates.get(&service.id).into_iter().flat_map(|slots| slots.down.keys().copied()).collect();
         // Fail only if this log entry has added a slot to `down`. The other slots may be down
@@ -90,6 +90,19 @@ impl InvariantChecker {
         }
         let details = format!("{down:?} of {} are down for an update that replaces {most} at once", service.id);
         violated("update_respects_its_parallelism", details)
+    }
+
+    /// Returns the parallelism of the update that has stopped these tasks. One log entry can
+    /// contain a step of an update and then a new spec. The step belongs to the earlier spec.
+    fn parallelism(&self, state: &State, service: &Service, stopped: &[&&Task]) -> u32 {
+        let has_successor = |old: &Task, version: u64| {
+            state.slot(service.id, old.slot).any(|new| new.desired.is_live() && new.spec_version == version)
+        };
+        let earlier = self.rollouts.last_seen(service.id).filter(|before| {
+            before.spec_version != service.spec_version
+                && stopped.iter().all(|old| has_successor(old, before.spec_version))
+        });
+        earlier.unwrap_or(service).rollout().parallelism
     }
 
     /// Removes a slot from `down` if the slot needs no task any more, or if its old task had to
