@@ -144,7 +144,12 @@ impl FakeRegistry {
         let is_read = request.method() == Method::GET || request.method() == Method::HEAD;
         let is_upload = request.uri().path().contains("/blobs/uploads/");
         match self.check(&request) {
-            Err(refusal) => Ok(refusal),
+            Err(refusal) => {
+                // Unread content would make the kernel reset the connection. The client could then
+                // get a write error instead of the refusal.
+                request.into_body().collect().await.map_err(io::Error::other)?;
+                Ok(refusal)
+            }
             Ok(fault) if is_read && !is_upload => Ok(self.answer(&request, fault)),
             Ok(fault) => self.write(request, fault).await,
         }

@@ -27,7 +27,8 @@ impl RealRegistry {
             eprintln!("SKIP: this test needs docker-registry and skopeo");
             return None;
         }
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+        // No other test uses this address, so the port stays free until the registry binds it.
+        let address = TcpListener::bind("127.0.0.2:0").unwrap().local_addr().unwrap().to_string();
         let directory = tempfile::tempdir().unwrap();
         let (config, storage) = (directory.path().join("config.yml"), directory.path().join("storage"));
         let text = format!(
