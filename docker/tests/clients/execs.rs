@@ -39,9 +39,11 @@ fn exec_output_has_frames_if_the_client_expects_them(env: &TestEnv) {
     env.import(IMAGE);
     env.run(&["run", "--detach", "--name", "up", IMAGE, "sleep", "1000"]);
     for (start, expected) in
-        [(r#"{"Tty":false}"#, "\r\n\r\n\u{1}\0\0\0\0\0\0\u{4}hi\r\n"), (r#"{"Tty":true}"#, "\r\n\r\nhi\r\n")]
+        [(r#"{"Tty":false}"#, "\r\n\r\n\u{1}\0\0\0\0\0\0\u{2}hi"), (r#"{"Tty":true}"#, "\r\n\r\nhi")]
     {
-        let created = env.post("/containers/up/exec", r#"{"AttachStdout":true,"Tty":true,"Cmd":["echo","hi"]}"#);
+        // The output has no newline, because a terminal can deliver a newline in a second frame.
+        let exec = r#"{"AttachStdout":true,"Tty":true,"Cmd":["sh","-c","test -t 1 && echo -n hi"]}"#;
+        let created = env.post("/containers/up/exec", exec);
         let (_, id) = created.split_once("{\"Id\":\"").unwrap_or_else(|| panic!("{created}"));
         let answer = env.post(&format!("/exec/{}/start", &id[..64]), start);
         assert!(answer.ends_with(expected), "{answer:?}");
