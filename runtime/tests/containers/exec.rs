@@ -1,7 +1,6 @@
 //! Tests exec programs, which a user starts in a running container.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use skep_runtime::container::{ExecSpec, RunningExec, StreamSelection, TerminalSize};
 use skep_runtime::{ContainerSpec, Runtime, RuntimeError};
@@ -358,10 +357,9 @@ fn exec_programs_end_when_their_container_ends() {
             wait_for("the output of the program", || std::path::Path::new(&mark).exists());
             execs.push(exec);
         }
-        let begun = std::time::Instant::now();
         runtime.signal(&id("a"), 9).await.unwrap();
-        assert_eq!(runtime.wait(&id("a")).await.unwrap().code, 137);
-        assert!(begun.elapsed() < Duration::from_secs(5));
+        let exit = tokio::time::timeout(PATIENCE, runtime.wait(&id("a"))).await.unwrap().unwrap();
+        assert_eq!((exit.code, exit.error), (137, None));
         for mut exec in execs {
             assert_eq!(exit_code(&mut exec).await, 137);
             assert_eq!(read_all(exec.streams.stdout.take()).await, "x\n");

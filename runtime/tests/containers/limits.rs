@@ -37,7 +37,7 @@ fn program_is_killed_if_it_exceeds_the_memory_limit() {
 fn program_cannot_fork_if_the_process_limit_is_reached() {
     with_env(async |env| {
         let runtime = env.open().await;
-        let mut spec = shell("for i in 1 2 3 4 5 6 7 8; do sleep 5 & done; echo all");
+        let mut spec = shell("for i in 1 2 3 4 5 6 7 8; do sleep 1000 & done; echo all");
         spec.resources = Resources { pids: 4, ..Resources::default() };
         let (exit, output) = run(&runtime, "a", spec).await;
         assert!(exit.code != 0 && output.contains("can't fork"), "{exit:?} {output}");

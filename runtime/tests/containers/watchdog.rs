@@ -24,7 +24,7 @@ pub(crate) const TESTS: &[Test] = &[
 const REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Timeout of the watchdog. A program must be able to start within this time on a busy machine.
-const SHORT: Duration = Duration::from_secs(4);
+const SHORT: Duration = Duration::from_secs(10);
 
 fn with_watchdog(script: &str, after: Duration, grace: Duration) -> ContainerSpec {
     ContainerSpec { watchdog: Some(Watchdog { after, grace }), ..shell(script) }
@@ -33,11 +33,13 @@ fn with_watchdog(script: &str, after: Duration, grace: Duration) -> ContainerSpe
 fn container_with_expired_watchdog_is_not_started() {
     with_env(async |env| {
         let runtime = env.open().await;
-        runtime.create(id("a"), with_watchdog("true", SHORT, SHORT)).await.unwrap();
+        // The timeout must be shorter than the uptime, also in a new virtual machine.
+        let after = Duration::from_secs(1);
+        runtime.create(id("a"), with_watchdog("true", after, SHORT)).await.unwrap();
         let refused = runtime.start(&id("a")).await.unwrap_err().to_string();
         assert!(refused.contains("watchdog"), "{refused}");
         assert_eq!(runtime.inspect(&id("a")).unwrap().status, ContainerStatus::Created);
-        runtime.refresh_watchdog(uptime().saturating_sub(SHORT)).unwrap();
+        runtime.refresh_watchdog(uptime().saturating_sub(after)).unwrap();
         assert!(runtime.start(&id("a")).await.is_err(), "the last refresh is too old");
         runtime.refresh_watchdog(uptime() + Duration::from_secs(60)).unwrap();
         runtime.start(&id("a")).await.unwrap();
@@ -57,7 +59,7 @@ fn expired_watchdog_sends_the_stop_signal() {
         let exit = runtime.wait(&id("a")).await.unwrap();
         assert!(uptime() >= refreshed + SHORT, "the watchdog must not stop it earlier");
         assert_eq!(exit.code, 5);
-        assert_eq!(exit.error.as_deref(), Some("the daemon did not refresh the container's watchdog for 4 s"));
+        assert_eq!(exit.error.as_deref(), Some("the daemon did not refresh the container's watchdog for 10 s"));
     });
 }
 
@@ -89,12 +91,11 @@ fn watchdog_stops_the_container_if_the_daemon_has_ended() {
 fn refreshed_watchdog_does_not_stop_the_container() {
     with_env(async |env| {
         let runtime = env.open().await;
-        let after = Duration::from_secs(5);
-        runtime.create(id("a"), with_watchdog("sleep 1000", after, Duration::ZERO)).await.unwrap();
+        runtime.create(id("a"), with_watchdog("sleep 1000", SHORT, Duration::ZERO)).await.unwrap();
         runtime.refresh_watchdog(uptime()).unwrap();
         runtime.start(&id("a")).await.unwrap();
         let started_at = uptime();
-        while uptime() < started_at + after + Duration::from_secs(1) {
+        while uptime() < started_at + SHORT + Duration::from_secs(1) {
             runtime.refresh_watchdog(uptime()).unwrap();
             tokio::time::sleep(REFRESH_INTERVAL).await;
         }

@@ -2,15 +2,14 @@
 //! SCTP ports.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
-use std::time::Duration;
 
 use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto};
 use skep_runtime::network::NetworkError;
 use skep_runtime::{Protocol, PublishedPort};
 
 use crate::support::{
-    Container, Netns, call_tcp, call_udp, count_answers, enter_test_machine, enter_test_machine_alone, network,
-    probe_udp, run, tcp, udp, wait_for,
+    Container, Netns, REPLY_TIMEOUT, call_tcp, call_udp, count_answers, enter_test_machine, enter_test_machine_alone,
+    network, probe_udp, run, tcp, udp, wait_for,
 };
 use crate::{GATEWAY, HOST, LOCALHOST, pair};
 
@@ -150,7 +149,7 @@ fn published_ports_answer_over_ipv6() {
     neighbour.inside(|| {
         for address in [HOST6, SECOND6] {
             let client = UdpSocket::bind("[::]:0").unwrap();
-            client.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+            client.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
             client.connect(SocketAddr::new(address.into(), 8080)).unwrap();
             let answers = [(); 3].map(|()| {
                 client.send(b"?").unwrap();

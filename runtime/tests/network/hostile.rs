@@ -1,9 +1,10 @@
 //! Tests that containers and neighbour machines cannot attack this machine or other containers.
 
 use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
-use std::time::Duration;
 
-use crate::support::{Container, Netns, call_tcp, enter_test_machine, network, run, send_frame, serve, tcp, wait_for};
+use crate::support::{
+    Container, Netns, REPLY_TIMEOUT, call_tcp, enter_test_machine, network, run, send_frame, serve, tcp, wait_for,
+};
 use crate::{GATEWAY, HOST, OUTSIDE};
 
 const BEYOND: Ipv4Addr = Ipv4Addr::new(192, 168, 78, 2);
@@ -58,8 +59,11 @@ fn router_advertisements_of_containers_are_ignored() {
     // packets.
     run("echo 2 > /proc/sys/net/ipv6/conf/default/accept_ra");
     let neighbour = Netns::outside();
-    neighbour.inside(|| send_frame(&router_advertisement()));
-    wait_for("a route from a neighbour", || run("ip -6 route show default").contains("out77"));
+    // The kernel activates a new link in the background, and drops earlier frames.
+    wait_for("a route from a neighbour", || {
+        neighbour.inside(|| send_frame(&router_advertisement()));
+        run("ip -6 route show default").contains("out77")
+    });
     run("ip link del out77");
     let network = network();
     let (a, b) = (Container::start(&network, "a"), Container::start(&network, "b"));
@@ -85,7 +89,7 @@ fn containers_cannot_forge_their_source_address() {
     let own = a.lease.address.octets();
     let hardware = [2, b'S', own[0], own[1], own[2], own[3]];
     let service = UdpSocket::bind("0.0.0.0:81").unwrap();
-    service.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    service.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
     for source in ["127.0.0.1", "127.0.0.2", "10.99.0.1", "192.168.77.9", "224.0.0.1", "255.255.255.255"] {
         a.netns.inside(|| send_frame(&datagram(hardware, source.parse().unwrap())));
     }
@@ -111,7 +115,7 @@ fn container_cannot_use_the_address_of_another_container() {
         [2, b'S', w, x, y, z]
     };
     let service = UdpSocket::bind("0.0.0.0:81").unwrap();
-    service.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    service.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
     for _ in 0..2 {
         a.netns.inside(|| {
             send_frame(&datagram(hardware(&a), b.lease.address));

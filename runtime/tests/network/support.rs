@@ -16,8 +16,11 @@ use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, bind, send, 
 use skep_runtime::network::{Lease, Network, NetworkConfig};
 use skep_runtime::{ContainerId, Protocol, PublishedPort};
 
-/// Maximum time for a connection attempt, and for a reply.
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time for a connection attempt. It is short, because some tests expect dropped packets.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Maximum time for a reply. It is long, because the server's thread may have to wait for a CPU.
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Every test holds this lock. A test that must run alone holds it for writing.
 static TESTS: RwLock<()> = RwLock::new(());
@@ -200,8 +203,8 @@ pub(crate) fn call_tcp(address: impl Into<IpAddr>, port: u16) -> Option<String> 
 
 /// Connects and returns the name of the server and the open connection.
 pub(crate) fn open(address: impl Into<IpAddr>, port: u16) -> Option<(String, TcpStream)> {
-    let mut stream = TcpStream::connect_timeout(&SocketAddr::new(address.into(), port), TIMEOUT).ok()?;
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let mut stream = TcpStream::connect_timeout(&SocketAddr::new(address.into(), port), CONNECT_TIMEOUT).ok()?;
+    stream.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
     Some((read_name(&mut stream)?, stream))
 }
 

@@ -2,8 +2,8 @@
 #![expect(clippy::disallowed_methods, reason = "a test: opens its network namespace")]
 
 use std::fs::File;
-use std::process::{Command, Stdio};
 
+use nix::sched::{CloneFlags, unshare};
 use simple_dns::TYPE;
 use tokio::net::TcpSocket;
 
@@ -19,12 +19,12 @@ const BOUND: Duration = Duration::from_secs(60);
 
 /// Creates a network namespace whose loopback interface is up.
 fn new_namespace() -> File {
-    let mut command = Command::new("unshare");
-    command.args(["--net", "sh", "-c", "echo && exec cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = command.spawn().unwrap();
-    io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).expect("this test needs root");
-    let namespace = File::open(format!("/proc/{}/ns/net", child.id())).unwrap();
-    child.wait().unwrap();
+    // A child process would briefly hold the locks and pipes of other tests, so a thread does this.
+    let create = || {
+        unshare(CloneFlags::CLONE_NEWNET).expect("this test needs root");
+        File::open("/proc/thread-self/ns/net").unwrap()
+    };
+    let namespace = std::thread::spawn(create).join().unwrap();
     in_namespace(namespace.as_fd(), crate::network::switch_on_loopback).unwrap();
     namespace
 }
