@@ -51,7 +51,8 @@ macro_rules! forward {
     };
 }
 
-// The methods are not inlined, because each allocation in the program would get a copy of both calls.
+// The methods are not inlined, because inlining would copy the calls to both allocators into every
+// place that allocates.
 // SAFETY: all calls of one process go to the same allocator.
 unsafe impl GlobalAlloc for Allocator {
     #[inline(never)]

@@ -29,8 +29,8 @@ const REPLICAS_MAX: usize = 10_000;
 /// a busy machine. It is also longer than the interval at which the manager checks all objects.
 const PROGRESS_TIME_MAX: Duration = Duration::from_secs(90);
 
-/// After each count of nodes or tasks, the program pauses. The pause lasts at least the duration of
-/// the count multiplied by this factor. So counting uses at most 5% of the manager's time.
+/// The program pauses after it has counted the nodes or tasks. The pause is at least this many
+/// times longer than the counting. So counting uses at most 5% of the manager's time.
 const PAUSE_FACTOR: u32 = 20;
 
 /// Resource usage of both processes at one time.

@@ -27,7 +27,7 @@ use crate::error::ApiError;
 /// is appended.
 const CANNOT_EXECUTE: &str = "failed to create task for container: failed to create shim task: OCI runtime create failed: runc create failed: unable to start container process";
 
-/// Returns the answer to an error for which Docker has no message.
+/// Converts an error that has no equivalent message in Docker.
 fn other(status: StatusCode, error: &(dyn Error + 'static)) -> ApiError {
     ApiError::new(status, format!("failed to {}", chain(error)))
 }

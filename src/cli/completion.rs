@@ -99,8 +99,8 @@ pub(crate) async fn complete(flags: &CompleteFlags) -> anyhow::Result<Exit> {
     Ok(if completions.is_file { Exit::Failed } else { Exit::Done })
 }
 
-/// Joins the words that bash has split into pieces. Also returns the byte offset at which the last
-/// piece begins in the last word. The offset is needed because bash replaces only the last piece.
+/// Joins the pieces from bash into whole words. Also returns the byte offset of the last piece
+/// within the last word. The offset is needed because bash replaces only the last piece.
 fn joined(pieces: &[String]) -> (Vec<String>, usize) {
     let (mut words, mut goes_on, mut shown_from) = (Vec::<String>::new(), false, 0);
     for piece in pieces {

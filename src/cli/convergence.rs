@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn command_ignores_convergence_of_an_older_spec_version() {
+    fn wait_continues_if_only_an_older_version_has_converged() {
         let converged = pb::ServiceProgress { converged: true, spec_version: 2, ..Default::default() };
         assert!(target(2, false).is_met(&converged) && target(1, false).is_met(&converged));
         assert!(!target(3, false).is_met(&converged));
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_message_contains_task_and_cause_and_advice() {
+    fn failure_message_explains_why_the_task_failed() {
         let mut failed = progress();
         assert_eq!(failure_message(&failed, &target(2, false)), None);
         let failure = slot(3, pb::TaskState::Failed, "it ended after 1.0s: task: non-zero exit (1)");

@@ -135,7 +135,7 @@ impl<T> Tail<T> {
     }
 }
 
-/// Returns the output stream on which a log line is printed.
+/// Returns standard error if `stderr` is true, and standard output otherwise.
 pub(crate) fn sink(stderr: bool) -> Sink {
     if stderr { Sink::Err } else { Sink::Out }
 }
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn tail_option_keeps_the_last_lines_and_all_new_lines() {
+    fn line_limit_drops_only_old_log_lines() {
         let kept = |new_from| {
             let mut tail = Tail::new(2, new_from);
             (1..=5).for_each(|at| tail.push(at, at));

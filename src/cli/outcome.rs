@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_code_3_is_returned_only_for_rolled_back_versions() {
+    fn rolled_back_version_has_its_own_exit_code() {
         let done = rolled_back(pb::UpdateState::RollbackCompleted);
         let exits = [2, 3, 4, 5].map(|version| ending(&done, version).map(|(exit, _)| exit));
         assert_eq!(exits, [None, Some(Exit::RolledBack), Some(Exit::RolledBack), None]);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_fails_if_the_requested_version_is_not_running() {
+    fn command_fails_if_the_requested_version_cannot_run() {
         let failure = Some(pb::SlotProgress::default());
         let plain = |update: pb::UpdateState| pb::ServiceProgress {
             spec_version: 4,

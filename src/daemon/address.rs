@@ -140,7 +140,8 @@ fn parse_advertised(asked: &str, port: u16, candidates: &[AddressCandidate]) -> 
     Ok(SocketAddr::new(found.address, port))
 }
 
-/// Refuses port 0, and addresses that do not belong to exactly one machine.
+/// Returns an error if other nodes cannot connect to `address`: its port is 0, or it is a wildcard,
+/// multicast or broadcast address.
 fn require_reachable(asked: &str, address: SocketAddr) -> anyhow::Result<SocketAddr> {
     let broadcast = address.ip() == IpAddr::from([255, 255, 255, 255]);
     if address.ip().is_unspecified() || address.ip().is_multicast() || broadcast {
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn single_usable_address_is_advertised() {
+    fn node_advertises_its_only_usable_address() {
         let one = [candidate("lo", "127.0.0.1"), candidate("eth0", "10.0.0.5"), candidate("eth0", "fe80::1")];
         assert_eq!(advertise("", any(), &one).unwrap().to_string(), "10.0.0.5:2377");
     }
@@ -257,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn advertised_interface_or_address_can_include_a_port() {
+    fn advertised_address_can_include_a_port() {
         let one = [candidate("eth0", "10.0.0.5")];
         assert_eq!(advertise("eth0", any(), &one).unwrap().to_string(), "10.0.0.5:2377");
         assert_eq!(advertise("eth0:2400", any(), &one).unwrap().to_string(), "10.0.0.5:2400");

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn swarm_file_can_be_written_and_read_and_removed() {
+    fn swarm_settings_are_stored_in_a_file() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read_swarm(dir.path()).unwrap(), None);
         write_swarm(dir.path(), &swarm()).unwrap();

@@ -70,9 +70,9 @@ pub(crate) struct DockerServer {
     _tasks: Vec<AbortOnDropHandle<()>>,
 }
 
-/// Returns a sender, and the handler for tunnel connections to tasks. The agent needs the handler
-/// before the Docker API exists. The caller sends the Docker API through the sender later. Until
-/// then, tunnel connections wait.
+/// Creates the handler for tunnel connections to tasks. The agent needs this handler before the
+/// Docker API exists. So the function also returns a sender, through which the caller provides the
+/// Docker API later. Until then, tunnel connections wait.
 pub(super) fn guest_api(mesh: Mesh) -> (watch::Sender<Option<DockerApi>>, GuestApi) {
     let (sender, receiver) = watch::channel(None::<DockerApi>);
     let api = GuestApi(Arc::new(move |stream: UnixStream, offer: pb::TunnelOffer| {

@@ -143,7 +143,8 @@ fn object_summary(object: &Object) -> ObjectSummary {
     ObjectSummary { name: object.spec.name.to_string(), version: object.meta.version, values: Vec::new() }
 }
 
-/// Returns the action and the attributes of the event for a change, or `None` if nothing changed.
+/// Compares the old and the new summary of an object. Returns the action and the attributes of the
+/// resulting event, or `None` if nothing changed.
 fn event(old: Option<&ObjectSummary>, new: Option<&ObjectSummary>) -> Option<(&'static str, BTreeMap<String, String>)> {
     let mut attributes = BTreeMap::from([("name".to_owned(), new.or(old)?.name.clone())]);
     let action = match (old, new) {

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stopping_server_tells_a_keep_alive_client_to_connect_again() {
+    async fn keep_alive_client_is_told_to_reconnect_during_shutdown() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let (mut client, server) =
             (TcpStream::connect(listener.local_addr().unwrap()).await.unwrap(), Server::default());

@@ -12,7 +12,7 @@ use crate::daemon::disk;
 /// State of the directories before `skep up` ran.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ExistingNode {
-    /// Whether a daemon was running. This daemon was not part of a swarm.
+    /// Whether a daemon was already running before `skep up`. That daemon was not part of a swarm.
     pub daemon: bool,
     /// Whether the data directory contained files, for example the images of a daemon.
     pub data: bool,

@@ -87,7 +87,7 @@ fn configs_and_secrets_have_separate_lists() {
 }
 
 #[test]
-fn inspect_command_shows_the_data_of_configs_but_not_of_secrets() {
+fn inspection_hides_only_the_data_of_secrets() {
     let fake = daemon_with_objects();
     let spec = |line: &str| serde_json::from_str::<Value>(&fake.run(line).out).unwrap()[0]["Spec"].clone();
     let config = json!({"Name": "site.conf", "Labels": {"app": "web"}, "Data": "bGlzdGVuIDgwOw=="});

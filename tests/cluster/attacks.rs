@@ -33,7 +33,7 @@ const GROWTH_MAX: u64 = 64 << 20;
 /// reach it.
 const FILES: usize = 2_048;
 
-/// An answer within this time always counts as fast. The time is long, because attackers and
+/// A response time below this limit is always acceptable. The limit is high, because attackers and
 /// managers share the processors of one machine.
 const QUICK: Duration = Duration::from_secs(1);
 

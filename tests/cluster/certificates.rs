@@ -150,9 +150,9 @@ fn swarm_with_expired_certificates_recovers_by_itself() {
     manager.skep(&["service", "scale", "web=6"]).ok();
 }
 
-/// Creates three managers with the default election timeout. A manager learns that its certificate
-/// is refused from its requests for votes, and not every request shows the reason. With the long
-/// timeout of the other tests, the manager would send too few requests.
+/// Creates three managers with the default election timeout. A manager notices that its certificate
+/// is refused when it asks for votes, but not every refusal shows the reason. With the long timeout
+/// of the other tests, the manager would ask too rarely.
 fn managers_with_default_timing(network: &TestNetwork) -> Vec<Machine> {
     let first = network.machine();
     first.skep(&["swarm", "init", "--advertise-addr", &first.address, "--raft-election", "1s"]).ok();

@@ -51,7 +51,7 @@ fn docker_update(machine: &Machine, arguments: &str) -> CommandResult {
 }
 
 #[test]
-fn docker_command_creates_and_changes_a_swarm() {
+fn docker_client_can_manage_a_swarm() {
     if !can_run() {
         return;
     }
@@ -85,7 +85,7 @@ fn docker_command_creates_and_changes_a_swarm() {
 }
 
 #[test]
-fn docker_stack_deploy_replaces_tasks_only_after_a_change() {
+fn docker_client_can_deploy_a_stack() {
     if !can_run() {
         return;
     }

@@ -139,7 +139,7 @@ fn every_command_works_on_every_manager() {
 }
 
 #[test]
-fn tasks_and_log_streams_survive_a_kill_of_the_leader() {
+fn killing_the_leader_does_not_interrupt_a_service() {
     if !can_run() {
         return;
     }
@@ -180,7 +180,7 @@ fn tasks_and_log_streams_survive_a_kill_of_the_leader() {
 }
 
 #[test]
-fn error_about_a_lost_quorum_contains_the_missing_managers() {
+fn quorum_error_shows_which_managers_are_missing() {
     if !can_run() {
         return;
     }

@@ -17,8 +17,8 @@ use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 enum KillTime {
     /// As soon as this file exists.
     FileExists(&'static str),
-    /// When this delay has passed since the daemon created `join.json`. The managers are then
-    /// handling the join request.
+    /// The daemon is killed this long after it has created `join.json`. At that time, the managers
+    /// are handling the join request.
     After(Duration),
 }
 
@@ -137,7 +137,7 @@ fn manager_finishes_an_interrupted_join_after_a_restart() {
 }
 
 #[test]
-fn join_is_atomic_across_a_power_failure() {
+fn power_failure_never_causes_a_partial_join() {
     if !can_run() {
         return;
     }

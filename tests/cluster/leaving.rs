@@ -62,7 +62,7 @@ fn down_command_keeps_a_manually_started_daemon() {
 }
 
 #[test]
-fn restore_needs_force_while_the_old_managers_are_running() {
+fn restore_is_refused_while_the_old_managers_are_running() {
     if !can_run() {
         return;
     }
@@ -111,7 +111,7 @@ fn dead_manager_can_be_removed_without_a_demotion() {
 }
 
 #[test]
-fn leaving_by_force_warns_about_the_lost_quorum() {
+fn user_is_warned_if_leaving_breaks_the_quorum() {
     if !can_run() {
         return;
     }

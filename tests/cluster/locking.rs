@@ -142,7 +142,7 @@ fn all_logs(machines: &[&Machine]) -> Vec<String> {
 }
 
 #[test]
-fn old_unlock_key_unlocks_a_manager_that_missed_the_rotation() {
+fn manager_accepts_the_old_key_after_a_missed_key_rotation() {
     if !can_run() {
         return;
     }

@@ -159,7 +159,7 @@ fn disconnected_leader_returns_as_a_follower() {
 }
 
 #[test]
-fn nodes_can_be_promoted_and_demoted_and_removed() {
+fn role_of_a_node_can_be_changed() {
     if !can_run() {
         return;
     }

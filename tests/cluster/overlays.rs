@@ -38,7 +38,7 @@ fn resolve(machine: &Machine, service: &str, name: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn services_are_reachable_across_nodes_by_name_and_published_port() {
+fn services_are_reachable_from_other_nodes() {
     if !can_run() {
         return;
     }

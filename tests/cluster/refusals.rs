@@ -4,7 +4,7 @@
 use crate::support::{TestNetwork, can_run};
 
 #[test]
-fn invalid_service_options_are_refused_with_one_sentence() {
+fn invalid_service_options_are_refused() {
     if !can_run() {
         return;
     }
@@ -40,7 +40,7 @@ fn invalid_service_options_are_refused_with_one_sentence() {
 }
 
 #[test]
-fn error_contains_the_conflicting_port() {
+fn port_conflict_is_reported_with_the_port_number() {
     if !can_run() {
         return;
     }

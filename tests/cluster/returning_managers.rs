@@ -24,7 +24,7 @@ fn wait_until_back(machine: &Machine, at: &Machine, managers: usize) {
 }
 
 #[test]
-fn manager_rejoins_after_missing_its_demotion_and_promotion() {
+fn manager_rejoins_after_missing_two_role_changes() {
     if !can_run() {
         return;
     }
@@ -74,7 +74,7 @@ fn old_managers_join_a_restored_swarm() {
 }
 
 #[test]
-fn old_managers_join_a_forced_new_cluster_at_another_address() {
+fn old_managers_find_the_recovered_cluster_at_a_new_address() {
     if !can_run() {
         return;
     }

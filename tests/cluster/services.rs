@@ -3,7 +3,7 @@
 use crate::support::{SOON, TestNetwork, can_run, wait_for, wait_for_value};
 
 #[test]
-fn service_can_be_created_and_scaled_and_removed() {
+fn basic_service_commands_work() {
     if !can_run() {
         return;
     }

@@ -27,7 +27,7 @@ fn stack(machine: &Machine, (verb, example): (&str, &str), services: [&str; 2], 
 }
 
 #[test]
-fn shop_example_can_be_deployed_in_order_and_removed() {
+fn example_stack_for_a_shop_works() {
     if !can_run() {
         return;
     }

@@ -20,7 +20,7 @@ fn wait_for_state(machine: &Machine, service: &str, state: &str) -> String {
 }
 
 #[test]
-fn remote_task_supports_secrets_and_exec() {
+fn secrets_are_readable_in_a_task_on_another_node() {
     if !can_run() {
         return;
     }

@@ -47,7 +47,7 @@ fn invalid_token_is_refused_with_an_explanation() {
 }
 
 #[test]
-fn join_with_a_wrong_address_does_not_use_up_the_token() {
+fn token_stays_valid_after_a_join_with_a_wrong_address() {
     if !can_run() {
         return;
     }

@@ -43,7 +43,7 @@ fn files(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn leaving_machine_removes_all_traces_of_the_swarm() {
+fn machine_is_clean_after_leaving_the_swarm() {
     if !can_run() {
         return;
     }
@@ -65,7 +65,7 @@ fn leaving_machine_removes_all_traces_of_the_swarm() {
 }
 
 #[test]
-fn removal_of_a_service_deletes_all_its_files_and_mounts() {
+fn no_files_remain_after_a_service_is_removed() {
     if !can_run() {
         return;
     }

@@ -6,8 +6,8 @@ use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 /// A program that runs until it is stopped.
 const LOOP: &str = "trap exit TERM; while :; do sleep 0.2; done";
 
-/// With this monitor time, a failure counts even if the node reports it late. A command returns at
-/// the first failure.
+/// A long monitor time, so that a failure counts even if the node reports it late. The test does
+/// not wait this long, because a command returns at the first failure.
 const LONG_MONITOR: &str = "--update-monitor=1h";
 
 /// Creates a swarm of one machine with the image `box`.
@@ -76,7 +76,7 @@ fn update_to_a_crashing_program_is_paused() {
 }
 
 #[test]
-fn port_conflict_makes_an_update_stop_the_old_task_first() {
+fn old_task_is_stopped_first_if_the_ports_conflict() {
     if !can_run() {
         return;
     }
@@ -112,7 +112,7 @@ fn unschedulable_task_does_not_block_the_update_of_other_tasks() {
 
 /// Swarm rule 48.
 #[test]
-fn node_chooses_an_unspecified_host_port() {
+fn missing_host_port_is_chosen_by_the_node() {
     if !can_run() {
         return;
     }
@@ -139,7 +139,7 @@ fn node_chooses_an_unspecified_host_port() {
 }
 
 #[test]
-fn power_loss_does_not_use_up_a_restart_attempt() {
+fn power_loss_does_not_count_as_a_restart_attempt() {
     if !can_run() {
         return;
     }

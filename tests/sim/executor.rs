@@ -154,8 +154,8 @@ impl FakeExecutor {
         }
     }
 
-    /// Finishes an executor step and returns its result. Returns `None` if the agent that began the
-    /// step has ended.
+    /// Finishes an executor step and returns its result. Returns `None` if the step was dropped
+    /// because the agent's process ended.
     pub(crate) fn finish_step(&mut self, ctx: &mut SimContext, step: u64) -> Option<(TaskId, TaskInput, StepOutcome)> {
         let (task, step) = self.steps.remove(&step)?;
         let failed = ctx.rng.chance(ctx.faults.step_failures);
@@ -261,8 +261,8 @@ impl FakeExecutor {
         self.report_exit(ctx, task);
     }
 
-    /// Simulates the end of the agent's process. Each running executor step is randomly either
-    /// finished or dropped. Returns the tasks that were started by the finished steps.
+    /// Simulates the end of the agent's process. Each unfinished executor step is either completed
+    /// or dropped, at random. If a completed step starts a task, the id of that task is returned.
     pub(crate) fn stop_daemon(&mut self, ctx: &mut SimContext) -> Vec<TaskId> {
         self.awaited.clear();
         let steps: Vec<u64> = self.steps.keys().copied().collect();

@@ -91,9 +91,9 @@ pub(crate) enum SimEvent {
     ExitReported(usize, u32, TaskId),
     /// The program of a task exits by itself. Fields: agent, task.
     ProgramExit(usize, TaskId),
-    /// The next packet of a connection reaches this side.
+    /// The next packet of a connection arrives at the given side.
     PacketArrived(ConnId, Side),
-    /// This side notices that the connection is broken.
+    /// One side of a connection notices that the connection is broken.
     ConnectionLost(ConnId, Side),
     /// A loop of the leader runs. Fields: manager, term, loop.
     RunLoop(usize, u64, LeaderLoop),

@@ -185,7 +185,7 @@ impl Simulation {
         }
     }
 
-    /// Reports to the sender of a snapshot whether it has arrived.
+    /// Tells the sender of a snapshot whether the snapshot has arrived.
     fn report_snapshot_result(&mut self, packet: &RaftPacket, arrives: bool) {
         if let Some(from) = manager_index(packet.from).filter(|_| packet.has_snapshot()) {
             self.managers[from].send_to_raft(&mut self.ctx, RaftInput::SnapshotSent(packet.to, arrives), false);

@@ -66,7 +66,7 @@ pub(crate) struct SimRaftThread {
     /// accepts writes.
     read_only: Option<Leadership>,
     pending: Vec<PendingProposal>,
-    /// An unfinished change of the members, and the term whose membership loop requested it.
+    /// An unfinished change of the Raft members, with the term in which the change was requested.
     open_change: Option<(TermId, oneshot::Receiver<Result<(), ChangeError>>)>,
 }
 
@@ -92,7 +92,8 @@ impl SimRaftThread {
         }
     }
 
-    /// Adds a proposal. If `this_term_only` is set, it is valid only in this term.
+    /// Adds a proposal. If `this_term_only` is set, the proposal is valid only in the term
+    /// `term_id`.
     pub(crate) fn propose(
         &mut self,
         owner: ProposalOwner,
@@ -133,7 +134,7 @@ impl SimRaftThread {
         RaftRound { results: self.take_results(), ..RaftRound::default() }
     }
 
-    /// Runs a round. `write_time` is the time that the disk needed for it.
+    /// Runs a round of the Raft thread. `write_time` is the disk latency of this round.
     pub(crate) fn run_round(&mut self, now: Micros, write_time: Micros, crash: Option<CrashPoint>) -> RaftRound {
         let mut packets = Vec::new();
         let inputs = std::mem::take(&mut self.inputs);

@@ -216,7 +216,7 @@ impl Simulation {
         violated("run_terminates", format!("{} events, but the run has not ended", self.events))
     }
 
-    /// Checks the invariants that concern the observed actions of an agent.
+    /// Checks the invariants for each action of an agent, such as the start of a task.
     pub(crate) fn check_observations(&mut self, agent: usize, observations: Vec<Observation>) {
         let node = self.agents[agent].node;
         for observation in observations {

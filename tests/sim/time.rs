@@ -45,8 +45,8 @@ pub(crate) fn timer_time(now: Micros, here: Moment, at: Moment) -> Micros {
     now + micros(at.since(here)) + MS
 }
 
-/// Converts a duration to microseconds. The result has an upper limit, which is later than the end
-/// of every run.
+/// Converts a duration to microseconds. A very long duration is capped, but is still longer than
+/// any simulation run.
 pub(crate) fn micros(span: Duration) -> Micros {
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX >> 8).min(u64::MAX >> 8)
 }

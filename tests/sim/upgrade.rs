@@ -20,8 +20,8 @@ use super::time::{MS, Micros, SECOND};
 /// The newest feature level that the old version supports.
 pub(super) const OLD: FeatureLevel = FeatureLevel(NEWEST.0 - 1);
 
-/// Maximum time until a manager notices the end of another manager's process, if the link between
-/// them is cut.
+/// Maximum time that a manager needs to notice that another manager has stopped, if the link
+/// between the two is cut.
 const NOTICE_MAX: Micros = 5 * SECOND;
 
 /// Maximum time until the operator upgrades a manager that is too old.
@@ -139,8 +139,8 @@ impl Simulation {
         true
     }
 
-    /// Tells all other managers that the process of a manager has ended. If a link is cut, the news
-    /// arrives later, perhaps after the manager has restarted and reconnected.
+    /// Tells all other managers that the process of a manager has ended. Over a cut link, this
+    /// notification arrives late, perhaps after the manager has restarted and reconnected.
     pub(super) fn end_streams_of(&mut self, manager: usize, incarnation: u32) {
         for other in (0..self.managers.len()).filter(|index| *index != manager) {
             if self.ctx.net.is_cut_between(manager, other, self.ctx.now) {

@@ -54,7 +54,7 @@ pub(crate) struct User {
     has_jobs: bool,
     /// All API calls, by their number.
     pub(crate) calls: BTreeMap<u64, ApiCall>,
-    /// The numbers of the calls whose change a manager has proposed.
+    /// The numbers of the API calls for which a manager has proposed a change.
     pub(crate) proposed: BTreeSet<u64>,
     /// The specs at the start of the simulation.
     pub(crate) initial_specs: ClusterSpecs,

@@ -445,8 +445,8 @@ impl Machine {
         self.wait_until_ready(manager);
     }
 
-    /// Waits until `manager` lists this machine as ready. A join returns a moment earlier, when the
-    /// node cannot get tasks yet.
+    /// Waits until `manager` shows this machine as ready. This wait is needed because `swarm join`
+    /// returns shortly before the node can get tasks.
     pub(crate) fn wait_until_ready(&self, manager: &Self) {
         let line = format!("{} Ready", self.hostname);
         wait_for(&line, SOON, || swarm::statuses(manager).iter().any(|node| node.starts_with(&line)).then_some(()));

@@ -12,9 +12,9 @@ use crate::archive::Archive;
 use crate::files::VmFiles;
 use crate::modules;
 
-/// Maximum time between two lines of the machine. Each test prints a line, and the slowest one takes
-/// about a minute. The whole run has no limit here, because its time depends on the load of this
-/// computer.
+/// Maximum time between two output lines of the virtual machine. Each test prints a line, and the
+/// slowest test takes about a minute. The total time has no limit, because it depends on the load
+/// of the host.
 const SILENCE_MAX: Duration = Duration::from_secs(300);
 
 /// Memory of the virtual machine in MiB. During the boot, the memory holds three copies of the

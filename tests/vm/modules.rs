@@ -66,8 +66,8 @@ fn add(name: &str, known: &BTreeMap<String, PathBuf>, order: &mut Vec<PathBuf>) 
     order.push(path.clone());
 }
 
-/// Returns the dependencies of a module. Its information section contains strings that end with a
-/// zero byte. One of them starts with `depends=`.
+/// Returns the dependencies of a kernel module. The module file lists them in a string that starts
+/// with `depends=` and ends with a zero byte.
 fn needs(module: &[u8]) -> Vec<String> {
     const KEY: &[u8] = b"\0depends=";
     let Some(begin) = module.windows(KEY.len()).position(|window| window == KEY) else { return Vec::new() };

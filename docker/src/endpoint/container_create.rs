@@ -94,7 +94,7 @@ async fn network_name(call: &Call, text: String) -> String {
     found.map_or(text, |network| network.name().to_owned())
 }
 
-/// Checks that an image has the platform that the client wants, for example `linux/arm64`. If this
+/// Checks that an image is built for the requested platform, for example `linux/arm64`. If this
 /// check fails, `docker run` pulls the image for that platform.
 fn check_platform(name: &str, image: &Image, wanted: &str) -> Result<(), ApiError> {
     let mut parts = wanted.split('/');

@@ -117,8 +117,8 @@ async fn logs(call: Call) -> Answer {
     }))
 }
 
-/// Connects the client with the streams of the container. If the container does not run, the client
-/// waits for its next start.
+/// Connects the client to the input and output of the container. If the container is not running,
+/// the client waits until the container starts.
 async fn attach_to_container(call: Call) -> Answer {
     let attachment = Attachment::new(&call)?;
     let has_frames = attachment.log.has_frames;

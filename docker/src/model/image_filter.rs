@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn images_and_image_names_can_be_filtered() {
+    fn images_can_be_filtered() {
         let (old, new) = ("old:1 other/old:1", "new:1 other/new:1");
         let table: [(&str, &[&str]); 10] = [
             ("{}", &[old, "", new]),

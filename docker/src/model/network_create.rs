@@ -52,7 +52,7 @@ pub(crate) struct IpamConfig {
     pub(crate) auxiliary_addresses: BTreeMap<String, String>,
 }
 
-/// Names the network whose settings the new network copies.
+/// The network from which a new network copies its settings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ConfigFrom {

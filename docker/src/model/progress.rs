@@ -103,7 +103,7 @@ impl Direction {
 #[derive(Debug)]
 pub(crate) struct LayerLines {
     direction: Direction,
-    /// The state of each layer that was last reported to the client.
+    /// The last state that was reported to the client, for each layer.
     shown: Vec<LayerState>,
 }
 

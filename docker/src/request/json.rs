@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn field_names_are_case_insensitive_but_map_keys_are_not() {
+    fn only_field_names_are_case_insensitive() {
         let body = parse(
             r#"{"image":"a","LABELS":{"Image":"x","image":"y"},"limits":{"CPURealtimePeriod":-5,
                 "inner":[{"cpurealtimeperiod":7}]},"Unknown":{"a":[1]}}"#,

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_and_numbers_are_accepted_in_all_spellings() {
+    fn query_values_are_accepted_in_all_spellings() {
         for (text, expected) in [
             ("1", true),
             ("true", true),

@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_found_in_all_fields() {
+    fn all_forms_of_registry_credentials_are_parsed() {
         for (json, expected) in [
             ("{}", None),
             (r#"{"username":"a","password":"b?>","serveraddress":"x"}"#, password("a", "b?>")),

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn api_version_in_the_path_is_optional_and_validated() {
+    fn api_version_is_parsed_from_the_path() {
         assert_eq!(split_version("/v1.44/info").unwrap(), (ApiVersion(1, 44), "/info"));
         assert_eq!(split_version("/v1.24/a/b").unwrap(), (OLDEST, "/a/b"));
         for path in ["/info", "/volumes", "/volumes/v1", "/v1.51", "/v/x", "/", ""] {

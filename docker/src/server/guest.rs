@@ -7,7 +7,7 @@ use skep_engine::container::Containers;
 use crate::error::ApiError;
 use crate::request::{match_path, split_version};
 
-/// The API calls for a container that the commands `exec`, `attach`, `logs` and `cp` need.
+/// The container API calls that are needed for the commands `exec`, `attach`, `logs` and `cp`.
 const CONTAINER_CALLS: [&str; 8] = ["json", "logs", "archive", "exec", "attach", "wait", "resize", "kill"];
 
 /// The API calls for a program that was started with `exec`.
@@ -20,7 +20,7 @@ pub struct Guest {
     pub container: String,
     /// The name of the client in the daemon's log.
     pub user: String,
-    /// Whether the client must not run privileged programs in the container.
+    /// If true, the client must not run privileged programs in the container.
     pub denies_privileges: bool,
 }
 

@@ -242,7 +242,7 @@ fn post(path: &str, headers: &str, body: &str) -> String {
 const JSON_TYPE: &str = "Content-Type: application/json\r\n";
 
 #[tokio::test]
-async fn answers_have_the_same_headers_and_errors_as_in_docker() {
+async fn responses_have_the_same_format_as_in_docker() {
     let mut session = Session::begin().await;
     session.send("GET /v1.44/_ping HTTP/1.1\r\nHost: x\r\n\r\n").await;
     let ping = session.read_until("\r\n\r\nOK").await;
@@ -302,7 +302,7 @@ async fn client_gets_the_response_after_a_half_close() {
 }
 
 #[tokio::test]
-async fn late_error_does_not_change_the_http_status() {
+async fn error_during_a_stream_does_not_change_the_http_status() {
     let mut session = Session::begin().await;
     session.send(post("/test/early-error", "", "")).await;
     assert!(session.read_until("{\"message\":\"no such thing\"}\n").await.starts_with("HTTP/1.1 404"));
@@ -315,7 +315,7 @@ async fn late_error_does_not_change_the_http_status() {
 }
 
 #[tokio::test]
-async fn client_gets_the_response_even_if_its_upload_is_not_read() {
+async fn unread_upload_does_not_block_the_response() {
     let mut session = Session::begin().await;
     let archive = "x".repeat(20 << 20);
     session.send(post("/test/upload", "", &archive)).await;
@@ -327,7 +327,7 @@ async fn client_gets_the_response_even_if_its_upload_is_not_read() {
 }
 
 #[tokio::test]
-async fn hijacked_connection_keeps_sending_frames_after_input_eof() {
+async fn hijacked_connection_still_sends_output_after_its_input_ends() {
     for (headers, expected) in [
         (
             "Connection: Upgrade\r\nUpgrade: tcp\r\n",
@@ -368,7 +368,7 @@ async fn output_is_sent_after_the_client_has_read_the_response_head() {
 }
 
 #[tokio::test]
-async fn invalid_image_archive_gets_status_200_and_an_error_line() {
+async fn invalid_image_archive_is_reported_in_the_response_body() {
     let mut session = Session::begin().await;
     session.send(post("/images/load", "", "abc")).await;
     let answer = session.read_until("\"}\n").await;

@@ -162,8 +162,8 @@ pub(super) struct FrameReader<R> {
 }
 
 impl<R: Read> FrameReader<R> {
-    /// Prepares to read the frames. `from` must be at the end of the header, and `key` must be
-    /// derived with the salt of the header.
+    /// Prepares to read the frames. The header must already have been read from `from`. `key` must
+    /// be derived with the salt in that header.
     ///
     /// # Errors
     /// If the key does not match the header.

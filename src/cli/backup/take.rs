@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn backup_report_shows_the_contents_and_the_restore_command() {
+    fn backup_command_prints_a_summary_with_restore_instructions() {
         let end = Some(pb::BackupEnd { nodes: 3, services: 2, tasks: 9, objects: 1 });
         let summary = BackupSummary { end, bytes: 5_000, ..BackupSummary::default() };
         let text = summary.report(&flags(), Some("skepbak-x"));

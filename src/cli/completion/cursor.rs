@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn completion_offers_commands_and_flags_and_values() {
+    fn completion_offers_the_fixed_words_of_each_command() {
         let has = |line: &str, word: &str| at(line).words.iter().any(|found| found == word);
         let cases = [
             ("", "service"),

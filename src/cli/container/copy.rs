@@ -264,8 +264,8 @@ fn pack(writer: &mut dyn Write, source: &Path, name: &str, follows: bool) -> io:
     builder.finish()
 }
 
-/// Returns the name that a local file gets in the destination directory. For `SOURCE/.`, the name
-/// is `.`, so that the content is copied, but not the directory itself.
+/// Returns the name under which a local file is stored in the destination directory. Returns `.`
+/// for `SOURCE/.`, so that only the content of the directory is copied.
 fn name_of(local: &str) -> anyhow::Result<String> {
     if local.ends_with("/.") || local == "." {
         return Ok(".".to_owned());
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn copied_file_gets_the_name_of_the_destination() {
+    fn container_path_is_split_before_the_file_name() {
         let split = |path| split_path(path).map(|(dir, name)| format!("{dir} {name}")).ok();
         assert_eq!(split("/tmp/f.txt").as_deref(), Some("/tmp f.txt"));
         assert_eq!(split("/f").as_deref(), Some("/ f"));
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn archive_of_a_container_cannot_write_outside_of_the_target() {
+    fn archive_is_never_unpacked_outside_the_target_directory() {
         let dir = tempfile::tempdir().unwrap();
         let (target, outside) = (dir.path().join("target"), dir.path().join("outside"));
         fs::create_dir(&outside).unwrap();

@@ -192,7 +192,7 @@ fn request(name: &str) -> ApiRequest {
     ApiRequest::get("/containers/{}/stats", name)
 }
 
-/// Returns the ids of the running containers, or of all containers.
+/// Returns the ids of the running containers. With `all`, also includes stopped containers.
 async fn running(client: &DockerClient, all: bool) -> anyhow::Result<Vec<String>> {
     let request = ApiRequest::get("/containers/json", "").with_flag("all", all);
     let containers: Vec<ContainerSummary> = client.json(request).await?;

@@ -25,7 +25,7 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// or unpacks the archive. While the queue is full, the sender waits.
 const CHUNKS_MAX: usize = 4;
 
-/// An archive that is being sent in a request, while another thread still writes it.
+/// The thread that writes an archive into the body of a request.
 pub(super) struct SentArchive(JoinHandle<io::Result<u64>>);
 
 impl SentArchive {

@@ -65,7 +65,7 @@ impl ApiRequest {
         if value.is_empty() { self } else { self.with(key, value) }
     }
 
-    /// Adds a parameter with the value 1 to the query if `is_set` is true.
+    /// Adds `key=1` to the query if `is_set` is true.
     pub(crate) fn with_flag(self, key: &str, is_set: bool) -> Self {
         if is_set { self.with(key, "1") } else { self }
     }

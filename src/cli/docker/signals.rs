@@ -8,7 +8,8 @@ use super::{ApiRequest, DockerClient};
 use crate::cli::error::CommandError;
 use crate::exit::Exit;
 
-/// Names and numbers of the signals that would end the client by default.
+/// Names and numbers of the handled signals. Without a handler, each of these signals would
+/// terminate the client.
 const SIGNALS: [(&str, u8); 6] = [("HUP", 1), ("INT", 2), ("QUIT", 3), ("USR1", 10), ("USR2", 12), ("TERM", 15)];
 
 /// The client exits after this number of INT and TERM signals, even if the program in the container
@@ -56,7 +57,8 @@ impl Signals {
             if interrupts == INTERRUPTS_MAX {
                 return ended_by(number);
             }
-            // The call fails if the container has just ended. Then the signal has no receiver.
+            // Ignore an error. The call fails if the container has just ended, and then the signal
+            // is not needed.
             let _ = client.call(ApiRequest::post("/containers/{}/kill", container).with("signal", name)).await;
         }
     }

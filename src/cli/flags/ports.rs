@@ -27,9 +27,9 @@ pub(crate) struct PortRemoval {
 }
 
 impl PortRemoval {
-    /// Parses the same notation as [`ports()`]. If the text contains only a target port, all
-    /// published ports with this target are selected. An address, a mode or a scope in the text
-    /// narrows the selection.
+    /// Parses a value that selects published ports for removal. The notation is the same as for
+    /// [`ports()`]. A target port alone selects all published ports with this target. If the value
+    /// also has an address, a mode or a scope, the ports must match these too.
     ///
     /// # Errors
     /// If the text is not a port.
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn port_removal_can_filter_by_address_mode_or_scope() {
+    fn only_matching_ports_are_removed() {
         let there = ["1:80", "127.0.0.1:2:80", "published=3,target=80,mode=host", "published=4,target=80,scope=local"];
         let there = there.map(|text| ports(text).unwrap()[0]);
         for (text, wanted) in [

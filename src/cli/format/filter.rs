@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn self_keyword_in_a_filter_is_replaced_with_the_actual_name() {
+    fn special_filter_value_can_be_replaced() {
         let mut filters = filters(&["name=self", "name=web", "id=self"]);
         filters.replace("name", "self", "api");
         assert!(

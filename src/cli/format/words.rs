@@ -20,8 +20,8 @@ pub(crate) fn current_state(word: &str, age: Duration) -> String {
     format!("{} {} ago", state(word), human_duration(age).to_lowercase())
 }
 
-/// Returns the text for the column `Error` of a task: the error in quotes, or nothing if there is
-/// no error. `truncate` shortens a long error.
+/// Returns the error of a task in quotes, for the column `Error`. Returns an empty string if there
+/// is no error. If `truncate` is set, a long error is shortened.
 pub(crate) fn task_error(text: &str, truncate: bool) -> String {
     match (text.is_empty(), truncate) {
         (true, _) => String::new(),

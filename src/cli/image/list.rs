@@ -135,8 +135,8 @@ fn short_pattern(pattern: &str) -> &str {
     short.strip_prefix("library/").filter(|_| short.len() != pattern.len()).unwrap_or(short)
 }
 
-/// Splits an image reference into name and tag. A colon before a slash begins the port of the
-/// registry, not a tag.
+/// Splits an image reference into name and tag. If a slash follows the colon, as in
+/// `host:5000/web`, the text after the colon is a port and not a tag.
 fn split_reference(reference: &str) -> (&str, &str) {
     match reference.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => (name, tag),
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn image_pulled_by_digest_has_a_repository_but_no_tag() {
+    fn untagged_image_is_shown_with_its_repository() {
         let digests = vec!["web@sha256:ab".to_owned(), "web@sha256:cd".to_owned(), "reg:5000/web@sha256:ef".to_owned()];
         let image = pb::Image { repo_digests: digests, ..Default::default() };
         assert_eq!(names_without_tag(&image), [("web", NONE), ("reg:5000/web", NONE)]);

@@ -75,8 +75,8 @@ pub(super) async fn send(
     }
 }
 
-/// A read error, together with the sender of the chunks. The sender must stay open, because a
-/// closed channel would tell the daemon that the archive is complete.
+/// An error from reading the archive. It also holds the sender of the channel, to keep the channel
+/// open. A closed channel would tell the daemon that the archive is complete.
 struct ReadFailure {
     error: io::Error,
     _sender: Sender<pb::ImageUpload>,

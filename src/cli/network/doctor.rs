@@ -78,7 +78,8 @@ async fn examine_node(daemon: &Daemon, node: pb::Node) -> NodeReport {
     (hostname, reply.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned()))
 }
 
-/// Returns the text, the JSON objects and the faults of several nodes.
+/// Combines the reports of several nodes. Returns the text for the user, one JSON object per node,
+/// and all faults.
 fn summary(reports: &[NodeReport], now: Moment) -> (String, Vec<Value>, Vec<String>) {
     let (mut pages, mut objects, mut all_faults) = (Vec::new(), Vec::new(), Vec::new());
     for (node, report) in reports {
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn network_repair_is_shown_but_is_not_a_fault() {
+    fn network_repair_does_not_count_as_a_fault() {
         let page = page(&report(&[1450]), Moment(6_000));
         let lines: Vec<String> =
             page.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();

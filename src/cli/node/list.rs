@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn local_node_is_marked_with_a_star_only_in_the_table() {
+    fn only_the_table_shows_a_star_at_the_local_node() {
         let table = listing(&entries(), &Filters::default(), true).render(&Format::Table, false).unwrap();
         let wanted = "ID                            HOSTNAME   STATUS    AVAILABILITY   MANAGER STATUS   ENGINE VERSION\n\
                       0000000000000000000000001 *   node-2     Ready     Active         Leader           0.1.0\n\

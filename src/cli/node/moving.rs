@@ -62,8 +62,8 @@ impl TaskMoves {
         )
     }
 
-    /// Returns the warnings to show at the end. They are about tasks that found no other node, and
-    /// about tasks that may still be running on a node that is down.
+    /// Returns the final warnings. One warning is for moved tasks that do not run on another node.
+    /// The other is for tasks that may still run on this node, which is down.
     pub(super) fn warnings(&self, node: &str) -> Vec<String> {
         let (count, unconfirmed) = (self.last.unschedulable, self.last.unconfirmed);
         let reasons = task_reasons(&self.last.moves).join("; ");

@@ -101,8 +101,8 @@ async fn change(daemon: &Daemon, word: &str, role: pb::NodeRole) -> anyhow::Resu
     loop {
         let node = match (get(daemon, word).await, asked.take()) {
             (Ok(entry), _) => entry.node.unwrap_or_default(),
-            // The connected manager has demoted itself. Its answer to the first attempt was lost.
-            // It is now a worker, so it refuses the retry.
+            // The connected manager has demoted itself, but the answer to the first attempt was
+            // lost. The node is now a worker, so it refuses the retry.
             (Err(error), Some(asked)) if role == pb::NodeRole::Worker && is_not_a_manager_error(&error) => {
                 return Ok(asked);
             }
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn role_change_is_complete_once_applied_by_the_managers() {
+    fn role_change_is_complete_when_the_node_has_the_new_role() {
         let entry = |role: pb::NodeRole, votes: bool, reachable| pb::NodeEntry {
             node: Some(pb::Node {
                 role: role.into(),

@@ -28,8 +28,9 @@ const SETS: &[&str] = &[
     "Groups",
 ];
 
-/// Compares two specs that were both derived from `before`. Returns the name of a field that both
-/// have changed, but to different values. Returns `None` if there is no such field.
+/// Finds a conflict between `mine` and `theirs`, which are both edited copies of `before`. Returns
+/// the name of a field that was changed to a different value in each copy. Returns `None` if there
+/// is no such field.
 pub(super) fn conflicting_field(before: &ServiceSpec, mine: &ServiceSpec, theirs: &ServiceSpec) -> Option<String> {
     let [before, mine, theirs] = [before, mine, theirs].map(fields);
     let all: BTreeSet<&String> = before.keys().chain(mine.keys()).chain(theirs.keys()).collect();
@@ -40,8 +41,9 @@ pub(super) fn conflicting_field(before: &ServiceSpec, mine: &ServiceSpec, theirs
     all.into_iter().find(is_contested).map(|path| path.rsplit('/').next().unwrap_or_default().to_owned())
 }
 
-/// Returns the name of a field whose change from `before` to `mine` is missing in `current`.
-/// Ignores the field `ForceUpdate`, because a later `--force` also replaces the tasks.
+/// Checks that `current` still contains each change from `before` to `mine`. Returns the name of
+/// the first field whose change was lost. Ignores the field `ForceUpdate`, because a later
+/// `--force` also replaces the tasks.
 pub(crate) fn overwritten_field(before: &ServiceSpec, mine: &ServiceSpec, current: &ServiceSpec) -> Option<String> {
     let current = fields(current);
     let is_lost =
@@ -154,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn change_is_overwritten_only_if_the_same_field_differs() {
+    fn overwritten_field_is_detected() {
         let (before, mine) = (spec(|_| {}), env("V=1"));
         let with_more = spec(|spec| spec.task.container.env.extend(["V=1".into(), "W=1".into()]));
         assert_eq!(overwritten_field(&before, &mine, &with_more), None);

@@ -54,8 +54,7 @@ impl ListEdits {
         self.options.apply(&mut spec.task.container).map(drop)
     }
 
-    /// Returns a message for each list element that the user wants to remove but that does not
-    /// exist.
+    /// Returns a message for each attempt to remove a list element that does not exist.
     ///
     /// # Errors
     /// If the value of a flag is invalid.
@@ -218,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn list_items_can_be_added_and_removed_with_flags() {
+    fn flags_can_edit_the_lists_of_a_service() {
         let spec = edited(
             "--label-rm a --label-add b=2 --env-rm A --env-add B=3 --env-add C=4 --constraint-rm node.role==manager \
              --host-add db:10.0.0.1 --dns-add 8.8.8.8 \

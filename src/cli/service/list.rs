@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn services_are_sorted_and_filtered() {
+    fn service_list_can_be_filtered() {
         assert_eq!(names(&[]), "web-2\nweb-10\n");
         assert_eq!(names(&["mode=global"]), "web-2\n");
         assert_eq!(names(&["name=10", "label=a=1", "id=000"]), "web-10\n");

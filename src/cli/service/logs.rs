@@ -18,9 +18,9 @@ use crate::exit::Exit;
 /// the daemon itself waits some seconds for a leader. After the last attempt, the user gets the
 /// daemon's error.
 const RETRIES_MAX: u32 = 10;
-/// With `--tail`, lines are buffered until the manager reports that it has sent all existing lines.
-/// Older managers do not report this. So the buffered lines are also printed if nothing arrives for
-/// this time.
+/// Buffered lines are printed if nothing arrives for this time. With `--tail`, the command buffers
+/// lines until the manager reports that all existing lines were sent. Older managers never report
+/// this.
 const HOLD_MAX: Duration = Duration::from_secs(10);
 /// Delay between two attempts to restart a stream.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -170,7 +170,7 @@ impl LogPrinter {
     }
 }
 
-/// `words` contains names or ids of services and tasks. Returns those that still exist.
+/// Returns the names or ids in `words` whose service or task still exists.
 async fn existing(daemon: &Daemon, words: &[String]) -> anyhow::Result<Vec<String>> {
     let mut existing = Vec::new();
     for word in words {

@@ -97,8 +97,8 @@ impl ServiceNetworkEdits {
 }
 
 impl ResolvedNetworkEdits {
-    /// Changes the spec. Returns a message for each network that the user wants to remove but that
-    /// is not in the spec.
+    /// Adds and removes networks in the spec. Returns a message for each attempt to remove a
+    /// network that is not in the spec.
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Vec<String> {
         let networks = &mut spec.task.networks;
         let missing = self.removed.iter().filter(|(_, id)| networks.iter().all(|there| there.network != *id));

@@ -136,8 +136,8 @@ impl OptionLists {
 }
 
 impl OptionEdits {
-    /// Removes list elements, then adds the new elements. Returns a message for each element that
-    /// the user wants to remove but that does not exist.
+    /// Removes list elements, then adds the new elements. Returns a message for each attempt to
+    /// remove an element that does not exist.
     pub(super) fn apply(&self, spec: &mut ContainerSpec) -> anyhow::Result<Vec<String>> {
         let mut missing = Missing::default();
         let paths = |texts: &[String]| texts.iter().map(|text| clean_path(text)).collect::<Vec<_>>();

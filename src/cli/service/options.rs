@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_limit_changes_only_its_own_disk_and_zero_removes_it() {
+    fn each_disk_limit_can_be_changed_separately() {
         let mut spec = ContainerSpec::default();
         apply(&mut spec, "--device-read-bps /dev/sda:1k --device-read-bps /dev/sdb:2k --cpu-quota 5000");
         apply(&mut spec, "--device-read-bps /dev/sda:0 --device-write-iops /dev/sda:7");

@@ -130,8 +130,8 @@ impl PlacementLists {
 }
 
 impl PlacementEdits {
-    /// Removes and adds list elements. Returns a message for each element that the user wants to
-    /// remove but that does not exist.
+    /// Removes and adds list elements. Returns a message for each attempt to remove an element that
+    /// does not exist.
     ///
     /// # Errors
     /// If the value of a flag is invalid.
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn placement_lists_are_edited_by_key() {
+    fn placement_rules_can_be_edited() {
         let line = "x --affinity db --anti-affinity batch:soft --generic-resource gpu=1 --platform linux/arm64 \
                     --anti-affinity-add DB --affinity-rm batch --generic-resource-add GPU=2 --platform-rm linux/amd64";
         let (flags, mut task) = (TestCommand::parse_from(line.split_whitespace()), TaskSpec::default());

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn resumed_log_does_not_print_lines_older_than_the_tail() {
+    fn resumed_log_stream_skips_too_old_lines() {
         let lines = [line(1, 60_000)];
         let older = [line(2, 49_000), line(2, 55_000)];
         assert_eq!(new(&mut shown(3, &lines), &older), [false, true]);

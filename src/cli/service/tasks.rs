@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_of_values_and_ids_can_be_turned_off() {
+    fn task_table_can_show_untruncated_values() {
         let display = TaskDisplay { whole: true, ids_for_names: true, ..short() };
         let text =
             shown(vec![entry(1, 1, pb::TaskState::Failed)], &[], display, "{{.ID}} {{.Node}} {{.Image}} {{.Error}}");

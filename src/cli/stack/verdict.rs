@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_succeeds_only_if_the_requested_revision_is_running() {
+    fn verdict_depends_on_the_state_of_the_requested_revision() {
         use StackState::{Completed, Deploying, Failed, Replaced, RolledBack};
         let failed = |text: &str| Verdict::Failed(text.to_owned());
         let cases: [(&[StackState], bool, Verdict); 10] = [
@@ -162,14 +162,14 @@ mod tests {
     }
 
     #[test]
-    fn display_names_the_pause_of_a_user() {
+    fn update_paused_by_a_user_is_shown_as_paused() {
         let mut progress = progress(&[StackState::Deploying], false);
         progress.services[0].progress.as_mut().unwrap().set_update(pb::UpdateState::Paused);
         assert!(lines(&progress, 1)[0].starts_with("web: a user has paused its update"));
     }
 
     #[test]
-    fn waiting_ends_if_an_unchanged_service_fails() {
+    fn deploy_fails_if_an_unchanged_service_fails() {
         let mut progress = progress(&[], false);
         assert_eq!(verdict(&progress, 0), Verdict::Waiting);
         progress.services[0].failure = "it did not start".to_owned();

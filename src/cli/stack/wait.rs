@@ -43,7 +43,7 @@ pub(super) async fn converge(
     until(daemon, name, (flags, flags.deadline()), is_over).await
 }
 
-/// Passes each progress report to `is_over` until this function returns true or fails.
+/// Calls `is_over` for each progress report. Stops when `is_over` returns true or an error.
 pub(super) async fn until(
     daemon: &Daemon,
     name: &str,

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn remaining_lifetime_and_usage_count_of_a_token_are_shown() {
+    fn limits_of_a_token_are_shown() {
         let now = Moment(1_000_000);
         let grant = |expires_at, uses, used| pb::TokenGrant { expires_at, uses, used, ..Default::default() };
         let hour = now + Duration::from_secs(3_600);

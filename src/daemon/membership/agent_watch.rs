@@ -20,8 +20,9 @@ use crate::daemon::disk::{self, SwarmFile};
 /// leader, which must accept the new manager.
 const MANAGER_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Interval at which a manager checks whether its certificate expires soon. "Soon" means that a
-/// tenth of the lifetime is left. This is at least six minutes, so one check per minute is enough.
+/// Interval at which a manager checks whether its certificate must be renewed. Renewal is due when
+/// a tenth of the lifetime is left. That tenth is at least six minutes, so one check per minute is
+/// enough.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Membership {

@@ -81,7 +81,8 @@ fn key_change(lock: &Autolock, applied: u64) -> KeyChange {
 }
 
 impl Membership {
-    /// Returns the locked manager if this machine waits for the unlock key.
+    /// Returns a [`LockedManager`] if this machine needs the unlock key to start, and `None`
+    /// otherwise.
     ///
     /// # Errors
     /// If the files cannot be read.
@@ -95,8 +96,8 @@ impl Membership {
         Ok(waits.then(|| LockedManager { swarm: swarm.clone(), identity, key }))
     }
 
-    /// Returns the settings of a worker, and removes leftover manager files. Such files remain if
-    /// the daemon ended during a demotion. A worker has no encrypted keys.
+    /// Removes leftover manager files from a worker, and returns the worker's settings. Such files
+    /// remain if the daemon ended during a demotion.
     ///
     /// # Errors
     /// If the files cannot be changed.

@@ -120,9 +120,9 @@ impl Membership {
         }
     }
 
-    /// Connects this node to a new manager address of its own swarm. This helps a node that has
-    /// lost all known managers: it does not need to leave and join again. Returns `None` if the
-    /// node still has a manager, or if the token is not for the node's current swarm.
+    /// Gives the agent a new manager address in its current swarm. So a node that has lost all
+    /// known managers does not need to leave and join again. Returns `None` if the node is still
+    /// connected to a manager, or if the token belongs to another swarm.
     pub(crate) async fn reconnect(&self, options: &JoinOptions) -> Option<anyhow::Result<Identity>> {
         let (identity, mut view) = {
             let state = self.state.lock().await;

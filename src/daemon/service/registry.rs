@@ -18,7 +18,7 @@ use super::status::{image_status, invalid, registry_status};
 /// Minimum time between two progress messages. People cannot read faster.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Maximum number of progress messages that wait for a slow client. Each message contains the
+/// Maximum number of progress messages in the queue for a slow client. Each message contains the
 /// complete progress, so one is enough.
 const WAITING_MESSAGES_MAX: usize = 1;
 
@@ -105,7 +105,7 @@ fn layer_message(layer: &LayerProgress) -> pb::LayerProgress {
         LayerState::Unpacking => (pb::LayerState::Unpacking, layer.size_bytes),
         LayerState::Done => (pb::LayerState::Done, layer.size_bytes),
         LayerState::Exists => (pb::LayerState::Exists, 0),
-        // Only pushes have these states.
+        // These states occur only during a push.
         LayerState::Preparing | LayerState::Pushing(_) | LayerState::Pushed | LayerState::Mounted => {
             (pb::LayerState::Waiting, 0)
         }

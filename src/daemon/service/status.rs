@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_refusal_of_a_member_has_the_reason_for_it() {
+    fn existing_membership_is_reported_with_its_own_reason_code() {
         let reason = |error: anyhow::Error| Reason::of(&membership_status(&error));
         assert_eq!(reason(AlreadyAMember.into()), Some(Reason::AlreadyAMember));
         assert_eq!(reason(anyhow::anyhow!("find the swarm again")), None);

@@ -175,7 +175,7 @@ pub(super) async fn changing_attachments(target: Target, identity: &Identity) {
     for manager in target.managers.iter().cycle() {
         let Ok(channel) = connect.connect(&manager.to_string()).await else { continue };
         let mut client = TaskAccessClient::new(channel);
-        // Only the leader stores a call.
+        // This call succeeds only on the leader.
         if client.set_attachment(attachment(0, "open", false)).await.is_ok() {
             // Calls for an unknown network need no disk write. So the attack reaches the rate limit
             // even if the disk is slow.

@@ -27,7 +27,7 @@ const HELD_MAX: usize = 6 * super::FILES;
 
 /// Opens connections as fast as possible and sends nothing.
 pub(super) async fn silent_connections(target: Target) {
-    // The number of connections is higher than the number of file descriptors of all managers.
+    // Open more connections than all managers together have file descriptors.
     let flood = target.managers.len() * (super::FILES + 200);
     hold(target, flood, async |manager| TcpStream::connect(manager).await).await;
 }

@@ -35,8 +35,8 @@ fn crash_loop_does_not_fill_the_disk() {
         seen.extend(tasks());
         (seen.len() >= 40).then_some(())
     });
-    // Five old tasks are kept. The removal of the others can fall behind for a moment, but it must
-    // catch up while the program still crashes.
+    // The manager keeps five old tasks, and removes the others. The removal may be late, but it
+    // must also work while the program keeps crashing.
     wait_for("old tasks and containers to be removed", SOON, || {
         (tasks().len() <= 10 && kept_containers(&machine) <= 10).then_some(())
     });

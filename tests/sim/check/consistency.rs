@@ -15,8 +15,8 @@ use super::super::time::Micros;
 use super::super::user::{MinVersions, WriteHistory};
 use super::{InvariantChecker, Verdict, violated};
 
-/// Maximum number of calls for an object. Further reads are ignored. This makes the check weaker
-/// but never wrong.
+/// Maximum number of calls that are checked for one object. Further reads are ignored. So the check
+/// may miss an error, but it never reports a false error.
 const CALLS_MAX: usize = 64 * WORDS;
 
 /// Number of 64-bit words in a [`CallSet`].
@@ -154,8 +154,8 @@ fn is_linearizable(operations: &[Operation<'_>], first: Option<StoredSpec>) -> b
     false
 }
 
-/// Returns the calls that can take effect next. A call qualifies if no other remaining call was
-/// answered before this call started.
+/// Returns the calls that can take effect next. A call cannot be next if another remaining call
+/// ended before it started.
 fn next_calls(operations: &[Operation<'_>], applied: &CallSet) -> Vec<usize> {
     let open = || (0..operations.len()).filter(|index| !contains(applied, *index));
     let bound = open().map(|index| operations[index].ended).min().unwrap_or(Micros::MAX);
@@ -195,8 +195,8 @@ impl InvariantChecker {
     }
 }
 
-/// A read must not be stale. It must see every change that was acknowledged before it began, and
-/// every change that an earlier read has returned.
+/// A read must not be stale. It must see every change that was acknowledged before the read began.
+/// It must also see every change that an earlier read has returned.
 pub(crate) fn invariant_reads_see_acknowledged_writes(
     state: &State,
     minimum: &MinVersions,

@@ -105,8 +105,8 @@ fn invariant_services_match_their_specs(state: &State) -> Verdict {
     Ok(())
 }
 
-/// An update with a deadline must complete or pause. Otherwise the user would wait forever. The
-/// only exception is an update that `min_available` blocks, which needs an operator.
+/// An update with a deadline must complete or pause. Otherwise the user would wait forever. There
+/// is one exception: if `min_available` blocks the update, an operator must act.
 fn invariant_update_ends(service: &Service, statuses: &[(Slot, SlotStatus)]) -> Verdict {
     let is_open = service.update_status.as_ref().is_some_and(|it| it.replaces && it.state == UpdateState::Updating);
     let has_short_deadline = service.rollout().deadline < skep_proto::model::rollout::DEADLINE_DEFAULT;

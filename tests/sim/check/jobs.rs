@@ -26,7 +26,7 @@ struct SeenRun {
     tasks: BTreeSet<TaskId>,
     failed: BTreeSet<TaskId>,
     succeeded: BTreeSet<Slot>,
-    /// The slots whose task has succeeded before the managers asked it to stop.
+    /// The slots in which a task succeeded without being asked to stop.
     settled: BTreeSet<Slot>,
 }
 
@@ -89,8 +89,8 @@ fn invariant_run_respects_its_limits(state: &State, service: &Service, run: &Job
     Ok(())
 }
 
-/// Users rely on the result of a run. A complete run has a success in every slot, and no failure is
-/// counted twice.
+/// Users rely on the result of a job's run. So a run may count as complete only if every slot has
+/// succeeded. The run must not report more successes or failures than its tasks had.
 fn invariant_run_reports_only_what_its_tasks_did(service: &Service, run: &JobRun, seen: &SeenRun) -> Verdict {
     let is_short = run.state == RunState::Complete && (run.completed != run.total || run.total == 0);
     if is_short || run.completed > to_u32(seen.succeeded.len()) || run.failures > to_u32(seen.failed.len()) {

@@ -7,7 +7,7 @@ use skep_proto::model::{NodeId, Protocol, PublishMode, Revision, Task};
 
 use super::{Verdict, violated};
 
-/// Returns the tasks that use resources of a node, each with its revision.
+/// Returns the tasks that hold resources on a node, together with their revisions.
 fn running_revisions(state: &State, node: NodeId) -> impl Iterator<Item = (&Task, &Revision)> {
     state.tasks_on(node).filter(|task| task.holds_resources()).filter_map(|task| {
         let revision = state.service(task.service)?.revisions.get(&task.spec_version)?;

@@ -13,7 +13,8 @@ use super::{Verdict, violated};
 #[derive(Debug, Default)]
 pub(crate) struct RolloutChecker {
     last_seen: BTreeMap<ServiceId, Arc<Service>>,
-    /// Each spec version that was seen, and whether a rollback has produced it.
+    /// The spec of each service version seen so far. The flag is true if a rollback created the
+    /// version.
     specs: BTreeMap<(ServiceId, u64), (ServiceSpec, bool)>,
     /// The specs that were stored by rollbacks or by the autoscaler since the last check.
     pub(crate) spec_changes: Vec<(ServiceId, ServiceSpec)>,

@@ -121,7 +121,8 @@ impl InvariantChecker {
 }
 
 impl StoppedSlots {
-    /// Returns whether the update has stopped this slot, and the slot has not run since.
+    /// Returns whether the update has stopped the old task of this slot, and no new task has run
+    /// there yet.
     pub(super) fn is_down(&self, slot: Slot) -> bool {
         self.down.contains_key(&slot)
     }

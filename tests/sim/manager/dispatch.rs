@@ -34,8 +34,8 @@ const MESSAGES_MAX: usize = 6;
 /// Delay after a failed proposal.
 const RETRY: Micros = 100 * MS;
 
-/// Delay after the leader's loops have ended. After the delay, the manager checks whether it is
-/// still the leader.
+/// After the leader's loops have ended, the manager waits for this time. Then it checks whether it
+/// is still the leader.
 const LEADERSHIP_CHECK_DELAY: Micros = 50 * MS;
 
 /// The leader's session with an agent.

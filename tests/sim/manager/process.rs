@@ -232,7 +232,7 @@ impl SimManager {
         self.daemon.as_ref().is_some_and(|daemon| daemon.raft.leadership() != daemon.known_leadership)
     }
 
-    /// Marks a notification about a leadership change as sent. Returns false if an earlier
+    /// Records that a notification about a leadership change was sent. Returns false if an earlier
     /// notification is still pending.
     pub(crate) fn start_notification(&mut self) -> bool {
         self.daemon.as_mut().is_some_and(|daemon| !std::mem::replace(&mut daemon.is_notification_pending, true))

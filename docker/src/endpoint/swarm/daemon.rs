@@ -118,8 +118,9 @@ pub(super) fn object_reply(object: Value) -> Answer {
     Ok(Reply::json(&without_nulls(object)))
 }
 
-/// Answers with a JSON array of the entries for which `convert` returns an object. The array is
-/// streamed, because a million tasks do not fit into memory as JSON.
+/// Converts each entry with `convert`, and answers with a JSON array of the results. Skips an entry
+/// if the result is `None`. The array is streamed, because a million tasks do not fit into memory
+/// as JSON.
 ///
 /// # Errors
 /// If the managers fail before the first piece is sent. A later error truncates the array.

@@ -125,7 +125,7 @@ fn inspect_on_worker(call: &Call) -> Answer {
     Ok(Reply::json(&shown))
 }
 
-/// Returns the network that the call names, if this node uses it.
+/// Returns the requested network, or `None` if this node does not use that network.
 fn used_network(call: &Call) -> Option<pb::Object> {
     find(&call.api.config.node.used_networks(), &call.name).cloned()
 }

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn primary_network_is_first_and_gets_the_container_links() {
+    fn container_links_are_added_to_the_primary_network() {
         let endpoints =
             r#""a":{"GwPriority":2},"b":{"MacAddress":"02:00:00:00:00:0A","IPAMConfig":{"IPv4Address":"10.0.0.9"}}"#;
         let requests = translate("b", endpoints, r#","Links":["/db:/web/sql"]"#).unwrap().unwrap();

@@ -95,7 +95,7 @@ impl ContainerFilter {
         })
     }
 
-    /// Returns whether the client asks for containers that do not run.
+    /// Returns whether the filters can also select stopped containers.
     pub(crate) fn wants_stopped(&self) -> bool {
         self.filters.has("status")
     }

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn services_can_be_filtered_by_name_prefix_or_label_or_mode() {
+    fn services_can_be_filtered() {
         let labels = [("a".to_owned(), "b".to_owned())].into();
         let spec = pb::ServiceSpec { name: "shop_web".into(), labels, ..Default::default() };
         let service = pb::Service { spec: Some(spec), ..Default::default() };

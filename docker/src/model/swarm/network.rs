@@ -67,7 +67,7 @@ pub(crate) fn built_in(name: &str) -> Option<Value> {
     Some(shown)
 }
 
-/// Returns the network with this name, or the only one whose id begins with `text`.
+/// Finds a network by its name or by a unique prefix of its id.
 pub(crate) fn find<'a>(networks: &'a [pb::Object], text: &str) -> Option<&'a pb::Object> {
     let named = networks.iter().find(|it| it.spec.as_ref().is_some_and(|spec| spec.name == text));
     let mut by_id = networks.iter().filter(|it| !text.is_empty() && meta_id(it.meta.as_ref()).starts_with(text));

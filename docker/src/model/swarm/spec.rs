@@ -190,8 +190,8 @@ fn update(part: &pb::UpdateConfig) -> Value {
     })
 }
 
-/// Returns the minimum of available tasks: a number, a percentage as text, or null if there is no
-/// minimum.
+/// Returns the minimum number of available tasks as JSON: a number, or a percentage as a string.
+/// Returns null if there is no minimum.
 fn min_available(part: pb::MinAvailable) -> Value {
     if part.percent == 0 { number_or_null(part.tasks.into()) } else { format!("{}%", part.percent).into() }
 }

@@ -72,7 +72,7 @@ async fn wait_for_convergence(world: &World, name: &str) -> pb::ServiceProgress 
 }
 
 #[tokio::test]
-async fn service_can_be_created_and_scaled_and_removed() {
+async fn basic_service_commands_work() {
     let world = World::new(LONG_HEARTBEAT).await;
     let member = world.join().await;
     let agent = world.open_session(&member).await;

@@ -49,7 +49,8 @@ pub(in crate::cli::container) fn body(flags: &CreateFlags, is_detached: bool) ->
     with_context(|context| flags.body(is_detached, context))
 }
 
-/// Calls `function` with the environment variables, files and terminal size of this machine.
+/// Calls `function` with a [`ClientContext`], which provides this machine's environment variables,
+/// files and terminal size.
 ///
 /// # Errors
 /// Returns the error of the function.

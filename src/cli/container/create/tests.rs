@@ -99,7 +99,7 @@ fn request_contains_the_values_of_all_given_flags() {
 }
 
 #[test]
-fn interactive_container_has_the_size_of_the_terminal() {
+fn interactive_container_gets_the_terminal_size_of_the_user() {
     let sent = body(false, &["-it", "-h", "box", "busybox"]).unwrap();
     assert_eq!(sent["HostConfig"]["ConsoleSize"], json!([24, 80]));
     let fields = ["Tty", "OpenStdin", "StdinOnce", "AttachStdin", "AttachStdout"];

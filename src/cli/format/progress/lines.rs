@@ -66,7 +66,7 @@ pub(crate) enum WaitPhase {
     Working,
     /// An update is being rolled back. Contains the reason for the rollback, which can be empty.
     RollingBack(String),
-    /// All tasks are running. Contains how much longer the command will monitor them.
+    /// All tasks are running. Contains the remaining time for which the command monitors the tasks.
     Verifying(Duration),
     /// A task failed while the command watched it. The replacement of the task is starting.
     TaskFailed,

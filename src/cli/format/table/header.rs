@@ -8,9 +8,9 @@
 use super::listing::Column;
 use crate::cli::format::template::{BranchKind, OperandKind, OutputTemplate, Pipeline, TemplateNode, display};
 
-/// Returns the text of the template, with a header in place of each action. For example, `{{.ID}} /
-/// {{.Name}}` becomes `ID / NAME`. If an action has several fields, the first field selects the
-/// header. The text between `{{else}}` and `{{end}}` is left out.
+/// Returns the header line for a template. Each `{{ }}` action is replaced by the header of its
+/// first field. For example, `{{.ID}} / {{.Name}}` becomes `ID / NAME`. The text between `{{else}}`
+/// and `{{end}}` is left out.
 pub(super) fn header_line(template: &OutputTemplate, columns: &[Column]) -> String {
     let mut header = HeaderBuilder { columns, dots: Vec::new(), out: String::new() };
     header.nodes(template.nodes());

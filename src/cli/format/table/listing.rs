@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn quiet_flag_prints_ids_unless_a_template_is_given() {
+    fn quiet_flag_affects_only_the_default_table() {
         assert_eq!(shown("table", true), "bnj2ap2i3evb\nttkqm9wzthgu\n");
         assert_eq!(shown("{{.Name}}", true), "web\na-longer-name\n");
     }

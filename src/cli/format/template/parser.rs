@@ -30,8 +30,8 @@ pub(super) fn parse(lexemes: &[Lexeme], length: usize) -> ParseResult<Vec<Templa
     }
 }
 
-/// The token that ended a block: the end of the source, `{{end}}` or `{{else`. After `{{else`, the
-/// closing `}}` is still unread, because an `if` can follow the `else`.
+/// The reason why a block ended: the parser reached the end of the source, `{{end}}` or `{{else`.
+/// After `{{else`, the closing `}}` is not read yet, because an `if` can follow.
 enum Stop {
     Source,
     End,

@@ -26,7 +26,7 @@ fn sized(bytes: u64, base: f64, digits: usize, units: [&str; 7]) -> String {
     for unit in units {
         let shown = significant(amount, digits);
         text = format!("{shown}{unit}");
-        // Compares the rounded number, so that the text never contains 1000kB or 1024KiB.
+        // Compare the rounded number, so that the result is never `1000kB` or `1024KiB`.
         if shown.parse::<f64>().is_ok_and(|shown| shown < base) {
             break;
         }
@@ -203,7 +203,7 @@ mod tests {
         }
 
         #[test]
-        fn printed_binary_size_is_almost_exact(bytes in 0..4_u64 << 50) {
+        fn printed_binary_size_has_only_a_small_rounding_error(bytes in 0..4_u64 << 50) {
             let read = parse_size(&binary_size(bytes)).unwrap();
             prop_assert!(read.abs_diff(bytes) <= bytes / 999, "{} became {}", bytes, read);
         }

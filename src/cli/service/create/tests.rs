@@ -23,7 +23,7 @@ fn spec(line: &[&str]) -> anyhow::Result<ServiceSpec> {
 }
 
 #[test]
-fn service_without_flags_has_one_replica_and_default_settings() {
+fn service_without_flags_has_the_default_settings() {
     let spec = spec(&["busybox"]).unwrap();
     assert_eq!(spec.name.as_str(), "calm_clover_1");
     assert_eq!(spec.mode, Mode::Replicated { replicas: 1 });

@@ -157,7 +157,7 @@ impl InitBody {
 }
 
 impl JoinBody {
-    /// Returns one request for each manager that the client has named.
+    /// Returns one join request for each manager address in the body.
     ///
     /// # Errors
     /// If the availability is unknown.

@@ -48,8 +48,9 @@ pub(super) fn unless_default<T: Default + PartialEq>(message: T) -> Option<T> {
     (message != T::default()).then_some(message)
 }
 
-/// Replaces a list, unless the new list has the same items in another order. The `docker` command
-/// sorts some lists in each update, and storing the new order would replace all tasks.
+/// Replaces the list `stored` with `new`. Does nothing if only the order of the items differs. The
+/// `docker` command sorts some lists in each update, and storing the new order would replace all
+/// tasks.
 pub(super) fn replace_set<T: PartialEq>(stored: &mut Vec<T>, new: Vec<T>) {
     let has_all = |list: &[T], items: &[T]| items.iter().all(|item| list.contains(item));
     if stored.len() != new.len() || !has_all(stored, &new) || !has_all(&new, stored) {

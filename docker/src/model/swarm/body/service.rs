@@ -163,7 +163,8 @@ struct PortBody {
 }
 
 impl ServiceBody {
-    /// Writes Docker's fields into the spec. A body without a name keeps the name of the spec.
+    /// Writes Docker's fields into the spec. If the body has no service name, the name in the spec
+    /// stays unchanged.
     ///
     /// # Errors
     /// If Skep does not support a field, or if a keyword is unknown.

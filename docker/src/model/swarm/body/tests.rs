@@ -101,7 +101,7 @@ fn every_field_of_a_spec_survives_a_round_trip() {
 }
 
 #[test]
-fn request_for_no_selinux_label_is_stored() {
+fn selinux_label_can_be_disabled() {
     let privileges = json!({"SELinuxContext": {"Disable": true}});
     let body = json!({"TaskTemplate": {"ContainerSpec": {"Image": "web", "Privileges": privileges}}});
     assert_eq!(shown(&created(&body))["TaskTemplate"]["ContainerSpec"]["Privileges"], privileges);
@@ -180,7 +180,7 @@ fn omitted_swarm_settings_keep_their_values() {
 }
 
 #[test]
-fn only_a_new_value_of_force_rotate_replaces_the_root() {
+fn root_certificate_is_rotated_if_the_rotation_counter_changes() {
     for (sent, stored, rotates) in [(0, 3, false), (3, 3, false), (4, 4, true)] {
         let mut spec = pb::ClusterSpec { force_rotate: 3, ..Default::default() };
         let body = parse::<ClusterSpecBody>(&json!({"CAConfig": {"ForceRotate": sent}}));
