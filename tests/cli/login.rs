@@ -2,8 +2,7 @@
 
 use std::fs;
 use std::io::Write;
-use std::os::unix::fs::PermissionsExt;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use super::assert_exit_code;
 use super::fake::{CommandResult, DaemonState, FakeDaemon};
@@ -49,8 +48,11 @@ fn password_is_stored_by_the_credential_helper() {
          get) if [ -e kept ]; then /bin/cat kept; else echo credentials not found in native keychain; exit 1; fi;; esac\n",
         home.display()
     );
-    fs::write(&helper, script).unwrap();
-    fs::set_permissions(&helper, fs::Permissions::from_mode(0o755)).unwrap();
+    // Let another process write the program. If this process had it open for writing, a child of
+    // another test could inherit it. The kernel would then refuse to run the program (ETXTBSY).
+    let source = home.join("script");
+    fs::write(&source, script).unwrap();
+    assert!(Command::new("install").args([&source, &helper]).status().unwrap().success());
     let result = run(&fake, "login -u me --password-stdin reg.io", "secret");
     assert_eq!((result.out.as_str(), result.err.as_str()), ("Login Succeeded\n", ""));
     let kept = fs::read_to_string(home.join("kept")).unwrap();

@@ -28,6 +28,10 @@ use tonic::{Request, Response, Status, Streaming};
 /// Maximum time that a test waits for an event.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
+/// Heartbeat interval in the tests. A session answers heartbeats only while its test receives
+/// messages. With a short interval, the agent would close the session during a slow disk write.
+pub(crate) const HEARTBEAT_MS: u64 = 10_000;
+
 type Outbound = mpsc::Sender<Result<pb::ManagerMessage, Status>>;
 
 /// The manager's side of one session.
@@ -61,7 +65,9 @@ impl Session {
                 self.statuses.insert(id, task.status.clone().unwrap());
             }
             if self.acks {
-                self.send(ToAgent::Ack(pb::Ack { seq: report.seq, ..Default::default() })).await;
+                // The agent may have closed the stream after its last report.
+                let ack = ToAgent::Ack(pb::Ack { seq: report.seq, ..Default::default() });
+                let _ = self.outbound.send(Ok(pb::ManagerMessage { message: Some(ack) })).await;
             }
         }
         Some(message)
@@ -69,9 +75,14 @@ impl Session {
 
     /// Receives the hello message and answers with a welcome.
     pub(crate) async fn welcome(&mut self, managers: &[String]) -> pb::Hello {
+        self.welcome_with_heartbeat(managers, HEARTBEAT_MS).await
+    }
+
+    /// Like [`Session::welcome`], but requests this heartbeat interval.
+    pub(crate) async fn welcome_with_heartbeat(&mut self, managers: &[String], heartbeat_ms: u64) -> pb::Hello {
         let Some(FromAgent::Hello(hello)) = self.receive().await else { panic!("the hello message must come first") };
         let managers = managers.to_vec();
-        let welcome = pb::Welcome { heartbeat_ms: 200, managers, ..Default::default() };
+        let welcome = pb::Welcome { heartbeat_ms, managers, ..Default::default() };
         self.send(ToAgent::Welcome(welcome)).await;
         *hello
     }

@@ -25,7 +25,7 @@ use skep_proto::model::token::{JoinToken, RootDigest, TokenSecret};
 use skep_proto::model::{Autolock, ClusterId, NodeId, NodeRole, UnlockKey};
 use skep_proto::pb;
 use skep_proto::pb::ca_server::{Ca, CaServer};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
@@ -252,7 +252,10 @@ async fn each_kind_of_join_failure_has_its_own_error_message() {
     assert_eq!(error.to_string(), format!("join the swarm at {address}: no"));
     assert!(error.is_final());
     assert!(JoinOptions::new(&address, "SWMTKN-1-nonsense").is_err());
-    let closed = TcpListener::bind(("127.0.0.1", 0)).await.unwrap().local_addr().unwrap().to_string();
+    // This socket does not listen. It refuses connections, and no other test can get its port.
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let closed = socket.local_addr().unwrap().to_string();
     let error = join(&authority.order(&closed, &authority.token)).await.unwrap_err();
     assert!(matches!(error, IdentityError::Unreachable { .. }) && !error.is_final(), "{error}");
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use fake::{Manager, PATIENCE, Plain, Session, id, set};
+use fake::{HEARTBEAT_MS, Manager, PATIENCE, Plain, Session, id, set};
 use skep_agent::identity::Identity;
 use skep_agent::order::Exited;
 use skep_agent::sim::{SimConfig, SimExecutor};
@@ -125,7 +125,7 @@ async fn agent_sends_its_description_and_then_heartbeats() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let agent = start(dir.path(), &manager, &Arc::default()).await;
     let mut session = manager.session().await;
-    let description = session.welcome(&[]).await.description.unwrap();
+    let description = session.welcome_with_heartbeat(&[], 200).await.description.unwrap();
     assert_eq!((description.hostname.as_str(), description.engine_labels["a"].as_str()), ("here", "b"));
     for _ in 0..3 {
         assert!(matches!(session.receive().await, Some(FromAgent::Heartbeat(_))));
@@ -320,7 +320,8 @@ async fn newer_epoch_without_a_valid_proof_is_ignored() {
     for (epoch, proof, remembered) in [(1 << 62, "", 0), (1 << 62, proof.as_str(), 0), (7, proof.as_str(), 7)] {
         let mut session = manager.session().await;
         session.receive().await;
-        let welcome = pb::Welcome { heartbeat_ms: 20, epoch, proof: proof.to_owned(), ..pb::Welcome::default() };
+        let welcome =
+            pb::Welcome { heartbeat_ms: HEARTBEAT_MS, epoch, proof: proof.to_owned(), ..pb::Welcome::default() };
         session.send(ToAgent::Welcome(welcome)).await;
         let served = |view: &skep_agent::AgentView| view.manager.is_some();
         let seen = tokio::time::timeout(PATIENCE, view.wait_for(served)).await.unwrap().unwrap().epoch;

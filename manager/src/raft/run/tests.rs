@@ -10,6 +10,7 @@ use skep_proto::model::{Cluster, Meta, Node};
 
 use super::*;
 use crate::raft::disk::{snapshot, wal};
+use crate::raft::snapshot::index_of;
 use crate::store::fixture::{node, node_id, transaction};
 use crate::store::{Change, ProposeError, Transaction};
 
@@ -152,20 +153,25 @@ async fn restart_restores_the_state_from_snapshot_and_raft_log() {
     // On a slow disk, the member may have finished another snapshot before it stopped.
     assert!(raft.status().snapshot >= snapshot);
     raft.shutdown().await;
-    flip_the_middle_of_the_snapshot(temp.path());
+    flip_the_middle_of_the_newest_snapshot(temp.path(), snapshot);
     let (store, proposals) = Store::new();
     let refused =
         Raft::start(temp.path(), StartMode::Resume, store, proposals, (RaftOptions::default(), None)).map(drop);
     assert!(matches!(refused, Err(RaftError::Snapshot { .. })), "{refused:?}");
 }
 
-fn flip_the_middle_of_the_snapshot(dir: &Path) {
+/// Damages the newest snapshot. Also checks that no unfinished file remains, and no snapshot before
+/// the index `oldest`. There can be several snapshots, because a member that finishes a snapshot
+/// during its shutdown does not delete the previous one.
+fn flip_the_middle_of_the_newest_snapshot(dir: &Path, oldest: u64) {
     let files: Vec<_> = std::fs::read_dir(dir.join("snap")).unwrap().map(|file| file.unwrap().path()).collect();
-    assert_eq!(files.len(), 1, "only the newest snapshot remains: {files:?}");
-    let mut bytes = std::fs::read(&files[0]).unwrap();
+    let index = |file: &Path| index_of(file.file_name()?.to_str()?);
+    assert!(files.iter().all(|file| index(file) >= Some(oldest)), "old files must be deleted: {files:?}");
+    let newest = files.iter().max().unwrap();
+    let mut bytes = std::fs::read(newest).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    std::fs::write(&files[0], bytes).unwrap();
+    std::fs::write(newest, bytes).unwrap();
 }
 
 /// Prints every acknowledged write until the process is killed.

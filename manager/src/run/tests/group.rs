@@ -166,7 +166,11 @@ pub(super) async fn three_hosts() -> Vec<TestHost> {
     let first = new_cluster().await;
     let second = join_host(&first).await;
     let third = join_host(&first).await;
-    vec![first, second, third]
+    let hosts = vec![first, second, third];
+    // The third manager can become a voter before the second manager has received this change.
+    let knows_all = |host: &TestHost| host.manager().group().voters().count() == 3;
+    wait_for("all managers to know all voters", || hosts.iter().all(knows_all)).await;
+    hosts
 }
 
 pub(super) async fn shut_down(hosts: Vec<TestHost>) {

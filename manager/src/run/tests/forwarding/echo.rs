@@ -3,7 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "callers and services of the test run beside it")]
 
 use std::convert::Infallible;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,6 +22,7 @@ use tonic::body::Body;
 use tower::{Service, ServiceExt};
 
 use super::super::client::{NodeCredentials, TIME_LIMIT, channel};
+use super::super::group::free_address;
 use super::group::{FakeRaft, TestCluster};
 use crate::ca::NodeIdentity;
 use crate::caller::{Caller, ForwardedBy, PeerAddress};
@@ -239,7 +240,8 @@ impl ForwardingManager {
         let counter = Arc::clone(&echo.0);
         let calls = Forward::new(echo, context, tasks.clone(), stop.clone());
         let tls = TlsSlot::new(server_config(certificate, key, root).unwrap());
-        let listener = Listener::bind((Ipv4Addr::LOCALHOST, 0).into(), tls, calls.clone()).await.unwrap();
+        // Another test must not get this port after the manager was killed.
+        let listener = Listener::bind(free_address(), tls, calls.clone()).await.unwrap();
         let address = listener.address();
         tasks.spawn(listener.run(stop.clone()));
         Self { raft, identity, address, calls, counter, stop, tasks }
