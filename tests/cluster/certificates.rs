@@ -10,7 +10,7 @@ use rcgen::{
 };
 
 use crate::locking::{kill_during_autolock, unlock, wait_for_new_tls_key};
-use crate::managers::{wait_for_status, with_more_managers};
+use crate::managers::{managers, wait_for_status};
 use crate::support::swarm::join_as_manager;
 use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 
@@ -150,15 +150,6 @@ fn swarm_with_expired_certificates_recovers_by_itself() {
     manager.skep(&["service", "scale", "web=6"]).ok();
 }
 
-/// Creates three managers with the default election timeout. A manager notices that its certificate
-/// is refused when it asks for votes, but not every refusal shows the reason. With the long timeout
-/// of the other tests, the manager would ask too rarely.
-fn managers_with_default_timing(network: &TestNetwork) -> Vec<Machine> {
-    let first = network.machine();
-    first.skep(&["swarm", "init", "--advertise-addr", &first.address, "--raft-election", "1s"]).ok();
-    with_more_managers(network, first, 3)
-}
-
 fn wait_for_warning(machine: &Machine, words: &str) {
     wait_for(words, SOON, || machine.skep(&["info"]).err.contains(words).then_some(()));
 }
@@ -169,7 +160,7 @@ fn manager_with_an_old_root_certificate_cannot_force_a_new_cluster() {
         return;
     }
     let network = TestNetwork::new();
-    let mut all = managers_with_default_timing(&network);
+    let mut all = managers(&network, 3);
     wait_for_status(&all[0], "m3 Ready Reachable");
     all[2].kill();
     wait_for_status(&all[0], "m3 Down Unreachable");
@@ -266,7 +257,7 @@ fn manager_with_the_current_root_certificate_can_force_a_new_cluster() {
         return;
     }
     let network = TestNetwork::new();
-    let mut all = managers_with_default_timing(&network);
+    let mut all = managers(&network, 3);
     wait_for_status(&all[0], "m3 Ready Reachable");
     all[2].stop();
     let (data, old) = (all[2].data_dir(), all[2].scratch("old"));

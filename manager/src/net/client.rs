@@ -9,6 +9,8 @@ use nix::sys::socket::{setsockopt, sockopt};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use skep_proto::model::NodeId;
+use skep_proto::trust_mismatch::is_trust_mismatch;
+use tokio::io::AsyncBufReadExt;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -52,7 +54,7 @@ impl Dialer {
     ///
     /// # Errors
     /// If the address is invalid, no server answers in time, or the server is not a manager of this
-    /// cluster.
+    /// cluster. Also if the server does not know the root of this node's certificate.
     pub async fn dial(&self, address: &str) -> Result<Channel, NetError> {
         let wrap = |source: tonic::transport::Error| NetError::Dial { address: address.to_owned(), source };
         let (target, config) = (address.to_owned(), self.0.load_full());
@@ -89,7 +91,16 @@ impl Dialer {
 }
 
 async fn connect_tls(address: String, config: Arc<ClientConfig>) -> std::io::Result<TokioIo<TlsStream<TcpStream>>> {
-    Ok(TokioIo::new(handshake(connect_tcp(&address).await?, config).await?))
+    let mut stream = handshake(connect_tcp(&address).await?, config).await?;
+    // In TLS 1.3, the server checks our certificate after our side of the handshake has ended. The
+    // server then sends either its HTTP/2 settings or an alert. Wait for this answer, because the
+    // HTTP/2 library often reports only a closed connection instead of the alert.
+    let failure = stream.fill_buf().await.err();
+    match failure {
+        Some(error) if is_trust_mismatch(&error) => Err(error),
+        // After any other error, the first call fails.
+        _ => Ok(TokioIo::new(stream)),
+    }
 }
 
 async fn connect_tcp(address: &str) -> std::io::Result<TcpStream> {

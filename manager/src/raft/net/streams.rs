@@ -150,11 +150,14 @@ impl PeerContext {
     /// Connects to a member at one of its possible addresses.
     async fn connect(&self, to: u64) -> Option<Channel> {
         let addresses = self.addresses.addresses(to, &self.config.store.read());
+        let mut outdated = None;
         for address in addresses {
             match self.config.dialer.dial(&address).await {
                 Ok(channel) => return Some(channel),
                 Err(error) => {
-                    self.config.store.set_trust_mismatch(to, self.config.store.outdated_root(&error));
+                    // A stale address must not hide a refusal at another address.
+                    outdated = outdated.or(self.config.store.outdated_root(&error));
+                    self.config.store.set_trust_mismatch(to, outdated);
                     let error = skep_proto::chain::chain(&error).to_string();
                     tracing::debug!(raft.to = to, error, "failed to reach a member");
                 }
