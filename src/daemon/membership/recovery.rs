@@ -30,6 +30,11 @@ const LEADER_LOSS_TIME: Duration = Duration::from_secs(5);
 /// lost.
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
+/// If the swarm has a long election timeout, the two times above grow to these multiples of the
+/// timeout. A leader can need two timeouts to notice that it has lost its followers.
+const LEADER_LOSS_TIMEOUTS: u32 = 3;
+const ELECTION_TIMEOUTS_MAX: u32 = 6;
+
 /// Interval between two checks of the managers.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -146,7 +151,10 @@ impl Membership {
         loop {
             let check = match &*self.state.lock().await {
                 State::Active(active) => match &active.manager {
-                    Some(manager) => check_quorum(&manager.group(), begun.elapsed()),
+                    Some(manager) => {
+                        let election = manager.summary().map_or(Duration::ZERO, |summary| summary.raft.election);
+                        check_quorum(&manager.group(), election, begun.elapsed())
+                    }
                     None => self.check_archived(active, begun.elapsed())?,
                 },
                 State::Locked(locked) => bail!("force a new cluster: {}", locked.refusal()),
@@ -285,7 +293,7 @@ enum QuorumCheck {
     Unclear,
 }
 
-fn check_quorum(group: &Group, since: Duration) -> QuorumCheck {
+fn check_quorum(group: &Group, election: Duration, since: Duration) -> QuorumCheck {
     let (voters, reachable) = (group.voters().count(), group.voters().filter(|voter| voter.is_reachable).count());
     let is_led = group.leadership.leader.is_some();
     if is_led && voters < 2 {
@@ -293,13 +301,13 @@ fn check_quorum(group: &Group, since: Duration) -> QuorumCheck {
             "force a new cluster: this node is the only manager of its swarm already; use `skep daemon --advertise-addr` to change its address"
         ));
     }
-    if is_led && since >= LEADER_LOSS_TIME {
+    if is_led && since >= LEADER_LOSS_TIME.max(election * LEADER_LOSS_TIMEOUTS) {
         return QuorumCheck::Available(anyhow!(
             "force a new cluster: the swarm has a leader, and enough of its {voters} managers answer; demote and remove the \
              lost ones with `skep node demote` and `skep node rm`"
         ));
     }
-    let may_elect = reachable >= quorum(voters) && since < ELECTION_TIME_MAX;
+    let may_elect = reachable >= quorum(voters) && since < ELECTION_TIME_MAX.max(election * ELECTION_TIMEOUTS_MAX);
     if is_led || may_elect { QuorumCheck::Unclear } else { QuorumCheck::Lost }
 }
 
