@@ -228,6 +228,11 @@ fn certificate_of_a_removed_manager_is_rejected() {
     wait_for("the stopped manager to be removed", SOON, || {
         (test.swarm.machines[0].skep(&["node", "rm", "--force", &id]).code == 0).then_some(())
     });
+    // The followers apply the removal a moment after the leader.
+    let index = test.managers().iter().map(Machine::applied_index).max().unwrap();
+    wait_for("all managers to apply the removal", SOON, || {
+        test.managers().iter().all(|manager| manager.applied_index() >= index).then_some(())
+    });
     test.assert_withstands(async move |target| nodes::absurd_epoch(target, &identity).await, |_| {});
     let leader = test.swarm.leader();
     test.swarm.change(leader, "after");

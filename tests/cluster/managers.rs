@@ -8,11 +8,6 @@ use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 pub(crate) fn managers(network: &TestNetwork, count: usize) -> Vec<Machine> {
     let first = network.machine();
     first.init();
-    with_more_managers(network, first, count)
-}
-
-/// Lets new managers join `first` until the swarm has `count` managers.
-pub(crate) fn with_more_managers(network: &TestNetwork, first: Machine, count: usize) -> Vec<Machine> {
     let mut all = vec![first];
     for _ in 1..count {
         let next = network.machine();
@@ -221,7 +216,7 @@ fn lost_state_of_a_manager_is_restored_from_the_other_managers() {
     all[victim].start();
     wait_for_status(&all[victim], &format!("m{} Ready Reachable", victim + 1));
     assert_eq!(names(&all[victim]), ["there"]);
-    assert_eq!(statuses(&all[victim]).len(), 3);
+    assert_eq!(all[victim].column(&["node", "ls"], "{{.Hostname}}").len(), 3);
 }
 
 #[test]

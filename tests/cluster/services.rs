@@ -101,7 +101,7 @@ fn each_log_line_shows_its_task() {
     machine.skep(&["service", "create", "--name", "talk", "--replicas", "2", "box", "sh", "-c", script]).ok();
     let result = wait_for("every line of both tasks", SOON, || {
         let result = machine.skep(&["service", "logs", "talk"]);
-        (result.out.matches("line 50").count() == 2 && result.err.matches("bad").count() == 2).then_some(result)
+        (result.out.matches("line 50").count() == 2 && result.err.matches("bad\n").count() == 2).then_some(result)
     });
     assert_eq!(result.out.lines().count(), 100);
     let labelled = |line: &str| line.starts_with("talk.") && line.contains(&format!("@{}", machine.hostname));

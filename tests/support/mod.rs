@@ -477,14 +477,14 @@ impl Machine {
         }
         let mut arguments = vec!["inspect", "--format", "{{.Name}} {{.State.Pid}}"];
         arguments.extend(ids.lines());
-        // A container may end between the two commands. `inspect` then prints an error, but still
-        // shows the other containers.
+        // A container may end between the two commands. `inspect` then shows the process id 0. If
+        // the container was also removed, `inspect` prints an error, but still shows the others.
         let text = self.skep(&arguments).out;
         let pair = |line: &str| {
             let (name, pid) = line.trim().split_once(' ').expect("a name and a process id");
             (name.to_owned(), pid.to_owned())
         };
-        let mut found: Vec<_> = text.lines().map(pair).collect();
+        let mut found: Vec<_> = text.lines().map(pair).filter(|(_, pid)| pid != "0").collect();
         found.sort();
         found
     }
