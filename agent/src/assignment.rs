@@ -23,7 +23,7 @@ pub struct Assignments {
     pub tasks: Vec<TaskAssignment>,
     /// Tasks to stop and remove.
     pub removed: Vec<TaskId>,
-    /// Ended tasks whose logs must stay available. Empty unless `complete` is set.
+    /// Tasks that have ended, but whose logs must be kept. Empty unless `complete` is set.
     pub kept: Vec<TaskId>,
 }
 

@@ -49,7 +49,7 @@ const PING_MAX: Duration = Duration::from_secs(30);
 const CALL_WINDOW: u32 = 1 << 20;
 
 /// Maximum number of unread bytes in all calls. The limit is large enough for all tunnels of the
-/// node. So a container that does not read its input cannot delay the messages of the session.
+/// node. So the session still gets its messages, even if a container does not read its input.
 const CONNECTION_WINDOW: u32 = 256 * CALL_WINDOW;
 
 /// The reason why a manager was not reached.

@@ -30,8 +30,8 @@ const FILE_LEN_MAX: u64 = 256 << 20;
 /// before its program writes anything.
 const ROOM_MIN: u64 = 128 << 10;
 
-/// The disk is almost full if fewer bytes are available. The limit is much higher than
-/// [`ROOM_MIN`], because a manager on the same disk releases its reserve when the disk is full.
+/// The disk is almost full if fewer than this many bytes are available. The limit is much higher
+/// than [`ROOM_MIN`], because a manager frees its reserved disk space when the disk is full.
 const AVAILABLE_MIN: u64 = 32 << 20;
 
 /// The directory with the agent's files.
@@ -200,8 +200,8 @@ fn exchange(path: &Path, bytes: &[u8]) -> io::Result<()> {
     sync_parent(path)
 }
 
-/// Opens a file and preallocates at least `bytes` bytes, or twice as many if the disk has enough
-/// space.
+/// Opens a file and makes sure that it has space for `bytes` bytes. If the file is too small, tries
+/// to preallocate at least twice that size.
 fn allocated(path: &Path, bytes: u64) -> io::Result<File> {
     let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
     let there = file.metadata()?.len();
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn new_task_list_reuses_the_disk_space_of_an_old_list() {
+    fn new_task_list_needs_no_new_disk_space() {
         use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tasks");
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_managers_and_epoch_can_be_read_again() {
+    fn stored_cluster_information_can_be_read_again() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(&Vault::at(dir.path()), NodeRole::Worker).unwrap();
         assert!(files.read_managers().is_empty());

@@ -46,8 +46,8 @@ pub struct NodeMachine {
     description: NodeDescription,
     /// The description of the machine that was last sent in this session.
     sent_description: NodeDescription,
-    /// Tasks that are not in the task list on disk yet. Each task has the number of the write that
-    /// will store it.
+    /// Tasks that are not in the task list on disk yet. The map value is the sequence number of the
+    /// disk write that will store the task.
     unwritten: BTreeMap<TaskId, u64>,
     /// Tasks that start as soon as the task list on disk contains them.
     waiting_starts: BTreeSet<TaskId>,
@@ -109,7 +109,7 @@ impl NodeMachine {
         self.ending.map(|ending| ending.leaving)
     }
 
-    /// Continues with the task list of an earlier daemon and the existing containers.
+    /// Restores the tasks of an earlier daemon from the task list and the existing containers.
     pub fn restore(&mut self, now: Moment, list: TaskList, found: Vec<(TaskId, Recovered)>) -> Vec<NodeEffect> {
         let effects = self.worker.restore(now, list, found);
         self.apply_worker_effects(now, effects)
@@ -198,7 +198,7 @@ impl NodeMachine {
         [self.worker.wake_at(), self.writes.wake_at(), session, ending].into_iter().flatten().min()
     }
 
-    /// Handles the event that the stream to a manager has opened.
+    /// Tells the state machine that the stream to a manager is now open.
     pub fn connected(&mut self, now: Moment) -> Vec<NodeEffect> {
         self.session_step(now, AgentSessionInput::Connected)
     }
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn new_data_path_makes_the_node_resend_its_description() {
+    fn node_resends_its_description_if_the_data_path_changes() {
         let mut machine = NodeMachine::new(NodeId::new(1), String::new(), Vec::new(), Seed::new(1), Moment(0));
         let mut sends = |complete| {
             let change = Some(pb::network_change::Change::DataPath(pb::DataPath::default()));
@@ -580,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn leaving_agent_removes_all_tasks_before_its_goodbye_message() {
+    fn agent_removes_all_tasks_before_leaving_the_swarm() {
         let (mut machine, _) = fenced();
         machine.step(Moment(0), TaskId::new(7), TaskInput::Prepared(Ok(())));
         let effects = machine.leave(Moment(0));

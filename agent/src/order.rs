@@ -24,7 +24,7 @@ pub struct Template {
 }
 
 impl Template {
-    /// Returns the key that tasks use to refer to the template.
+    /// Returns the key of the template. Tasks refer to the template by this key.
     #[must_use]
     pub fn key(&self) -> TemplateKey {
         (self.service, self.spec_version)

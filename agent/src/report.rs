@@ -25,16 +25,16 @@ pub struct ReportBatch {
 /// The tasks whose status must still be sent.
 #[derive(Debug, Default)]
 pub struct Reporter {
-    /// For each task, the number of a write of the task list. The task's status is sent only after
-    /// this write has succeeded.
+    /// For each task, the sequence number of the disk write that stores the task's status. The
+    /// status is sent only after this write has succeeded.
     pending: BTreeMap<TaskId, u64>,
     seq: u64,
     acked: u64,
 }
 
 impl Reporter {
-    /// Records that the status of a task has changed. The status may be sent after the write with
-    /// the number `write` has succeeded.
+    /// Records that the status of a task has changed. `write` is the sequence number of a disk
+    /// write. The status is sent only after this write has succeeded.
     pub fn status_changed(&mut self, task: TaskId, write: u64) {
         let after = self.pending.entry(task).or_default();
         *after = write.max(*after);
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn task_status_is_not_sent_before_it_is_written_to_disk() {
+    fn task_status_is_reported_only_after_the_disk_write() {
         let mut reporter = Reporter::default();
         reporter.status_changed(id(1), 7);
         reporter.status_changed(id(1), 0);

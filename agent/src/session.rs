@@ -84,7 +84,7 @@ pub struct Session {
     /// Number of consecutive rounds in which no manager accepted the node.
     rounds: u32,
     redirects: u32,
-    /// Address of the leader according to the last manager.
+    /// Address of the leader, as reported by the last manager that answered.
     leader: Option<String>,
     period: Duration,
     /// Upper limit of the heartbeat interval, independent of the manager's value.
@@ -309,8 +309,8 @@ impl Session {
         }
         self.redirects += 1;
         self.leader = Some(leader);
-        // All agents of the manager receive this message at the same moment, so the delay is
-        // random.
+        // The manager sends this message to all its agents at the same moment. A random delay
+        // prevents them from all reconnecting at once.
         self.phase = Phase::Waiting { until: now + self.random_delay(Duration::ZERO, NEXT_DELAY_MAX) };
         vec![AgentSessionEffect::Disconnect]
     }

@@ -13,7 +13,8 @@ use skep_proto::pb;
 
 use crate::order::{Exited, Fault, FaultKind, Recovered, Started, TaskOrder};
 
-/// Runs tasks. The id of a task is sufficient to find it again after a restart.
+/// Runs the tasks of a node. After a restart, an executor can find a task again by the task id
+/// alone.
 ///
 /// Calls for different tasks run concurrently. For one task, the agent makes only one call at a
 /// time, with two exceptions:
@@ -74,8 +75,9 @@ pub trait Executor: Send + Sync + 'static {
     /// immediately if the task has already ended.
     async fn wait(&self, task: TaskId) -> Exited;
 
-    /// Asks the program to stop, kills it after `grace`, and waits until it has ended. Returns the
-    /// exit information, or `None` if the program never ran. A missing task counts as stopped.
+    /// Asks the program to stop, and kills it after `grace`. Waits until the program has ended.
+    /// Returns the exit information, or `None` if the program never ran. An unknown task is treated
+    /// as already stopped.
     ///
     /// # Errors
     /// If the program may still be running.
@@ -131,7 +133,7 @@ pub type LogStream = Pin<Box<dyn Stream<Item = Result<LogItem, ExecError>> + Sen
 pub enum LogItem {
     /// A line.
     Line(LogLine),
-    /// All existing lines have been sent. Only a reader that waits for new lines gets this item.
+    /// All existing lines have been sent. This item is sent only if the reader follows the log.
     CaughtUp,
 }
 

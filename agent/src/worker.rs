@@ -123,7 +123,7 @@ impl Worker {
         }
     }
 
-    /// Continues with the task list of an earlier daemon and the existing containers.
+    /// Restores the tasks of an earlier daemon from the task list and the existing containers.
     pub fn restore(&mut self, now: Moment, list: TaskList, found: Vec<(TaskId, Recovered)>) -> Vec<WorkerEffect> {
         for template in list.templates {
             self.specs.insert(template.key(), StoredTemplate { body: Ok(template), uses: 0 });
@@ -185,8 +185,8 @@ impl Worker {
         effects
     }
 
-    /// Stops a task that is still running on this node although the managers consider it ended.
-    /// This happens if the managers have replaced the task while the node was disconnected.
+    /// Stops a running task that the managers have marked as ended. This happens if the managers
+    /// replaced the task while the node was disconnected.
     fn stop_ended(&mut self, now: Moment, id: TaskId) -> Vec<WorkerEffect> {
         let lives = self.tasks.get(&id).filter(|held| !held.machine.state().is_terminal());
         let generation = lives.map(|held| held.machine.generation());

@@ -30,7 +30,7 @@ impl WriteSchedule {
         self.due = Some(self.due.map_or(due, |earlier| earlier.min(due)));
     }
 
-    /// Returns the number of the write that will contain all current changes.
+    /// Returns the sequence number of the disk write that will contain all changes made so far.
     #[must_use]
     pub fn covering_write(&self) -> u64 {
         if self.due.is_some() { self.begun + 1 } else { self.begun }

@@ -14,7 +14,7 @@ pub const MANAGER_OU: &str = "swarm-manager";
 /// OU of a worker's certificate.
 pub const WORKER_OU: &str = "swarm-worker";
 
-/// The node that a certificate identifies.
+/// The identity of a node, as written in its certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CertifiedNode {
     /// Id of the node.

@@ -13,7 +13,8 @@ pub struct Merge<K, T> {
     sources: BTreeMap<K, Source<T>>,
     /// For each source with buffered items: the time of its oldest item, and the source.
     heads: BTreeSet<(u64, K)>,
-    /// The sources that block the merge until they deliver an item.
+    /// The sources for which the merge is waiting. The merge returns nothing until each of these
+    /// sources has delivered an item.
     awaited: BTreeSet<K>,
 }
 

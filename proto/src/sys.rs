@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn panic_in_an_essential_thread_or_task_ends_the_process() {
+    fn process_exits_if_an_essential_component_panics() {
         for part in ["thread", "task"] {
             let child = Command::new(std::env::current_exe().unwrap())
                 .args(["--exact", "sys::tests::child_process_panics_in_the_requested_part", "--ignored", "--nocapture"])

@@ -127,7 +127,7 @@ pub(crate) fn certificates(pem: &str, what: &'static str) -> Result<Vec<Certific
     read.map_err(|source| TlsError::Pem { what, source })
 }
 
-/// Returns the time that is closest to `now` and at which the certificate is valid. With this time,
+/// Returns a time at which the certificate is valid, as close to `now` as possible. With this time,
 /// an expired certificate passes the verification.
 #[must_use]
 pub fn nearest_valid_time(certificate: &CertificateDer<'_>, now: UnixTime) -> UnixTime {

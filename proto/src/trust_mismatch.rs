@@ -16,8 +16,8 @@ use rustls::{AlertDescription, CertificateError, OtherError};
 /// errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrustMismatch {
-    /// The peer claims to be a manager of this swarm, but one side does not know the root that
-    /// signed the other side's certificate.
+    /// The peer claims to be a manager of this swarm, but the two sides trust different root
+    /// certificates.
     Root,
     /// The peer belongs to another swarm or is not a manager.
     Swarm,
@@ -42,8 +42,8 @@ impl From<TrustMismatch> for rustls::Error {
     }
 }
 
-/// The error [`TrustMismatch::Root`] together with the certificate of the other manager. The
-/// certificate shows which root has issued it.
+/// The error [`TrustMismatch::Root`], with the certificate of the other manager. From this
+/// certificate, the caller can find out which root certificate the other manager uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UntrustedManager {
     /// The certificate in DER.

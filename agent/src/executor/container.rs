@@ -40,8 +40,8 @@ pub fn container_id(task: TaskId) -> ContainerId {
     ContainerId::new(task.to_string()).expect("a task id is a valid container id")
 }
 
-/// Returns the task of a container, or `None` if the container belongs to no task. The agent must
-/// not touch a container without a task.
+/// Returns the id of the task to which a container belongs. Returns `None` for all other
+/// containers. The agent must not touch those containers.
 #[must_use]
 pub fn task_id(info: &ContainerInfo) -> Option<TaskId> {
     let marked = info.spec.labels.contains_key(&format!("{LABEL_PREFIX}task.id"));
@@ -231,7 +231,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn container_without_a_task_is_ignored() {
+    fn standalone_container_is_ignored() {
         let id = container_id(TaskId::new(7));
         assert_eq!(task_id(&info(id.clone(), spec(&order(), "").unwrap())), Some(TaskId::new(7)));
         assert_eq!(task_id(&info(id, ContainerSpec::default())), None, "the id alone is not sufficient");
@@ -284,7 +284,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn task_with_a_too_long_hostname_is_refused() {
+    fn task_is_refused_if_the_hostname_is_too_long() {
         let mut order = order();
         Arc::make_mut(&mut order.template).spec.container.hostname = "{{.Node.Hostname}}-web".into();
         assert!(spec(&order, &"n".repeat(60)).is_ok());

@@ -47,8 +47,8 @@ pub fn read_machine_facts() -> io::Result<MachineFacts> {
     })
 }
 
-/// Returns the description of the machine. The memory in the description is the smaller one of two
-/// values: the memory of the machine and the limit of the daemon's cgroup.
+/// Returns the description of the machine. If the daemon's cgroup has a memory limit, the reported
+/// memory is at most this limit.
 #[must_use]
 pub fn describe(machine_facts: &MachineFacts) -> NodeDescription {
     let whole = memory_total(&machine_facts.meminfo);

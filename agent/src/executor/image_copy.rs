@@ -26,7 +26,7 @@ use super::tunnel::{outgoing, relay};
 /// send or does not read.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Delay before the next request while the leader has too many copies.
+/// Delay before the next request if the leader is busy with too many image copies.
 const BUSY_DELAY: Duration = Duration::from_secs(2);
 
 /// Maximum number of attempts to start a copy while the leader is busy with other copies. These
@@ -101,7 +101,8 @@ impl ImageReceiver {
         Err(failure)
     }
 
-    /// Receives an image from one node. Returns whether this node had the image.
+    /// Receives an image from another node. Returns `false` if the other node does not have the
+    /// image.
     async fn receive(
         &self,
         manager: &ManagerLink,
@@ -128,7 +129,8 @@ impl ImageReceiver {
     }
 }
 
-/// Opens a tunnel to the sender. Waits while the leader has too many copies.
+/// Opens a tunnel to the node that has the image. Waits while the leader is busy with too many
+/// image copies.
 async fn open(
     manager: &ManagerLink,
     start: pb::ImageCopyStart,
@@ -147,7 +149,7 @@ async fn open(
     }
 }
 
-/// Accepts a tunnel, and sends the image that the leader names in its offer.
+/// Accepts a tunnel, and sends the image whose digest is in the leader's offer.
 pub(super) async fn send(
     mut client: TaskAccessClient<Channel>,
     offer: pb::TunnelOffer,
@@ -166,7 +168,8 @@ pub(super) async fn send(
     relayed
 }
 
-/// Returns the socket for the tunnel, and the connected socket for the thread of the image store.
+/// Returns two connected sockets. The first is for the tunnel, and the second is for the thread of
+/// the image store.
 fn socket_pair() -> io::Result<(UnixStream, BlockingStream)> {
     let (near, far) = BlockingStream::pair()?;
     far.set_read_timeout(Some(SILENCE_MAX))?;

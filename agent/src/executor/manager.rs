@@ -24,8 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// loop, because older versions of the manager refuse every attempt.
 const LISTEN_DELAY: Duration = Duration::from_secs(5);
 
-/// Maximum number of notices about changed files that a task has not read yet. If more arrive, the
-/// task fetches its files without knowing whether they have changed.
+/// Maximum number of unread notices about changed files for each task. If more notices arrive, the
+/// task fetches its files, even though the files may be unchanged.
 const NOTICES_MAX: usize = 64;
 
 /// The content of one secret or config of a task.
@@ -44,7 +44,8 @@ pub(super) struct ReceivedFile {
 pub(super) struct FileNotices(broadcast::Receiver<Arc<pb::FileChanges>>);
 
 impl FileNotices {
-    /// Waits until one of these objects may have changed. Without ids, every notice counts.
+    /// Waits for a notice that a secret or config in `sources` may have changed. If `sources` is
+    /// empty, waits for any notice.
     pub(super) async fn changed(&mut self, sources: &[Vec<u8>]) {
         // The sender outlives all tasks, so an error means that notices were lost.
         while let Ok(notice) = self.0.recv().await {
@@ -108,7 +109,7 @@ impl ManagerLink {
         drop(self.has_followers.subscribe().wait_for(|has| *has).await);
         let mut notices = TaskAccessClient::new(channel.clone()).watch_files(pb::Empty {}).await?.into_inner();
         while let Some(notice) = notices.message().await? {
-            // The call fails if no task follows its files at the moment.
+            // `send` fails if no task is waiting for new versions of its files.
             drop(self.file_changes.send(Arc::new(notice)));
         }
         Ok(())

@@ -194,8 +194,8 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn wait_until_ready(&self, task: TaskId) -> Result<(), Exited> {
-        // A restarted daemon first forwards connections to every running program. Stop this
-        // forwarding until the task is ready.
+        // After a restart, the daemon forwards connections to every running program. This task must
+        // get no connections until it is ready.
         self.networks.close_ports(task);
         let ready = tokio::select! {
             biased;

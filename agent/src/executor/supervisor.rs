@@ -293,8 +293,8 @@ impl Supervisor {
     async fn replace_files(&self, task: TaskId, files: Vec<ReceivedFile>) -> io::Result<Vec<Vec<u8>>> {
         for ReceivedFile { position, data, signal, .. } in &files {
             let Some(file) = self.dir(task).open_if_changed(*position as usize, data)? else { continue };
-            // Before the file changes, record which signal the program must get. Then the signal is
-            // sent even if the daemon crashes.
+            // Before changing the file, record the signal that must be sent to the program. So the
+            // program gets the signal even if the daemon crashes.
             self.edit_notes(task, |notes| {
                 notes.signals.extend((!notes.signals.contains(signal)).then(|| signal.clone()))
             })?;

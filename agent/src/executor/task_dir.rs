@@ -87,7 +87,8 @@ impl TaskDir {
         self.0.join("files")
     }
 
-    /// Returns the path of the secret or config at this position.
+    /// Returns the path of a secret or config file. `position` is the index of the file in the
+    /// task's spec.
     pub(super) fn file(&self, position: usize) -> PathBuf {
         self.files().join(position.to_string())
     }
@@ -169,7 +170,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns a file with the content `old version`, opened for a reader and for the writer.
+    /// Creates a file with the content `old version`. Opens the file twice: for reading and for
+    /// writing.
     fn opened_twice(dir: &Path) -> (File, File) {
         let path = dir.join("secret");
         fs::write(&path, "old version").unwrap();
@@ -177,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reader_that_has_begun_gets_the_whole_old_version() {
+    async fn overwrite_waits_for_an_active_reader() {
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let (mut reader, writer) = opened_twice(dir.path());
         let reading = async move {

@@ -69,8 +69,8 @@ async fn accept(mut client: TaskAccessClient<Channel>, offer: pb::TunnelOffer, a
     tokio::join!(relaying, (api.0)(far, offer)).0
 }
 
-/// Returns the sender for [`relay`], and the stream for the gRPC call. The stream begins with
-/// `first`.
+/// Creates the queue of outgoing tunnel messages, and puts `first` into it. Returns the sender for
+/// [`relay`] and the stream for the gRPC call.
 ///
 /// # Panics
 /// Never: a new queue has space for one message.

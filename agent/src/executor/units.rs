@@ -99,8 +99,8 @@ impl NodeUnits {
         &self.resources
     }
 
-    /// Adds the generic resources of a task to its container. The caller must keep the result until
-    /// the container exists.
+    /// Adds the generic resources of a task to the task's container. The caller must hold the
+    /// returned lock until the container exists.
     pub(super) async fn give_to(
         &self,
         order: &TaskOrder,
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn configured_resources_replace_discovered_devices_of_the_same_kind() {
+    fn configured_gpus_override_discovered_gpus() {
         let counts = |options: &[&str]| {
             units(options).unwrap().resources.iter().map(|it| format!("{}={}", it.kind, it.count)).collect::<Vec<_>>()
         };

@@ -34,8 +34,8 @@ pub(super) async fn measure(runtime: &Arc<Runtime>, probe: &pb::UsageProbe) -> O
     let id = container_id(TaskId::from_bytes(&probe.task).ok()?);
     let pid = runtime.inspect(&id).ok()?.pid?;
     let namespace = File::open(format!("/proc/{pid}/ns/net"));
-    // This call fails if the task has ended. So success proves that no other process has reused the
-    // process id above.
+    // This call fails if the task has ended. So if the call succeeds, the process id that was used
+    // above still belongs to the task.
     let usage = runtime.usage(&id).await.ok()?;
     let counter = |name: &str| usage.memory_stats.iter().find(|(key, _)| key == name).map(|(_, bytes)| *bytes);
     let cached = counter("total_inactive_file").or(counter("inactive_file")).unwrap_or(0);

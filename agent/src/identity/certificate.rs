@@ -64,8 +64,8 @@ impl Identity {
 /// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    /// Time when the certificate was issued. The certificate itself contains a time that is
-    /// [`BACKDATE`] earlier.
+    /// Time when the certificate was issued. The start time that is written in the certificate is
+    /// earlier by [`BACKDATE`].
     pub from: Moment,
     /// Time when the certificate expires.
     pub until: Moment,

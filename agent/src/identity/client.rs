@@ -170,7 +170,8 @@ fn issued(identity: Identity, lock: Option<pb::Autolock>) -> Result<IssuedIdenti
     Ok(IssuedIdentity { identity, lock })
 }
 
-/// Returns whether a token with this digest belongs to the cluster of this identity.
+/// Returns whether a join token is for the same cluster as `identity`. `digest` is the root
+/// certificate's digest from the token.
 #[must_use]
 pub fn is_token_for(digest: RootDigest, identity: &Identity) -> bool {
     first_certificate(&identity.root).is_ok_and(|root| RootDigest::of_der(&root) == digest)
@@ -207,7 +208,7 @@ fn refused(address: &str, status: &Status) -> IdentityError {
 }
 
 /// Converts the manager's refusal into an error. The manager's message explains the problem with
-/// the token. The prefix of this message is removed, because our own error adds the same prefix.
+/// the token. Removes the prefix of this message, because the returned error adds the same prefix.
 fn not_admitted(address: &str, status: &Status) -> IdentityError {
     let said = status.message();
     let reason = said.strip_prefix("failed to join: ").unwrap_or(said).to_owned();

@@ -23,9 +23,9 @@ const KEY_END: &str = "-----END PRIVATE KEY-----\n";
 /// The lines before and after an encrypted key.
 const SEALED: (&str, &str) = ("-----BEGIN SKEP SEALED KEY-----\n", "\n-----END SKEP SEALED KEY-----\n");
 
-/// The marker for an encrypted key that was stored without encryption in the past. Unencrypted
-/// copies may exist, so the key must be replaced. The marker is a line in the file, so that it
-/// survives a restart of the daemon.
+/// Marks an encrypted key that was once stored without encryption. Unencrypted copies may exist, so
+/// the key must be replaced. The marker is a line in the key file, so the marker survives a restart
+/// of the daemon.
 const EXPOSED: &str = "Lay-In-Clear: yes\n";
 
 /// The purpose string that is passed to the encryption. Decryption needs the same string.
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn key_that_was_stored_unencrypted_is_marked_as_exposed() {
+    fn previously_unencrypted_key_is_marked_as_exposed() {
         let dir = tempfile::tempdir().unwrap();
         let vault = Vault::at(dir.path());
         store(&vault, &identity("one", "a")).unwrap();

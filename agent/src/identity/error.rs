@@ -48,7 +48,7 @@ pub enum IdentityError {
         /// Whether a repeated request would have the same result.
         is_final: bool,
     },
-    /// The manager refused a request that is not the join request.
+    /// The manager refuses any request other than a join request.
     #[error("join the swarm: the manager at {address} says: {reason}")]
     Refused {
         /// Address of the manager, as HOST:PORT.
@@ -75,7 +75,7 @@ pub enum IdentityError {
     /// The key, the certificate and the root certificate do not match.
     #[error("use the node's key and certificate for TLS")]
     Tls(#[from] TlsError),
-    /// The key is encrypted, and the key to decrypt it is unknown.
+    /// The node's private key is encrypted, and the vault cannot decrypt it.
     #[error(
         "use the node's key in {path}: it is encrypted, and the file `lock.json` in the data directory, which decrypts it, is missing or from another \
          machine; restore it from a backup, or remove the node from the swarm with `skep swarm leave --force`"

@@ -127,8 +127,8 @@ impl Reader {
         Ok(TaskLog { task, stream: stream.ready_chunks(CHUNK_MAX), unfinished: [None; 2] })
     }
 
-    /// Returns a message that has no log lines. The message contains an error for the reader, or
-    /// only the id of the subscription if `error` is empty.
+    /// Returns a message with an error for the reader, and no log lines. If `error` is empty, the
+    /// message contains only the id of the subscription.
     fn problem(&self, error: String) -> pb::PublishRequest {
         pb::PublishRequest { subscription: self.subscription.id.clone(), error, ..pb::PublishRequest::default() }
     }
@@ -138,8 +138,8 @@ impl Reader {
 struct TaskLog {
     task: TaskId,
     stream: ReadyChunks<LogStream>,
-    /// One entry for standard output and one for standard error. If the current line is incomplete,
-    /// the entry is the time of the latest piece of that line.
+    /// For standard output and standard error: the time of the latest piece of an incomplete line.
+    /// `None` if the last line is complete.
     unfinished: [Option<Moment>; 2],
 }
 
@@ -177,8 +177,8 @@ struct OutgoingLines<'a> {
 }
 
 impl OutgoingLines<'_> {
-    /// Adds the lines of a log. If `items` contains no lines, returns the log, so that the caller
-    /// reads this log again immediately.
+    /// Adds lines from the log of a task. If `items` contains no lines, the function gives `log`
+    /// back, and the caller must read `log` again immediately.
     async fn take(&mut self, mut log: TaskLog, items: Items) -> Result<Option<TaskLog>, Closed> {
         let task = log.task;
         let Some(items) = items else {

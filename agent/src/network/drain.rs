@@ -26,17 +26,17 @@ pub(super) fn rest_of_grace(grace: Duration, drained: Duration) -> Duration {
 /// The requests that were in flight when a task stopped getting new connections.
 #[derive(Debug, Default)]
 pub(super) struct OpenRequests {
-    /// For each connection: how many bytes the task had received when the agent first saw an
-    /// answer.
+    /// For each connection: the number of received bytes at the time when the agent first saw the
+    /// task answer.
     answered: BTreeMap<u64, u64>,
-    /// For each connection: how many bytes the task had sent when the agent first saw the
+    /// For each connection: the number of sent bytes at the time when the agent first saw the
     /// connection.
     first_sent: BTreeMap<u64, u64>,
 }
 
 impl OpenRequests {
-    /// Returns whether the task has not finished its answer on at least one connection. `sockets`
-    /// are all current sockets of the task.
+    /// Returns whether the task is still working on a request. `sockets` are all current sockets of
+    /// the task.
     pub(super) fn remain(&mut self, sockets: &[TcpSocket]) -> bool {
         let listening: BTreeSet<u16> = sockets.iter().filter(|it| it.is_listening).map(|it| it.port).collect();
         let is_incoming = |socket: &&TcpSocket| listening.contains(&socket.port);
@@ -85,13 +85,13 @@ mod tests {
     }
 
     #[test]
-    fn busy_keep_alive_connection_does_not_delay_the_stop_signal() {
+    fn draining_does_not_wait_for_new_requests() {
         let samples = [(90, 700), (180, 1_400), (270, 2_100)].map(|bytes| connection(bytes, (0, 0)));
         assert_eq!(remain(&samples), [true, true, false]);
     }
 
     #[test]
-    fn only_active_incoming_connections_delay_the_stop_signal() {
+    fn draining_waits_only_for_active_incoming_connections() {
         let waiting = connection((90, 0), (900, 900));
         let others = [TcpSocket { port: 40_000, ..waiting }, TcpSocket { is_loopback: true, ..waiting }];
         for socket in others.into_iter().chain([connection((90, 700), (901, 900)), connection((0, 0), (900, 900))]) {

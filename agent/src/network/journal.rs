@@ -1,4 +1,4 @@
-//! Decides what is written to the file with the stored view.
+//! Decides what to write to the file that stores the network view.
 //!
 //! The file contains a full copy of the network view, followed by the pages of later updates. Each
 //! page begins with its length. A new copy is written only when the pages together are as large as
@@ -9,10 +9,11 @@ use skep_proto::pb;
 
 use super::view::NetworkView;
 
-/// The number of changes that can follow the copy of a small view.
+/// At least this many changes can be appended to the file before the view is copied again, even if
+/// the view is small.
 const ROOM_MIN: usize = 1_000;
 
-/// The pages that the file does not have yet.
+/// The pages of network updates that are not written to the file yet.
 #[derive(Debug, Default)]
 pub(super) struct ViewJournal {
     waiting: Vec<pb::NetworkUpdate>,
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn view_is_copied_only_when_its_size_has_doubled() {
+    fn growing_network_view_is_rarely_written_in_full() {
         let mut stored = StoredView::default();
         (0..5_000).for_each(|number| stored.add_peer(number, false));
         assert_eq!(stored.copies, 4);

@@ -175,7 +175,8 @@ mod tests {
         })
     }
 
-    /// Returns a task for the number N. The task has the address 10.0.0.N and runs on peer N.
+    /// Returns a change that adds a task. The task has the address `10.0.0.{number}` and runs on
+    /// the peer `number`.
     fn task(number: u32, ready: bool) -> Change {
         Change::Endpoint(pb::NetworkEndpoint {
             network_id: NETWORK.to_bytes(),
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn network_view_is_unchanged_after_storing_and_loading() {
+    fn loaded_network_view_is_equal_to_the_stored_view() {
         let (before, mut after) = (view(), NetworkView::default());
         after.receive(before.to_update());
         assert_eq!(answer(&after, "tasks.web"), answer(&before, "tasks.web"));

@@ -36,7 +36,8 @@ pub(super) enum TrafficSetting {
 pub(super) struct GivenSettings {
     data_path: Option<pb::DataPath>,
     pub(super) networks: BTreeSet<ObjectId>,
-    /// The networks that the runtime has failed to create. Their settings are given again.
+    /// The networks that the runtime has failed to create. Their settings are passed to the runtime
+    /// again.
     pub(super) failed: BTreeSet<ObjectId>,
     ports: BTreeMap<ServiceId, Vec<(Protocol, u16)>>,
 }
@@ -79,8 +80,8 @@ impl GivenSettings {
         (self.networks.insert(id) || has_failed).then(|| TrafficSetting::Network(Box::new(spec), overlay))
     }
 
-    /// Returns one setting for each old or new port of these services. A port may have moved
-    /// between two of the services.
+    /// Returns a setting for each port that these services publish now or published before. A port
+    /// may have moved from one of the services to another.
     fn ports(&mut self, view: &NetworkView, local: &LocalTasks, services: &BTreeSet<ServiceId>) -> Vec<TrafficSetting> {
         let old = services.iter().filter_map(|id| self.ports.remove(id)).flatten();
         let mut ports: BTreeMap<_, _> = old.map(|key| (key, None)).collect();
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_network_is_given_again_until_it_works_or_is_gone() {
+    fn failed_creation_of_a_network_is_retried() {
         let subnets = vec![pb::Subnet { cidr: "10.0.0.0/24".into(), ..Default::default() }];
         let content = Some(Content::Network(pb::NetworkContent { subnets, ..Default::default() }));
         let network = pb::Object {

@@ -32,7 +32,7 @@ pub(super) struct Shutdown {
 }
 
 impl NodeMachine {
-    /// Stops the agent. It sends a goodbye message, and the containers continue to run.
+    /// Stops the agent. The agent sends a goodbye message, and the containers continue to run.
     pub fn stop(&mut self, now: Moment) -> Vec<NodeEffect> {
         self.ending = Some(Shutdown { until: now + STOP_MAX, finish_until: Some(now + FINISH_MAX), leaving: false });
         goodbye(false)

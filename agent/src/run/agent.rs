@@ -166,8 +166,8 @@ impl Agent {
         let _ = self.commands.send(Command::AddManager(manager)).await;
     }
 
-    /// Switches to a certificate from the manager on this machine. This manager issues a
-    /// certificate if no other manager is reachable. The certificate is already on disk.
+    /// Switches to a certificate that the manager on this machine has issued. This is used if no
+    /// other manager is reachable. The certificate is already on disk.
     pub async fn use_identity(&self, identity: Identity) {
         // Sending fails only if the agent has ended. The daemon detects that through the agent's
         // view.

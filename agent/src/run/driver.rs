@@ -53,7 +53,7 @@ pub(crate) enum DriverEvent {
     Tick,
 }
 
-/// Sends the result to the daemon when the agent has ended.
+/// The channel through which the agent sends its final result to the daemon.
 pub(super) type Answer = oneshot::Sender<Result<(), AgentError>>;
 
 /// The loop of the agent with its state.
@@ -79,8 +79,8 @@ pub(crate) struct Driver {
     pub(super) is_expired: bool,
     /// The credentials that were sent in this session.
     pub(super) sent_credentials: pb::Credentials,
-    /// HOST:PORT of the managers whose last TLS handshake failed because one side did not trust the
-    /// other side's certificate.
+    /// HOST:PORT of each manager with which the last TLS handshake failed because of an untrusted
+    /// certificate.
     pub(super) trust_mismatch: BTreeSet<String>,
 }
 

@@ -251,8 +251,8 @@ impl Driver {
     }
 
     pub(super) fn written(&mut self, now: Moment, Written { result, room, is_almost_full }: Written) {
-        // The task list is written whenever a task ends. So this code frees the task's disk space
-        // soon after the task has ended.
+        // The agent writes the task list whenever a task ends. So this is a good time to free the
+        // disk space of ended tasks.
         if is_almost_full && self.freeing.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
             let executor = Arc::clone(&self.executor);
             self.freeing = Some(tokio::spawn(async move { executor.free_disk_space().await }));
@@ -268,8 +268,8 @@ impl Driver {
         self.apply(now, effects);
     }
 
-    /// Reports a problem with the task list to the managers. Logs only the beginning and the end of
-    /// the problem.
+    /// Tells the managers about a problem with the task list. Writes a log line only when the
+    /// problem begins and when it ends.
     fn report_trouble(&mut self, now: Moment, what: String) {
         if self.machine.description().trouble == what {
             return;

@@ -123,8 +123,8 @@ impl SessionLink {
         }
     }
 
-    /// Starts the listener for log subscriptions on the same connection, and gives the connection
-    /// to the executor.
+    /// Starts to serve log subscriptions on the connection of the session. Also gives this
+    /// connection to the executor.
     pub(crate) fn serve_logs(&mut self, node: NodeId, executor: Arc<dyn Executor>) {
         if let State::Open(stream) = &mut self.state {
             let channel = stream.channel.clone();

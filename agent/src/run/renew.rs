@@ -84,8 +84,8 @@ impl Renewal {
         }
     }
 
-    /// Begins to store new root certificates. The node uses them after [`Renewal::next`] has
-    /// returned an identity that contains them.
+    /// Begins to write new root certificates to disk. When the write is done, [`Renewal::next`]
+    /// returns an identity with these certificates, and the node begins to use them.
     pub(crate) fn begin_root_update(&mut self) {
         if self.under_way.is_some() {
             return;
@@ -115,8 +115,8 @@ impl Renewal {
         self.until.is_some_and(|until| until <= now)
     }
 
-    /// Requests a new certificate from one manager after the other. The connections accept expired
-    /// certificates.
+    /// Begins to request a new certificate. Tries the managers one by one, over connections that
+    /// accept expired certificates.
     pub(crate) fn begin_with_any(&mut self, now: Moment, managers: Vec<String>, connector: Arc<dyn Connect>) {
         if self.under_way.is_some() || self.due.is_none_or(|due| due > now) {
             return;

@@ -32,8 +32,8 @@ pub(crate) struct Steps {
     running: JoinSet<Outcome>,
     waits: FuturesUnordered<BoxFuture<'static, Outcome>>,
     prepares: Arc<Semaphore>,
-    /// A cancellation token for each task that is in a prepare or start step. The token interrupts
-    /// the step while it waits for downloads, hooks or the health check.
+    /// A cancellation token for each task that is being prepared or started. The token interrupts
+    /// the wait for a download, a hook or the health check.
     cancels: BTreeMap<TaskId, CancellationToken>,
 }
 
@@ -146,8 +146,8 @@ impl Steps {
     }
 }
 
-/// Returns the error for a step that was interrupted while it waited. The error is temporary, so
-/// that the task does not fail when the agent shuts down. The next agent repeats the step.
+/// Returns the error for a cancelled step. The error is temporary, so that a shutdown of the agent
+/// does not make the task fail. The next agent repeats the step.
 fn cancellation(action: &'static str) -> ExecError {
     ExecError { action, kind: FaultKind::Temporary, source: "the wait was cancelled".into() }
 }

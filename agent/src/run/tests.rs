@@ -91,9 +91,11 @@ struct Now {
     is_crashed: bool,
     is_stopped: bool,
     trouble: Instant,
-    /// When the test broke an open session. `None` again after the next connection attempt.
+    /// Time at which the test broke the connection of a session. The next connection attempt resets
+    /// this field to `None`.
     broken_at: Option<Instant>,
-    /// Ends the open session. It is cancelled if no session is open.
+    /// Cancelling this token ends the open session. While no session is open, the token is already
+    /// cancelled.
     connection: CancellationToken,
     /// Number of the open session. Messages of earlier sessions do not count.
     session: u64,

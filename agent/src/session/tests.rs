@@ -88,7 +88,7 @@ fn agent_tries_each_manager_once_per_round() {
 }
 
 #[test]
-fn agent_tries_its_initial_address_after_all_known_managers() {
+fn agent_falls_back_to_the_configured_manager_address() {
     let mut session = session(&["given:1"]);
     let mut now = NOW;
     session.step(now, AgentSessionInput::Tick);
@@ -173,7 +173,7 @@ fn removed_node_does_not_reconnect() {
 }
 
 #[test]
-fn connected_manager_is_stored_first_in_the_manager_list() {
+fn stored_manager_list_begins_with_the_current_manager() {
     let mut session = session(&["b:1"]);
     session.step(NOW, AgentSessionInput::Tick);
     let effects = session.step(NOW, welcome(&["c:1", "a:1", "b:1"]));

@@ -164,7 +164,7 @@ impl SimExecutor {
     }
 }
 
-/// Waits for this time. Returns at the first poll if the time is zero.
+/// Sleeps for the duration `span`. Returns at the first poll if `span` is zero.
 async fn delay(span: Duration) {
     if !span.is_zero() {
         tokio::time::sleep(span).await;

@@ -56,7 +56,7 @@ pub struct TaskMachine {
 }
 
 impl TaskMachine {
-    /// Creates a new task. It does nothing before the first [`TaskMachine::step`].
+    /// Creates a new task. The task does nothing before the first [`TaskMachine::step`].
     #[must_use]
     pub fn new(desired: DesiredState, generation: u64, now: Moment) -> Self {
         Self {
@@ -266,8 +266,8 @@ impl TaskMachine {
         Vec::new()
     }
 
-    /// Handles the result of a remove step. After too many failures, the agent gives up. The daemon
-    /// then removes the container when the daemon starts again.
+    /// Handles the result of an attempt to remove the container. After too many failures, the agent
+    /// gives up. The container is then removed at the next start of the daemon.
     fn removed(&mut self, now: Moment, result: Result<(), Fault>) -> Vec<TaskEffect> {
         if self.step != Some(Step::Remove) {
             return Vec::new();

@@ -18,7 +18,7 @@ pub enum TaskInput {
     Prepared(Result<(), Fault>),
     /// Result of a start step.
     Started(Result<Started, Fault>),
-    /// Result of a start step if the program ended before it was ready.
+    /// The result of a start step: the program ended before it was ready.
     EndedAtStart(Exited),
     /// The program has ended.
     Exited(Exited),

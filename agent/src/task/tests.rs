@@ -123,7 +123,7 @@ fn task_has_the_expected_state_after_every_input() {
 }
 
 #[test]
-fn new_task_is_prepared_and_then_started() {
+fn new_task_is_prepared_before_it_is_started() {
     let mut task = TaskMachine::new(DesiredState::Running, 1, NOW);
     assert_eq!(task.step(NOW, TaskInput::Desired(DesiredState::Running, 1)), [TaskEffect::Prepare, TaskEffect::Report]);
     assert_eq!(task.step(NOW, TaskInput::Prepared(Ok(()))), [TaskEffect::Start, TaskEffect::Report]);
@@ -137,7 +137,7 @@ fn new_task_is_prepared_and_then_started() {
 
 /// Swarm rule 4.
 #[test]
-fn task_with_desired_state_ready_is_not_started() {
+fn prepared_task_is_not_started_until_the_managers_request_it() {
     let mut task = TaskMachine::new(DesiredState::Ready, 1, NOW);
     task.step(NOW, TaskInput::Tick);
     assert_eq!(task.step(NOW, TaskInput::Prepared(Ok(()))), [TaskEffect::Report]);
@@ -164,7 +164,7 @@ fn task_can_be_stopped_in_every_non_final_state() {
 }
 
 #[test]
-fn stop_or_removal_of_a_task_cancels_the_preparation() {
+fn preparation_of_an_unwanted_task_is_cancelled() {
     for input in [TaskInput::Desired(DesiredState::Shutdown, 6), TaskInput::Forget(false)] {
         let mut task = at(TaskState::Preparing);
         assert_eq!(task.step(NOW, input.clone()).first(), Some(&TaskEffect::CancelStep), "{input:?}");
@@ -221,14 +221,14 @@ fn task_is_stopped_before_its_container_is_removed() {
 }
 
 #[test]
-fn container_is_kept_until_its_ended_task_is_removed() {
+fn container_is_kept_after_the_task_has_ended() {
     let mut task = at(TaskState::Failed);
     assert_eq!(task.step(NOW, TaskInput::Desired(DesiredState::Shutdown, 6)), [TaskEffect::Persist(false)]);
     assert_eq!(task.step(NOW, TaskInput::Forget(false)), [TaskEffect::Remove]);
 }
 
 #[test]
-fn stopping_task_is_killed_when_its_node_leaves_the_swarm() {
+fn forced_removal_kills_a_task_during_its_grace_period() {
     let mut task = at(TaskState::Running);
     task.step(NOW, TaskInput::Desired(DesiredState::Shutdown, 6));
     assert_eq!(task.step(NOW, TaskInput::Forget(true)), [TaskEffect::Stop(true)]);
@@ -299,7 +299,7 @@ fn container_is_stopped_if_its_start_fails() {
 }
 
 #[test]
-fn restored_task_gets_its_state_from_its_container() {
+fn task_state_is_restored_from_the_container() {
     use TaskState::*;
     let live = [
         (Accepted, None, Preparing, TaskEffect::Prepare),
@@ -327,7 +327,7 @@ fn restored_task_gets_its_state_from_its_container() {
 }
 
 #[test]
-fn restored_task_with_desired_state_shutdown_is_stopped() {
+fn requested_task_stop_continues_after_a_daemon_restart() {
     let status = TaskStatus::new(TaskState::Running, NOW, "");
     let mut task = TaskMachine::restored(DesiredState::Shutdown, 5, &status);
     let effects = task.step(NOW, TaskInput::Recovered(Some(Recovered::Running(started()))));

@@ -125,8 +125,8 @@ impl Vault {
         self.inner.lock().applied
     }
 
-    /// Changes the unlock key if `lock` contains a key and is newer than the current version.
-    /// Otherwise does nothing. When this function returns, the change is on disk.
+    /// Changes the unlock key to the key in `lock`. Does nothing if `lock` has no key, or is not
+    /// newer than the stored version. When this function returns, the change is on disk.
     ///
     /// # Errors
     /// If the file cannot be written or the vault is locked. After an error, nothing has changed.
@@ -172,8 +172,8 @@ impl Vault {
         Ok(())
     }
 
-    /// Acquires the vault's mutex, so that no other thread can change the vault or the files that
-    /// it encrypts.
+    /// Acquires the vault's mutex, so that no other thread can change the vault or the encrypted
+    /// files.
     pub(crate) fn lock(&self) -> VaultGuard<'_> {
         VaultGuard(self.inner.lock())
     }

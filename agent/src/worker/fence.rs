@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn late_stop_of_a_fenced_task_shortens_the_grace_period() {
+    fn grace_period_begins_at_the_disconnect_deadline() {
         assert_eq!(stops(&running().advance_uptime(NOW, SECOND * 134)), [SECOND * 6]);
         assert_eq!(stops(&running().advance_uptime(NOW, SECOND * 9_000)), [Duration::ZERO]);
     }
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn restarted_daemon_needs_leader_contact_to_start_a_fenced_task() {
+    fn fenced_task_waits_for_the_leader_after_a_daemon_restart() {
         let list = prepared(true).list();
         let mut worker = Worker::new(NodeId::new(9));
         worker.restore_contact(LeaderContact::restored(Some(SECOND * 100), SECOND * 101));

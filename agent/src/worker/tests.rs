@@ -83,7 +83,7 @@ fn new_task_is_written_to_disk_before_it_is_reported() {
 }
 
 #[test]
-fn agent_stops_a_running_task_that_is_marked_as_ended() {
+fn task_is_stopped_if_the_managers_consider_it_ended() {
     let mut worker = running(&[task(1, 1)]);
     worker.begin_session();
     let set = Assignments { kept: vec![TaskId::new(1)], ..page(1, &[], true) };
@@ -230,7 +230,7 @@ fn reassigned_task_waits_until_its_old_container_is_removed() {
 }
 
 #[test]
-fn old_container_does_not_prevent_removal_of_a_reassigned_task() {
+fn reassigned_task_can_be_removed_before_it_starts() {
     let id = TaskId::new(1);
     let mut worker = Worker::new(NODE);
     let stop = worker.restore(NOW, TaskList::default(), vec![(id, Recovered::Created)]);
@@ -242,7 +242,7 @@ fn old_container_does_not_prevent_removal_of_a_reassigned_task() {
 }
 
 #[test]
-fn all_tasks_are_removed_when_their_node_leaves_the_swarm() {
+fn node_removes_all_tasks_when_leaving_the_swarm() {
     let mut worker = running(&[task(1, 1), task(2, 1)]);
     let effects = worker.leave(NOW);
     assert_eq!(effects.len(), 2);

@@ -19,7 +19,8 @@ use crate::task::{TaskEffect, TaskInput};
 pub(super) type Unclaimed = BTreeMap<TaskId, Option<TaskEffect>>;
 
 impl Worker {
-    /// Begins to stop an unclaimed container. It is removed after it has stopped.
+    /// Begins to stop an unclaimed container. When the container has stopped, the worker removes
+    /// it.
     pub(super) fn remove_unclaimed(&mut self, id: TaskId) -> WorkerEffect {
         self.unclaimed.insert(id, None);
         WorkerEffect::Stop(id, Duration::ZERO)

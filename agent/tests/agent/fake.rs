@@ -54,7 +54,7 @@ impl Session {
         let message = tokio::time::timeout(PATIENCE, self.inbound.message()).await.expect("the agent sends nothing");
         let message = message.ok().flatten()?.message?;
         if let FromAgent::Heartbeat(_) = &message {
-            // An agent that is ending does not receive the answer.
+            // Ignore an error, because the agent may be shutting down.
             let _ = self
                 .outbound
                 .try_send(Ok(pb::ManagerMessage { message: Some(ToAgent::HeartbeatAck(pb::HeartbeatAck {})) }));

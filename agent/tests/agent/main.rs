@@ -21,7 +21,7 @@ use skep_proto::pb::agent_message::Message as FromAgent;
 use skep_proto::pb::manager_message::Message as ToAgent;
 use skep_proto::proof::{epoch_name, removed_name};
 
-/// The root certificate that the node trusts, with its key.
+/// The trusted root certificate and its private key.
 static ROOT: LazyLock<(rcgen::KeyPair, String)> = LazyLock::new(|| {
     let key = rcgen::KeyPair::generate().unwrap();
     let root = rcgen::CertificateParams::default().self_signed(&key).unwrap().pem();
@@ -121,7 +121,7 @@ async fn slow_image_download_does_not_delay_other_tasks() {
 }
 
 #[tokio::test]
-async fn agent_sends_its_description_and_then_heartbeats() {
+async fn agent_describes_the_node_before_sending_heartbeats() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let agent = start(dir.path(), &manager, &Arc::default()).await;
     let mut session = manager.session().await;
@@ -249,7 +249,7 @@ async fn restarted_daemon_continues_with_the_existing_containers() {
 }
 
 #[tokio::test]
-async fn starting_agent_removes_containers_of_unknown_tasks() {
+async fn containers_of_unknown_tasks_are_removed_at_startup() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     let (agent, session) = running(dir.path(), &mut manager, &executor, &ids(1..3)).await;
@@ -262,7 +262,7 @@ async fn starting_agent_removes_containers_of_unknown_tasks() {
 }
 
 #[tokio::test]
-async fn task_missing_from_the_complete_assignment_set_is_removed() {
+async fn agent_removes_unassigned_tasks_after_a_reconnect() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     let (agent, session) = running(dir.path(), &mut manager, &executor, &ids(1..4)).await;
@@ -275,7 +275,7 @@ async fn task_missing_from_the_complete_assignment_set_is_removed() {
 }
 
 #[tokio::test]
-async fn containers_are_removed_only_when_the_node_leaves() {
+async fn agent_removes_its_containers_only_when_leaving_the_swarm() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     for leaving in [false, true] {

@@ -16,8 +16,8 @@ impl Converter<'_> {
         let text = |key| service.get(key).text();
         let texts = |key| service.get(key).texts();
         let flag = |key| service.get(key).flag();
-        // Mark these keys as read. They remain in the service only if their file is missing. The
-        // loader has already reported the missing file.
+        // Mark these keys as read. The loader removes these keys unless a file is missing, and has
+        // already reported such a file.
         service.get("env_file");
         service.get("label_file");
         Ok(pb::ContainerSpec {

@@ -38,8 +38,8 @@ impl Converter<'_> {
         Ok(all)
     }
 
-    /// Sets the restart condition `on-failure` for a service if another service waits for its
-    /// completion. With the default condition, the completed service would restart forever.
+    /// Sets the restart condition `on-failure` for each service that must complete before another
+    /// service starts. With the default condition, such a service would restart forever.
     pub(super) fn end_awaited_services(
         &mut self,
         fields: &[Fields<'_>],

@@ -100,7 +100,7 @@ impl<'a> Field<'a> {
         Ok(Fields { own: self, map, known: RefCell::default() })
     }
 
-    /// Returns the entries of a mapping whose keys the user chooses.
+    /// Returns the entries of a mapping with user-defined keys.
     pub(crate) fn entries(self) -> Result<Vec<(&'a str, Self)>> {
         let map = self.fields()?.map.into_iter().flatten();
         Ok(map.map(|(key, node)| (key.as_str(), Self::new(key, node))).collect())

@@ -17,7 +17,8 @@ use crate::remark::{ComposeError, Place, Remarks, Result};
 pub struct Stack {
     /// The services, and the networks, secrets and configs that are not external.
     pub spec: pb::StackSpec,
-    /// The file and line that define each service or object, by its cluster-wide name.
+    /// The file and line at which each service or object is defined. The key is the cluster-wide
+    /// name.
     pub places: BTreeMap<String, Place>,
     /// All remarks about the project.
     pub remarks: Remarks,

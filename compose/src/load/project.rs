@@ -19,8 +19,8 @@ pub const STANDARD_INPUT: &str = "-";
 /// Maximum length of a chain of `extends` or `include`. A longer chain is refused.
 const CHAIN_MAX: usize = 32;
 
-/// Each file counts as at least this many bytes in the memory budget. This limits a project to a
-/// few thousand files, even if small files include each other many times.
+/// Each file counts as at least this many bytes in the memory budget. So a project can read only a
+/// few thousand files, even if the files are small and include each other many times.
 const FILE_BYTES_MIN: usize = 16 << 10;
 
 /// Access to the files of the machine on which the user runs the command.

@@ -20,7 +20,7 @@ fn names_and_labels_are_the_same_as_in_docker() {
 }
 
 #[test]
-fn keys_for_a_single_machine_become_swarm_settings() {
+fn non_swarm_compose_keys_are_converted_to_swarm_settings() {
     let keys = "restart: on-failure:3\ncontainer_name: shop-web\nmem_limit: 1g\ncpu_quota: 50000\nscale: 2\ngpus: [{count: 2}]\n\
                 devices: ['/dev/a:r']\npid: host\nsecurity_opt: ['no-new-privileges:true']\nentrypoint: ''\n\
                 extra_hosts: {a: ['::1']}\ntmpfs: /run:size=1k,exec\nulimits: {nofile: 5}\npost_start: [{command: a b}]\n\
@@ -57,7 +57,7 @@ fn ports_are_read_in_short_and_long_syntax() {
 }
 
 #[test]
-fn secrets_and_configs_can_have_three_kinds_of_sources() {
+fn secrets_and_configs_are_read_from_every_kind_of_source() {
     let text = web("secrets: [a, {source: b, target: /b, mode: 0440}, {source: c, mode: '440'}]\nconfigs: [d]")
         + "secrets:\n  a: {file: a.txt}\n  b: {environment: TAG, name: own}\n  c: {external: true}\n\
            configs:\n  d: {content: v$TAG}\n";
@@ -95,7 +95,7 @@ fn completed_dependency_is_not_restarted() {
 }
 
 #[test]
-fn skep_extension_defines_schedules_and_placement_rules() {
+fn compose_extension_sets_skep_specific_options() {
     let keys = "deploy: {mode: replicated-job}\nx-skep:\n  job: {schedule: '@daily', timezone: Asia/Tokyo}\n  \
                 placement: {anti_affinity: ['web:soft'], volume_move: after=1s}";
     let stack = stack(&web(keys));

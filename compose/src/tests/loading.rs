@@ -25,7 +25,7 @@ fn variables_are_replaced_in_all_forms() {
 }
 
 #[test]
-fn missing_files_and_variables_do_not_stop_the_conversion() {
+fn missing_input_does_not_stop_the_compose_conversion() {
     let text = web(
         "user: ${WHO:?name a user}\nenv_file: [a.env, {path: b.env, required: false}]\nsecrets: [key]\nhostname: $H",
     );
@@ -59,7 +59,7 @@ fn hook_inherits_variable_values_from_the_project() {
 }
 
 #[test]
-fn yaml_merge_prefers_local_keys_and_then_the_first_anchor() {
+fn yaml_merge_does_not_override_existing_keys() {
     let text = "x-a: &a {image: a, user: a}\nx-b: &b {image: b, user: b, hostname: b}\n\
                 services:\n  web:\n    user: own\n    <<: [*a, *b]\n";
     let stack = stack(&format!("\u{feff}{}", text.replace('\n', "\r\n")));
@@ -68,7 +68,7 @@ fn yaml_merge_prefers_local_keys_and_then_the_first_anchor() {
 }
 
 #[test]
-fn compose_files_are_merged_with_a_rule_for_each_key() {
+fn several_compose_files_are_merged_into_one_project() {
     let first = web(
         "command: [a, b]\nenvironment: [A=1, B=1]\ndns: 1.1.1.1\nvolumes: ['/a:/data', '/b:/b']\nports: ['80:80']\n\
          user: me\ncap_add: [CHOWN]",
@@ -88,7 +88,7 @@ fn compose_files_are_merged_with_a_rule_for_each_key() {
 }
 
 #[test]
-fn paths_in_extended_and_included_files_are_relative_to_those_files() {
+fn included_file_resolves_paths_from_its_own_folder() {
     let main =
         "include: [db/db.yaml]\nservices:\n  web:\n    extends: {file: lib/base.yaml, service: b}\n    user: me\n";
     let base = "services:\n  a: {image: a, user: a, volumes: ['./x:/x']}\n  b: {extends: a, hostname: b}\n";
@@ -133,7 +133,7 @@ fn project_can_be_printed_without_replacing_variables() {
 }
 
 #[test]
-fn small_files_cannot_exhaust_the_heap_or_the_call_stack() {
+fn small_compose_file_cannot_exhaust_the_memory() {
     let levels = (1..12).map(|level| format!("x-{level}: &a{level} [{}]\n", format!("*a{},", level - 1).repeat(9)));
     let aliases = format!("x-0: &a0 {}\n{}", "x".repeat(10_000), levels.collect::<String>());
     let chain = (1..100).map(|level| format!("x-{level}: &a{level} [*a{}]\n", level - 1));

@@ -33,8 +33,8 @@ pub struct ContainerConfig {
     /// Volumes of the container. When the engine creates the container, it adds the volumes of the
     /// image.
     pub volumes: Vec<VolumeMount>,
-    /// Names or ids of other containers. Their volumes and bind mounts are also mounted in this
-    /// container. The suffix `:ro` makes these mounts read-only.
+    /// Names or ids of other containers. This container also gets the volumes and bind mounts of
+    /// those containers. The suffix `:ro` makes these mounts read-only.
     pub volumes_from: Vec<String>,
     /// The local networks to which the container is connected. They replace the endpoints in
     /// `spec`. If this is `None`, the endpoints in `spec` are used.
@@ -68,7 +68,8 @@ pub struct VolumeMount {
     pub access: MountAccess,
     /// The part of the volume that is mounted, as a path in the volume. Empty for the whole volume.
     pub subpath: String,
-    /// If this is false, an empty volume is filled with the files that the image has at `target`.
+    /// Whether an empty volume stays empty. By default, the engine fills an empty volume with the
+    /// files that the image has at `target`.
     pub no_copy: bool,
     /// Driver for a new volume. Empty for `local`.
     pub driver: String,
@@ -86,7 +87,7 @@ pub enum RestartPolicy {
     /// Never.
     #[default]
     No,
-    /// If the exit code is not 0.
+    /// Restart only if the exit code is not 0.
     OnFailure {
         /// Maximum number of restarts in a row. 0 means no limit.
         tries: u32,

@@ -28,8 +28,8 @@ pub(super) fn add(config: &mut ContainerConfig, image: &ImageConfig) {
     config.health = health::merged(config.health.take(), image.health.as_ref());
 }
 
-/// Returns the shell of an image with the arguments that precede a command line, for example
-/// `/bin/sh -c`.
+/// Returns the image's shell and the shell's arguments, for example `/bin/sh -c`. The caller
+/// appends the command line.
 pub(super) fn shell(image: &ImageConfig) -> Vec<String> {
     if image.shell.is_empty() { SHELL.map(str::to_owned).to_vec() } else { image.shell.clone() }
 }

@@ -183,7 +183,7 @@ pub struct HealthResult {
     pub output: String,
 }
 
-/// The result for a client that has waited for the end of a container.
+/// The result that a client gets after waiting for a container to end.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WaitedExit {
     /// Exit code.

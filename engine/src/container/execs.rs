@@ -1,5 +1,4 @@
-//! Decides how long the engine keeps the details of exec programs in containers (`docker
-//! exec`).
+//! Decides how long the engine remembers the programs that were started with `docker exec`.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +20,7 @@ pub(super) enum ExecStage {
     Ended(u64),
 }
 
-/// A program in the table.
+/// One `docker exec` program in the table of such programs.
 #[derive(Clone, Debug)]
 pub(super) struct ExecEntry<T> {
     pub(super) container: String,

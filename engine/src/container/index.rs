@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn container_is_found_by_id_name_and_prefix() {
+    fn container_is_found_by_every_kind_of_reference() {
         let index = index();
         for (reference, expected) in
             [("abc1", 0), ("web", 0), ("/web", 0), ("abc", 1), ("abd", 1), ("f", 2), ("/db", 2)]
@@ -138,7 +138,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_id_prefix_is_either_found_or_ambiguous(ids in prop::collection::btree_set("[ab]{3,5}", 1..8)) {
+        fn container_is_found_by_a_unique_prefix_of_its_id(ids in prop::collection::btree_set("[ab]{3,5}", 1..8)) {
             let mut index = ContainerIndex::default();
             ids.iter().for_each(|id| index.insert(id, id.clone()));
             for id in &ids {

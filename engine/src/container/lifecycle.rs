@@ -20,7 +20,7 @@ pub(super) const EXIT_CODE_UNKNOWN: i32 = 255;
 const REBOOT: &str = "the machine lost power or was restarted while the container was running";
 const LOST: &str = "the processes of the container were removed from outside";
 
-/// The call with which a user ends the run of a container.
+/// The command that a user has given to end a running container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EndReason {
     /// `docker kill`, with a signal that ends the program.
@@ -71,12 +71,13 @@ pub(super) struct Lifecycle {
     pub(super) finished_ns: u64,
     /// Number of restarts by the policy since a user has started the container.
     pub(super) restarts: u32,
-    /// The delay that the restart policy applied before the last start. 0 if a user has started the
+    /// How long the restart policy waited before the last start. 0 if a user has started the
     /// container.
     pub(super) delay: Duration,
     /// Whether a user has ended the last run.
     pub(super) was_stopped: bool,
-    /// The call with which a user is ending the current run. `None` if there is no such call.
+    /// The command that a user has given to end the current run. `None` if there was no such
+    /// command.
     #[serde(skip)]
     pub(super) end_reason: Option<EndReason>,
 }

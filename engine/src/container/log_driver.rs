@@ -8,7 +8,8 @@ use skep_runtime::container::LogTarget;
 
 use super::ContainerError;
 
-/// The log options that choose the labels and environment variables for `docker logs --details`.
+/// The log options that select which labels and environment variables appear in `docker logs
+/// --details`.
 const DETAILS: [&str; 2] = ["labels", "env"];
 
 /// Number of log files if the client sets the size of a file but not the number of files. *Source:*
@@ -85,7 +86,7 @@ fn parse_size(text: &str) -> Option<u64> {
     number.trim().parse::<u64>().ok()?.checked_mul(factor)
 }
 
-/// Returns the labels and environment variables that the log options choose.
+/// Returns the labels and environment variables that are selected by the log options.
 #[must_use]
 pub fn log_fields(
     options: &BTreeMap<String, String>,

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn inspect_shows_volumes_and_bind_mounts() {
+    fn mount_list_contains_every_kind_of_mount() {
         let config = config(vec![volume("data", "/data")], vec![bind("/etc/app")]);
         let record = Record { config: config.into(), volume_dirs: vec!["/volumes/data".into()], ..Record::default() };
         let points = mount_points(&record);

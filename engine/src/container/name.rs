@@ -3,7 +3,8 @@
 /// Maximum length of a name in bytes. It is also the maximum length of a file name.
 const BYTES_MAX: usize = 255;
 
-/// Number of attempts to generate a free name before a number is appended to the name.
+/// Number of attempts to generate an unused name without a numeric suffix. Later attempts add such
+/// a suffix.
 const PLAIN_TRIES: u32 = 3;
 
 const ADJECTIVES: [&str; 64] = [

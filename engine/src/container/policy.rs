@@ -116,7 +116,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn restart_delay_is_between_its_minimum_and_maximum(delay_ms in 0u64..1_000_000, length_ms in 0u64..100_000, restarts: u32) {
+        fn restart_delay_stays_within_its_limits(delay_ms in 0u64..1_000_000, length_ms in 0u64..100_000, restarts: u32) {
             let last = LastRun {
                 exit_code: 1,
                 length: Duration::from_millis(length_ms),

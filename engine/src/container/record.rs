@@ -101,8 +101,8 @@ impl Record {
         self.config.spec.labels.clone().into_iter().chain(own).collect()
     }
 
-    /// Returns whether the run is already prepared when the container is created. This is true for
-    /// the tasks of a swarm. The runs of other containers are prepared at their start.
+    /// Returns whether the engine prepares the run when it creates the container. This is true for
+    /// swarm tasks. For other containers, the engine prepares the run when the container starts.
     pub(super) fn has_early_run(&self) -> bool {
         self.is_transient && !self.config.auto_remove
     }

@@ -55,8 +55,8 @@ impl Events {
         let _ = log.sender.send(event);
     }
 
-    /// Publishes an event of an image. `name` is the name of the image that the event is about, or
-    /// the id if the event is about the whole image.
+    /// Publishes an event for an image. `name` is the affected image name. If the event affects the
+    /// whole image, `name` is the image id.
     pub fn publish_image(&self, action: &str, id: &str, name: &str, labels: &BTreeMap<String, String>) {
         let mut attributes = labels.clone();
         attributes.insert("name".to_owned(), name.to_owned());
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn subscriber_gets_past_and_new_events_without_a_gap() {
+    async fn subscriber_misses_no_event_while_catching_up() {
         let events = Events::default();
         let publish = |id: usize| events.publish(EventKind::Container, "start", id.to_string(), BTreeMap::new());
         (0..KEPT_EVENTS_MAX + 3).for_each(publish);

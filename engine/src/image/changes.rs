@@ -189,7 +189,7 @@ fn set_variable(env: &mut Vec<String>, name: &str, value: &str) {
     }
 }
 
-/// Returns the ports of a text such as `80`, `53/udp` or `8000-8010/tcp`.
+/// Parses a text such as `80`, `53/udp` or `8000-8010/tcp` into a list of ports.
 fn ports(text: &str) -> Result<Vec<String>, &'static str> {
     const INVALID: &str = "it needs PORT, PORT/PROTOCOL or FIRST-LAST/PROTOCOL";
     let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));

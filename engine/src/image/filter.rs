@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filter_selects_images_by_time_and_label() {
+    fn prune_filter_selects_only_matching_images() {
         let config =
             ImageConfig { labels: BTreeMap::from([("a".to_owned(), "1".to_owned())]), ..ImageConfig::default() };
         let image = Image { created: "1970-01-01T00:01:40Z".to_owned(), config, ..Image::default() };

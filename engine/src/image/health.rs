@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kind_of_an_image_health_check_depends_on_the_first_word() {
+    fn first_word_of_a_health_check_command_selects_its_type() {
         let test = |words: &[&str]| {
             let test = words.iter().map(|&word| word.to_owned()).collect();
             HealthCheck::from(&ImageHealthCheck { test, ..ImageHealthCheck::default() }).test

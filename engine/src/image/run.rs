@@ -196,7 +196,7 @@ impl Images {
                 RemovedImage::Untagged(name) => image.references.contains(name) || image.repo_digests.contains(name),
                 RemovedImage::Deleted(id) => image.id == *id,
             });
-            // Layers have no events.
+            // No event is published for a removed layer.
             let Some(Image { id, config, .. }) = image else { continue };
             match item {
                 RemovedImage::Untagged(_) => self.events.publish_image("untag", id, id, &config.labels),
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn future_of_an_image_push_can_move_to_another_thread() {
+    async fn image_push_can_run_on_any_thread() {
         let (_directory, images) = images();
         fn movable<T: Send>(future: T) -> T {
             future

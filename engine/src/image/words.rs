@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_are_replaced_and_quotes_are_removed() {
+    fn dockerfile_arguments_are_expanded_like_in_a_shell() {
         let env = ["A=1".to_owned(), "EMPTY=".to_owned(), "A=2".to_owned()];
         for (word, expected) in [
             ("x$A-${A}", "x2-2"),

@@ -48,7 +48,7 @@ pub struct WantedSubnet {
     pub reserved: BTreeMap<String, IpAddr>,
 }
 
-/// A network that a user has created. This value is also its stored record.
+/// A network that a user has created. The engine stores this struct as the record of the network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LocalNetwork {

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn chosen_subnets_overlap_no_other_network_or_host_route() {
+    fn new_network_gets_an_unused_subnet() {
         let spec = planned(NewNetwork { has_ipv6: true, ..request(&[], &[]) }).unwrap();
         let texts: Vec<_> =
             spec.subnets().map(|subnet| format!("{} {}", subnet.net, subnet.gateway.unwrap())).collect();

@@ -156,7 +156,7 @@ impl Networks {
         Ok(network.spec.clone())
     }
 
-    /// Records that a container no longer uses the network with this name. `None` means all
+    /// Records that a container no longer uses a network. If `name` is `None`, this applies to all
     /// networks.
     pub(crate) fn release(&self, user: &str, name: Option<&str>) {
         for network in self.0.by_name.lock().values_mut() {
@@ -236,7 +236,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn creation_and_removal_of_networks_survive_a_reboot() {
+    fn list_of_networks_is_unchanged_after_a_reboot() {
         let dir = tempfile::tempdir().unwrap();
         let (networks, _) = open(dir.path());
         let (a, b) = (networks.create(named("net-a")).unwrap(), networks.create(named("net-b")).unwrap());

@@ -9,8 +9,7 @@ pub(super) enum Challenge {
     Bearer {
         /// URL of the token service.
         realm: String,
-        /// The name that the token service uses for the registry. It is often the registry's host
-        /// name.
+        /// The name of the registry at the token service. This is often the registry's host name.
         service: String,
     },
 }

@@ -16,7 +16,7 @@ pub enum RegistryError {
     Pull {
         /// Name of the image.
         image: String,
-        /// The cause. All callers that share the pull get this cause.
+        /// The cause of the failure. All callers that waited for the same pull share this value.
         #[source]
         source: Arc<Self>,
     },

@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn registry_can_request_a_limited_retry_delay() {
+    fn registry_can_ask_for_a_short_delay_before_a_retry() {
         let after = |text| Backoff::default().next(retry_after(text), 0);
         assert_eq!(after("30"), Some(Duration::from_secs(30)));
         assert_eq!(after("0"), Some(DELAY_MIN));

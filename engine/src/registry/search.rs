@@ -12,8 +12,8 @@ use skep_runtime::image::{Digest, ImageError};
 /// itself or to thousands of other documents.
 const DOCUMENTS_MAX: usize = 16;
 
-/// The annotation with which build tools mark attestations in an index. Attestations are not
-/// images.
+/// Build tools use this annotation to mark an index entry as an attestation. An attestation is not
+/// an image.
 const ATTESTATION: (&str, &str) = ("vnd.docker.reference.type", "attestation-manifest");
 
 /// The next step for the caller.
@@ -185,8 +185,9 @@ mod tests {
             self.add(&json!({"schemaVersion": 2, "config": config, "layers": []}))
         }
 
-        /// Runs a search. Returns the `number` of the found manifest, and how many documents were
-        /// read. The `number` is stored as the size of the manifest's configuration.
+        /// Searches for a manifest. Returns the `number` that the test gave to the manifest, and
+        /// how many documents were read. The test stores `number` in the size field of the
+        /// configuration.
         fn search(&self, first: &Digest, wanted: &str) -> Result<(u64, usize), SearchError> {
             let mut search = ManifestSearch::new(Platform::parse(wanted).unwrap());
             let mut step = search.read(&self.0[first])?;
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn document_that_does_not_describe_an_image_is_refused() {
+    fn manifest_search_refuses_documents_that_are_not_images() {
         let mut documents = Documents::default();
         let other = documents
             .add(&json!({"config": {"digest": Digest::of(b""), "mediaType": "application/vnd.x"}, "layers": []}));
@@ -270,7 +271,7 @@ mod tests {
         /// The search must always terminate. In this test, each document can refer to earlier
         /// documents many times, and some references have unusual values.
         #[test]
-        fn search_ends_for_any_combination_of_documents(
+        fn manifest_search_never_loops_forever(
             indexes in prop::collection::vec(prop::collection::vec((0..50_usize, 0..5_u8), 0..20), 1..30)
         ) {
             let mut documents = Documents::default();

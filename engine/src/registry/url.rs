@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn server_is_identified_by_scheme_host_and_port() {
+    fn urls_of_the_same_server_are_recognized() {
         let base = url("https://reg.io/v2/");
         assert!(same_server(&base, &url("https://REG.io:443/x")));
         for other in ["http://reg.io/", "https://reg.io:444/", "https://reg.io.evil/", "https://cdn.reg.io/"] {

@@ -53,7 +53,7 @@ pub enum VolumeError {
         /// The directory.
         path: PathBuf,
     },
-    /// Containers refer to the volume.
+    /// The volume cannot be removed, because containers refer to it.
     #[error("remove volume {name}: container {} refers to it; remove the container first", users.join(", "))]
     InUse {
         /// Name of the volume.

@@ -51,7 +51,7 @@ const PROPAGATIONS: [(&str, MountPropagationFlags); 8] = [
     ("runbindable", MountPropagationFlags::UNBINDABLE.union(MountPropagationFlags::REC)),
 ];
 
-/// The mount that the options of a volume describe.
+/// Describes what must be mounted for a volume. Built from the volume's options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct VolumeSource {
     /// Type of the filesystem, for example `nfs`.

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_volume_names_and_unknown_drivers_are_refused() {
+    fn invalid_request_for_a_new_volume_is_refused() {
         for name in ["ab", "0_.-", &"a".repeat(255)] {
             check(&request(name, &[])).unwrap();
         }

@@ -171,8 +171,8 @@ impl Volumes {
                     removed.push(volume.name);
                     freed += bytes;
                 }
-                // After the volumes were listed, a container has begun to use this volume, or
-                // another client has removed it.
+                // Since the volumes were listed, a container has started to use this volume, or
+                // another client has removed the volume.
                 Err(VolumeError::InUse { .. } | VolumeError::NotFound { .. }) => {}
                 Err(error) => {
                     tracing::warn!(volume = volume.name, %error, source = ?std::error::Error::source(&error), "an unused volume cannot be removed");

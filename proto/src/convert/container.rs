@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn health_check_needs_a_known_kind_and_a_command() {
+    fn malformed_health_check_command_is_refused() {
         for test in [&["curl", "x"][..], &["CMD"], &["CMD-SHELL"], &["NONE", "x"]] {
             let check = pb::HealthCheck { test: texts(test), ..pb::HealthCheck::default() };
             assert!(HealthCheck::try_from(check).is_err(), "{test:?}");

@@ -66,14 +66,15 @@ pub(super) fn port(value: u32, field: &'static str, min: u64) -> Result<u16, Con
     Ok(u16::try_from(value).expect("checked against the largest port"))
 }
 
-/// Reads the metadata of an object, and the bytes of its id.
+/// Converts the metadata message of an object. Returns the object's id as bytes, and the other
+/// metadata.
 pub(super) fn meta(part: Option<pb::Meta>, message: &'static str) -> Result<(Vec<u8>, Meta), ConvertError> {
     let part = required(part, message, "meta")?;
     let meta = Meta { version: part.version, created_at: Moment(part.created_at), updated_at: Moment(part.updated_at) };
     Ok((part.id, meta))
 }
 
-/// Writes the metadata of an object, with the bytes of its id.
+/// Builds the metadata message of an object from the object's id and `meta`.
 pub(super) fn meta_out(id: Vec<u8>, meta: &Meta) -> Option<pb::Meta> {
     Some(pb::Meta { id, version: meta.version, created_at: meta.created_at.0, updated_at: meta.updated_at.0 })
 }

@@ -1,4 +1,4 @@
-//! Converts the settings and the runs of jobs between messages and validated values.
+//! Converts job settings and job runs to and from protobuf messages.
 
 use std::time::Duration;
 
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_and_runs_of_a_job_survive_a_round_trip() {
+    fn job_survives_a_round_trip_through_protobuf() {
         let zone = Zone::new("Asia/Tokyo", "JST-9").unwrap();
         let settings = JobSettings {
             backoff_limit: Some(0),

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mount_with_options_for_another_mount_type_is_refused() {
+    fn bind_mount_with_volume_options_is_refused() {
         let mount =
             |volume| pb::Mount { kind: pb::MountKind::Bind.into(), volume: Some(volume), ..pb::Mount::default() };
         assert!(Mount::try_from(mount(pb::VolumeOptions::default())).is_ok());

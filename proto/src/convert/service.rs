@@ -95,8 +95,8 @@ impl TryFrom<pb::UpdateStatus> for UpdateStatus {
                 pb::UpdateState::Unspecified if part.completed => UpdateState::Completed,
                 pb::UpdateState::Unspecified => UpdateState::Updating,
             },
-            // A missing state means that an older version of Skep has stored this update. Such
-            // versions stored only updates that replaced tasks, so `replaces` is true.
+            // If the state is missing, an older version of Skep has stored this update. Older
+            // versions stored an update only if it replaced tasks. So `replaces` is true.
             replaces: part.replaces || state == pb::UpdateState::Unspecified,
             started_at: Moment(part.started_at),
             completed_at: moment(part.completed_at),
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn update_state_is_derived_for_messages_of_older_versions() {
+    fn update_status_from_an_older_skep_version_can_be_read() {
         for (completed, state) in [(true, UpdateState::Completed), (false, UpdateState::Updating)] {
             let old = pb::UpdateStatus { completed, started_at: 1, ..pb::UpdateStatus::default() };
             let read = UpdateStatus::try_from(old).unwrap();

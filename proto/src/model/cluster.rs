@@ -15,9 +15,9 @@ use super::subnet::OverlaySettings;
 /// managers that missed a root rotation. A manager with an even older root is not recognized.
 pub const PAST_ROOTS_MAX: usize = 8;
 
-/// The validity of a certificate begins this long before the certificate is created. So a machine
-/// accepts the certificate even if the machine's clock is behind. The lifetime is counted from the
-/// creation.
+/// A certificate becomes valid this much earlier than its creation time. So a machine whose clock
+/// is behind still accepts the certificate. The lifetime of the certificate is counted from the
+/// creation time.
 pub const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// The cluster object. The managers' state contains exactly one.
@@ -46,7 +46,8 @@ pub struct Cluster {
     pub lock: Autolock,
     /// The current epoch.
     pub epoch: ClusterEpoch,
-    /// HOST:PORT of managers of earlier epochs that have not connected in this epoch.
+    /// HOST:PORT of the former managers: they belonged to an earlier epoch, and have not connected
+    /// in the current epoch.
     pub former_managers: Vec<String>,
     /// PEM of the replaced root certificates, newest first. A manager whose certificate was signed
     /// by one of these roots has missed a rotation.

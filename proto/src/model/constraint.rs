@@ -40,8 +40,7 @@ pub enum Operand {
 )]
 pub struct ConstraintError(String);
 
-/// The property of a node that is checked by a constraint. The key of the constraint selects this
-/// property.
+/// The node property that a constraint tests. The key of the constraint selects this property.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Attribute<'a> {
     Id,

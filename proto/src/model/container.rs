@@ -217,7 +217,8 @@ pub struct Privileges {
     pub host_uts: bool,
     /// Whether the container uses the cgroup namespace of the node.
     pub host_cgroup: bool,
-    /// Whether the user has asked for no SELinux label. Skep sets none in any case.
+    /// Whether the user has disabled SELinux labels. Skep never sets such labels, so this field has
+    /// no effect.
     pub selinux_disabled: bool,
 }
 
@@ -254,7 +255,7 @@ pub struct CgroupSettings {
     pub cpu_quota_us: u64,
     /// Length of this period in microseconds.
     pub cpu_period_us: u64,
-    /// Weight for individual disks, from 10 to 1000, by the path of the device on the node.
+    /// Disk I/O weights, from 10 to 1000. The key is the path of the disk device on the node.
     pub device_weights: BTreeMap<String, u64>,
     /// Limit in bytes per second for reading from each disk.
     pub device_read_bps: BTreeMap<String, u64>,
@@ -275,7 +276,7 @@ pub struct LogDriver {
     pub options: BTreeMap<String, String>,
 }
 
-/// A command that runs in a container at a certain point of its life.
+/// A command that runs in a container, after the container has started or before it stops.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hook {
     /// The program and its arguments.

@@ -39,8 +39,8 @@ impl DangerousOption {
         }
     }
 
-    /// Returns whether the task uses an option of this group. A privileged container counts as
-    /// using all groups, because it can get everything that the other options give.
+    /// Returns whether the task uses an option of this group. For a privileged container, the
+    /// result is always `true`, because such a container has the rights of all groups.
     #[must_use]
     pub fn is_used_by(self, task: &TaskSpec) -> bool {
         let (container, privileges) = (&task.container, &task.container.privileges);

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn task_that_is_kept_on_disconnect_has_no_stop_deadline() {
+    fn task_without_a_disconnect_limit_has_no_stop_deadline() {
         assert_eq!(OnDisconnect::Keep.fence(Duration::ZERO), None);
     }
 }

@@ -46,7 +46,7 @@ pub enum FileTemplateError {
     NoFile {
         /// The kind of the missing object.
         kind: ObjectKind,
-        /// The beginning of the target in the template.
+        /// The path of the missing file. A long path is shortened.
         target: String,
     },
     /// The result is too large.

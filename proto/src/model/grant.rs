@@ -76,8 +76,8 @@ impl Grant {
     }
 }
 
-/// Deletes the oldest grants of invalid tokens until one more grant can be stored. Returns `false`
-/// if there are too many valid tokens.
+/// Frees space for a new grant by deleting the oldest grants of invalid tokens. Returns `false` if
+/// there are too many valid tokens.
 #[must_use]
 pub fn make_room(grants: &mut Vec<Grant>, now: Moment) -> bool {
     while grants.len() >= GRANTS_MAX {

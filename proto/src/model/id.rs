@@ -168,19 +168,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn id_is_unchanged_after_conversion_to_text_or_bytes(bits: u128) {
+        fn serialized_id_can_be_parsed_again(bits: u128) {
             let id = TaskId::new(bits);
             prop_assert_eq!(id.to_string().parse::<TaskId>(), Ok(id));
             prop_assert_eq!(TaskId::from_bytes(&id.to_bytes()), Ok(id));
         }
 
         #[test]
-        fn ids_sort_the_same_as_text_and_as_numbers(a: u128, b: u128) {
+        fn text_order_of_ids_matches_their_numeric_order(a: u128, b: u128) {
             prop_assert_eq!(to_text(a).cmp(&to_text(b)), a.cmp(&b));
         }
 
         #[test]
-        fn prefix_range_contains_exactly_the_ids_with_that_prefix(bits: u128, other: u128, length in 1usize..=25) {
+        fn range_for_an_id_prefix_contains_only_matching_ids(bits: u128, other: u128, length in 1usize..=25) {
             let prefix = to_text(bits)[..length].to_owned();
             let (low, high) = prefix_range(&prefix).unwrap();
             prop_assert!((low..=high).contains(&bits));

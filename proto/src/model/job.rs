@@ -21,8 +21,8 @@ pub struct JobSettings {
     pub backoff_limit: Option<u32>,
     /// A run fails if it takes longer than this. `None`: no limit.
     pub time_limit: Option<Duration>,
-    /// The service is removed this long after its last run has ended. `None`: the service is never
-    /// removed.
+    /// Time between the end of the last run and the automatic removal of the service. `None`: the
+    /// service is never removed.
     pub remove_after: Option<Duration>,
     /// Number of runs in the job's history. The tasks of these runs are kept too. `None`:
     /// [`JOB_HISTORY_DEFAULT`].
@@ -52,8 +52,8 @@ pub struct JobStatus {
     pub runs: Vec<JobRun>,
     /// Time of the next scheduled run. `None` until the orchestrator has checked the schedule.
     pub next_run_at: Option<Moment>,
-    /// Number of scheduled runs that were skipped. All runs that were missed during one outage
-    /// count as one.
+    /// Number of scheduled runs that were skipped. If several runs were missed during one outage,
+    /// they are counted only once.
     pub skipped: u64,
     /// The last run that was skipped: its scheduled time, and why it was skipped.
     pub last_skip: Option<(Moment, String)>,
@@ -82,7 +82,7 @@ pub struct JobRun {
     pub completed: u32,
     /// Number of tasks that have failed.
     pub failures: u32,
-    /// The reason for the state in one sentence. Empty if there is nothing to explain.
+    /// One sentence that explains the state of the run. Empty if there is nothing to explain.
     pub message: String,
 }
 
@@ -91,7 +91,7 @@ pub struct JobRun {
 pub enum RunCause {
     /// The job was created or updated.
     Change,
-    /// A time of the schedule was reached.
+    /// The job's schedule has started the run.
     Schedule,
     /// A user has requested the run.
     User,
@@ -104,9 +104,9 @@ pub enum RunState {
     Running,
     /// All tasks have succeeded.
     Complete,
-    /// The run has reached a limit.
+    /// The run has exceeded its time limit or its limit of failed tasks.
     Failed,
-    /// A newer run has stopped this one.
+    /// The run was stopped because a newer run has started.
     Replaced,
 }
 
@@ -172,8 +172,8 @@ impl JobStatus {
         Some(status)
     }
 
-    /// Returns the status after a change of the spec. The change starts a new run only if neither
-    /// the old nor the new spec has a schedule.
+    /// Returns the job's new status after a change of the spec. If the job has no schedule before
+    /// and after the change, a new run starts.
     #[must_use]
     pub fn after_update(&self, before: &ServiceSpec, (after, version): (&ServiceSpec, u64), now: Moment) -> Self {
         let mut status = self.clone();

@@ -151,16 +151,16 @@ impl fmt::Debug for Autolock {
 }
 
 impl Autolock {
-    /// Returns a copy of the setting that has a new key. `None` turns autolock off. The version
-    /// grows, so all managers apply the change.
+    /// Returns a copy of this setting with `key` as the new unlock key. `None` turns autolock off.
+    /// The version grows, so all managers apply the change.
     #[must_use]
     pub fn with_key(&self, key: Option<UnlockKey>) -> Self {
         let previous_keys = self.key.iter().chain(&self.previous_keys).take(PREVIOUS_KEYS_MAX).cloned().collect();
         Self { version: self.version + 1, key, previous_keys }
     }
 
-    /// Returns a copy of the setting in which autolock is on or off. `new_key` is used only if this
-    /// call turns autolock on. If nothing changes, the version stays the same.
+    /// Returns a copy of this setting with autolock turned on or off. `new_key` is used only if
+    /// this call turns autolock on. If nothing changes, the version stays the same.
     #[must_use]
     pub fn with_enabled(&self, on: bool, new_key: UnlockKey) -> Self {
         match (on, self.key.is_some()) {
@@ -177,14 +177,14 @@ impl Autolock {
         Self { version: epoch.0.max(self.version + 1), ..self.clone() }
     }
 
-    /// Searches the current key and the stored previous keys for the key that has this id.
+    /// Finds an unlock key by its id. The result can be the current key or a previous key.
     #[must_use]
     pub fn find(&self, id: KeyId) -> Option<&UnlockKey> {
         self.key.iter().chain(&self.previous_keys).find(|key| key.id() == id)
     }
 
-    /// Returns a copy of the setting that has no previous keys, because a manager does not need
-    /// them.
+    /// Returns a copy of this setting with the previous keys removed, because a manager does not
+    /// need them.
     #[must_use]
     pub fn without_previous_keys(&self) -> Self {
         Self { previous_keys: Vec::new(), ..self.clone() }
@@ -199,7 +199,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn unlock_key_is_unchanged_after_conversion_to_text_and_back(bytes: [u8; 32]) {
+        fn printed_unlock_key_can_be_parsed_again(bytes: [u8; 32]) {
             let key = UnlockKey::new(bytes);
             let text = key.to_string();
             prop_assert_eq!(text.len(), UNLOCK_PREFIX.len() + 43);
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_or_malformed_unlock_key_is_refused() {
+    fn malformed_unlock_key_is_refused() {
         let text = UnlockKey::new([7; 32]).to_string();
         assert!(format!(" {text}\n").parse::<UnlockKey>().is_ok());
         assert_eq!(text[..text.len() - 1].parse::<UnlockKey>(), Err(UnlockKeyError::Body));

@@ -176,8 +176,8 @@ pub struct NodeStatus {
     /// Identifies the node in the traffic of ingress ports. 0: the node has no number. The store
     /// sets this field, and ignores the value that a transaction supplies.
     pub number: u16,
-    /// The standalone containers on attachable networks. The store ignores this list in a status
-    /// change.
+    /// The node's standalone containers that are connected to overlay networks. The store ignores
+    /// this list when it applies a status change.
     pub containers: Vec<AttachedContainer>,
 }
 

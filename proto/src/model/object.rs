@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn config_or_secret_above_the_size_limit_of_docker_is_refused() {
+    fn configs_and_secrets_have_the_size_limits_of_docker() {
         let config = |bytes| spec("a", ObjectContent::Config(file(bytes))).check();
         let secret = |bytes| spec("a", ObjectContent::Secret(file(bytes))).check();
         assert!(config(1_024_000).is_ok() && secret(511_999).is_ok());

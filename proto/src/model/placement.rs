@@ -63,10 +63,10 @@ pub struct Affinity {
 /// The order in which the scheduler fills the nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Strategy {
-    /// The emptiest node comes first.
+    /// Prefer the emptiest node.
     #[default]
     Spread,
-    /// The fullest node on which the task still fits comes first.
+    /// Prefer the fullest node that still has enough resources for the task.
     Binpack,
 }
 
@@ -82,7 +82,7 @@ pub struct GenericResource {
     pub names: Vec<String>,
 }
 
-/// The placement decisions that a service remembers even after the affected tasks are deleted.
+/// Placement decisions that stay stored in the service, even after the affected tasks are deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlacementStatus {
     /// The node that has the volumes of each slot, by slot number.
@@ -225,7 +225,7 @@ mod tests {
 
     /// Swarm rule 51.
     #[test]
-    fn platform_accepts_both_image_and_kernel_architecture_names() {
+    fn different_names_of_one_cpu_architecture_are_equivalent() {
         let node = Platform { os: "linux".into(), architecture: "x86_64".into() };
         let table = [
             ("linux", true),

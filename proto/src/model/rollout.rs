@@ -23,7 +23,7 @@ pub const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
 /// never grow.
 const BACKOFF_BASE_MIN: Duration = Duration::from_millis(50);
 
-/// The reaction of an update when too many of its new tasks fail.
+/// What an update does when too many new tasks fail.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FailureAction {
     /// The update replaces no more tasks.
@@ -74,8 +74,8 @@ pub struct Rollback {
     pub cause: Option<TaskFailure>,
 }
 
-/// The failures of a slot's earlier tasks under one spec version. Each task passes this value on to
-/// its successor.
+/// Records how the earlier tasks of a slot have failed. Only tasks with the same spec version
+/// count. Each task passes this value on to its successor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotFailures {
     /// Number of tasks that failed one after the other, each after a short run.

@@ -20,7 +20,7 @@ use super::moment::Moment;
 /// weekday, even February 29.
 const SEARCHED_DAYS: usize = 41 * 366;
 
-/// Upper bound for the number of hours by which a time zone changes its clocks.
+/// Maximum number of hours by which clocks are moved, for example for daylight saving time.
 const SHIFT_HOURS_MAX: i8 = 3;
 
 /// Maximum length of a cron expression or a time zone rule in bytes. The limit is large enough even
@@ -343,21 +343,21 @@ mod tests {
     }
 
     #[test]
-    fn daily_job_runs_once_on_daylight_saving_changes() {
+    fn daily_job_runs_once_when_daylight_saving_time_changes() {
         let daily = schedule("30 2 * * *", BERLIN);
         assert_eq!(next_times(&daily, "2026-03-28T00:00"), "03-28T01:30 03-29T01:30 03-30T00:30");
         assert_eq!(next_times(&daily, "2026-10-24T00:00"), "10-24T00:30 10-25T00:30 10-26T01:30");
     }
 
     #[test]
-    fn hourly_job_runs_every_hour_across_daylight_saving_changes() {
+    fn daylight_saving_time_does_not_affect_an_hourly_job() {
         let hourly = schedule("30 * * * *", BERLIN);
         assert_eq!(next_times(&hourly, "2026-03-29T00:00"), "03-29T00:30 03-29T01:30 03-29T02:30");
         assert_eq!(next_times(&hourly, "2026-10-25T00:00"), "10-25T00:30 10-25T01:30 10-25T02:30");
     }
 
     #[test]
-    fn malformed_or_impossible_schedule_is_refused() {
+    fn invalid_schedule_is_refused() {
         let refusal = |text: &str| text.parse::<Cron>().unwrap_err().to_string();
         assert_eq!(
             refusal("0 0 30 2 *"),

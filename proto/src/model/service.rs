@@ -229,7 +229,7 @@ mod tests {
     use crate::model::{Constraint, ServiceName};
 
     #[test]
-    fn placement_change_alone_does_not_make_a_revision_outdated() {
+    fn placement_change_is_distinguished_from_other_spec_changes() {
         let revision = |change: &dyn Fn(&mut Revision)| {
             let mut revision = Revision { task: TaskSpec::default(), ports: Vec::new() };
             change(&mut revision);

@@ -30,7 +30,7 @@ pub struct ServiceSpec {
     pub job: JobSettings,
     /// Published ports.
     pub ports: Vec<PortConfig>,
-    /// What the name of the service resolves to on its overlay networks.
+    /// Decides which addresses DNS returns for the service's name on overlay networks.
     pub endpoint_mode: EndpointMode,
     /// Settings for the replacement of tasks after a change of the spec.
     pub update: UpdateConfig,
@@ -38,12 +38,13 @@ pub struct ServiceSpec {
     pub rollback: UpdateConfig,
     /// Settings of the autoscaler, which chooses the number of replicas.
     pub autoscale: Option<Autoscale>,
-    /// Minimum number of running tasks while tasks are moved on purpose.
+    /// Minimum number of tasks that must keep running during a planned move of tasks, such as a
+    /// drain.
     pub min_available: MinAvailable,
 }
 
-/// Minimum number of running tasks while tasks of a replicated service are moved on purpose, for
-/// example by a drain. The minimum has no effect when a node fails.
+/// Minimum number of tasks that must keep running during a planned move of tasks, such as a drain.
+/// The minimum applies only to replicated services, and has no effect when a node fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MinAvailable {
     /// Number of tasks. Zero: no minimum.
@@ -259,7 +260,7 @@ pub struct UpdateConfig {
     pub monitor: Duration,
     /// Whether the new task starts before the old one stops.
     pub start_first: bool,
-    /// The reaction when new tasks fail in more slots than `max_failure_ratio` allows.
+    /// What the update does if the fraction of failed slots exceeds `max_failure_ratio`.
     pub failure_action: FailureAction,
     /// The fraction of the slots in which new tasks may fail.
     pub max_failure_ratio: FailureRatio,

@@ -52,8 +52,9 @@ impl StackContent {
         self.revisions.last().map(pb::StackRevision::state)
     }
 
-    /// Returns the first deploy of the stack if this deploy has failed and was rolled back. The
-    /// stack then has no services. A rollback of a later deploy adds a new revision instead.
+    /// Returns the stack's first deploy, but only if that deploy failed and was rolled back. The
+    /// stack then has no services. Later deploys are never returned, because their rollback adds a
+    /// new revision.
     #[must_use]
     pub fn undone_deploy(&self) -> Option<&pb::StackRevision> {
         self.revisions.last().filter(|newest| newest.state() == pb::StackState::RolledBack)
@@ -125,8 +126,8 @@ impl pb::StackService {
     }
 }
 
-/// Returns the positions of services that form a dependency cycle, if there is one. The last
-/// position repeats the first.
+/// Finds a dependency cycle, and returns the indexes of the services in the cycle. The first index
+/// is repeated at the end.
 #[must_use]
 pub fn find_cycle(services: &[pb::StackService]) -> Option<Vec<usize>> {
     let positions: BTreeMap<&str, usize> = services.iter().map(pb::StackService::name).zip(0..).collect();
@@ -164,14 +165,14 @@ mod tests {
     }
 
     #[test]
-    fn only_real_dependency_cycles_are_reported() {
+    fn dependency_cycles_between_services_are_found() {
         assert_eq!(find_cycle(&services(&[&[1, 2], &[3], &[3], &[]])), None);
         assert_eq!(find_cycle(&services(&[&[0]])), Some(vec![0, 0]));
         assert_eq!(find_cycle(&services(&[&[1], &[3, 2], &[1], &[]])), Some(vec![1, 2, 1]));
     }
 
     #[test]
-    fn full_history_keeps_the_revision_needed_for_rollback() {
+    fn rollback_target_is_never_dropped_from_the_stack_history() {
         let revision = |number| {
             let state = if number <= 2 { pb::StackState::Completed } else { pb::StackState::Replaced };
             let outcome = Some(pb::StackOutcome { state: state.into(), message: String::new() });

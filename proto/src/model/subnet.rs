@@ -135,16 +135,17 @@ impl OverlaySettings {
         self.pools.into_iter().flatten().chain(default)
     }
 
-    /// Returns the first IPv4 subnet of the pools that overlaps none of `taken`.
+    /// Returns the first free IPv4 subnet in the pools. A subnet is free if it overlaps no subnet
+    /// in `taken`.
     #[must_use]
     pub fn free_ipv4(&self, taken: &[IpNet]) -> Option<IpNet> {
         self.pools().find_map(|pool| first_free(pool.into(), self.subnet_bits, taken))
     }
 }
 
-/// Returns the first /64 of the cluster's IPv6 pool that overlaps none of `taken`. The pool is a
-/// /48 of unique local addresses. The random part of the pool's prefix comes from the cluster's id.
-/// *Source*: RFC 4193.
+/// Returns the first /64 subnet in the cluster's IPv6 pool that is free. `taken` contains the
+/// subnets that are in use. The pool is a /48 of unique local addresses. The random part of the
+/// pool's prefix comes from the cluster's id. *Source*: RFC 4193.
 #[must_use]
 pub fn free_ipv6(cluster: ClusterId, taken: &[IpNet]) -> Option<IpNet> {
     let prefix = (0xfd << 120) | ((cluster.bits() & 0xff_ffff_ffff) << 80);

@@ -15,7 +15,7 @@ use super::spec::PortConfig;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u16)]
 pub enum TaskState {
-    /// Created. A port or address is not allocated yet.
+    /// The task was created, and is waiting for a port or an address.
     New = 0,
     /// Waiting for the scheduler.
     Pending = 64,
@@ -254,8 +254,8 @@ impl Task {
         self.desired.is_live() && !self.status.state.is_terminal()
     }
 
-    /// Returns whether the task uses resources of its node. A task uses resources from its
-    /// assignment until the agent reports its end.
+    /// Returns whether the task uses resources of its node. This is true from the moment when the
+    /// task is assigned until the agent reports that the task has ended.
     #[must_use]
     pub fn holds_resources(&self) -> bool {
         self.node.is_some() && self.status.state >= TaskState::Assigned && !self.status.state.is_terminal()

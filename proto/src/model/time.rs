@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clock_offset_excludes_network_and_processing_time() {
+    fn message_delay_does_not_affect_the_measured_clock_offset() {
         let ms = Duration::from_millis;
         let at = |ms: u64| Moment(1_700_000_000_000 + ms);
         let right = clock_offset(at(0), ms(5_100), at(50), at(5_050)).unwrap();

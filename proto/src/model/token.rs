@@ -186,7 +186,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn token_is_unchanged_after_conversion_to_text_and_back(digest: [u8; 32], secret: u128) {
+        fn printed_join_token_can_be_parsed_again(digest: [u8; 32], secret: u128) {
             let token = JoinToken { digest: RootDigest(digest), secret: TokenSecret::new(secret) };
             let text = token.to_string();
             prop_assert_eq!(text.len(), TOKEN_PREFIX.len() + 1 + DIGEST_TEXT_LEN + 1 + ID_TEXT_LEN);

@@ -59,9 +59,9 @@ impl RuntimeExecutor {
     }
 }
 
-/// Returns the name of the image to pull for a container. If the specification pins a digest, the
-/// node needs exactly that image. Otherwise, any image with the right name is sufficient, so the
-/// result is `None` if the node already has one (`has_name`).
+/// Returns the name of the image to pull for a container. If the specification has a digest, the
+/// node needs exactly that image. Without a digest, returns `None` if the node already has an image
+/// with the right name (`has_name`).
 fn image_to_pull(container: &ContainerSpec, has_name: bool) -> Option<Result<ImageReference, ImageError>> {
     let from_registry = ImageReference::parse(&container.image_digest).ok().filter(|name| name.digest().is_some());
     match from_registry {

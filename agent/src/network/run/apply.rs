@@ -73,8 +73,8 @@ impl NodeNetworks {
         Self(Arc::new(SharedNetworks { runtime, path: Mutex::new(path), wanted, applied, attachments }))
     }
 
-    /// Continues with the view and the running tasks of an earlier daemon. A damaged file counts as
-    /// missing, because the next session replaces the view anyway.
+    /// Restores the network view and the running tasks of an earlier daemon. A damaged file is
+    /// ignored, because the next session replaces the view anyway.
     pub(crate) async fn restore(&self, running: Vec<TaskId>) {
         self.0.attachments.restore(&self.0.runtime.list());
         for task in running {
@@ -126,8 +126,8 @@ impl NodeNetworks {
         self.blocking(move |_| networks.apply_or_retry()).await;
     }
 
-    /// Gives all changes to the runtime, and schedules the next attempt for networks that have
-    /// failed. The mesh repeats its own failed parts. This function blocks.
+    /// Passes all changes to the runtime. If the runtime fails to create a network, schedules a
+    /// retry. The mesh retries its own failures. This function blocks.
     fn apply_or_retry(&self) {
         if self.0.apply() || std::mem::replace(&mut self.0.wanted.lock().is_retry_scheduled, true) {
             return;
@@ -182,7 +182,8 @@ impl NodeNetworks {
 }
 
 impl SharedNetworks {
-    /// Gives all changes to the runtime. Returns whether it has all networks.
+    /// Passes all changes to the runtime. Returns `false` if the runtime failed to create a
+    /// network.
     fn apply(&self) -> bool {
         let mut applied = self.applied.lock();
         let mut wanted = self.wanted.lock();

@@ -107,7 +107,7 @@ impl NodeNetworks {
                 if attachments.held.lock().as_ref().is_some_and(|held| !held.contains(&key)) {
                     let (container_id, network) = (key.0, key.1.to_string());
                     let request = pb::AttachmentRequest { container_id, network, ..Default::default() };
-                    // After a failure, the next search finds the attachment again.
+                    // If this call fails, the next check tries again.
                     let _ = timeout(ATTACH_TIME_MAX, attachments.ask(&request)).await;
                 }
             }

@@ -132,7 +132,7 @@ impl NodeNetworks {
     /// Removes a task from the targets of the ingress ports, and waits at most `grace` until the
     /// task has answered its open requests. Does not wait if the task's service was removed.
     ///
-    /// Returns the time that the program has after its stop signal.
+    /// Returns the time that the program may use to exit after the stop signal.
     pub(crate) async fn drain(&self, task: TaskId, grace: Duration) -> Duration {
         let begun = Instant::now();
         self.finish_requests(task, grace).await;
@@ -174,9 +174,8 @@ impl SharedNetworks {
         Ok(EndpointSpec { network: self.with_mtu(spec.network, is_encrypted), ..spec })
     }
 
-    /// Refuses a task if another program uses the task's ingress port. The exception is a port that
-    /// is bound by a task from an older version of Skep, because the new task must be able to
-    /// replace the old task.
+    /// Refuses a task if another program uses the task's ingress port. A task from an older version
+    /// of Skep may use the port, because the new task must be able to replace that old task.
     fn check_port(&self, port: &PortConfig) -> Result<(), ConnectTaskError> {
         let Some(problem) = self.runtime.mesh().port_problem(runtime_protocol(port.protocol), port.published) else {
             return Ok(());
@@ -208,7 +207,7 @@ async fn listens(pid: u32, ports: &[u16]) {
     }
 }
 
-/// Waits until no more connections arrive. Returns immediately if the process never had a
+/// Waits until new connections stop arriving. Returns immediately if the process never had a
 /// connection.
 async fn becomes_quiet(pid: u32, with_udp: bool) {
     let (mut seen, mut since) = (0, Instant::now());

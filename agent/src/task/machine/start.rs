@@ -40,7 +40,8 @@ impl TaskMachine {
                 return vec![TaskEffect::Wait, TaskEffect::Report];
             }
             Some(Recovered::Running(started)) => return self.running(now, started),
-            // The next start step finds the running program, and only waits until it is ready.
+            // The program is already running. So the start step will only wait until the program is
+            // ready.
             Some(Recovered::Starting(_)) => self.set_state(now, TaskState::Starting),
             Some(Recovered::Exited(exit)) => self.ended(now, &exit),
             Some(Recovered::Created) if self.state < TaskState::Ready => self.set_state(now, TaskState::Ready),

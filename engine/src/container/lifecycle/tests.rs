@@ -65,7 +65,7 @@ fn state_after_an_exit_depends_on_the_cause_of_the_exit() {
 }
 
 #[test]
-fn latest_stop_or_restart_request_wins() {
+fn latest_request_decides_whether_a_container_starts_again() {
     use EndReason::{Kill, Restart, Stop};
     let table = [
         ([Stop, Restart], NextStep::StartByCall),
@@ -144,7 +144,7 @@ fn containers_keep_running_after_a_daemon_restart() {
 }
 
 #[test]
-fn interrupted_removal_can_be_repeated() {
+fn container_still_exists_after_an_interrupted_removal() {
     for is_first in [false, true] {
         let mut lifecycle = Lifecycle { state: ContainerState::Removing, ..running() };
         assert_eq!(lifecycle.recover(None, is_first, RestartPolicy::UnlessStopped, 9), NextStep::Rest);

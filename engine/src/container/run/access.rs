@@ -1,5 +1,5 @@
-//! Finds the files of a container for the calls that read or write these files. Deletes the files
-//! of an ended container to free disk space.
+//! Finds the files of a container, so that other functions can read or write them. Also deletes the
+//! files of an ended container to free disk space.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -142,8 +142,8 @@ impl Containers {
         self.engine.machine.runtime()
     }
 
-    /// Publishes an event of a container, for example `export`. `attributes` are added to the
-    /// attributes that all events of the container have.
+    /// Publishes an event of a container, for example `export`. The event has the container's usual
+    /// attributes, plus `attributes`.
     ///
     /// # Errors
     /// If there is no such container.

@@ -25,7 +25,7 @@ pub(super) struct Container {
     /// A call releases this lock while waiting for the program to exit, so a slow `stop` does not
     /// block a `kill`.
     pub(super) change: Arc<tokio::sync::Mutex<()>>,
-    /// Is notified when a health check changes the health status.
+    /// Wakes waiting callers when the health status changes.
     pub(super) health_changed: Notify,
     current: Mutex<CurrentState>,
 }
@@ -49,8 +49,8 @@ pub(super) struct CurrentState {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Run {
     pub(super) stage: RunStage,
-    /// Number of times that this daemon has started the container. A background task uses this
-    /// number to detect that a newer run has replaced its run.
+    /// Number of times that this daemon has started the container. With this number, a background
+    /// task detects that the container was started again.
     pub(super) number: u64,
     pub(super) pid: u32,
     pub(super) address: Option<Ipv4Addr>,
@@ -79,7 +79,7 @@ pub(super) enum RunStage {
 pub(super) enum Awaited {
     /// The next exit of the program.
     Exit,
-    /// The next exit after which the container does not start again by itself.
+    /// The container exits, and no automatic restart follows.
     Rest,
     /// The container was removed, or its removal has failed.
     Removal,
@@ -173,8 +173,8 @@ impl CurrentState {
         receiver
     }
 
-    /// Removes and returns the clients that wait for the next start. A client gets an error if the
-    /// caller drops its entry without answering.
+    /// Removes and returns the clients that wait for the next start. If the caller drops a returned
+    /// entry without answering, the client gets an error.
     pub(super) fn take_clients(&mut self) -> Vec<WaitingClient> {
         std::mem::take(&mut self.attaching)
     }

@@ -79,10 +79,10 @@ pub struct UpdateRequest {
 /// The condition that a client waits for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WaitCondition {
-    /// The container does not run. If this is already true, the client does not wait.
+    /// Wait until the container is not running. A stopped container needs no wait.
     #[default]
     NotRunning,
-    /// The next exit of the program. An exit before the wait began does not count.
+    /// Wait for the next exit of the program. Earlier exits are ignored.
     NextExit,
     /// The container is removed.
     Removed,
@@ -90,7 +90,7 @@ pub enum WaitCondition {
 
 impl Containers {
     /// Reads the records of all containers, and continues to manage the running containers. Starts
-    /// other containers if their restart policy demands it.
+    /// stopped containers according to their restart policies.
     ///
     /// # Errors
     /// If the directories cannot be read. A damaged record is logged and skipped.
@@ -233,8 +233,8 @@ impl Containers {
         self.engine.complete(self.engine().remove(container, request)).await
     }
 
-    /// Returns a future that ends when `condition` is met. The future also notices events that
-    /// happen after this call but before its first poll.
+    /// Returns a future that ends when `condition` is met. The wait begins with this call, not with
+    /// the first poll of the future. So no event is missed.
     ///
     /// # Errors
     /// If there is no such container.

@@ -166,10 +166,10 @@ impl RecordStore {
         let (dir, home) = (self.transient_dir(id), self.transient_home(id));
         fs::create_dir_all(&dir).map_err(file_error("create", &dir))?;
         fs::rename(temporary_home, &home).map_err(file_error("move", temporary_home))?;
-        // In its work directory, overlayfs leaves a marker for a layer that is not synced to disk.
-        // While the marker exists, the kernel refuses to mount the layer again. It is safe to
-        // remove the marker. The sync matters only if the machine crashes, and a reboot removes
-        // this container anyway.
+        // Overlayfs leaves a marker in its work directory if a layer is not synced to disk. While
+        // the marker exists, the kernel refuses to mount the layer again. Removing the marker is
+        // safe: unsynced data is lost only if the machine crashes, and a reboot removes this
+        // container anyway.
         let work = home.join("work");
         match fs::remove_dir_all(&work) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("remove", &work)(error)),

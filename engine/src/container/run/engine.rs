@@ -1,4 +1,4 @@
-//! The state and the functions that all calls for containers share.
+//! The state and the functions that are shared by all container operations.
 
 use std::sync::Arc;
 
@@ -26,8 +26,8 @@ use crate::network::Networks;
 /// machine responsive after a reboot.
 const STARTS_MAX: usize = 16;
 
-/// The state that all container calls share: the containers of this machine, and the components
-/// that the calls use.
+/// The state that is shared by all container operations: the containers of this machine, and the
+/// other components of the engine.
 #[derive(Debug)]
 pub(super) struct Engine {
     pub(super) machine: Arc<dyn Machine>,
@@ -94,8 +94,8 @@ impl Engine {
         }
     }
 
-    /// Protects the image of a container from removal. Does nothing if the run was prepared when
-    /// the container was created, because the runtime then protects the image.
+    /// Protects the image of a container from removal. Does nothing if [`Record::has_early_run`] is
+    /// true, because the runtime then protects the image.
     pub(super) async fn keep_image(&self, record: &Record, is_running: bool) {
         if record.has_early_run() {
             return;
@@ -126,7 +126,8 @@ impl Engine {
                 return;
             }
             let state = StoredState { lifecycle: lifecycle.clone(), health: current.health.clone() };
-            // After a power loss, the last state matters only for containers with a restart policy.
+            // Sync the state only if the container has a restart policy. Other containers do not
+            // need their last state after a power loss.
             (current.record.id.clone(), state, current.record.config.restart != RestartPolicy::No)
         };
         let records = self.records.clone();

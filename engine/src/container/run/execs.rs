@@ -16,7 +16,7 @@ use super::engine::{Engine, random_id};
 use crate::container::execs::{ExecEntry, ExecStage};
 use crate::container::{ContainerError, ContainerState, ExecDetails};
 
-/// Exit code of a program that was killed, for example by the end of its container.
+/// Exit code of an exec program that was killed, for example because the container ended.
 const KILLED: i32 = 137;
 
 /// A program that a client runs in a container in addition to the container's own program.
@@ -157,8 +157,8 @@ impl Engine {
     }
 }
 
-/// Returns an error if the program was started before, or if its container is paused or does not
-/// run.
+/// Returns an error if the exec program was already started. Also fails if the container is paused
+/// or not running.
 fn check_prepared(entry: &ExecEntry<Arc<Exec>>, id: &str) -> Result<(), ContainerError> {
     if entry.stage != ExecStage::Prepared {
         return Err(ContainerError::ExecStarted { id: id.to_owned() });

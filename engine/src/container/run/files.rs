@@ -19,8 +19,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// Options for [`Containers::write_files`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriteFilesOptions {
-    /// Whether it is an error if a directory would replace a file, or a file would replace a
-    /// directory.
+    /// Whether to refuse to replace a file with a directory, or a directory with a file.
     pub no_overwrite_dir_non_dir: bool,
     /// Whether new files belong to the user that runs the container's program. Otherwise, they keep
     /// their owner from the archive. Docker's API calls this option `copyUIDGID`.
@@ -95,7 +94,8 @@ impl Containers {
         Ok(changes.into_iter().map(|change| (change.path, change.kind)).collect())
     }
 
-    /// Writes the whole root filesystem to `output` as a tar archive, but without volumes.
+    /// Writes the whole root filesystem to `output` as a tar archive. The archive does not include
+    /// the files of volumes.
     ///
     /// # Errors
     /// If the container does not exist, or if the writer fails.
@@ -180,8 +180,8 @@ impl Containers {
         .await
     }
 
-    /// Runs `work`, which can block, with the files of a container. If the container does not run,
-    /// it cannot start until `work` has ended.
+    /// Calls the blocking function `work` with the files of a container. A stopped container cannot
+    /// start until `work` has ended.
     async fn with_files<T: Send + 'static>(
         &self,
         reference: &str,
@@ -218,8 +218,8 @@ fn container_files(found: &FoundFiles, base: std::path::PathBuf) -> ContainerFil
     }
 }
 
-/// Adds an image with the writable layer of a container to the image store. A second thread reads
-/// the files of the container, while this thread stores the layer.
+/// Creates an image whose top layer is the writable layer of a container. A second thread reads the
+/// files of the container, while this thread stores the layer.
 fn add_layer(files: &ContainerFiles, images: &ImageStore, new: NewLayer) -> Result<Image, ContainerError> {
     let (mut reader, writer) = io::pipe().map_err(|source| FilesError::Output { source })?;
     thread::scope(|scope| {

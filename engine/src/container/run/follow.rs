@@ -12,7 +12,7 @@ use crate::container::lifecycle::{EXIT_CODE_UNKNOWN, EndReason, NextStep};
 use crate::container::{ContainerState, HealthStatus};
 
 impl Engine {
-    /// Starts the task that waits for the exit of the current run.
+    /// Spawns a background task that waits for the container's program to exit.
     pub(super) fn follow_run(self: &Arc<Self>, container: &Arc<Container>) {
         let (engine, container) = (Arc::clone(self), Arc::clone(container));
         self.tasks.spawn(async move { engine.await_exit(&container).await });

@@ -235,8 +235,8 @@ impl Machine for LocalMachine {
     }
 }
 
-/// Reserves a volume for a container. Creates the volume if it does not exist. Fails if the volume
-/// exists with other options than `mount` requests.
+/// Reserves a volume for a container. Creates the volume if it does not exist. Fails if the options
+/// of an existing volume differ from the options in `mount`.
 fn reserve(volumes: &Volumes, container: &str, mount: &VolumeMount) -> Result<Volume, VolumeError> {
     if mount.driver.is_empty() && mount.driver_options.is_empty() {
         match volumes.reserve(&mount.name, container) {

@@ -14,8 +14,8 @@ use crate::container::lifecycle::{Lifecycle, NextStep};
 use crate::container::record::{RECORD_VERSION, Record};
 use crate::container::{ContainerConfig, ContainerError, HealthStatus, RestartPolicy, defaults};
 
-/// Maximum number of existing containers that are restored at the same time. Restoring a container
-/// waits for the disk.
+/// Maximum number of existing containers that are restored at the same time. Most of that time is
+/// spent waiting for the disk.
 const ADOPTIONS_MAX: usize = 16;
 
 impl Engine {
@@ -187,7 +187,7 @@ impl Engine {
         }
     }
 
-    /// Removes the parts of a transient container that are left after a reboot.
+    /// Removes the files and volumes that a transient container has left behind after a reboot.
     async fn remove_leftover(&self, id: &str, volumes: Vec<String>) {
         if !volumes.is_empty() {
             self.machine.release_volumes(id, volumes).await;

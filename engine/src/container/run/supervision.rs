@@ -1,5 +1,5 @@
-//! Calls for a supervisor, such as the agent. They wait for the health status of a container, and
-//! run short commands in a container.
+//! Functions for a supervisor of containers, such as the agent. With these functions, the
+//! supervisor can wait for a health status and run short commands in a container.
 
 use std::time::Duration;
 

@@ -47,7 +47,8 @@ impl RegistrySession {
         }
     }
 
-    /// Returns the value of the header `Authorization` that the registry has accepted before.
+    /// Returns the cached `Authorization` header, which the registry accepted in an earlier
+    /// request.
     pub(super) fn cached_authorization(&self) -> Option<String> {
         self.tokens.cache.lock().get(&self.token_key(), self.tokens.start.elapsed())
     }
@@ -57,8 +58,8 @@ impl RegistrySession {
         self.tokens.cache.lock().remove(&self.token_key());
     }
 
-    /// Builds the `Authorization` header for the authentication method that the response `refused`
-    /// demands. Caches the value for later requests.
+    /// Builds the `Authorization` header, and caches it for later requests. `refused` is the
+    /// response in which the registry asked for an authentication method.
     pub(super) async fn authorize(&self, url: &Uri, refused: Response<Incoming>) -> Result<String, RegistryError> {
         let headers = refused.headers().get_all(WWW_AUTHENTICATE);
         let challenges = challenge::parse(headers.iter().filter_map(|header| header.to_str().ok()));

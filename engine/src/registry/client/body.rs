@@ -105,8 +105,8 @@ pub(super) struct FileProgress {
 }
 
 impl FileProgress {
-    /// Waits for the answer to the request. Returns `None` on a timeout: the server has not
-    /// accepted any data and has not answered for too long.
+    /// Waits for the answer to the request. Returns `None` if the server neither reads data nor
+    /// answers for too long.
     pub(super) async fn wait<T>(mut self, answer: impl Future<Output = T>, silence_max: Duration) -> Option<T> {
         tokio::pin!(answer);
         loop {

@@ -22,8 +22,8 @@ const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
 impl RegistrySession {
-    /// Returns the document that a tag or a digest refers to: a manifest or an index. If `digest`
-    /// is given, `tag` is ignored, and the digest of the document is checked.
+    /// Fetches a manifest or an index by tag or by digest. If `digest` is given, the function
+    /// ignores `tag` and verifies the digest of the document.
     ///
     /// # Errors
     /// If the registry has no such document, denies access, or sends a document with another

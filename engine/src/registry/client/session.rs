@@ -35,8 +35,8 @@ const ERROR_BYTES_MAX: usize = 16 << 10;
 /// without the message of the registry.
 const DETAIL_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// The client for all servers of one pull. It keeps connections open, so that the next layer does
-/// not wait for a handshake.
+/// The HTTP client for all servers of one pull. The client reuses connections, so the download of
+/// the next layer needs no new handshake.
 #[derive(Clone, Debug)]
 pub(in crate::registry) struct HttpClient {
     client: Client<Connector, RequestBody>,

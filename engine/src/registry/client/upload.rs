@@ -62,9 +62,10 @@ struct Upload {
 }
 
 impl RegistrySession {
-    /// Uploads content, unless the repository already has it. `other` is another repository that
-    /// has the content. If it is set, the registry is first asked to copy the content from there.
-    /// An interrupted upload resumes after the last byte that the registry has stored.
+    /// Uploads content, unless the repository already has this content. `other` can name another
+    /// repository that has the content. The function then first asks the registry to copy the
+    /// content from there. An interrupted upload resumes after the last byte that the registry has
+    /// stored.
     ///
     /// # Errors
     /// If the registry refuses the content, or if too many attempts fail.
@@ -131,8 +132,7 @@ impl RegistrySession {
                     part_bytes = self.http.part_bytes;
                     None
                 }
-                // The registry has lost the upload, or has not stored the bytes that it reported.
-                // So begin again.
+                // The registry has lost the upload, or a part of the uploaded data. So begin again.
                 RegistryError::NotFound { .. } if was_accepted => None,
                 RegistryError::Status { status: 400 | 416, .. } if before > 0 => None,
                 // The registry has accepted some bytes, so it was reachable a moment ago. Try to

@@ -10,7 +10,7 @@ use crate::registry::client::RegistrySession;
 use crate::registry::credentials::Credentials;
 use crate::registry::error::{RegistryError, SearchError};
 
-/// The operating system name that marks an index entry as an attestation instead of an image.
+/// An index entry with this operating system name is an attestation, not an image.
 const UNKNOWN: &str = "unknown";
 
 /// The document that an image name refers to in its registry.

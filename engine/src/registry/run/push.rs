@@ -28,8 +28,8 @@ pub struct PushedImage {
     pub digest: Digest,
     /// Size of the manifest in bytes.
     pub size_bytes: u64,
-    /// If the image was pulled from an index, the digest of this index. Only the manifest for one
-    /// platform was pushed, because this machine does not have the images for the other platforms.
+    /// The digest of the index, if the image was pulled from a multi-platform index. The push
+    /// includes only one platform, because this machine does not have the other platforms.
     pub index: Option<Digest>,
 }
 

@@ -32,7 +32,7 @@ pub struct Registries {
     pub(super) images: ImageStore,
     pub(super) settings: Arc<RegistrySettings>,
     pub(super) tokens: SharedTokens,
-    /// One permit for each layer that may be downloaded at the same time.
+    /// Limits how many layers are downloaded at the same time.
     pub(super) layers: Arc<Semaphore>,
     running: Arc<Mutex<BTreeMap<PullKey, WeakPull>>>,
     /// Receives an event after each pull.
@@ -134,8 +134,8 @@ impl Registries {
         }
     }
 
-    /// Enables an event after each pull. This also applies to all clones of this value. Only the
-    /// first call has an effect.
+    /// Publishes an event to `events` after each future pull. This applies to all clones of this
+    /// value. Only the first call has an effect.
     pub(crate) fn publish_pulls(&self, events: &Events) {
         // An error only means that an earlier call has already enabled the events. So ignore it.
         let _ = self.events.set(events.clone());

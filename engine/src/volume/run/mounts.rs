@@ -78,8 +78,8 @@ impl Volumes {
         }
     }
 
-    /// Returns the mount that the options of a volume describe, or `None` if the volume is a plain
-    /// directory.
+    /// Returns what must be mounted for a volume, according to the volume's options. Returns `None`
+    /// if the volume is a plain directory.
     pub(super) fn source(&self, name: &str, volume: &StoredVolume) -> Result<Option<VolumeSource>, VolumeError> {
         let invalid = |reason| VolumeError::InvalidOptions { name: name.to_owned(), reason };
         options::parse(&volume.record.options).map_err(invalid)

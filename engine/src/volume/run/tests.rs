@@ -100,7 +100,7 @@ fn incomplete_volume_is_removed_only_if_empty() {
 /// A volume can look empty although it has files, for example if they are on a server that is not
 /// mounted.
 #[test]
-fn empty_volume_from_a_newer_version_is_kept() {
+fn empty_volume_from_a_newer_skep_version_is_not_deleted() {
     let machine = Machine::new();
     drop(machine.open().create(named("db")).unwrap());
     let record = machine.dir.path().join("volumes/db/volume.json");
@@ -134,7 +134,7 @@ fn volume_in_use_cannot_be_removed() {
 }
 
 #[test]
-fn prune_removes_named_volumes_only_on_request() {
+fn named_volumes_are_not_pruned_by_default() {
     let machine = Machine::new();
     let volumes = machine.open();
     let anonymous = [(); 3].map(|()| volumes.create(NewVolume::default()).unwrap());
@@ -295,7 +295,7 @@ fn copy_of_image_files_to_a_volume_is_atomic() {
 }
 
 #[test]
-fn volume_is_mounted_while_image_files_are_copied() {
+fn bind_volume_can_be_filled_from_the_image() {
     needs_root!();
     let machine = Machine::new();
     let volumes = machine.open();

@@ -75,7 +75,7 @@ async fn restart_policies_apply_after_a_reboot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn containers_without_a_record_can_be_stopped_and_removed() {
+async fn engine_manages_containers_from_an_older_daemon() {
     let bed = TestBed::new(1);
     let id = skep_runtime::ContainerId::new("task-of-an-old-daemon").unwrap();
     let old = bed.world.machine();

@@ -49,7 +49,7 @@ async fn stop_event_comes_before_the_die_event() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restart_event_comes_after_the_stop_and_start_events() {
+async fn manual_restart_publishes_the_restart_event_last() {
     let (_bed, containers, mut events) = begin("sleep").await;
     containers.restart("c1", StopRequest::default()).await.unwrap();
     let stop = ["kill (15)", "network disconnect", "stop", "die (exit 0)"];
@@ -106,7 +106,7 @@ async fn automatic_restart_publishes_no_restart_event() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pause_unpause_rename_and_update_publish_one_event_each() {
+async fn each_simple_container_operation_publishes_one_event() {
     let (bed, containers, mut events) = begin("sleep").await;
     containers.pause("c1").await.unwrap();
     containers.unpause("c1").await.unwrap();
@@ -126,7 +126,7 @@ fn last_event(bed: &TestBed, action: &str) -> Event {
 }
 
 #[tokio::test(start_paused = true)]
-async fn events_for_a_failed_start_and_an_oom_kill_match_docker() {
+async fn container_failures_cause_the_same_events_as_in_docker() {
     let bed = TestBed::new(1);
     let mut events = bed.events.subscribe(None);
     let containers = bed.open().await;

@@ -29,7 +29,7 @@ fn volume(name: &str, driver: &str) -> VolumeMount {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_files_or_volumes_remain_after_a_failed_creation() {
+async fn failed_container_creation_leaves_nothing_behind() {
     let bed = TestBed::new(1);
     let mut events = bed.events.subscribe(None);
     let containers = bed.open().await;
@@ -61,7 +61,7 @@ async fn no_files_or_volumes_remain_after_a_failed_creation() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn container_with_a_missing_program_stays_in_created_state() {
+async fn container_with_a_missing_program_does_not_start() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     create(&containers, "c1", config("missing")).await;
@@ -78,7 +78,7 @@ async fn container_with_a_missing_program_stays_in_created_state() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_can_wait_for_the_exit_or_the_removal_of_a_container() {
+async fn every_kind_of_wait_returns_the_exit_code() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     create(&containers, "c1", config("exit 3 100")).await;
@@ -174,7 +174,7 @@ async fn container_is_shown_as_running_during_a_manual_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn paused_container_can_be_stopped_and_removed() {
+async fn paused_container_can_be_stopped() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     run(&containers, "c1", config("sleep")).await;
@@ -224,7 +224,7 @@ async fn anonymous_volumes_are_removed_with_their_container() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn task_container_is_prepared_in_the_runtime_when_created() {
+async fn container_of_a_swarm_task_is_prepared_before_its_start() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     let id = "task-0123456789".to_owned();
@@ -346,7 +346,7 @@ async fn container_cannot_start_while_its_files_are_in_use() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn container_list_is_sorted_newest_first_with_unique_names() {
+async fn newest_container_is_listed_first() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     for _ in 0..100 {

@@ -8,7 +8,7 @@ use super::*;
 use crate::container::ContainerError;
 
 #[tokio::test(start_paused = true)]
-async fn kill_does_not_wait_for_a_slow_stop() {
+async fn container_can_be_killed_during_a_slow_stop() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     run(&containers, "c1", config("ignore")).await;
@@ -21,7 +21,7 @@ async fn kill_does_not_wait_for_a_slow_stop() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stop_continues_after_the_client_has_disconnected() {
+async fn container_is_stopped_even_if_the_client_disconnects() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     run(&containers, "c1", config("ignore")).await;
@@ -45,7 +45,7 @@ async fn container_runs_after_two_simultaneous_restarts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn container_keeps_running_if_the_engine_closes_during_a_stop() {
+async fn engine_shutdown_interrupts_a_slow_container_stop() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     run(&containers, "c1", config("ignore")).await;
@@ -125,7 +125,7 @@ async fn random_calls(seed: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forced_removal_succeeds_during_a_start_and_a_restart() {
+async fn forced_removal_succeeds_while_the_container_is_starting() {
     for seed in 0..100 {
         let bed = TestBed::new(seed);
         let containers = bed.open().await;

@@ -257,7 +257,7 @@ async fn request_is_repeated_after_a_temporary_failure() {
 }
 
 #[tokio::test]
-async fn pull_of_corrupt_content_fails_and_cleans_up() {
+async fn pull_of_a_corrupt_layer_leaves_no_files() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let layers = registry.add_image("web", "latest", &[tar(1, 10), tar(2, 50_000)]);
     let name = format!("{}/web", registry.address);
@@ -320,7 +320,7 @@ async fn cancelled_pull_removes_its_files() {
 }
 
 #[tokio::test]
-async fn mirrors_are_tried_first_and_get_no_credentials() {
+async fn image_is_pulled_from_a_mirror_without_credentials() {
     let (broken, mirror) = (FakeRegistry::start().await, FakeRegistry::start().await);
     mirror.add_image("library/web", "latest", &[tar(1, 10)]);
     let mirrors = [&broken, &mirror].map(|registry| format!("http://{}", registry.address));

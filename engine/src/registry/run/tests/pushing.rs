@@ -82,7 +82,7 @@ async fn interrupted_upload_is_resumed() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let name = format!("{}/web", registry.address);
     node.import(&name, &tar(1, 2_500_000));
-    // The fake registry uses the number of earlier requests as the number of the upload.
+    // In the fake registry, the id of an upload is the number of requests before that upload.
     registry.fail("/uploads/2", Fault::Break(1_200_000));
     let outgoing = node.registries.images.send(&ImageReference::parse(&name).unwrap()).unwrap();
     let size = outgoing.pack(&outgoing.layers()[0]).unwrap().size_bytes;

@@ -72,7 +72,7 @@ impl Drop for RealRegistry {
 
 /// The image has a small and a large layer, because only large layers need several requests.
 #[tokio::test]
-async fn image_keeps_its_id_after_push_pull_and_save() {
+async fn image_survives_a_round_trip_through_a_real_registry() {
     let Some(registry) = RealRegistry::start().await else { return };
     let (node, other) = (Node::new(), Node::new());
     let (images, first) = (&node.registries.images, registry.name("a/web:1"));
