@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_temporary_file_remains_after_a_file_is_replaced() {
+    fn replacing_a_file_leaves_no_temporary_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         replace(&path, b"first").unwrap();

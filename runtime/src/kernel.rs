@@ -1,4 +1,4 @@
-//! Decides from the version of the kernel whether containers can run on it.
+//! Checks whether the kernel is new enough to run containers.
 
 /// The oldest supported version of Linux. It is the kernel of Debian 12, which `tests/vm` boots.
 ///
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kernel_before_the_tested_one_is_refused() {
+    fn old_kernel_is_refused() {
         for release in ["6.1.0-56-cloud-amd64", "6.1", "6.12.3+rpt-rpi-v8", "7.0.0-rc1", "10.0.1"] {
             assert_eq!(check_release(release), Ok(()), "{release}");
         }

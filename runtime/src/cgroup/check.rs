@@ -64,8 +64,8 @@ pub enum InvalidLimit {
     },
 }
 
-/// Returns a controller that is needed for a limit but is missing in all hierarchies. For example,
-/// the kernel may have been booted without this controller.
+/// Returns a controller that a limit needs but that no hierarchy has. For example, the kernel may
+/// have been booted without this controller.
 #[must_use]
 pub fn missing_controller(hierarchies: &[Hierarchy], resources: &Resources) -> Option<&'static str> {
     let Resources { nano_cpus, cpu_quota_us, cpu_period_us, cpu_shares, .. } = resources;

@@ -6,7 +6,7 @@
 
 use super::{Setting, Version};
 
-/// Returns the name of the file that counts the processes killed because of the memory limit.
+/// Returns the name of the file with the number of out-of-memory kills.
 #[must_use]
 pub fn oom_events_file(version: Version) -> &'static str {
     match version {
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_cgroup_file_freezes_and_thaws_a_container() {
+    fn resuming_uses_the_same_cgroup_file_as_freezing() {
         for version in [Version::V1, Version::V2] {
             assert_eq!(freeze(version, true).file, freeze(version, false).file);
             assert_ne!(freeze(version, true).value, freeze(version, false).value);

@@ -72,9 +72,8 @@ pub fn all_rules(more: &[DeviceRule]) -> Vec<DeviceRule> {
     rules
 }
 
-/// Changes the path of a container's v1 `devices` group, so that the group is below the second
-/// parent group. That parent has no device rules. Changes nothing if the machine uses cgroup v2 for
-/// device rules.
+/// Changes the path of a container's v1 `devices` group, so that its parent is the group without
+/// device rules. Does nothing if the machine uses cgroup v2 for device rules.
 pub fn use_own_rules(groups: &mut [ControlGroup]) {
     for group in groups.iter_mut().filter(|group| has_rule_file(group)) {
         if let Some((parent, id)) = group.dir.parent().zip(group.dir.file_name()) {
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn parent_cgroup_for_custom_device_rules_has_no_rules_itself() {
+    fn separate_parent_cgroup_has_no_device_rules() {
         let mut parents = [group(Version::V1, "cpu", "/c/cpu/a/b"), group(Version::V1, "devices", "/c/devices/a/b")];
         parents[1].settings =
             vec![Setting::required("cgroup.clone_children", 1), Setting::required("devices.deny", "a")];

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_are_restricted_with_cgroup_v1_if_both_versions_exist() {
+    fn cgroup_v1_is_preferred_for_device_rules() {
         let (v1, v2) = (tree(Version::V1, &["devices"], "/c/devices"), tree(Version::V2, &["memory"], "/c/unified"));
         let memory = tree(Version::V1, &["memory"], "/c/memory");
         let of = |trees: &[Hierarchy]| groups(trees, "skep", "web");

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn one_hidden_controller_makes_the_runtime_mount_all_hierarchies() {
+    fn hidden_memory_controller_is_detected() {
         let (cpu, devices) = (tree(Version::V1, &["cpu", "cpuacct"]), tree(Version::V1, &["devices"]));
         let (memory, unified) = (tree(Version::V1, &["memory"]), tree(Version::V2, &[]));
         assert_eq!(names(&[cpu.clone(), devices.clone(), unified.clone()], HYBRID).len(), 5, "memory is hidden");
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn controller_missing_from_the_kernel_is_not_mounted() {
+    fn unsupported_controller_is_not_mounted() {
         assert!(names(&[tree(Version::V2, &["cpu"])], "0::/\n").is_empty());
         assert!(names(&[tree(Version::V1, &["devices"])], "2:devices:/\n").is_empty());
     }

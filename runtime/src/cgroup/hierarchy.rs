@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_hierarchy_hidden_by_another_mount_is_ignored() {
+    fn hidden_cgroup_hierarchy_is_ignored() {
         let found = find_hierarchies(HYBRID, &|mount| (mount == "/mnt/again").then(String::new));
         assert_eq!(found.iter().map(|h| h.mount.clone()).collect::<Vec<_>>(), [PathBuf::from("/mnt/again")]);
     }

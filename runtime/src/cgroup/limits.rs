@@ -21,8 +21,8 @@ const CPU_QUOTA_US_MIN: u64 = 1_000;
 pub struct Limits<'a> {
     /// The limits as the caller has given them.
     pub resources: &'a Resources,
-    /// Major and minor number of the device of each block limit, in the order of
-    /// `resources.block_limits`.
+    /// The device number (major and minor) for each entry of `resources.block_limits`, in the same
+    /// order.
     pub devices: &'a [(u32, u32)],
 }
 
@@ -108,8 +108,8 @@ fn cpu(version: Version, resources: &Resources) -> Vec<LimitSetting> {
     match version {
         Version::V1 => vec![
             LimitSetting::new("cpu.shares", shares, 1024),
-            // The kernel refuses a period if the old quota would then exceed the limit of the
-            // parent group. So the old quota is removed first.
+            // Remove the old quota first. Together with the new period, the old quota could exceed
+            // the limit of the parent group, and the kernel would refuse the new period.
             LimitSetting::unlimited("cpu.cfs_quota_us", -1),
             LimitSetting::new("cpu.cfs_period_us", period, CPU_PERIOD_US),
             LimitSetting::new("cpu.cfs_quota_us", quota, -1),
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn update_of_limits_resets_all_omitted_limits() {
+    fn omitted_limits_are_reset_by_an_update() {
         let files = |file: &str| match file {
             "../cpuset.cpus" => "0-3\n",
             "../cpuset.mems" => "0\n",

@@ -242,8 +242,8 @@ fn members_of(dir: &Path) -> Vec<Pid> {
     text.lines().filter_map(|line| line.parse().ok().and_then(Pid::from_raw)).collect()
 }
 
-/// Removes the groups and all their subgroups, and kills any remaining processes. Ignores missing
-/// groups.
+/// Kills all remaining processes in the groups, and removes the groups with their subgroups.
+/// Ignores missing groups.
 ///
 /// # Errors
 /// [`CgroupError::Remove`] if a group cannot be removed within two seconds. The function still
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_for_host_processes_is_removed_with_the_parent_cgroup() {
+    fn cgroup_for_host_processes_is_removed_with_its_parent() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("unit");
         fs::create_dir_all(dir.join(HOST_GROUP)).unwrap();

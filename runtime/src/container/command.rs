@@ -1,5 +1,5 @@
-//! Computes the command, the environment and the working directory of a container from its spec and
-//! the defaults of its image.
+//! Computes the command, the environment and the working directory of a container. The values come
+//! from the spec of the container and from the defaults of the image.
 
 use std::collections::BTreeMap;
 

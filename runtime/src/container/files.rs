@@ -28,8 +28,8 @@ pub fn named_addresses(endpoint: &Endpoint) -> impl Iterator<Item = IpAddr> {
     endpoint.addresses().filter(|_| endpoint.network().id != GATEWAY_NETWORK)
 }
 
-/// Returns `text` without the lines that begin with an address of `endpoint`. `text` is the content
-/// of `/etc/hosts`.
+/// Removes the lines for the addresses of `endpoint` from `text`, and returns the remaining lines.
+/// `text` is the content of `/etc/hosts`.
 #[must_use]
 pub fn without_addresses(text: &str, endpoint: &Endpoint) -> String {
     let is_kept = |line: &&str| {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn name_server_of_the_daemon_replaces_all_other_name_servers() {
+    fn daemon_becomes_the_only_name_server() {
         let machine = "nameserver 10.1.1.1\nsearch lan\n";
         let text = resolv_conf_with_names(&with_server("9.9.9.9"), machine);
         assert_eq!(text, "nameserver 127.0.0.11\nsearch lan\noptions ndots:0\n");

@@ -30,8 +30,8 @@ pub struct ProgramStreams {
     /// The caller writes the standard input here. With [`super::StdinMode::Once`], the program's
     /// input ends when the caller drops this descriptor.
     pub stdin: Option<OwnedFd>,
-    /// The caller reads the standard output here. If the program runs in a terminal, this stream
-    /// also contains its standard error.
+    /// The caller reads the standard output here. If the program runs in a terminal, the standard
+    /// error also arrives here.
     pub stdout: Option<OwnedFd>,
     /// The caller reads the standard error here.
     pub stderr: Option<OwnedFd>,
@@ -158,9 +158,9 @@ pub struct BlockUsage {
 pub struct InterfaceUsage {
     /// Name of the interface in the container.
     pub name: String,
-    /// Received: bytes, packets, errors and dropped packets.
+    /// Counters for received traffic: bytes, packets, errors and dropped packets.
     pub received: [u64; 4],
-    /// Sent: bytes, packets, errors and dropped packets.
+    /// Counters for sent traffic: bytes, packets, errors and dropped packets.
     pub sent: [u64; 4],
 }
 

@@ -123,7 +123,7 @@ pub struct ContainerSpec {
     pub resources: Resources,
     /// Ports of this machine that are forwarded to the container.
     pub ports: Vec<PublishedPort>,
-    /// Watchdog that stops the container if the daemon no longer refreshes the watchdog.
+    /// Stops the container if the daemon no longer refreshes this watchdog.
     #[serde(rename = "lifeline")]
     pub watchdog: Option<Watchdog>,
     /// Whether the program runs in a terminal. Its standard error is then part of its standard
@@ -131,7 +131,8 @@ pub struct ContainerSpec {
     pub terminal: bool,
     /// The standard input of the program.
     pub stdin: StdinMode,
-    /// Whether a small init process runs the program, forwards signals and reaps orphans.
+    /// Whether the program runs below a small init process, which forwards signals and reaps
+    /// orphans.
     pub init: bool,
     /// Files, directories and filesystems that are mounted into the container.
     pub mounts: Vec<Mount>,

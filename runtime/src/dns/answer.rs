@@ -92,7 +92,7 @@ pub(super) fn resolve(
     }
 }
 
-/// Returns the answer to a failed query. The answer is a copy of the query with a changed header.
+/// Builds an error answer to `query`. The answer is a copy of the query with a changed header.
 pub(super) fn error_answer(query: &[u8], code: ErrorCode) -> Vec<u8> {
     const RECURSION_AVAILABLE: u8 = 0x80;
     let mut answer = query.to_vec();
@@ -223,7 +223,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn known_names_are_answered_with_records_of_the_requested_type() {
+    fn answer_contains_records_of_the_requested_type() {
         let reverse6 = format!("2.{}d.f.ip6.arpa", "0.".repeat(29));
         let cases: [(&str, TYPE, &[&str]); 6] = [
             ("My_Web", TYPE::A, &["10.0.0.2", "10.0.0.3"]),
@@ -244,7 +244,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn queries_for_unknown_names_and_types_are_forwarded() {
+    fn queries_for_unknown_names_are_forwarded() {
         let cases = [("example.com", TYPE::A), ("9.0.0.10.in-addr.arpa", TYPE::PTR), ("a.b", TYPE::Unknown(65_300))];
         for (name, kind) in cases {
             assert_eq!(ask(&query(name, kind), QueryTransport::Udp, 0), Resolution::Forward, "{name}");
@@ -252,7 +252,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn long_answer_is_truncated_over_udp_and_complete_over_tcp() {
+    fn long_answer_is_truncated_only_over_udp() {
         let query = query("tasks.many", TYPE::A);
         let (udp, tcp) = (answer(&query, QueryTransport::Udp, 0), answer(&query, QueryTransport::Tcp, 0));
         let is_truncated = |answer| Packet::parse(answer).unwrap().has_flags(PacketFlag::TRUNCATION);

@@ -21,7 +21,8 @@ pub struct NameRecord {
 pub struct DnsNetwork {
     /// The id under which the records of the network are stored.
     pub id: String,
-    /// The name of the network. `NAME.NETWORK` is a second form of each name on the network.
+    /// The name of the network. On a network called `front`, the name `web` can also be written as
+    /// `web.front`.
     pub name: String,
 }
 
@@ -163,7 +164,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn container_resolves_only_names_in_its_own_networks() {
+    fn names_of_other_networks_are_not_resolved() {
         let mut records = Records::default();
         records.set("front", "a", vec![record("db", &[])]);
         records.set("back", "b", vec![record("db", &["10.0.1.2"])]);
@@ -177,7 +178,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn removal_of_the_old_owner_does_not_affect_a_reused_address() {
+    fn reused_address_resolves_to_the_new_owner() {
         let (mut records, front) = (Records::default(), [network("front")]);
         records.set("front", "old", vec![record("old", &["10.0.0.2"])]);
         records.set("front", "new", vec![record("new", &["10.0.0.2"])]);

@@ -105,7 +105,8 @@ struct Resolver {
     records: Arc<RwLock<Records>>,
     view: RwLock<DnsView>,
     namespace: Arc<OwnedFd>,
-    /// The permits for forwarded queries: first the container's own, then those of all containers.
+    /// Limits for the forwarded queries. The first semaphore belongs to this container. All
+    /// containers share the second semaphore.
     permits: [Arc<Semaphore>; 2],
 }
 
@@ -157,8 +158,8 @@ impl DnsListener {
 
 impl Resolver {
     fn resolve(&self, query: &[u8], transport: QueryTransport) -> Resolution {
-        // Clients often send a fixed number of queries for each name. A plain counter would then
-        // always select the same addresses, so the counter is hashed.
+        // The counter is hashed. With a plain counter, a client that sends a fixed number of
+        // queries for each lookup could always get the same address first.
         static QUERIES: AtomicUsize = AtomicUsize::new(0);
         let rotation = QUERIES.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9) >> 13;
         resolve(query, transport, &self.records.read(), &self.view.read().networks, rotation)

@@ -41,8 +41,8 @@ fn is_same_time(one: (i64, u64), other: (i64, u64)) -> bool {
     one.0 == other.0 && (one.1 == other.1 || one.1 == 0 || other.1 == 0)
 }
 
-/// Returns how a file differs from the file that the image has at the same path, or `None` if both
-/// are equal.
+/// Compares a file of the container with the file at the same path in the image. Returns the kind
+/// of change, or `None` if the files are equal.
 pub(super) fn change(new: &Fingerprint, old: Option<&Fingerprint>) -> Option<ChangeKind> {
     match old {
         None => Some(ChangeKind::Added),

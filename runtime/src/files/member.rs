@@ -64,7 +64,8 @@ impl NewMember {
         blocks
     }
 
-    /// Returns the ustar header, and the pax records for the values that do not fit into it.
+    /// Returns the ustar header and the pax records. The pax records contain the values that do not
+    /// fit into the header.
     fn header(&self) -> (Header, Vec<u8>) {
         let (mut header, mut records) = (Header::new_ustar(), Vec::new());
         let (kind, size, link, device) = self.kind.fields();
@@ -217,7 +218,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn names_of_any_length_can_be_read_again(name in "[a-zé]{1,90}(/[a-z]{1,120}){0,6}", link in "[a-zé/]{1,240}") {
+        fn encoding_preserves_names_of_any_length(name in "[a-zé]{1,90}(/[a-z]{1,120}){0,6}", link in "[a-zé/]{1,240}") {
             let (name, link) = (name.into_bytes(), link.into_bytes());
             let member = NewMember { name: name.clone(), kind: NewMemberKind::Symlink(link.clone()), ..NewMember::default() };
             let (read, target, ..) = decoded(&member);

@@ -131,8 +131,8 @@ pub(crate) struct Spending {
 }
 
 impl Spending {
-    /// Adds the amount that one layer has used, which is the difference between `after` and
-    /// `before`.
+    /// Adds the bytes and members of one layer. `before` and `after` are the totals before and
+    /// after that layer was unpacked.
     pub(crate) fn add(&mut self, before: Self, after: Self) {
         self.image_bytes += after.image_bytes.saturating_sub(before.image_bytes);
         self.members += after.members.saturating_sub(before.members);
@@ -167,7 +167,7 @@ impl<'a> Budget<'a> {
         Self::after(limits, Spending::default())
     }
 
-    /// Creates a budget in which the part `spent` is already used.
+    /// Creates a budget from `limits`, minus the amounts in `spent`.
     pub(crate) fn after(limits: &'a ArchiveLimits, spent: Spending) -> Self {
         Self {
             limits,
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn descendants_of_a_directory_exclude_similarly_named_siblings() {
+    fn sibling_with_a_similar_name_is_not_a_descendant() {
         let path = |text: &str| MemberPath::parse(text.as_bytes()).unwrap();
         let content = path("a").descendants();
         assert!(["a/b", "a/0", "a/\u{ff}/c"].iter().all(|below| content.contains(&path(below))));
@@ -420,7 +420,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn accepted_paths_stay_below_the_root(path in proptest::collection::vec(proptest::sample::select(b"a./\0\xff".to_vec()), 0..40)) {
+        fn accepted_paths_never_lead_outside_the_root(path in proptest::collection::vec(proptest::sample::select(b"a./\0\xff".to_vec()), 0..40)) {
             if let Ok(path) = MemberPath::parse(&path) {
                 prop_assert!(path.components().all(|name| !name.is_empty() && name != b"." && name != b".." && !name.contains(&b'/')));
             }

@@ -92,16 +92,16 @@ pub(crate) struct ImageRecord {
     pub(crate) tagged_s: u64,
 }
 
-/// The id of the built-in image, and the stamp of the executable that the image contains.
+/// The id of the built-in image, and the stamp of the executable in that image.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Builtin {
     pub(crate) image: Digest,
     pub(crate) stamp: ExecutableStamp,
 }
 
-/// Identifies the executable in the built-in image by its file attributes, without reading its
-/// content. The stamp includes the boot id, so the image is rebuilt after each boot. The reason is
-/// that the image is never synced to disk, so a power loss can damage it.
+/// Identifies the executable of the built-in image by its file attributes. The content is not read.
+/// The image is never synced to disk, so a power loss can damage the image. The stamp therefore
+/// includes the boot id, so that the image is rebuilt after each boot.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ExecutableStamp {
     pub(crate) size_bytes: u64,
@@ -220,9 +220,9 @@ impl Catalogue {
         }
     }
 
-    /// Removes unused layers and blobs, except the digests in `kept`. A compressed layer stays as
-    /// long as its unpacked layer exists, because the original archive may not be stored anywhere
-    /// else.
+    /// Removes unused layers and blobs, except the digests in `kept`. A compressed layer stays
+    /// while its unpacked layer exists, because the compressed layer may be the only copy of the
+    /// original archive.
     pub(crate) fn remove_unused_content(&mut self, kept: &BTreeMap<Digest, usize>) {
         let entries = || self.images.values().chain(self.removed.values());
         let used = used_layers(entries().map(|entry| &*entry.oci_config));
@@ -400,7 +400,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeated_layer_is_used_only_at_its_top_position() {
+    fn only_the_highest_copy_of_a_layer_is_used() {
         let [a, b, c] = [b"a", b"b", b"c"].map(|bytes| Digest::of(bytes));
         let diff_ids = [a.clone(), b.clone(), a.clone(), c.clone(), b.clone()];
         assert_eq!(distinct_layers(&diff_ids), [&a, &c, &b]);

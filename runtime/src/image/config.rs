@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn null_fields_of_an_image_configuration_are_read_as_empty() {
+    fn null_fields_are_read_as_empty() {
         let text = r#"{"architecture":"amd64","os":"linux","config":{"Cmd":["sh"],"Entrypoint":null,"Env":null,"Labels":null,
             "ExposedPorts":{"80/tcp":{}},"User":"","Volumes":null},"rootfs":{"type":"layers","diff_ids":null},"history":[]}"#;
         let oci_config: OciConfig = serde_json::from_str(text).unwrap();
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn written_image_configuration_can_be_read_again() {
+    fn image_configuration_survives_a_round_trip() {
         let config = ImageConfig {
             entrypoint: vec!["/a".to_owned()],
             user: Some("1:2".to_owned()),

@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn control_characters_in_quoted_archive_text_are_replaced() {
+    fn control_characters_are_replaced_in_error_messages() {
         assert_eq!(printable(b"a\x1b[2J\nb"), "a\u{fffd}[2J\u{fffd}b");
         assert_eq!(printable(&[b'x'; 1_000]).len(), SHOWN_CHARS);
     }

@@ -84,7 +84,8 @@ pub(crate) enum HeaderBlock {
     Entry { kind: u8, size: u64 },
 }
 
-/// Returns the type and the size in a header block. Extended headers can override this size.
+/// Checks a header block, and returns its type and its content size. Extended headers can override
+/// this size.
 pub(crate) fn classify(block: &[u8; 512]) -> Result<HeaderBlock, ArchiveRefusal> {
     if block.iter().all(|byte| *byte == 0) {
         return Ok(HeaderBlock::End);
@@ -340,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn too_large_extended_attribute_is_refused() {
+    fn oversized_extended_attribute_is_refused() {
         let mut extensions = Extensions::default();
         let long = vec![b'v'; XATTR_BYTES_MAX + 1];
         assert_eq!(extensions.set(b"SCHILY.xattr.user.x", &long), Err(ArchiveRefusal::BadXattr));
@@ -355,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn largest_32_bit_number_is_refused_as_owner_id() {
+    fn out_of_range_owner_id_is_refused() {
         for key in [&b"uid"[..], b"gid"] {
             assert_eq!(Extensions::default().set(key, b"4294967295"), Err(ArchiveRefusal::OutOfRange));
         }
@@ -384,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn hard_link_to_a_path_outside_the_archive_is_refused() {
+    fn hard_link_cannot_lead_outside_the_archive() {
         let mut extensions = Extensions::default();
         extensions.set_link(b"../x\0");
         assert_eq!(extensions.member(&block(b'1', "a"), 0).unwrap_err(), ArchiveRefusal::LinkOutOfRoot);
@@ -392,7 +393,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pax_parser_does_not_panic_if_the_bytes_are_malformed(content in "([0-9]{1,3} [a-zA-Z.]{0,9}=?[a-z0-9.-]{0,9}\n?){0,4}|\\PC{0,30}") {
+        fn pax_parser_does_not_panic_on_malformed_input(content in "([0-9]{1,3} [a-zA-Z.]{0,9}=?[a-z0-9.-]{0,9}\n?){0,4}|\\PC{0,30}") {
             let _ = Extensions::default().add_pax(content.as_bytes());
         }
     }

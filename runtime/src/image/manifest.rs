@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn image_name_is_read_from_one_of_two_annotations() {
+    fn image_name_is_read_from_annotations() {
         let name = |annotations: &str| {
             let text = format!(r#"{{"digest":"sha256:{HEX}","annotations":{annotations}}}"#);
             serde_json::from_str::<Descriptor>(&text).unwrap().name()

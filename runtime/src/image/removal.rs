@@ -49,8 +49,8 @@ impl ImageUsers {
 }
 
 impl Catalogue {
-    /// Removes a name of an image. If this was the last name, also removes the image. If `text` is
-    /// an id, removes the image with all its names.
+    /// Removes the image name `text`. If the image had no other name, also removes the image. If
+    /// `text` is an id, removes the image with all its names.
     ///
     /// # Errors
     /// If the image does not exist, or if it is still needed. With `force`, an image can be removed
@@ -123,7 +123,7 @@ impl Catalogue {
         self.names_of(id).is_empty() && !self.has_children(id)
     }
 
-    /// Forgets the images that a user has already removed and that no container needs any more.
+    /// Drops the entries of removed images that are no longer needed by any container.
     pub(crate) fn drop_removed(&mut self, users: &ImageUsers) {
         self.removed.retain(|id, _| users.contains(id));
     }
@@ -305,7 +305,7 @@ mod tests {
 
     /// *Source:* the behaviour of dockerd 28.5.
     #[test]
-    fn image_is_removed_with_its_last_name() {
+    fn removing_the_last_name_removes_the_image() {
         let (a, none) = (digest("a"), ImageUsers::default());
         let by_digest = [format!("x/web@{a}"), format!("other@{a}")];
         let references = ["x/web:1", "x/web:2", &by_digest[0], &by_digest[1]];
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn image_of_stopped_containers_can_be_removed_with_force() {
+    fn stopped_container_does_not_prevent_a_forced_removal() {
         let images = catalogue(&[("a", None, &["web:1"])]);
         let id = digest("a").hex().to_owned();
         let (running, stopped) = (users(&[("a", "c0", false), ("a", "c1", true)]), users(&[("a", "c0", false)]));
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn parent_image_without_a_name_is_removed_with_its_last_child() {
+    fn removing_the_last_child_removes_an_unnamed_parent() {
         let mut images = catalogue(&[("a", None, &["base:1"]), ("b", Some("a"), &[]), ("c", Some("b"), &["web:1"])]);
         let none = ImageUsers::default();
         assert!(matches!(images.remove(digest("a").hex(), &none, true), Err(ImageError::HasChildren { .. })));
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn automatic_removal_keeps_named_images_that_cannot_be_pulled() {
+    fn automatic_removal_keeps_locally_named_images() {
         let by_digest = format!("web@{}", digest("a"));
         let images = catalogue(&[
             ("a", None, &["web:1", &by_digest]),

@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn image_tag_is_distinguished_from_the_port_of_a_registry() {
+    fn registry_port_is_not_mistaken_for_a_tag() {
         for (text, expected) in
             [("web", true), ("h:5000/web", true), ("h:5000/web:1", false), ("web:1", false), ("a@b", false)]
         {

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn line_that_arrives_in_two_parts_is_joined() {
+    fn parts_of_a_line_are_joined() {
         let (mut splitter, mut out) = (LineSplitter::new(Stream::Stderr), Vec::new());
         splitter.push(b"one\ntw", 1, &mut out);
         splitter.push(b"o\n\nrest", 2, &mut out);
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn old_log_record_format_stores_time_in_milliseconds() {
+    fn time_of_old_log_records_is_read_as_milliseconds() {
         let mut record = Vec::new();
         encode(&mut record, 1_700_000_000_123_456_789, Stream::Stderr, b"x", false);
         let Decoded::Record(line, _) = decode(&record) else { panic!("this is a record") };

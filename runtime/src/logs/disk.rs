@@ -183,9 +183,9 @@ fn log_end(dir: &Path, numbers: &[u64]) -> (u64, u64) {
 /// long line count as one line.
 fn tail_start(dir: &Path, numbers: &[u64], query: &LogQuery, newest: (u64, u64)) -> Option<(u64, u64)> {
     let (mut start, mut missing) = (None, query.tail?);
-    // One flag for each of the two streams. The flag is set after this loop has read a record of
-    // the stream. The loop reads backwards, so a partial record is then part of a line that was
-    // already counted.
+    // One flag for stdout and one for stderr: whether the loop has already read a record of that
+    // stream. The loop reads backwards. So if the flag is set, a partial record belongs to a line
+    // that was already counted.
     let mut is_continued = [false; 2];
     for number in numbers.iter().rev() {
         let mut bytes = fs::read(dir.join(codec::file_name(*number))).unwrap_or_default();
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn tail_option_does_not_count_excluded_lines() {
+    fn tail_option_applies_after_the_other_filters() {
         let (dir, _writer) = written(10);
         let query = LogQuery { tail: Some(2), stderr: false, ..LogQuery::default() };
         assert_eq!(texts(&mut LogReader::open(dir.path(), query)), ["6", "8"]);
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn non_following_log_reader_ignores_new_lines() {
+    fn log_reader_ignores_new_lines_by_default() {
         let (dir, mut writer) = written(2);
         let mut reader = LogReader::open(dir.path(), LogQuery::default());
         writer.append(&record("later", 9, Stream::Stdout)).unwrap();
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn writer_continues_in_a_new_file_after_an_incomplete_record() {
+    fn writer_starts_a_new_file_after_an_incomplete_record() {
         let (dir, _writer) = written(2);
         let path = dir.path().join(codec::file_name(1));
         let mut bytes = fs::read(&path).unwrap();

@@ -84,8 +84,8 @@ impl LogReceiver {
         self.socket.as_ref().filter(|_| self.is_busy()).map(|socket| PollFd::new(socket, PollFlags::OUT))
     }
 
-    /// Returns the time after which [`Self::flush`] must be called, even if the socket is not
-    /// ready.
+    /// Returns the time until [`Self::flush`] must be called, even if the socket is not ready by
+    /// then.
     #[must_use]
     pub fn time_left(&self) -> Option<Duration> {
         self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn log_lines_for_a_stalled_receiver_are_dropped_after_a_timeout() {
+    fn log_lines_for_a_stalled_receiver_are_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let _stuck = UnixDatagram::bind(&path).unwrap();

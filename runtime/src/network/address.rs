@@ -51,7 +51,7 @@ impl AddressPool {
         self.used.insert(address)
     }
 
-    /// Stores an address that was leased before the daemon was restarted.
+    /// Marks an address as leased. This is for leases from before a restart of the daemon.
     pub(crate) fn restore(&mut self, address: IpAddr) {
         self.used.insert(address);
         self.next = self.next.max(number(address).saturating_add(1));
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn network_and_gateway_addresses_are_never_leased() {
+    fn special_addresses_of_a_subnet_are_never_leased() {
         assert_eq!(rest(&mut pool("10.9.0.1/29")), [2, 3, 4, 5, 6]);
         assert_eq!(rest(&mut pool("fd00::1/126")), [2, 3]);
     }
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn only_unreserved_addresses_in_the_configured_range_are_leased() {
+    fn leased_addresses_come_from_the_configured_range() {
         let (range, reserved) = ("10.9.0.8/30".parse().ok(), vec![[10, 9, 0, 9].into()]);
         let mut pool = AddressPool::new(&Subnet { range, reserved, ..network("a", "10.9.0.1/24").ipv4 });
         assert!(pool.take([10, 9, 0, 200].into()) && !pool.take([10, 9, 0, 9].into()));

@@ -1,4 +1,4 @@
-//! Computes the requests to the kernel that bring a bridge of Skep to its desired state.
+//! Computes the kernel requests that bring one of Skep's bridges to its desired state.
 //!
 //! [`next_change`] returns only one change. The caller applies it, reads the state again, and calls
 //! the function again. So the same code can create a bridge and repair an existing one.
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn bridge_gets_its_address_before_going_up() {
+    fn bridge_gets_an_address_before_being_enabled() {
         let down = Link { index: 4, group: GROUP, ..Link::default() };
         assert_eq!(action(Some(&Link { group: 0, ..down.clone() }), &[]), Some("set the group of"));
         let up = Link { up: true, ..down.clone() };

@@ -33,8 +33,8 @@ pub(crate) struct StaleConnections {
     /// The backends that were removed, each with its published port. UDP connections from such a
     /// port to its removed backend are stale.
     pub(crate) removed_backends: Vec<(PortKey, PortBackend)>,
-    /// Ports that were just published. A UDP connection to such a port is stale if the connection
-    /// does not lead to a container. Such a connection began before the port was published.
+    /// Ports that were just published. UDP connections that began before the publication are stale,
+    /// because they do not lead to a container.
     pub(crate) new_ports: Vec<PortKey>,
 }
 
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_of_a_port_keeps_udp_connections_to_other_addresses() {
+    fn udp_connections_to_other_addresses_are_kept() {
         let removed = |address: Ipv4Addr| {
             let key = PortKey { address: address.into(), ..DNS };
             let removed_backends = vec![(key, PortBackend { address: CONTAINER, port: 5353 })];

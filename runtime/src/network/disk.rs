@@ -10,8 +10,9 @@ use super::NetworkError;
 use super::bridge::Bridge;
 use super::firewall::{is_legacy_active, legacy_rules};
 
-/// Settings that make an interface ignore routes and addresses that containers announce. Otherwise
-/// the machine's traffic could be redirected to a malicious container. *Source:* CVE-2020-13401.
+/// With these settings, an interface ignores the routes and addresses that are announced by
+/// containers. Otherwise a malicious container could redirect the machine's traffic to itself.
+/// *Source:* CVE-2020-13401.
 const INTERFACE_SETTINGS: [(&str, &str, &str); 3] =
     [("ipv6", "accept_ra", "0"), ("ipv6", "accept_redirects", "0"), ("ipv4", "accept_redirects", "0")];
 
@@ -31,8 +32,8 @@ const NAMESPACE_SETTINGS: [(&str, &str, &str, &str); 3] = [
     ("ipv4", "all", "accept_redirects", "0"),
 ];
 
-/// Makes all future interfaces in the thread's network namespace ignore routes and addresses that
-/// are announced by other machines or containers.
+/// Configures the network namespace of this thread. New interfaces then ignore the routes and
+/// addresses that are announced by other machines or containers.
 pub(super) fn harden_namespace() -> Result<(), NetworkError> {
     NAMESPACE_SETTINGS.iter().try_for_each(|(family, interface, name, value)| {
         let path = setting_path(family, interface, name);

@@ -29,7 +29,7 @@ pub(crate) struct EndpointTable {
 }
 
 impl EndpointTable {
-    /// Creates a table with one network, which stays even if it has no endpoints.
+    /// Creates a table with one network. This network is not removed when it has no endpoints.
     pub(crate) fn with_kept(spec: &NetworkSpec) -> Self {
         let mut table = Self::default();
         table.network(spec).is_kept = true;
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn small_subnet_serves_ten_thousand_consecutive_containers() {
+    fn addresses_of_a_small_subnet_are_reused() {
         let (mut table, spec) = (EndpointTable::default(), on("a", "10.9.0.1/24"));
         for n in 0..10_000 {
             assert!(n < 253 || table.free(&id(n - 253), "a").is_some());
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn network_is_removed_only_when_unused_and_not_pinned() {
+    fn only_unneeded_networks_are_removed() {
         let (mut table, spec) = (EndpointTable::default(), on("a", "10.9.0.1/24"));
         table.lease(&id(0), &spec, &[]).unwrap();
         assert!(!table.remove_unused());

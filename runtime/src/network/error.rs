@@ -104,7 +104,7 @@ pub enum NetworkError {
         #[source]
         source: io::Error,
     },
-    /// An interface of another program has the name of our bridge.
+    /// The name of our bridge is already used by an interface of another program.
     #[error("create bridge {bridge}: another interface has that name; rename it or configure another name")]
     NameTaken {
         /// Name of the bridge.

@@ -1,4 +1,4 @@
-//! Remembers which interfaces had forwarding enabled before Skep enabled it.
+//! Remembers the original forwarding settings of the machine's interfaces.
 //!
 //! Containers need forwarding on every interface, because answers to containers can arrive at any
 //! interface. But a machine that did not forward packets before must not become a router for other
@@ -22,8 +22,8 @@ use super::link::Link;
 /// on a machine that is not a router.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ForeignTraffic {
-    /// Interfaces that had forwarding enabled before Skep enabled it. All packets from these
-    /// interfaces are allowed.
+    /// Interfaces that already forwarded packets before Skep changed the settings. All packets from
+    /// these interfaces are allowed.
     pub(crate) before: BTreeSet<String>,
     /// Other bridges of the machine, for example of virtual machines. Frames within such a bridge
     /// are allowed.
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bridge_alias_stores_the_list_of_forwarding_interfaces() {
+    fn forwarding_interfaces_are_stored_in_the_bridge_alias() {
         for names in [&[][..], &["eth1"], &["eth1", "wg0"]] {
             let before: BTreeSet<String> = names.iter().map(|name| (*name).to_owned()).collect();
             let bridge = Link { alias: to_alias(&before), ..Link::default() };

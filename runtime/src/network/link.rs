@@ -100,7 +100,7 @@ mod tests {
     use crate::network::netlink::replies;
 
     #[test]
-    fn netlink_message_about_an_interface_survives_a_round_trip() {
+    fn interface_message_survives_a_round_trip() {
         let info = Attributes::new().text(IFLA_INFO_KIND, "bridge");
         let list = Attributes::new().text(IFLA_IFNAME, "br0").u32(IFLA_MTU, 1400).nest(IFLA_LINKINFO, &info);
         let bytes = Message::new(RTM_NEWLINK, 0, &header(7, true), &list).to_bytes(1, 0);

@@ -130,8 +130,8 @@ pub(crate) fn switch_on_loopback() -> io::Result<()> {
     Socket::open(Family::Route)?.request(&link::switch_on(veth::LOOPBACK))
 }
 
-/// Makes `port` on a loopback address also reachable under the port number `alias`. This applies to
-/// the thread's network namespace. Does nothing if the namespace already has an alias.
+/// Makes `port` on a loopback address also reachable under the port number `alias`, in the network
+/// namespace of this thread. Does nothing if the namespace already has such an alias.
 pub(crate) fn add_port_alias(address: std::net::Ipv4Addr, alias: u16, port: u16) -> io::Result<()> {
     let messages: Vec<_> = super::port_alias::messages(address, alias, port).into_iter().enumerate().collect();
     match Socket::open(Family::Netfilter)?.batch(&messages) {

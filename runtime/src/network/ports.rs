@@ -34,8 +34,8 @@ impl PortKey {
         [Some(first), second].into_iter().flatten().map(move |address| Self { protocol, port: number, address })
     }
 
-    /// Returns whether a packet with this protocol, destination address and port number is for the
-    /// published port `self`.
+    /// Returns whether a packet is for this published port. The arguments are the protocol and the
+    /// destination of the packet.
     pub(crate) fn includes(&self, protocol: Protocol, (address, port): (Ipv4Addr, u16)) -> bool {
         self.protocol == protocol && self.port == port && (self.address == ANY || self.address == IpAddr::V4(address))
     }
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn port_is_exclusive_only_on_one_address() {
+    fn exclusive_port_stays_available_on_other_addresses() {
         let port = |last, is_exclusive| {
             let address = Some([127, 0, 0, last].into());
             PublishedPort { published: 80, target: 80, address, is_exclusive, ..PublishedPort::default() }
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn port_without_an_address_is_published_for_ipv4_and_ipv6() {
+    fn port_is_published_for_both_ip_versions_by_default() {
         let port = PublishedPort { published: 80, target: 8080, ..PublishedPort::default() };
         let addresses = |port| PortKey::of(&port).map(|key| key.address.to_string()).collect::<Vec<_>>();
         assert_eq!(addresses(port), ["0.0.0.0", "::"]);
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn port_on_one_address_ignores_packets_to_other_addresses() {
+    fn port_matches_only_packets_to_its_own_address() {
         let (here, there) = (Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(10, 0, 0, 2));
         let bound = PortKey { address: here.into(), ..WEB };
         assert!(bound.includes(Protocol::Tcp, (here, 80)) && !bound.includes(Protocol::Tcp, (there, 80)));

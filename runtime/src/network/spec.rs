@@ -120,7 +120,7 @@ pub struct EndpointSpec {
     pub mac: Option<[u8; 6]>,
     /// DNS names of the container on this network. The names resolve only while the container runs.
     pub names: Vec<String>,
-    /// Further names of other containers, which only this container can resolve.
+    /// Aliases for other containers (`--link`). Only this container can resolve these aliases.
     pub links: Vec<NameLink>,
     /// Name of the interface in the container. `None` means the first free name of `eth0`, `eth1`…
     pub interface: Option<String>,
@@ -355,7 +355,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn published_ports_use_the_endpoint_with_the_highest_priority() {
+    fn endpoint_with_the_highest_priority_gets_the_published_ports() {
         let open = network("a", "10.0.0.1/24");
         let internal = NetworkSpec { is_internal: true, ..open.clone() };
         let last = |endpoints: &[Endpoint]| port_address(endpoints).map(|address| address.octets()[3]);
@@ -378,7 +378,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn stored_network_can_be_read_again() {
+    fn network_spec_survives_a_round_trip() {
         let mut spec = network("a", "10.1.0.1/24");
         spec.ipv4.range = "10.1.0.128/25".parse().ok();
         assert_eq!(serde_json::from_str::<NetworkSpec>(&serde_json::to_string(&spec).unwrap()).unwrap(), spec);

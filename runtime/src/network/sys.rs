@@ -121,8 +121,8 @@ pub(super) fn send(fd: &OwnedFd, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Receives one datagram. If no datagram is available, the function waits if `wait` is true, and
-/// otherwise returns the error "would block".
+/// Receives one datagram. If `wait` is true, waits until a datagram arrives. Otherwise an empty
+/// queue causes the error "would block".
 pub(super) fn receive(fd: &OwnedFd, buffer: &mut [u8], wait: bool) -> io::Result<usize> {
     let flags = if wait { RecvFlags::empty() } else { RecvFlags::DONTWAIT };
     let (count, _) = rustix::net::recv(fd, buffer, flags)?;

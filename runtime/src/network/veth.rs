@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn network_interfaces_of_different_containers_have_different_names() {
+    fn each_container_gets_a_different_host_interface_name() {
         let id = |s: &str| ContainerId::new(s).unwrap();
         let names = [host_name(&id("a"), "n", 0), host_name(&id("a"), "n", 1), host_name(&id("b"), "n", 0)];
         assert!(names.iter().all(|n| n.len() <= 15 && n.starts_with("sk")));

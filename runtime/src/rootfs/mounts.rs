@@ -114,7 +114,7 @@ pub enum RootStep {
         /// Path in the container.
         at: &'static str,
     },
-    /// Takes a mount that an earlier step has created, and makes it read-only.
+    /// Makes the mount of an earlier step read-only.
     RemountReadonly {
         /// Mount point.
         at: &'static str,
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn layers_are_added_to_overlayfs_one_by_one_since_linux_6_5() {
+    fn appending_overlayfs_layers_needs_linux_6_5() {
         for (release, takes) in [
             ("6.5.0-rc1", true),
             ("6.18.2", true),
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_network_namespace_gets_only_the_requested_kernel_parameters() {
+    fn default_sysctls_are_not_set_in_a_shared_network() {
         let sysctls = vec![("kernel/msgmax".to_owned(), "9".to_owned())];
         let extras = RootExtras { has_shared_network: true, sysctls, ..RootExtras::NONE };
         let steps = root_steps(&RootOptions { network_admin: true, extras: &extras, ..PLAIN });
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_file_is_read_only_if_the_root_filesystem_is_read_only() {
+    fn read_only_container_gets_a_read_only_hosts_file() {
         for read_only in [true, false] {
             let steps = root_steps(&RootOptions { read_only, ..PLAIN });
             assert!(steps.contains(&RootStep::File { at: "/etc/hosts", read_only }));

@@ -98,7 +98,7 @@ pub fn run_step(step: &RootStep, files: &[OwnedFd]) -> io::Result<()> {
         RootStep::Mount { kind, at, options, restrict } => mount_filesystem(kind, at, options, *restrict),
         RootStep::Device { at, numbers } => make_device(at, *numbers),
         RootStep::Node(node) => devices::make_node(node),
-        // Some kernels do not have this file. The targets of all other links always exist.
+        // Some kernels do not have `/proc/kcore`. The targets of all other links always exist.
         RootStep::Link { to, .. } if to == "/proc/kcore" && !Path::new(to).exists() => Ok(()),
         RootStep::Link { at, to } => Ok(symlink(to, at)?),
         RootStep::Parameter { at, value } => set_parameter(at, value),
@@ -183,9 +183,9 @@ fn make_readonly(at: &str) -> io::Result<()> {
     }
 }
 
-/// Hides a path. `null` is the path of a null device. Checks first whether the path is a file or a
-/// directory, because trying the wrong kind of mount is slow. The kernel would create the mount,
-/// and would then have to wait for all processors to remove the mount.
+/// Hides a path. `null` is the path of a null device. Files and directories need different kinds of
+/// mounts, so the type is checked first. Trying the wrong kind would be slow: the kernel would
+/// create the mount and then wait for all processors before removing it.
 fn mask(at: &str, null: &str) -> io::Result<()> {
     match fs::symlink_metadata(at) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -210,10 +210,10 @@ pub fn enter_workdir(path: &str, may_create: bool) -> io::Result<()> {
     }
 }
 
-/// Creates the directory of a volume if it is missing in the image. With a read-only root
-/// filesystem, the directory also becomes a separate, writable mount. A directory on another
-/// filesystem gets no such mount, because a second mount of `/proc`, for example, would undo the
-/// protection of `/proc`.
+/// Creates the directory of a volume if the image lacks this directory. If the root filesystem is
+/// read-only, the directory also becomes a separate, writable mount. Directories on other
+/// filesystems are not mounted again. For example, a second mount of `/proc` would undo its
+/// protection.
 ///
 /// # Errors
 /// If a system call fails, for example because the path is a file.

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_below_a_mount_point_is_covered_by_the_mount() {
+    fn mount_covers_all_paths_below_its_target() {
         let mounts = [bind("/var/lib/")];
         assert!(is_covered(&mounts, "/var/lib") && is_covered(&mounts, "/var/lib/db"));
         assert!(!is_covered(&mounts, "/var") && !is_covered(&mounts, "/var/library"));

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn last_of_two_conflicting_tmpfs_options_wins() {
+    fn later_tmpfs_option_overrides_an_earlier_option() {
         let options = parse("exec,size=1m,ro,,size=64m,rw,mode=700,defaults").unwrap();
         assert_eq!(options.flags, MountFlags::NOSUID | MountFlags::NODEV);
         assert_eq!((options.data.as_str(), options.has_mode), ("size=64m,mode=700", true));

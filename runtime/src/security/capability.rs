@@ -86,8 +86,8 @@ impl CapabilitySet {
     /// No capabilities.
     pub const NONE: Self = Self(0);
 
-    /// Starts from the default set, adds the capabilities in `add`, and removes the capabilities in
-    /// `drop`. Names can have the prefix `CAP_` and are not case-sensitive.
+    /// Returns the default set of capabilities, plus the capabilities in `add`, minus the
+    /// capabilities in `drop`. Names can have the prefix `CAP_` and are not case-sensitive.
     ///
     /// `ALL` stands for all capabilities. With `ALL` in `drop`, the set has only the names in
     /// `add`. With `ALL` in `add`, the set has all capabilities except the names in `drop`.
@@ -169,13 +169,13 @@ mod tests {
     }
 
     #[test]
-    fn prefix_and_case_of_capability_names_are_ignored() {
+    fn capability_names_can_have_several_spellings() {
         assert_eq!(set(&["cap_net_admin"], &[]), set(&["NET_ADMIN"], &[]));
         assert!(set(&["NET_ADMIN"], &[]).has("CAP_NET_ADMIN"));
     }
 
     #[test]
-    fn added_capabilities_override_dropping_all_capabilities() {
+    fn single_capability_overrides_the_all_keyword() {
         assert_eq!(set(&["KILL"], &["ALL"]).bits(), 1 << 5);
         assert_eq!(set(&["ALL"], &["KILL"]).bits(), CapabilitySet::ALL.bits() & !(1 << 5));
         assert_eq!(set(&[], &["KILL"]).bits(), 0xa80425fb & !(1 << 5));

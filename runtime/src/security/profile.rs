@@ -274,8 +274,8 @@ fn condition(argument: &ProfileArgument) -> Result<ArgumentCondition, InvalidPro
         return Err(invalid(format!("it has a condition for argument {index}, and system calls have {ARGUMENTS}")));
     }
     let equal = Comparison::Equal { mask: u64::MAX, value: *value };
-    // No argument is greater than the highest 64-bit number. So the comparison must always be
-    // false. Comparing with the mask 0 and the value 1 has this effect.
+    // For the highest 64-bit number, "greater than" must always be false. The comparison `argument
+    // & 0 == 1` has this effect.
     let greater = value.checked_add(1).map_or(Comparison::Equal { mask: 0, value: 1 }, Comparison::AtLeast);
     let (comparison, is_negated) = match op.as_str() {
         "SCMP_CMP_EQ" => (equal, false),

@@ -27,8 +27,8 @@ pub enum FilterAction {
 /// clone(2).
 const NAMESPACE_FLAGS: u32 = 0x7E02_0000;
 
-/// Harmless arguments of `personality`: Linux and 32-bit Linux, each with and without the flag
-/// `UNAME26`, and the value that only reads the current personality.
+/// Harmless arguments of the system call `personality`. The first four select Linux or 32-bit
+/// Linux, with or without the flag `UNAME26`. The last value only reads the current personality.
 const PERSONALITIES: &[u32] = &[0x0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
 /// Address family for connections to the hypervisor. It is refused because no namespace isolates

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn too_large_user_id_is_refused() {
+    fn out_of_range_user_id_is_refused() {
         for wanted in ["4294967295", "2147483648", "99999999999999999999", "0:4294967295"] {
             assert!(matches!(ids_of(wanted), Err(UnknownUser::OutOfRange { .. })), "{wanted}");
         }
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn numeric_user_is_interpreted_as_an_id_and_not_as_a_name() {
+    fn numeric_user_is_always_an_id() {
         let passwd = "1000:x:0:0::/root:/bin/sh\napp:x:1000:100::/home/app:/bin/sh\n";
         assert_eq!(resolve("1000", passwd, "").map(|i| i.uid), Ok(1000));
         assert_eq!(resolve("0:7", passwd, "7:x:0:\n").map(|i| i.gid), Ok(7));

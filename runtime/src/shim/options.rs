@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn container_gets_new_namespaces_unless_sharing_is_requested() {
+    fn container_gets_new_namespaces_by_default() {
         let all = libc::CLONE_NEWNS | libc::CLONE_NEWNET | libc::CLONE_NEWPID | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
         assert_eq!(SharedNamespaces::NONE.clone_flags(), all);
         let process = SharedNamespace::Process(ProcessId { pid: 1, start_ticks: 1 });

@@ -211,8 +211,8 @@ pub enum ShimReply {
 }
 
 /// A message from a new process of the container to the shim. Each message is one datagram. A
-/// successful `execve` closes the connection. So a closed connection without a failure report means
-/// that the program has started.
+/// successful `execve` closes the connection. So the program has started if the connection closes
+/// and no failure was reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InitReport {
     /// The process waits for the start request, which is the datagram [`START`].
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn long_error_text_is_shortened_to_fit_into_one_datagram() {
+    fn long_error_text_is_shortened() {
         let failure = Failure { text: "ä".repeat(DATAGRAM_MAX), code: None };
         assert!(ShimReply::Failed(failure).encode().len() <= DATAGRAM_MAX);
     }
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn start_time_is_parsed_despite_parentheses_in_the_process_name() {
+    fn process_name_with_parentheses_does_not_break_the_parser() {
         let stat = "42 (a) b (c) S 1 42 42 0 -1 4194560 0 0 0 0 0 0 0 0 20 0 1 0 98765 0 0";
         assert_eq!(start_ticks(stat), Some(98765));
         assert_eq!(start_ticks("garbage"), None);

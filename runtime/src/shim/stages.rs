@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn root_is_changed_before_image_files_are_used() {
+    fn image_files_are_used_only_in_the_new_root() {
         assert!(at(InitStage::EnterRoot) < at(InitStage::MountFilesystems));
         assert!(at(InitStage::EnterRoot) < at(InitStage::FindUser));
         assert!(at(InitStage::ChooseProfile) < at(InitStage::EnterRoot));
@@ -232,20 +232,20 @@ mod tests {
     }
 
     #[test]
-    fn user_and_streams_are_prepared_before_mounts_are_attached() {
+    fn user_mounts_are_attached_late_in_the_setup() {
         assert!(at(InitStage::FindUser) < at(InitStage::AttachMounts));
         assert!(at(InitStage::PrepareStreams) < at(InitStage::AttachMounts));
     }
 
     #[test]
-    fn program_is_searched_in_the_directories_of_the_path_variable() {
+    fn program_is_looked_up_in_the_search_path() {
         assert_eq!(candidates("sh", "/bin::/usr/bin"), ["/bin/sh", "./sh", "/usr/bin/sh"]);
         assert_eq!(candidates("./run", "/bin"), ["./run"]);
         assert!(candidates("", "/bin").is_empty());
     }
 
     #[test]
-    fn failed_execve_gives_the_same_exit_code_as_in_a_shell() {
+    fn execve_errors_get_the_exit_codes_of_a_shell() {
         let interpreter = "exec: \"/run\": its interpreter or loader, which it names itself, is not in the image";
         assert_eq!(exec_failure("/run", libc::ENOENT, true), (interpreter.to_owned(), 126));
         let cases = [

@@ -19,7 +19,7 @@ pub fn file_path(run_dir: &Path) -> PathBuf {
     run_dir.join("lifeline")
 }
 
-/// Writes a refresh to the file at `path`. Replaces the file atomically.
+/// Atomically replaces the watchdog file at `path`, so that it contains the new refresh time.
 ///
 /// # Errors
 /// If the file cannot be written or renamed.

@@ -49,7 +49,7 @@ impl WatchdogRefresh {
 pub enum WatchdogAction {
     /// Check again at this time.
     Wait(Duration),
-    /// Send the stop signal now, and kill the container at this time.
+    /// Send the stop signal now. The value is the time at which the container must be killed.
     Stop(Duration),
     /// Kill the container now.
     Kill,
@@ -94,7 +94,7 @@ mod tests {
     const WATCHDOG: Watchdog = Watchdog { after: seconds(30), grace: seconds(10) };
 
     #[test]
-    fn expired_watchdog_first_stops_and_then_kills_the_container() {
+    fn watchdog_sends_the_stop_signal_before_sigkill() {
         let refreshed = Some(seconds(100));
         assert_eq!(WATCHDOG.next_action(refreshed, None, seconds(110)), WatchdogAction::Wait(seconds(130)));
         assert_eq!(WATCHDOG.next_action(refreshed, None, seconds(130)), WatchdogAction::Stop(seconds(140)));

@@ -1,5 +1,5 @@
-//! Tests AppArmor profiles. On a kernel without AppArmor, the test checks the refusal. `tests/vm`
-//! has AppArmor.
+//! Tests AppArmor profiles. If the kernel has no AppArmor, the test checks that a container with a
+//! profile is refused. The kernel in `tests/vm` has AppArmor.
 
 use std::fs;
 use std::path::Path;
@@ -19,8 +19,9 @@ const CONTROL: &str = "/sys/kernel/security/apparmor";
 /// The command that prints its own profile.
 const SHOW: [&str; 2] = ["cat", "/proc/self/attr/current"];
 
-/// Returns a compiled profile without rules in complain mode, which allows everything. So the test
-/// needs no `apparmor_parser`. *Source:* `security/apparmor/policy_unpack.c` in Linux.
+/// Returns a compiled AppArmor profile, so that the test needs no `apparmor_parser`. The profile is
+/// in complain mode and has no rules, so it allows everything. *Source:*
+/// `security/apparmor/policy_unpack.c` in Linux.
 fn compiled_profile(name: &str) -> Vec<u8> {
     let text = |kind: u8, text: &str| {
         [&[kind][..], &u16::try_from(text.len() + 1).unwrap().to_le_bytes(), text.as_bytes(), &[0]].concat()

@@ -12,12 +12,9 @@ use crate::support::{PATIENCE, id, printed, scaled, shell, shims, spec, wait_for
 pub(crate) const TESTS: &[Test] = &[
     ("exec_returns_output_and_exit_code", exec_returns_output_and_exit_code),
     ("failed_exec_gives_the_same_exit_code_as_in_a_shell", failed_exec_gives_the_same_exit_code_as_in_a_shell),
-    (
-        "exec_program_is_in_the_namespaces_and_cgroups_of_its_container",
-        exec_program_is_in_the_namespaces_and_cgroups_of_its_container,
-    ),
+    ("exec_program_runs_inside_the_container", exec_program_runs_inside_the_container),
     ("exec_has_the_restrictions_of_the_container", exec_has_the_restrictions_of_the_container),
-    ("container_never_sees_a_process_with_more_privileges", container_never_sees_a_process_with_more_privileges),
+    ("exec_exposes_no_privileged_process_to_the_container", exec_exposes_no_privileged_process_to_the_container),
     ("exec_fails_if_the_process_limit_is_reached", exec_fails_if_the_process_limit_is_reached),
     ("exec_can_run_a_program_as_another_user", exec_can_run_a_program_as_another_user),
     (
@@ -32,7 +29,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("exec_reads_standard_input", exec_reads_standard_input),
     ("exec_can_have_a_terminal", exec_can_have_a_terminal),
     ("two_hundred_exec_programs_can_run_at_the_same_time", two_hundred_exec_programs_can_run_at_the_same_time),
-    ("exec_program_outlives_its_client_and_the_daemon", exec_program_outlives_its_client_and_the_daemon),
+    ("exec_program_survives_a_daemon_restart", exec_program_survives_a_daemon_restart),
     ("exec_programs_end_when_their_container_ends", exec_programs_end_when_their_container_ends),
     ("exec_needs_a_running_container", exec_needs_a_running_container),
     ("exec_works_if_dev_null_was_replaced", exec_works_if_dev_null_was_replaced),
@@ -106,7 +103,7 @@ fn failed_exec_gives_the_same_exit_code_as_in_a_shell() {
     });
 }
 
-fn exec_program_is_in_the_namespaces_and_cgroups_of_its_container() {
+fn exec_program_runs_inside_the_container() {
     with_env(async |env| {
         let runtime = env.open().await;
         running(&runtime, sleeping()).await;
@@ -155,7 +152,7 @@ fn exec_has_the_restrictions_of_the_container() {
 
 /// With `SYS_PTRACE`, a program in the container can control every visible process. So the test
 /// checks the privileges of all visible processes while exec programs start.
-fn container_never_sees_a_process_with_more_privileges() {
+fn exec_exposes_no_privileged_process_to_the_container() {
     with_env(async |env| {
         let runtime = env.open().await;
         let look = "echo ready; while ! test -e /stop; do cat /proc/[0-9]*/status | grep CapEff; \
@@ -329,7 +326,7 @@ fn two_hundred_exec_programs_can_run_at_the_same_time() {
     });
 }
 
-fn exec_program_outlives_its_client_and_the_daemon() {
+fn exec_program_survives_a_daemon_restart() {
     with_env(async |env| {
         let first = env.open().await;
         running(&first, sleeping()).await;

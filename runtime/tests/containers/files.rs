@@ -13,23 +13,11 @@ use crate::Test;
 use crate::support::{PATIENCE, TestEnv, id, printed, shell, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
-    (
-        "daemon_sees_the_same_files_as_the_program_in_the_container",
-        daemon_sees_the_same_files_as_the_program_in_the_container,
-    ),
-    (
-        "archive_of_a_container_has_no_files_from_proc_sys_and_dev",
-        archive_of_a_container_has_no_files_from_proc_sys_and_dev,
-    ),
-    ("export_and_new_layer_contain_no_mounted_files", export_and_new_layer_contain_no_mounted_files),
-    (
-        "symlinks_in_a_container_cannot_redirect_the_daemon_to_host_files",
-        symlinks_in_a_container_cannot_redirect_the_daemon_to_host_files,
-    ),
-    (
-        "files_of_an_ended_container_can_still_be_read_and_written",
-        files_of_an_ended_container_can_still_be_read_and_written,
-    ),
+    ("daemon_sees_the_same_files_as_the_container", daemon_sees_the_same_files_as_the_container),
+    ("archive_omits_the_content_of_system_directories", archive_omits_the_content_of_system_directories),
+    ("mounted_files_are_not_exported", mounted_files_are_not_exported),
+    ("symlinks_cannot_redirect_the_daemon_to_host_files", symlinks_cannot_redirect_the_daemon_to_host_files),
+    ("files_of_an_ended_container_stay_accessible", files_of_an_ended_container_stay_accessible),
 ];
 
 /// Starts a container, and waits until its program has printed `ready`.
@@ -85,7 +73,7 @@ fn read(files: &ContainerFiles, path: &str) -> Result<BTreeMap<String, String>, 
     files.read(path, &mut archive).map(|()| texts(&archive))
 }
 
-fn daemon_sees_the_same_files_as_the_program_in_the_container() {
+fn daemon_sees_the_same_files_as_the_container() {
     with_env(async |env| {
         let runtime = env.open().await;
         let script = "mkdir /memory /ro; mount -t tmpfs none /memory; echo 1 > /memory/f; mount -t tmpfs -o ro none /ro; \
@@ -105,7 +93,7 @@ fn daemon_sees_the_same_files_as_the_program_in_the_container() {
     });
 }
 
-fn archive_of_a_container_has_no_files_from_proc_sys_and_dev() {
+fn archive_omits_the_content_of_system_directories() {
     with_env(async |env| {
         let runtime = env.open().await;
         let files = start(&env, &runtime, shell("echo 1 > /dev/shm/f; echo ready; sleep 1000")).await;
@@ -119,7 +107,7 @@ fn archive_of_a_container_has_no_files_from_proc_sys_and_dev() {
     });
 }
 
-fn export_and_new_layer_contain_no_mounted_files() {
+fn mounted_files_are_not_exported() {
     with_env(async |env| {
         let runtime = env.open().await;
         let script = "mkdir /memory; mount -t tmpfs none /memory; echo 1 > /memory/f; echo 2 > /own; busybox rm /etc/noexec; \
@@ -145,7 +133,7 @@ fn export_and_new_layer_contain_no_mounted_files() {
 /// In this test, a program repeatedly replaces a directory with a link to a directory of the
 /// machine. At the same time, the daemon reads and writes files in this directory. *Source:*
 /// CVE-2026-41568, CVE-2026-42306.
-fn symlinks_in_a_container_cannot_redirect_the_daemon_to_host_files() {
+fn symlinks_cannot_redirect_the_daemon_to_host_files() {
     with_env(async |env| {
         let runtime = env.open().await;
         let outside = env.path().join("outside");
@@ -178,7 +166,7 @@ fn names(dir: &Path) -> Vec<String> {
     std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
-fn files_of_an_ended_container_can_still_be_read_and_written() {
+fn files_of_an_ended_container_stay_accessible() {
     with_env(async |env| {
         let runtime = env.open().await;
         let files = start(&env, &runtime, shell("echo 1 > /own; echo ready")).await;

@@ -28,7 +28,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("working_directory_must_be_in_the_container", working_directory_must_be_in_the_container),
     ("new_working_directory_belongs_to_root", new_working_directory_belongs_to_root),
     ("files_in_dev_of_the_image_are_ignored", files_in_dev_of_the_image_are_ignored),
-    ("image_with_a_too_large_passwd_file_is_refused", image_with_a_too_large_passwd_file_is_refused),
+    ("image_with_an_oversized_passwd_file_is_refused", image_with_an_oversized_passwd_file_is_refused),
     ("container_can_run_32_bit_programs", container_can_run_32_bit_programs),
     ("container_cannot_change_the_skep_binary", container_cannot_change_the_skep_binary),
 ];
@@ -371,7 +371,7 @@ fn files_in_dev_of_the_image_are_ignored() {
     });
 }
 
-fn image_with_a_too_large_passwd_file_is_refused() {
+fn image_with_an_oversized_passwd_file_is_refused() {
     with_env(async |env| {
         let file = env.image.layers[0].join("etc/passwd");
         let runtime = env.open().await;

@@ -13,11 +13,11 @@ pub(crate) const TESTS: &[Test] = &[
     ("inspect_shows_the_current_state_of_the_container", inspect_shows_the_current_state_of_the_container),
     ("created_container_does_not_run_its_program", created_container_does_not_run_its_program),
     ("failed_start_gives_the_same_exit_code_as_in_a_shell", failed_start_gives_the_same_exit_code_as_in_a_shell),
-    ("stop_sends_the_signal_from_the_spec", stop_sends_the_signal_from_the_spec),
+    ("container_gets_the_configured_stop_signal", container_gets_the_configured_stop_signal),
     ("program_that_ignores_the_stop_signal_is_killed", program_that_ignores_the_stop_signal_is_killed),
     ("log_contains_one_record_for_each_line", log_contains_one_record_for_each_line),
     ("log_stream_ends_when_the_container_ends", log_stream_ends_when_the_container_ends),
-    ("no_files_remain_after_purge_and_removal", no_files_remain_after_purge_and_removal),
+    ("container_removal_still_works_after_a_purge", container_removal_still_works_after_a_purge),
     ("large_output_is_logged_completely", large_output_is_logged_completely),
     ("second_container_with_the_same_id_is_refused", second_container_with_the_same_id_is_refused),
     ("second_start_of_a_container_fails", second_start_of_a_container_fails),
@@ -97,7 +97,7 @@ fn failed_start_gives_the_same_exit_code_as_in_a_shell() {
     });
 }
 
-fn stop_sends_the_signal_from_the_spec() {
+fn container_gets_the_configured_stop_signal() {
     with_env(async |env| {
         let runtime = env.open().await;
         let mut spec = shell("trap 'exit 3' USR1; echo ready; while true; do sleep 0.05; done");
@@ -212,7 +212,7 @@ fn second_start_of_a_container_fails() {
     });
 }
 
-fn no_files_remain_after_purge_and_removal() {
+fn container_removal_still_works_after_a_purge() {
     with_env(async |env| {
         let runtime = env.open().await;
         runtime.purge().await.unwrap();

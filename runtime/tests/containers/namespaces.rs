@@ -13,8 +13,8 @@ pub(crate) const TESTS: &[Test] = &[
     ("no_processes_remain_after_a_container_ends", no_processes_remain_after_a_container_ends),
     ("containers_can_share_a_pid_namespace", containers_can_share_a_pid_namespace),
     (
-        "container_cannot_use_descriptors_of_another_containers_init_process",
-        container_cannot_use_descriptors_of_another_containers_init_process,
+        "shared_pid_namespace_does_not_expose_runtime_descriptors",
+        shared_pid_namespace_does_not_expose_runtime_descriptors,
     ),
     ("containers_can_share_an_ipc_namespace", containers_can_share_an_ipc_namespace),
     ("container_can_have_the_hostname_of_the_machine", container_can_have_the_hostname_of_the_machine),
@@ -88,8 +88,7 @@ fn containers_can_share_a_network_namespace() {
         let script = "readlink /proc/self/ns/net; hostname; grep -c late /etc/hosts; cat /proc/sys/net/ipv4/ip_unprivileged_port_start";
         let (_, output) = run(&runtime, "b", with_namespaces(shared.clone(), script)).await;
         assert_eq!(output, format!("{}\nfirst\n1\n0\n", link(&pid, "net")));
-        // The network namespace continues to exist after the container that created the namespace
-        // has ended.
+        // A shared network namespace still exists after its first container has ended.
         runtime
             .create(id("c"), with_namespaces(shared, "busybox ping -c 1 -W 30 127.0.0.1 > /dev/null && echo up"))
             .await
@@ -142,7 +141,7 @@ fn containers_can_share_a_pid_namespace() {
 
 /// In this test, the init process of the second container waits for the start request and still has
 /// descriptors of the runtime. *Source:* CVE-2016-9962.
-fn container_cannot_use_descriptors_of_another_containers_init_process() {
+fn shared_pid_namespace_does_not_expose_runtime_descriptors() {
     with_env(async |env| {
         let runtime = env.open().await;
         let script = "echo ready; until test -e /tmp/go; do sleep 0.02; done; \

@@ -17,7 +17,7 @@ use crate::support::{
 };
 
 pub(crate) const TESTS: &[Test] = &[
-    ("client_that_attaches_before_the_start_gets_all_output", client_that_attaches_before_the_start_gets_all_output),
+    ("early_client_gets_all_output", early_client_gets_all_output),
     ("every_client_gets_all_output", every_client_gets_all_output),
     ("program_waits_for_a_slow_client", program_waits_for_a_slow_client),
     ("slow_client_gets_all_output_of_an_ended_container", slow_client_gets_all_output_of_an_ended_container),
@@ -33,7 +33,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("client_cannot_attach_if_the_shim_has_another_version", client_cannot_attach_if_the_shim_has_another_version),
     ("client_cannot_attach_to_an_ended_container", client_cannot_attach_to_an_ended_container),
     ("log_files_have_the_requested_limits", log_files_have_the_requested_limits),
-    ("clients_get_output_that_is_not_logged", clients_get_output_that_is_not_logged),
+    ("attaching_works_with_logging_disabled", attaching_works_with_logging_disabled),
     ("syslog_server_gets_the_output", syslog_server_gets_the_output),
     ("program_continues_if_the_syslog_server_does_not_answer", program_continues_if_the_syslog_server_does_not_answer),
     ("log_stream_ends_at_the_requested_time", log_stream_ends_at_the_requested_time),
@@ -85,7 +85,7 @@ async fn attached(runtime: &Arc<Runtime>, spec: ContainerSpec) -> ProgramStreams
     streams
 }
 
-fn client_that_attaches_before_the_start_gets_all_output() {
+fn early_client_gets_all_output() {
     with_env(async |env| {
         let runtime = env.open().await;
         let count = scaled(50_000);
@@ -364,7 +364,7 @@ fn log_files_have_the_requested_limits() {
     });
 }
 
-fn clients_get_output_that_is_not_logged() {
+fn attaching_works_with_logging_disabled() {
     with_env(async |env| {
         let runtime = env.open().await;
         let streams = attached(&runtime, ContainerSpec { log: LogTarget::None, ..shell("echo seen") }).await;

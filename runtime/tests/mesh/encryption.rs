@@ -89,7 +89,7 @@ fn unencrypted_packet_cannot_enter_an_encrypted_overlay() {
 }
 
 #[test]
-fn connection_continues_after_a_restart_with_the_same_key() {
+fn encrypted_connection_survives_a_daemon_restart() {
     let Some([one, mut two]) = machines(ipv4) else { return };
     give_key(&one, &two, ipv4);
     give_key(&two, &one, ipv4);

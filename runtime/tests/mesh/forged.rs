@@ -34,7 +34,7 @@ pub(crate) fn received(socket: &UdpSocket) -> Option<u8> {
 }
 
 #[test]
-fn only_root_on_a_peer_can_send_packets_into_an_overlay() {
+fn forged_vxlan_packets_cannot_enter_an_overlay() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, b) = pair(&one, &two);
     let server = b.namespace.inside(|| UdpSocket::bind("0.0.0.0:7").unwrap());

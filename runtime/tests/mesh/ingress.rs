@@ -30,7 +30,7 @@ fn publish(machines: &[&Machine], backends: &[&Container], options: &IngressPort
 }
 
 #[test]
-fn backend_sees_the_client_address_through_any_machine() {
+fn ingress_preserves_the_client_address() {
     for underlay in [ipv4, ipv6] {
         let Some([one, two, three]) = machines(underlay) else { return };
         [&one, &three].iter().for_each(|m| drop(m.namespace.run("echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter")));
@@ -71,7 +71,7 @@ fn ingress_port_is_reachable_for_every_kind_of_client() {
 }
 
 #[test]
-fn port_is_open_only_on_the_requested_machines_and_addresses() {
+fn ingress_port_is_open_only_where_requested() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, both) = (one.start(11), [&one, &two]);
     publish(&both, &[&a], &IngressPort { is_local_only: true, ..IngressPort::default() });
@@ -97,7 +97,7 @@ fn port_is_open_only_on_the_requested_machines_and_addresses() {
 }
 
 #[test]
-fn mesh_waits_until_another_program_frees_the_port() {
+fn busy_port_is_published_after_becoming_free() {
     let Some([alone]) = machines(|_| LOCALHOST.into()) else { return };
     let a = alone.start(11);
     alone.namespace.inside(|| {
@@ -118,7 +118,7 @@ fn mesh_waits_until_another_program_frees_the_port() {
 }
 
 #[test]
-fn udp_flow_moves_when_the_backends_of_a_port_change() {
+fn udp_flow_moves_to_the_new_backend() {
     let Some([one, two, three]) = machines(ipv4) else { return };
     let (a, b, socket) = (one.start(11), two.start(12), udp_socket());
     three.change(|mesh| mesh.set_port(Protocol::Tcp, 1, Some(IngressPort::default())));

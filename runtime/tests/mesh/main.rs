@@ -43,7 +43,7 @@ fn examine(machine: &Machine) -> MeshReport {
 }
 
 #[test]
-fn overlay_works_over_ipv4_and_ipv6_underlays() {
+fn overlay_works_over_both_ip_versions() {
     for (address, mtu) in [(ipv4 as fn(u8) -> IpAddr, 1450), (ipv6, 1430)] {
         let Some([one, two]) = machines(address) else { return };
         let (a, _b) = pair(&one, &two);
@@ -112,7 +112,7 @@ fn address_stays_reachable_after_moving_to_another_machine() {
 }
 
 #[test]
-fn deleted_devices_and_entries_are_repaired() {
+fn damaged_vxlan_device_is_repaired() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, _b) = pair(&one, &two);
     let damages = [
@@ -161,7 +161,7 @@ fn cleanup_after_a_restart_does_not_interrupt_traffic() {
 }
 
 #[test]
-fn diagnosis_detects_a_dead_link_and_a_reduced_mtu() {
+fn test_packets_detect_faulty_links() {
     let Some([one, two, three]) = machines(ipv4) else { return };
     let (a, b, c) = (one.start(11), two.start(12), three.start(13));
     announce(&[&one, &two, &three], &[&a, &b, &c]);

@@ -84,7 +84,7 @@ fn neighbour_cannot_reach_a_port_on_the_loopback_address() {
 }
 
 #[test]
-fn conflicting_or_missing_addresses_are_rejected() {
+fn port_on_an_unusable_address_is_rejected() {
     if !enter_test_machine_alone() {
         return;
     }
@@ -111,7 +111,7 @@ fn conflicting_or_missing_addresses_are_rejected() {
 }
 
 #[test]
-fn automatically_chosen_ports_are_freed_if_publishing_fails() {
+fn publishing_error_frees_automatically_chosen_ports() {
     if !enter_test_machine_alone() {
         return;
     }

@@ -184,7 +184,7 @@ fn port_used_by_a_host_process_cannot_be_published() {
 }
 
 #[test]
-fn manual_changes_of_the_network_configuration_are_repaired() {
+fn damaged_network_configuration_is_repaired() {
     if !enter_test_machine() {
         return;
     }
@@ -213,7 +213,7 @@ fn manual_changes_of_the_network_configuration_are_repaired() {
 }
 
 #[test]
-fn port_can_be_published_after_the_firewall_rules_were_deleted() {
+fn deleted_firewall_rules_do_not_prevent_publishing() {
     if !enter_test_machine() {
         return;
     }
@@ -277,7 +277,7 @@ fn neighbour_machines_cannot_reach_unpublished_ports() {
 }
 
 #[test]
-fn removal_of_the_network_restores_the_settings_of_the_machine() {
+fn removing_the_network_restores_the_kernel_settings() {
     if !enter_test_machine() {
         return;
     }

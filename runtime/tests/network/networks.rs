@@ -122,7 +122,7 @@ fn overlay_can_use_the_same_subnet_as_the_host() {
 }
 
 #[test]
-fn default_route_uses_the_endpoint_with_the_highest_priority() {
+fn endpoint_with_the_highest_priority_gets_the_default_route() {
     if !enter_test_machine() {
         return;
     }
@@ -170,7 +170,7 @@ fn network_interfaces_are_repaired_after_a_daemon_restart() {
 }
 
 #[test]
-fn ipv6_network_is_masqueraded_and_isolated() {
+fn ipv6_traffic_follows_the_same_rules_as_ipv4() {
     if !enter_test_machine() {
         return;
     }

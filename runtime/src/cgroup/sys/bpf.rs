@@ -20,8 +20,8 @@ const ATTACH_TYPE_CGROUP_DEVICE: u32 = 6;
 /// With this flag, the device programs of the ancestor groups stay active.
 const ALLOW_MULTI: u32 = 2;
 
-/// The kernel requires the name of a licence. Any licence is accepted, because the program calls no
-/// functions that are only for GPL programs.
+/// The kernel requires the name of a licence. Any licence is accepted, because this program does
+/// not use GPL-only kernel functions.
 const LICENCE: &std::ffi::CStr = c"Apache-2.0";
 
 /// The eBPF program with the device rules, after it was loaded into the kernel. It is loaded once

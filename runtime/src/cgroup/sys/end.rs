@@ -1,6 +1,6 @@
-//! Ends all processes of a container that shares the pid namespace of the machine or of another
-//! container. If a container has its own pid namespace, the kernel ends all processes when the
-//! first process exits.
+//! Kills the remaining processes of a container. This is needed only if the container has no pid
+//! namespace of its own. In a separate pid namespace, the kernel kills all processes when the first
+//! process exits.
 
 use std::fs;
 use std::path::Path;

@@ -74,9 +74,9 @@ impl ContainerBuilder<'_> {
         match self.make_container(&connection, &shim_config, &record, &device_access) {
             Ok((live_state, pidfd)) => Ok(self.container(record, live_state, connection, pidfd)),
             Err(e) => {
-                // The shim must end before the caller cleans up, because the shim could create new
-                // files or cgroups. A shim that has already created the container ends only after
-                // the init process has ended. So kill the init process first.
+                // Kill the init process first, because the shim does not exit while that process
+                // exists. The shim must exit before the caller cleans up. Otherwise the shim could
+                // create new files or cgroups.
                 if let Ok(state) = read_state(&self.dirs.run) {
                     watch::kill_process(state.init);
                 }
@@ -213,8 +213,8 @@ impl ContainerBuilder<'_> {
     }
 
     /// Waits until the shim has created the container. Attaches the network as soon as the init
-    /// process exists. If the init process has failed, attaching fails too. The function then
-    /// returns the error of the shim, which describes the real cause.
+    /// process exists. If both the shim and the network setup fail, returns the error of the shim,
+    /// because that error describes the real cause.
     fn wait_until_created(&self, connection: &ShimConnection, record: &ContainerRecord) -> Result<(), RuntimeError> {
         let mut attached = Ok(());
         loop {

@@ -63,7 +63,8 @@ pub(crate) fn find(spec: &ContainerSpec) -> Result<Devices, OptionError> {
     Ok(Devices { nodes, access: DeviceAccess::All })
 }
 
-/// Adds a device, or all devices of a directory. Returns the allowed access.
+/// Adds a device, or all devices of a directory, to `nodes`. Returns the allowed kinds of access as
+/// a bit mask.
 fn add_device(device: &Device, nodes: &mut Vec<DeviceNode>) -> Result<u32, String> {
     let access = parse_access(&device.access).ok_or("the access must consist of the letters r, w and m")?;
     let (path, first) = (targets::clean(&device.path), nodes.len());

@@ -60,7 +60,7 @@ impl Runtime {
         self.container_names.server()
     }
 
-    /// Opens the network namespace of a container that has not ended.
+    /// Opens the network namespace of a created or running container.
     ///
     /// # Errors
     /// If the container does not exist or has ended.
@@ -138,7 +138,7 @@ impl Runtime {
     }
 }
 
-/// A change of the endpoints of a container that has not ended.
+/// Adds or removes endpoints of a created or running container.
 struct EndpointChange<'a> {
     runtime: &'a Runtime,
     network: &'a Network,
@@ -228,7 +228,7 @@ impl EndpointChange<'_> {
         Ok(())
     }
 
-    /// Tells the other components about the current endpoints.
+    /// Updates the DNS names and the network services after the endpoints have changed.
     fn announce(&self) -> Result<(), RuntimeError> {
         let (container, connections) = (self.container, self.container.connections());
         wire(self.runtime, (&container.id, &container.record.spec), self.netns, &connections)?;
@@ -306,7 +306,7 @@ pub(crate) fn unwire(runtime: &Runtime, id: &ContainerId) {
     runtime.backend.mesh().into_iter().for_each(|mesh| mesh.detach(id));
 }
 
-/// Restores the network services for an adopted container that has not ended.
+/// Restores the network services for an adopted container. The container must not have ended.
 pub(crate) fn adopt(runtime: &Runtime, container: &Container) -> Result<(), RuntimeError> {
     let Some(network) = runtime.backend.network() else { return Ok(()) };
     if !container.connections().has_name_server {

@@ -102,7 +102,8 @@ impl Environment {
     }
 }
 
-/// Refuses a home directory whose path is relative, or that the runtime would delete.
+/// Checks the home directory of a container. The path must be absolute, and must be outside the
+/// directories in which the runtime deletes unknown files.
 fn check_home(runtime: &Runtime, spec: &ContainerSpec) -> Result<(), OptionError> {
     let Some(path) = &spec.home else { return Ok(()) };
     let own = [&runtime.config.run_dir, &runtime.config.data_dir].map(|root| containers_dir(root));
@@ -276,7 +277,7 @@ fn apparmor(spec: &ContainerSpec) -> Result<Option<String>, OptionError> {
     let is_enabled = || fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|text| text.starts_with(b"Y"));
     let reason = match name.as_str() {
         "" | "unconfined" => return Ok(None),
-        // The kernel would read only the beginning of such a name.
+        // The kernel would cut off a name that is too long or contains a control character.
         _ if name.len() > 255 || name.contains(char::is_control) => "a name has at most 255 printable characters",
         _ if !is_enabled() => "AppArmor is not enabled in the kernel of this machine; enable it, or remove the option",
         _ => return Ok(Some(name.clone())),

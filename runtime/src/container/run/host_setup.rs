@@ -58,8 +58,8 @@ const MARK: &str = "/.dockerenv";
 /// Programs read the list of mounts from this file.
 const MOUNTS: &str = "/etc/mtab";
 
-/// Creates the base layer. Sets the modes after the files were created, because the umask changes
-/// the modes of new files.
+/// Creates the base layer. Sets the mode of each file explicitly, so that the mode does not depend
+/// on the umask.
 fn make_base_layer(base: &Path) -> io::Result<()> {
     let below = |at: &str| base.join(at.trim_start_matches('/'));
     for dir in MOUNT_POINTS.map(below) {

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn container_log_can_be_turned_off() {
+    fn logging_can_be_disabled() {
         assert_eq!(config(LogTarget::None).unwrap(), LogConfig::default());
     }
 }

@@ -52,8 +52,8 @@ async fn read(
     let mut reader = Runtime::blocking(move || LogReader::open(&dir, query)).await;
     let (mut is_behind, mut has_ended) = (true, false);
     loop {
-        // Check `ended` before reading, so that the last read includes all lines that were written
-        // before the end.
+        // Check `ended` before reading. Otherwise the last read could miss the final lines of the
+        // container.
         has_ended = has_ended || is_ready(ended.as_mut()).await;
         let last = has_ended || query.is_over(now_ms());
         let (back, lines) = Runtime::blocking(move || {

@@ -12,8 +12,8 @@
 //! - `fork_server.rs` starts shims. `shim_connection.rs` sends requests to a shim.
 //! - `backend.rs` provides images and network. `host_setup.rs` prepares directories, device rules
 //!   and name servers.
-//! - `endpoints.rs` connects containers to networks. `names.rs` gives their names to the DNS server,
-//!   and `name_files.rs` updates their files for name resolution.
+//! - `endpoints.rs` connects containers to networks. `names.rs` registers containers with the DNS
+//!   server, and `name_files.rs` updates files such as `/etc/hosts`.
 //! - `live.rs` contains the public functions that act on a running container. `streams.rs` connects
 //!   clients to the streams of a container, and starts exec programs.
 //! - `limits.rs` limits, pauses and resumes containers. `usage.rs` reads their resource usage and

@@ -27,9 +27,9 @@ pub(crate) struct ContainerNames {
 struct PublishedNames {
     /// The endpoints of running containers that have names or links.
     endpoints: BTreeMap<ContainerId, Vec<Endpoint>>,
-    /// The containers that have each name, with their addresses.
+    /// Maps a name to the containers with this name, and to their addresses.
     owners: BTreeMap<NetworkName, BTreeMap<ContainerId, Vec<IpAddr>>>,
-    /// The containers that have a link to each name.
+    /// Maps a name to the containers that have a link to this name.
     linking: BTreeMap<NetworkName, BTreeSet<ContainerId>>,
 }
 
@@ -129,7 +129,7 @@ impl PublishedNames {
         endpoints
     }
 
-    /// Returns the containers that have a link to a name of these endpoints.
+    /// Returns the containers that have a link (`--link`) to one of these endpoints.
     fn linking_to<'a>(&self, endpoints: impl Iterator<Item = &'a Endpoint>) -> BTreeSet<ContainerId> {
         endpoints.flat_map(own_names).filter_map(|name| self.linking.get(&name)).flatten().cloned().collect()
     }
@@ -169,8 +169,9 @@ fn link_network(id: &ContainerId) -> String {
     format!("links of {id}")
 }
 
-/// Returns the names that a container can resolve. A container without external access must not use
-/// the machine's name servers, because the container could leak data through DNS queries.
+/// Returns the networks and the upstream servers for the DNS queries of a container. A container
+/// without external access must not use the machine's name servers, because the container could
+/// leak data through DNS queries.
 fn view(id: &ContainerId, spec: &ContainerSpec, endpoints: &[Endpoint]) -> DnsView {
     let has_links = endpoints.iter().any(|endpoint| !endpoint.spec.links.is_empty());
     let links = has_links.then(|| DnsNetwork { id: link_network(id), name: "links".to_owned() });

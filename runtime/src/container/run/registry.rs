@@ -87,8 +87,8 @@ pub(crate) struct LiveState {
     pub(crate) started_ms: Option<u64>,
     /// The current networks.
     pub(crate) connections: Connections,
-    /// The published ports. `None` if the runtime did not have to choose a port number, because the
-    /// container's spec contains all numbers.
+    /// The published ports, with the port numbers that the runtime chose. `None` if the container's
+    /// spec already contains all port numbers.
     pub(crate) ports: Option<Vec<PublishedPort>>,
     /// The current resource limits. `None` if they have not changed since this daemon created or
     /// adopted the container.
@@ -175,8 +175,8 @@ impl Container {
         if let Some(resources) = &live_state.resources {
             spec.resources.clone_from(resources);
         }
-        // Published ports need a target address. The exception is a bare runtime (see
-        // `Runtime::open_bare`), whose containers have no addresses.
+        // A container can have published ports only if it has an address. The exception is a bare
+        // runtime (see `Runtime::open_bare`), whose containers have no addresses.
         let address = live_state.connections.port_address();
         let is_bare = spec.namespaces.network == NetworkMode::Bridge && self.record.connections.endpoints.is_empty();
         let has_ports = address.is_some() || is_bare;

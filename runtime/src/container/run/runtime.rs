@@ -39,10 +39,9 @@ pub struct Runtime {
     pub(crate) hierarchies: Vec<Hierarchy>,
     pub(crate) boot_id: String,
     pub(crate) registry: ContainerRegistry,
-    /// Inode numbers of the parent cgroup, recorded when the runtime last prepared the machine.
-    /// Different numbers show that the cgroup was deleted and created again. `None` if the machine
-    /// is not prepared yet. The runtime prepares the machine only when the first container is
-    /// created, so that a node without containers is not changed.
+    /// Inode numbers of the parent cgroup's directories. If the real numbers differ, the cgroup was
+    /// deleted and created again. `None` until the runtime prepares the machine for the first
+    /// container. So a machine without containers is not changed.
     pub(super) prepared: Mutex<Option<Vec<u64>>>,
     /// The eBPF program with the device rules, if the machine needs it (cgroup v2). It is loaded
     /// when the first container is created.

@@ -67,8 +67,8 @@ impl ShimConnection {
         }
     }
 
-    /// Sends the configuration of the shim, or the description of an exec program that the
-    /// shim then starts in the container.
+    /// Sends a configuration to the shim. The configuration describes either the container or an
+    /// exec program.
     pub(crate) fn send_config(&self, config: &[u8]) -> io::Result<()> {
         protocol::pieces(config).try_for_each(|piece| {
             rustix::net::send(self.0.as_fd(), &piece, SendFlags::NOSIGNAL)?;

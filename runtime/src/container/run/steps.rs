@@ -10,8 +10,8 @@ use super::runtime::Runtime;
 use crate::container::{ContainerId, Exit, RuntimeError};
 
 impl Runtime {
-    /// Returns the directory in which a container without [`crate::ContainerSpec::home`] stores its
-    /// writable layer and its logs. The container need not exist.
+    /// Returns the directory for the writable layer and the logs of a container that has no
+    /// [`crate::ContainerSpec::home`]. The container need not exist.
     #[must_use]
     pub fn temporary_home(&self, id: &ContainerId) -> PathBuf {
         ContainerDirs::new(&self.config, id.as_str()).data

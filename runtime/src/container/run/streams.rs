@@ -75,8 +75,7 @@ pub(crate) fn attach(container: &Container, streams: StreamSelection) -> Result<
 /// Reopens the write end of a pipe, so that each client can choose blocking or non-blocking mode.
 /// Without this, all clients would share one mode, because the shim gives them the same write end.
 fn reopen(pipe: OwnedFd) -> OwnedFd {
-    // Without the non-blocking mode, this call would wait if the program has closed its end of the
-    // pipe.
+    // Without `NONBLOCK`, opening the pipe would block if the program has closed the read end.
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let path = format!("/proc/self/fd/{}", pipe.as_raw_fd());
     let opened = rustix::fs::openat(CWD, path, flags, Mode::empty());

@@ -25,7 +25,7 @@ pub(crate) fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     Ok(registered?)
 }
 
-/// Returns the path of `program` in this mount namespace. The given path leads through another
+/// Converts `program`, which is a path through another mount namespace, to a path in the current
 /// mount namespace. Fails if the two paths lead to different files.
 fn local_path(program: &Path) -> io::Result<PathBuf> {
     let path = program.canonicalize()?;

@@ -35,8 +35,8 @@ pub(crate) fn watch_shim(runtime: &Arc<Runtime>, container: &Arc<Container>) {
     let task = tokio::spawn(async move {
         wait_for(shim).await;
         let (Some(runtime), Some(container)) = (runtime.upgrade(), held.upgrade()) else { return };
-        // This call blocks only for a short time, so it needs no separate thread. It only reads a
-        // small file and makes a few changes to the firewall.
+        // No separate thread is needed, because this call is fast: it reads a small file and makes
+        // a few changes to the firewall.
         record_exit(&runtime, &container);
     });
     *container.watcher.lock() = Some(task);

@@ -46,7 +46,7 @@ fn serve(namespace: &File, upstreams: Upstreams) -> DnsListener {
 }
 
 #[tokio::test]
-async fn dns_server_answers_even_if_the_container_binds_port_53() {
+async fn container_can_bind_port_53_without_breaking_dns() {
     let namespace = new_namespace();
     let _listener = serve(&namespace, Upstreams::None);
     let _own_udp = udp_socket(&namespace, "0.0.0.0:53");

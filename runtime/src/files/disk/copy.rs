@@ -46,7 +46,7 @@ struct Copier<'a> {
 }
 
 impl Copier<'_> {
-    /// Closes the new directories below this depth, and sets their attributes.
+    /// Closes the open directories that are deeper than `depth`, and sets their attributes.
     fn leave(&mut self, depth: usize) -> io::Result<()> {
         while self.open.len() > depth {
             if let Some((new, old)) = self.open.pop() {

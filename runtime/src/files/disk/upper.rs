@@ -42,8 +42,9 @@ struct UpperReader<'a> {
     /// The root filesystem of the image.
     image: BorrowedFd<'a>,
     mount_points: &'a MountPoints,
-    /// Directories that the reader returns only if it also returns a file inside them. This applies
-    /// to unchanged directories, and to directories that the engine created for mount points.
+    /// Directories that were not returned yet. Such a directory is returned only together with a
+    /// file inside the directory. This applies to unchanged directories, and to directories that
+    /// the engine created for mount points.
     waiting: Vec<(usize, UpperFile)>,
 }
 
@@ -52,9 +53,9 @@ impl<'a> UpperReader<'a> {
         Ok(Self { walk: Walk::new(upper)?, image, mount_points, waiting: Vec::new() })
     }
 
-    /// Returns the next file as the last element of a list. The other elements are the parent
-    /// directories of this file that were not returned yet. The list is empty at the end of the
-    /// layer. `is_wanted` filters the files, but not the directories.
+    /// Returns a list whose last element is the next file. The earlier elements are the parent
+    /// directories that were not returned yet. The list is empty at the end of the layer.
+    /// `is_wanted` filters the files, but not the directories.
     fn next(&mut self, is_wanted: impl Fn(&UpperFile) -> bool) -> Result<Vec<UpperFile>, FilesError> {
         while let Some(file) = self.walk.next()? {
             let depth = self.walk.depth();
@@ -83,7 +84,7 @@ impl<'a> UpperReader<'a> {
         let path = self.walk.path().to_vec();
         let old = self.in_image(&path).map(|old| fingerprint(&old)).transpose()?;
         let change = if file.is_whiteout() {
-            // Nothing was removed if the image has no such file.
+            // A whiteout is a deletion only if the image has this file.
             old.map(|_| ChangeKind::Deleted)
         } else {
             change(&fingerprint(&file)?, old.as_ref())

@@ -28,8 +28,8 @@ pub(crate) enum RootView {
     Running(OwnedFd),
     /// A read-only root filesystem that was mounted from layers.
     ReadOnly(MountedRoot),
-    /// The writable root filesystem of a container that does not run. The container cannot start
-    /// while the lock is held.
+    /// The writable root filesystem of a stopped container. The container cannot start while the
+    /// lock is held.
     Locked { mounted: MountedRoot, _lock: File },
 }
 

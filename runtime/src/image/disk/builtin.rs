@@ -142,7 +142,8 @@ struct ArchiveFrame {
 }
 
 impl ArchiveFrame {
-    /// Creates the parts of an archive that contains the other files and then the executable.
+    /// Builds the bytes before and after the executable. In the archive, `other_files` come first
+    /// and the executable comes last.
     fn new(other_files: &[u8], stamp: &ExecutableStamp, mtime: u64) -> io::Result<Self> {
         const END_MARK: usize = 1024;
         let header = header(PROGRAM, EntryType::Regular, 0o755, stamp.size_bytes, mtime)?;

@@ -26,8 +26,7 @@ pub(crate) enum Compression {
 /// with a header of a few bytes.
 const XZ_MEMORY_KIB_MAX: u32 = 100 << 10;
 
-/// A stream whose first bytes were already inspected. A reader of the stream still gets these
-/// bytes.
+/// A stream whose first bytes were already inspected. The stream still begins with these bytes.
 pub(crate) type Peeked<R> = io::Chain<Cursor<Vec<u8>>, R>;
 
 /// Reads the first `count` bytes of a stream, or all bytes if the stream is shorter. Returns these

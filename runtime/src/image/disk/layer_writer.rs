@@ -130,8 +130,8 @@ impl LayerWriter {
         self.write_member(member, content, budget).map_err(|error| self.image_error(&path, error))
     }
 
-    /// Hides the file `hidden` of the lower layers, unless this layer has a file with this name.
-    /// `path` is the path of the whiteout.
+    /// Hides a file of the lower layers. `hidden` is the name of that file, and `path` is the path
+    /// of the whiteout. Does nothing if this layer has its own file with that name.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::add`].

@@ -35,7 +35,7 @@ const RECORD_BYTES_MAX: usize = 64 << 10;
 
 /// Types of records. A record consists of its type, a number, the length of the data, and the data.
 mod kind {
-    /// Bytes of the archive. The number is their length.
+    /// Bytes of the archive. The record's number is the count of bytes.
     pub(super) const BYTES: u8 = 0;
     /// The path of an unpacked file. The number is the size of the file.
     pub(super) const FILE: u8 = 1;
@@ -83,8 +83,8 @@ impl SkeletonWriter {
         self.write(kind::FILE, size, path);
     }
 
-    /// Records that the file or directory at `path` was moved to the file `number` in
-    /// [`Self::directory`], because a later member of the archive replaces it.
+    /// Records that a later archive member has replaced the file or directory at `path`. The old
+    /// file is now in [`Self::directory`], and `number` is its new name.
     pub(crate) fn add_replaced(&mut self, path: &[u8], number: u64) {
         self.flush();
         self.write(kind::REPLACED, number, path);
@@ -189,7 +189,7 @@ impl RebuiltArchive {
         Ok(Self { records, layer: layer.to_owned(), skeleton: skeleton.to_owned(), replaced, file: None })
     }
 
-    /// Opens the file that a member with this path has created.
+    /// Opens the unpacked file for the archive member at `path`.
     fn open_file(&self, path: &[u8]) -> io::Result<File> {
         let place = self.place(path).unwrap_or_else(|| self.layer.join(OsStr::from_bytes(path)));
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
@@ -360,7 +360,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn every_accepted_archive_is_rebuilt(members in proptest::collection::vec(
+        fn every_accepted_archive_can_be_rebuilt(members in proptest::collection::vec(
             ("[ab]{1,2}(/[ab]){0,2}", prop::sample::select(vec![b'0', b'0', b'0', b'1', b'2', b'5']), "[ab]", 0..1_500_usize), 1..12)) {
             let mut tar = Vec::new();
             for (name, kind, target, size) in members {

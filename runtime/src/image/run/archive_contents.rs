@@ -199,7 +199,7 @@ impl<'a> ArchiveContents<'a> {
     }
 }
 
-/// Creates the error for a file that is named in a manifest but missing in the archive.
+/// Creates the error for a file that is listed in a manifest but missing in the archive.
 pub(super) fn missing_member(path: &MemberPath) -> ImageError {
     ImageError::MissingMember { name: printable(path.as_bytes()) }
 }

@@ -29,9 +29,8 @@ impl ImageStore {
         let made = builtin::build(&self.inner.builtin_executable, &temp)?;
         let new_image = NewImage::new(&made.document, Some(builtin::NAME.to_owned()));
         let diff_id = new_image.oci_config.rootfs.diff_ids[0].clone();
-        // Replace a layer that was written before the last boot, because a power loss may have
-        // damaged the layer. Keep a layer that was written since the boot, because containers may
-        // use it.
+        // If the layer is from an earlier boot, replace it, because a power loss may have damaged
+        // it. Otherwise keep the layer, because containers may use it.
         let replaces = catalogue.builtin.as_ref().is_some_and(|old| old.stamp.boot != made.stamp.boot);
         let staged = StagedLayer { diff_id, size: made.size, temp, replaces };
         let current = Builtin { image: new_image.id.clone(), stamp: made.stamp };

@@ -82,8 +82,8 @@ impl ImageStore {
         Arc::clone(&self.inner.state.lock().catalogue)
     }
 
-    /// Checks that the directories of all layers of an image exist, and returns the image. Without
-    /// this check, a missing directory would cause an unclear error from the mount.
+    /// Returns an image after checking that all its layer directories exist. Without this check, a
+    /// missing directory would cause an unclear mount error.
     pub(super) fn checked_image(&self, catalogue: &Catalogue, id: &Digest) -> Result<Image, ImageError> {
         let image = catalogue.image(id, &self.inner.dir.layers());
         let image = image.ok_or_else(|| ImageError::NotFound { reference: id.to_string() })?;
@@ -196,8 +196,9 @@ impl ImageStore {
         }
     }
 
-    /// Writes the new index, checks the pins, and then replaces the catalogue. The pins are checked
-    /// this late because a container can pin an image during the slow write.
+    /// Writes the new index, checks that no pinned image is removed, and then replaces the
+    /// catalogue. The check comes after the write, because a container can pin an image during the
+    /// slow write.
     fn publish(&self, before: &Catalogue, after: Catalogue) -> Result<(), ImageError> {
         let prepared = self.inner.dir.prepare_index(&after.index())?;
         {

@@ -73,7 +73,7 @@ impl ImageStore {
     /// be read. The store is then unchanged.
     ///
     /// # Panics
-    /// Never, because the store returns the one image that was added.
+    /// Never. Adding one image to the store always returns exactly one image.
     pub fn commit_layer(&self, files: LayerFiles<'_>, new: NewLayer) -> Result<Image, ImageError> {
         let name = if new.name.is_empty() { None } else { Some(new_name(&new.name)?) };
         let parent = if new.parent.is_empty() { None } else { Some(self.parent(&new.parent)?) };

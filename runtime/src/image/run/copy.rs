@@ -1,4 +1,5 @@
-//! Copies an image from a registry between two stores, over any connection.
+//! Copies an image between two stores, over any connection. The image must originally come from a
+//! registry.
 //!
 //! Both sides know the registry digest of the image in advance. The protocol consists of frames:
 //! a length of four bytes, big-endian, and then the content.
@@ -101,13 +102,13 @@ impl ImageStore {
         if config.other_platform(&Platform::of_this_machine())?.is_some() {
             return Err(inconsistent(&name.to_string(), "it is for another platform"));
         }
-        // This call checks the configuration against the manifest, and `write_layer` the layers.
+        // `receive` checks the configuration against the manifest. `write_layer` checks the layers.
         let incoming = self.receive(documents, config)?;
         for layer in incoming.layers().iter().filter(|layer| !layer.is_stored) {
             write_frame(&mut peer, layer.digest.to_string().as_bytes()).map_err(ImageError::input)?;
             incoming.write_layer(layer, Read::take(&mut peer, layer.size_bytes))?;
         }
-        // A sender that has sent all its layers has already closed the connection.
+        // Ignore errors. If the sender has sent all layers, it has already closed the connection.
         let _ = write_frame(&mut peer, &[]);
         incoming.commit(name).map(Some)
     }
@@ -120,7 +121,8 @@ fn verified_documents(digest: &Digest, index: Vec<u8>, manifest: Vec<u8>) -> Res
     let (first, rest) = if has_index { (index, manifest) } else { (manifest, Vec::new()) };
     let first = Document::verified(Some(digest), first)?;
     let refused = |why| inconsistent(&format!("document {digest}"), why);
-    // Otherwise, the sender could choose how the receiver reads the document.
+    // Refuse a document that is both an index and a manifest. Otherwise the sender could choose how
+    // the receiver interprets the document.
     if first.json::<OciIndex>().is_ok() && first.json::<OciManifest>().is_ok_and(|it| it.config.is_some()) {
         return Err(refused("it is an index and a manifest at the same time"));
     }

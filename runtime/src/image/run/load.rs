@@ -86,7 +86,8 @@ fn names_by_id(new_images: &[NewImage]) -> BTreeMap<String, BTreeSet<String>> {
     names
 }
 
-/// Returns each image once. A returned image has only the names that were in the archive.
+/// Removes duplicates from `images`. Each returned image has only the names that were in the
+/// archive.
 fn with_loaded_names(images: Vec<Image>, mut named: BTreeMap<String, BTreeSet<String>>) -> Vec<Image> {
     let once = images.into_iter().filter_map(|image| Some((named.remove(&image.id)?, image)));
     once.map(|(names, image)| Image { references: names.into_iter().collect(), ..image }).collect()

@@ -147,7 +147,7 @@ impl IncomingImage {
     /// If the disk is full, or if a file operation fails. The store is then unchanged.
     ///
     /// # Panics
-    /// Never, because the store returns the one image that was added.
+    /// Never. Adding one image to the store always returns exactly one image.
     pub fn commit(&self, name: &ImageReference) -> Result<Image, ImageError> {
         let staged = std::mem::take(&mut *self.staged.lock());
         let (layers, mut blobs): (Vec<StagedLayer>, Vec<StagedBlob>) = staged.into_iter().unzip();

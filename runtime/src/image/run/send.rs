@@ -30,7 +30,7 @@ pub struct OutgoingImage {
     store: ImageStore,
     id: Digest,
     config: Document,
-    /// The manifest that a registry has sent, or that was made for an earlier push.
+    /// The stored manifest of the image, from a pull or from an earlier push.
     manifest: Option<Document>,
     /// The index that a registry has sent together with the manifest.
     index: Option<Digest>,

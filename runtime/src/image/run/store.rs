@@ -55,7 +55,7 @@ pub(super) struct ImageStoreState {
     pub(super) pins: BTreeMap<String, BTreeSet<Digest>>,
     /// The images of all containers that can be started, by the id of the container.
     pub(super) containers: BTreeMap<String, ContainerImage>,
-    /// For each layer or blob, the number of [`ContentLease`] values.
+    /// The number of active leases ([`ContentLease`]) on each layer or blob.
     pub(super) leases: BTreeMap<Digest, usize>,
 }
 
@@ -199,8 +199,8 @@ pub(super) struct ContentLease {
 impl ImageStore {
     /// Takes a lease on a layer. Returns `None` if the layer is not in the store.
     pub(super) fn lease(&self, layer: &Digest) -> Option<ContentLease> {
-        // Wait until any current change of the store has finished. If that change has already
-        // checked the leases, it would remove the layer despite the new lease.
+        // Wait for any running change of the store. Such a change may have checked the leases
+        // already, and would then remove the layer despite the new lease.
         let _writer = self.inner.writer.lock();
         let mut state = self.inner.state.lock();
         let whole = state.catalogue.layers.contains_key(layer) && self.inner.dir.has_layer(layer);

@@ -70,7 +70,7 @@ pub(super) fn parse(body: &[u8]) -> Option<KernelDevice> {
 impl DeviceSpec {
     fn settings(&self) -> Attributes {
         let Transport { source, port, tunnel } = self.transport;
-        // Newer kernels also use the upper limit of the range as a port.
+        // Subtract 1, because newer kernels treat the upper limit as part of the range.
         let range = [SOURCE_PORTS.start.to_be_bytes(), (SOURCE_PORTS.end - 1).to_be_bytes()].concat();
         Attributes::new()
             .u32(IFLA_VXLAN_ID, self.vni)
@@ -145,7 +145,7 @@ mod tests {
     use crate::network::netlink::replies;
 
     #[test]
-    fn change_of_the_transport_recreates_the_device() {
+    fn device_is_recreated_for_a_new_transport() {
         let transport = Transport { source: [10, 0, 0, 1].into(), port: 4789, tunnel: None };
         let role = DeviceRole::Port { bridge: "br0".into() };
         let spec = DeviceSpec { name: "v".into(), vni: 5000, transport, role };

@@ -52,8 +52,8 @@ pub(super) struct Remote {
 }
 
 impl Remote {
-    /// Returns the content of the entry. `locate` returns the address of a peer. An interface on an
-    /// unknown peer has no entries.
+    /// Returns the content of an entry, or `None` if the interface is on an unknown peer. The
+    /// callback `locate` returns the address of a peer.
     pub(super) fn value(&self, key: EntryKey, locate: impl Fn(u16) -> Option<IpAddr>) -> Option<EntryValue> {
         let Some(peer) = self.peer else { return Some(EntryValue::Hardware(self.hardware)) };
         let address = locate(peer)?;

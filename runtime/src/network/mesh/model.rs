@@ -118,8 +118,8 @@ pub struct IngressPort {
     pub is_local_only: bool,
     /// The backends on this machine.
     pub backends: Vec<SocketAddrV4>,
-    /// The other peers that have backends, as pairs of the peer's number and its count of backends.
-    /// These peers get connections only if this machine has no backend.
+    /// The other peers that have backends. Each pair is (peer number, number of backends). These
+    /// peers get connections only if this machine has no backend.
     pub peers: Vec<(u16, u32)>,
 }
 

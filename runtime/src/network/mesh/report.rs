@@ -56,6 +56,6 @@ pub struct PeerPath {
     pub is_encrypted: bool,
     /// Size in bytes of the largest packet that should pass.
     pub wanted_size: u32,
-    /// Size in bytes of the largest packet that was answered, or 0.
+    /// Size in bytes of the largest test packet that got an answer, or 0 if there was no answer.
     pub passed_size: u32,
 }

@@ -93,7 +93,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn error_code_of_the_kernel_is_read_from_a_netlink_message() {
+    fn error_code_is_read_from_a_netlink_message() {
         let bytes = Message::new(NLMSG_ERROR, 0, &(-17_i32).to_ne_bytes(), &Attributes::new()).to_bytes(9, 0);
         let reply = replies(&bytes).next().unwrap();
         assert_eq!(reply.sequence, 9);
@@ -109,7 +109,7 @@ mod tests {
         }
 
         #[test]
-        fn decoder_does_not_panic_if_the_datagram_is_malformed(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn decoder_does_not_panic_on_malformed_datagrams(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             prop_assert!(replies(&bytes).flat_map(|r| attributes(r.body)).count() <= 200);
         }
     }

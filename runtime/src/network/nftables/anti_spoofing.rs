@@ -85,7 +85,8 @@ impl OwnSet {
         }
     }
 
-    /// Matches if the address at this offset of the header `base` does not belong to the port.
+    /// Matches if an address in the packet does not belong to the bridge port. The address is at
+    /// `offset` in the header `base`.
     fn lacks(self, program: Expressions, base: u32, offset: u32) -> Expressions {
         const NOT_IN_SET: u32 = 1;
         let (name, _, length) = self.layout();

@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_firewall_rule_of_a_chain_is_added_again() {
+    fn missing_firewall_rule_is_added_again() {
         let mut have = Snapshot::default();
         repair(&mut have, &Ports::default());
         have.chains.get_mut("postrouting").unwrap().tags.remove(1);
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn port_is_removed_from_the_map_before_its_chain_is_deleted() {
+    fn map_entry_is_removed_before_the_port_chain() {
         let mut ports = Ports::default();
         publish(&mut ports, 2, &[80]);
         let mut have = Snapshot::default();
@@ -397,7 +397,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn firewall_table_in_any_state_is_repaired_in_one_step(
+        fn one_batch_repairs_any_firewall_table(
             before in prop::collection::vec((2_u8..6, prop::collection::vec(80_u16..84, 0..3)), 0..6),
             after in prop::collection::vec((2_u8..6, prop::collection::vec(80_u16..84, 0..3)), 0..6),
             lost in prop::collection::vec(any::<prop::sample::Index>(), 0..3),

@@ -74,9 +74,11 @@ pub(crate) enum Rule {
     /// are published on 127.0.0.1, even if another program has enabled `route_localnet` for all
     /// interfaces.
     IgnoreLoopback,
-    /// Sends a packet for this machine to the chain for the packet's destination address and port.
+    /// Looks up the destination address and port of a packet, and continues in the matching chain.
+    /// Applies only to packets for this machine.
     DispatchAddress,
-    /// Sends a packet for this machine to the chain for the packet's destination port.
+    /// Looks up the destination port of a packet, and continues in the matching chain. Applies only
+    /// to packets for this machine.
     Dispatch,
     /// Distributes new connections over the backends by round robin.
     Balance { key: PortKey, backends: Vec<PortBackend> },
@@ -110,8 +112,8 @@ pub(crate) enum Rule {
     /// Drops packets between interfaces that are not Skep's bridges, because the machine must
     /// forward packets only for containers.
     DropForeign,
-    /// Sends packets from a bridge to a chain. If that chain gives no verdict, the packet continues
-    /// with the next rule.
+    /// Jumps to `chain` if the packet comes from `bridge`. If that chain gives no verdict, the
+    /// packet continues with the next rule.
     JumpFrom { bridge: String, chain: String },
     /// Sends packets for a bridge to a chain.
     JumpTo { bridge: String, chain: String },
@@ -376,7 +378,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn port_key_is_unchanged_after_encoding_and_decoding() {
+    fn port_key_survives_a_round_trip() {
         for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
             for address in [ANY, [10, 1, 2, 3].into()] {
                 let key = PortKey { protocol, port: 8080, address };

@@ -57,8 +57,8 @@ pub(crate) const NFTA_VERDICT_CODE: u16 = 1;
 pub(crate) const NFTA_VERDICT_CHAIN: u16 = 2;
 pub(crate) const NFTA_GEN_ID: u16 = 1;
 
-/// Flags of a set. In this order, they mean that the set belongs to one rule, that it never
-/// changes, and that it is a map.
+/// Flags of a set. An anonymous set belongs to one rule. A constant set never changes. A map has a
+/// value for each key.
 pub(crate) const NFT_SET_ANONYMOUS: u32 = 0x1;
 pub(crate) const NFT_SET_CONSTANT: u32 = 0x2;
 pub(crate) const NFT_SET_MAP: u32 = 0x8;

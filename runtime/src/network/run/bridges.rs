@@ -35,7 +35,7 @@ pub(super) struct Bridges {
     main: String,
     wanted: Vec<Bridge>,
     found: BTreeMap<String, FoundBridge>,
-    /// For each bridge that is missing in `found`, the error that explains why.
+    /// The errors of the bridges that could not be created or repaired, by bridge name.
     failures: BTreeMap<String, NetworkError>,
     /// Names of removed bridges that may still have rules in the machine's firewall.
     removed: Vec<String>,
@@ -45,7 +45,7 @@ pub(super) struct Bridges {
     /// All interfaces that the machine had at the last repair, except the loopback interface and
     /// the interface pairs of containers.
     others: Vec<Link>,
-    /// Interfaces that had forwarding enabled before this component enabled it.
+    /// Interfaces that already forwarded packets before Skep changed the settings.
     before: Option<BTreeSet<String>>,
     /// Whether IPv6 forwarding was off before Skep enabled it for a network. `None` while no
     /// network needs IPv6 forwarding.
@@ -222,9 +222,9 @@ impl Bridges {
     }
 
     /// Returns the interfaces that forwarded packets before Skep changed the settings. Normally,
-    /// this list is stored in the alias of a bridge. Without a stored list, the function reads the
-    /// current settings. But if the setting `default` is already on, the original settings are
-    /// lost, and the result is empty.
+    /// this list is stored in the alias of a bridge. Otherwise the function reads the current
+    /// settings. The result is then empty if forwarding is already on for `default`, because the
+    /// original settings are lost.
     fn find_forwarding_links(&self) -> BTreeSet<String> {
         let stored = self.others.iter().find_map(forwarding::from_alias);
         stored.unwrap_or_else(|| {

@@ -47,8 +47,7 @@ impl LinkRemover {
         let thread = std::thread::Builder::new().name("skep:links".to_owned());
         match thread.spawn(move || queue.run()) {
             Ok(_) => pending.is_running = true,
-            // The interface stays in the set, so the next call of `remove` or `finish` removes the
-            // interface.
+            // The interface stays pending, so the next call of `remove` or `finish` removes it.
             Err(error) => tracing::warn!(%error, "cannot start the thread that removes interfaces"),
         }
     }
@@ -89,8 +88,8 @@ fn delete_and_log(links: &BTreeSet<u32>) {
     }
 }
 
-/// Removes several interfaces with one request, so that the kernel's slow wait happens only once.
-/// Ignores missing interfaces.
+/// Removes several interfaces with one request, because each request causes a long wait in the
+/// kernel. Ignores missing interfaces.
 pub(super) fn delete(links: &BTreeSet<u32>) -> io::Result<()> {
     if links.is_empty() {
         return Ok(());

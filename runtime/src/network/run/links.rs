@@ -17,14 +17,14 @@ use crate::container::ContainerId;
 #[derive(Debug, Default)]
 pub(super) struct Links {
     kernel: MachineLinks,
-    /// The index of each host end, by container and name of the bridge.
+    /// The interface index of the host end of each veth pair, by container id and bridge name.
     attached: BTreeMap<(ContainerId, String), u32>,
     remover: LinkRemover,
 }
 
 impl Links {
-    /// Finds the host ends of interface pairs among the interfaces of the machine. If a host end
-    /// was disconnected from its bridge, connects the host end again.
+    /// Finds the host ends of the containers' veth pairs in `links`. Reconnects each host end that
+    /// was disconnected from its bridge.
     pub(super) fn repair(&mut self, links: &[Link], bridges: &Bridges) -> Result<(), NetworkError> {
         self.attached.clear();
         let mut result = Ok(());

@@ -168,7 +168,7 @@ impl Network {
         result.map(|()| leased)
     }
 
-    /// Stores the endpoints of a container that an earlier daemon has started.
+    /// Registers the existing endpoints of a container that was started by an earlier daemon.
     pub fn restore_endpoints(&self, id: &ContainerId, endpoints: &[Endpoint]) {
         self.state.lock().restore(id, endpoints);
     }
@@ -300,7 +300,7 @@ impl Network {
         Ok(Lease { address, prefix: bridge.prefix_len(), gateway: bridge.addr() })
     }
 
-    /// Stores the lease of a container that an earlier daemon has started.
+    /// Registers the existing lease of a container that was started by an earlier daemon.
     pub fn restore(&self, id: &ContainerId, lease: Lease) {
         self.restore_endpoints(id, &[self.endpoint(lease)]);
     }

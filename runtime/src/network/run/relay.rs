@@ -61,7 +61,7 @@ const ERROR_PAUSE: Duration = Duration::from_millis(100);
 /// the memory only when data arrives.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Maximum number of ports that are handled after one system call.
+/// Maximum number of ready ports that one epoll call returns.
 const EVENTS_MAX: usize = 64;
 
 /// Starts and owns the thread of the relay.
@@ -268,7 +268,8 @@ impl ServedPort {
         self.backends.get(self.next % self.backends.len().max(1)).copied()
     }
 
-    /// Returns whether the container to which a client was assigned still serves the port.
+    /// Returns whether a UDP client can keep its container. This requires that the container is
+    /// still a backend of the port.
     fn is_current(&self, client: &UdpClient) -> bool {
         !client.answers.is_finished() && self.backends.contains(&client.backend)
     }

@@ -35,7 +35,7 @@ pub(super) struct NetworkState {
     is_settled: bool,
     /// Whether the links were read since the last search for lost interface pairs.
     has_new_links: bool,
-    /// Containers that an earlier daemon has started. The set is empty after the first reconcile.
+    /// Containers that were started by an earlier daemon. The first reconcile clears this set.
     restored: BTreeSet<ContainerId>,
 }
 

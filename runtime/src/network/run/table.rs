@@ -194,7 +194,7 @@ impl Table {
         self.send_all(messages.into_iter().map(|message| message.with_family(family)).collect())
     }
 
-    /// Returns whether the table of a family has exactly the rules of these chains.
+    /// Returns whether the kernel's table in `family` contains exactly the rules in `chains`.
     fn has_rules(&mut self, family: u8, chains: &BTreeMap<String, Chain>) -> bool {
         let list = snapshot::list_rules(&self.name, None).with_family(family);
         let found = self.socket().and_then(|s| s.list(&list, snapshot::parse_rule)).unwrap_or_default();

@@ -176,7 +176,8 @@ fn open_image(layers: &[PathBuf], subpath: &str, scratch: &Path) -> io::Result<O
     opened
 }
 
-/// Attaches a mount that was opened before `pivot_root` at a directory of the new root.
+/// Attaches the mount `tree` at the directory `at` of the new root. `tree` was opened before
+/// `pivot_root`.
 ///
 /// # Errors
 /// If a system call fails.

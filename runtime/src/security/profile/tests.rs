@@ -122,7 +122,7 @@ fn seccomp_profile_must_enable_32_bit_calls_explicitly() {
 }
 
 #[test]
-fn error_message_tells_why_a_seccomp_profile_is_invalid() {
+fn invalid_seccomp_profile_is_refused_with_a_reason() {
     let rule = |rule: &str| format!(r#"{{"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [{rule}]}}"#);
     let cases = [
         ("{".to_owned(), "not valid"),

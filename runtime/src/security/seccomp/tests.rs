@@ -150,7 +150,7 @@ fn seccomp_filter_has_fewer_than_300_instructions() {
 }
 
 #[test]
-fn shared_return_instructions_change_no_result() {
+fn shortened_filter_gives_the_same_results() {
     for capabilities in [CapabilitySet::default(), CapabilitySet::ALL] {
         let rules = call_rules(capabilities);
         let native = CallTable { actions: actions_by_number(&rules), newest: 470, refused: REFUSED, unknown: UNKNOWN };

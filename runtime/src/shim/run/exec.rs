@@ -26,8 +26,8 @@ use crate::shim::net;
 use crate::shim::protocol::{DATAGRAM_MAX, Failure, InitReport, ShimConfig, ShimReply};
 use crate::shim::sys::{self, Cloned};
 
-/// The operation that the error message shows if `clone` fails. The usual cause of this failure is
-/// the process limit.
+/// Text for the error message if `clone` fails. Usually the container has then reached its limit on
+/// processes.
 pub(super) const CREATE_PROCESS: &str = "create a process in the container";
 
 /// Converts the error of a failed `clone` call. If the process limit was reached, the new error
@@ -116,8 +116,8 @@ pub(super) struct Exec {
     exit_code: Option<i32>,
     failure: Option<Failure>,
     outputs: [OutputStream; 2],
-    /// The pipe that carries the terminal's output to the client. Becomes `None` when the shim has
-    /// received the terminal.
+    /// The pipe that carries the terminal's output to the client. The pipe is kept here only until
+    /// the shim has received the terminal.
     client: Option<OwnedFd>,
     /// Both ends of the terminal. The shim keeps the program's end open. Otherwise, the output
     /// stream would end if the program temporarily closed its terminal.
@@ -235,8 +235,8 @@ impl Execs {
             }
         }
         if self.all.iter().flatten().all(|exec| exec.status.is_none()) {
-            // The shim now knows the process ids of all exec programs, so the unclaimed processes
-            // do not belong to an exec program.
+            // The shim now knows the process ids of all exec programs. So no entry of `unclaimed`
+            // can belong to an exec program.
             self.unclaimed.clear();
         }
     }
@@ -303,9 +303,8 @@ impl Exec {
             received => received.unwrap_or_default(),
         };
         match InitReport::decode(&message[..length]) {
-            // After the report `Program`, all reports come from a process that is visible in the
-            // container. The shim does not trust this process, and accepts only failure reports
-            // from it.
+            // After the message `Program`, the sender is a process that is visible in the
+            // container. The shim does not trust that process, and accepts only `Failed` from it.
             Some(InitReport::Terminal) if self.program.is_none() => self.use_terminal(descriptors),
             Some(InitReport::Program(pid)) if self.program.is_none() => self.program = Some(pid),
             Some(InitReport::Failed(failure)) => self.failure = Some(failure),

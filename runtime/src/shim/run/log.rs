@@ -70,8 +70,8 @@ impl ContainerLog {
         self.receiver.as_ref()?.waiting_for()
     }
 
-    /// Returns the time after which the shim must call [`Self::serve_receiver`], even if the socket
-    /// is not ready.
+    /// Returns the time until the shim must call [`Self::serve_receiver`], even if the socket is
+    /// not ready by then.
     pub(super) fn time_left(&self) -> Option<Duration> {
         self.receiver.as_ref()?.time_left()
     }

@@ -117,9 +117,9 @@ fn open_shared_memory(process: ProcessId) -> io::Result<OwnedFd> {
     opened.map_err(|e| io::Error::other(format!("open {SHARED_MEMORY} of the other container: {}", io::Error::from(e))))
 }
 
-/// Sets the resource limits and, if requested, the flag `no_new_privs`. With the option `init`,
-/// also clears the dumpable flag. This process then stays in the container, and the program must
-/// not be able to read its memory.
+/// Sets the resource limits and, if requested, the flag `no_new_privs`. If the container has the
+/// option `init`, also clears the dumpable flag. The reason is that this process then stays in the
+/// container, where the program must not read its memory.
 pub(super) fn set_limits(options: &ShimOptions) -> io::Result<()> {
     if options.has_init {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
@@ -152,8 +152,8 @@ pub(super) fn filter<'a>(config: &'a ShimConfig, defaults: &'a ShimDefaults) -> 
     }
 }
 
-/// Loads the system call filter. Two steps of the init process call this function. The earlier step
-/// loads only the default filter. The last step passes `is_last`, and loads only a custom filter.
+/// Loads the system call filter. The init process calls this function twice. The first call loads
+/// only the default filter. The second call has `is_last` set, and loads only a custom filter.
 pub(super) fn load_filter(config: &ShimConfig, defaults: &ShimDefaults, is_last: bool) -> io::Result<()> {
     match filter(config, defaults) {
         Some(program) if config.options().has_late_filter() == is_last => security::sys::load_filter(&program),

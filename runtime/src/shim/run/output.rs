@@ -17,8 +17,8 @@ const CLIENTS_MAX: usize = 100;
 /// The assumed size of a pipe in bytes, if the kernel does not report the size. *Source:* pipe(7).
 const PIPE_BYTES: usize = 64 * 1024;
 
-/// After the program has ended, the shim can enlarge a client's pipe up to this size in bytes. A
-/// client that does not read loses the output that does not fit into the pipe.
+/// Maximum size in bytes to which the shim enlarges a client's pipe after the program has ended. If
+/// the client does not read, any further output is lost for this client.
 const CLIENT_PIPE_MAX: usize = 16 << 20;
 
 /// Maximum number of reads from a terminal after the program has ended. The kernel stores at most
@@ -209,8 +209,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns a stream with one client, the program's end of the stream, and the client's end of
-    /// its pipe.
+    /// Creates a stream with one client. Returns the stream, the program's write end, and the
+    /// client's read end.
     fn stream() -> (OutputStream, File, File) {
         let ((source, program), (client, client_end)) = (output_pipe().unwrap(), pipe().unwrap());
         let mut stream = OutputStream::new(Some(source));

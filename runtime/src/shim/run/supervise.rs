@@ -209,8 +209,8 @@ impl Shim {
         let (length, descriptors) = received.unwrap_or_default();
         match InitReport::decode(&message[..length]) {
             Some(InitReport::Ready) => {
-                // The daemon reads the state file when it receives this message. The shim has
-                // already written the file in `run`.
+                // When the daemon receives `Created`, it reads the state file. `run` has already
+                // written that file.
                 self.phase = Phase::Created;
                 self.reply(0, &ShimReply::Created);
             }

@@ -42,8 +42,8 @@ impl WatchdogTimer {
         self.timer.as_fd()
     }
 
-    /// Returns the reason why the container must not be started. Returns `None` if the container
-    /// may start.
+    /// Returns an error message if the watchdog forbids the start of the container, otherwise
+    /// `None`.
     pub(super) fn start_error(&self) -> Option<String> {
         let is_fresh = self.config.watchdog.is_fresh(self.refreshed_at(), uptime());
         (!is_fresh).then(|| format!("start the container: {}", self.reason()))

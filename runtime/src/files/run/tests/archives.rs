@@ -8,7 +8,7 @@ use tar::EntryType;
 use super::*;
 
 #[test]
-fn stat_follows_a_link_with_a_trailing_slash() {
+fn trailing_slash_makes_stat_follow_a_link() {
     needs_root!();
     let container = Container::new();
     container.put("layer1/usr/lib/x", "12345").link("layer2/lib", "usr/lib").link("layer2/l2", "/lib/./x");
@@ -26,7 +26,7 @@ fn stat_follows_a_link_with_a_trailing_slash() {
 }
 
 #[test]
-fn links_of_an_image_do_not_lead_to_files_of_the_machine() {
+fn symlinks_cannot_lead_out_of_the_container() {
     needs_root!();
     let container = Container::new();
     let outside = container.path("secret");
@@ -40,7 +40,7 @@ fn links_of_an_image_do_not_lead_to_files_of_the_machine() {
 }
 
 #[test]
-fn archive_contains_the_merged_layers_and_the_volumes() {
+fn archive_includes_the_files_of_volumes() {
     needs_root!();
     let mut container = Container::new();
     container.put("layer1/d/hidden", "").put("layer1/d/a", "old").put("layer2/d/a", "new").put("layer1/d/z/f", "");
@@ -109,7 +109,7 @@ fn new_files_get_the_owner_from_the_write_options() {
 }
 
 #[test]
-fn replacing_a_directory_with_a_file_can_be_forbidden() {
+fn write_option_protects_directories_from_replacement() {
     needs_root!();
     let container = Container::new();
     container.put("layer1/dir/x", "").put("layer1/file", "");
@@ -207,7 +207,7 @@ fn decompression_does_not_run_programs_of_the_container() {
 }
 
 #[test]
-fn files_can_be_written_to_a_volatile_layer_several_times() {
+fn volatile_layer_accepts_repeated_writes() {
     needs_root!();
     let container = Container::new();
     container.put("home/upper/f", "1");

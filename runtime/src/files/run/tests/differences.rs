@@ -64,7 +64,7 @@ fn file_changes_are_listed_as_in_docker() {
 }
 
 #[test]
-fn layer_contains_the_changes_but_no_mount_points() {
+fn new_layer_contains_no_mount_points() {
     needs_root!();
     let container = changed_container();
     let mut archive = Vec::new();
@@ -98,7 +98,7 @@ fn layer_contains_the_changes_but_no_mount_points() {
 }
 
 #[test]
-fn layer_with_a_file_named_like_a_whiteout_is_refused() {
+fn file_with_the_whiteout_prefix_is_refused() {
     needs_root!();
     let container = Container::new();
     container.put("home/upper/a/.wh.b", "");
@@ -107,7 +107,7 @@ fn layer_with_a_file_named_like_a_whiteout_is_refused() {
 }
 
 #[test]
-fn layer_with_overlayfs_redirects_or_metacopies_is_refused() {
+fn overlayfs_references_to_lower_layers_are_refused() {
     needs_root!();
     for (file, attribute) in [("moved", "trusted.overlay.redirect"), ("moved/f", "trusted.overlay.metacopy")] {
         let container = Container::new();
@@ -119,7 +119,7 @@ fn layer_with_overlayfs_redirects_or_metacopies_is_refused() {
 }
 
 #[test]
-fn export_contains_no_volumes_and_no_files_of_the_base_layer() {
+fn export_contains_only_the_containers_own_files() {
     needs_root!();
     let mut container = Container::new();
     container.put("layer1/etc/os", "").put("layer1/bin/sh", "").put("home/upper/new", "").put("volume/v", "");
@@ -133,7 +133,7 @@ fn export_contains_no_volumes_and_no_files_of_the_base_layer() {
 }
 
 #[test]
-fn hard_linked_file_is_counted_once_in_the_size() {
+fn size_includes_a_hard_linked_file_only_once() {
     let container = Container::new();
     assert_eq!(container.files.size_bytes().unwrap(), 0);
     container.put("home/upper/a", &"x".repeat(1000)).put("home/upper/d/b", &"x".repeat(7));
@@ -144,7 +144,7 @@ fn hard_linked_file_is_counted_once_in_the_size() {
 }
 
 #[test]
-fn export_fails_if_its_receiver_fails() {
+fn output_error_stops_the_export() {
     needs_root!();
     struct Broken;
     impl Write for Broken {

@@ -54,7 +54,7 @@ fn copied_directory_is_identical_to_the_original() {
 }
 
 #[test]
-fn nothing_is_copied_if_the_image_does_not_have_the_directory() {
+fn missing_image_directory_is_not_copied() {
     needs_root!();
     let container = Container::new();
     container.put("layer1/file", "");

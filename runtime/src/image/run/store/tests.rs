@@ -104,7 +104,7 @@ fn image_import_accepts_every_compression_format() {
 
 /// Tools such as kaniko, ko, Nix and Buildpacks create archives with absolute paths.
 #[test]
-fn leading_slashes_in_the_paths_of_an_archive_are_removed() {
+fn leading_slashes_are_removed_from_archive_paths() {
     let fixture = Fixture::new();
     let tar = Tar::new().directory("/", 0o711).file("/hello", b"hi").directory("/usr/", 0o755);
     let tar = tar.file("/usr/a", b"a").hard_link("/usr/b", "/usr/a").link("/c", "/usr/b");
@@ -115,7 +115,7 @@ fn leading_slashes_in_the_paths_of_an_archive_are_removed() {
 }
 
 #[test]
-fn last_archive_member_with_a_given_name_wins() {
+fn later_archive_member_replaces_an_earlier_member() {
     let fixture = Fixture::new();
     let tar = Tar::new().file("a", b"1").file("./a", b"2").link("b", "/tmp").file("b", b"x").link("c", "a");
     let tar =
@@ -157,7 +157,7 @@ fn image_is_found_by_its_name_or_id() {
 }
 
 #[test]
-fn incomplete_files_are_removed_when_the_image_store_is_opened() {
+fn opening_the_image_store_removes_incomplete_files() {
     let mut fixture = Fixture::new();
     let image = fixture.import(&Tar::new().file("a", b"a").finish(), "web").unwrap();
     let images = fixture.directory.path().join("images");
@@ -206,7 +206,7 @@ fn hello_layer_has_the_digest_of_an_equivalent_tar_archive() {
 }
 
 #[test]
-fn error_for_a_missing_layer_contains_its_path() {
+fn path_of_a_missing_layer_appears_in_the_error() {
     let fixture = Fixture::new();
     let image = fixture.import(&Tar::new().file("a", b"a").finish(), "web").unwrap();
     fs::remove_dir_all(&image.layers[0]).unwrap();
@@ -257,7 +257,7 @@ fn image_import_converts_whiteouts_for_overlayfs() {
 }
 
 #[test]
-fn threads_can_import_the_same_layer_at_the_same_time() {
+fn concurrent_imports_store_a_layer_only_once() {
     let fixture = Fixture::new();
     let tar = Tar::new().file("a", &[1; 300_000]).finish();
     std::thread::scope(|scope| {

@@ -40,7 +40,7 @@ pub(super) struct VxlanDevice {
     name: String,
     pub(super) entries: Claims<EntryKey, Remote>,
     installed: Option<Installed>,
-    /// Whether the device is known not to exist.
+    /// True if this process knows that the kernel has no such device.
     is_absent: bool,
     status: PartStatus,
 }
@@ -189,8 +189,7 @@ fn placement(spec: &DeviceSpec, socket: &mut Socket) -> io::Result<Option<(u32, 
 fn create(spec: &DeviceSpec, socket: &mut Socket) -> io::Result<Link> {
     socket.request(&spec.create())?;
     let link = socket.get(&link::get(&spec.name), link::parse)?.ok_or(io::ErrorKind::NotFound)?;
-    // Ignore the error. The request fails on a kernel without IPv6, but such a kernel does not need
-    // the request.
+    // Ignore errors. On a kernel without IPv6, this request fails but is not needed.
     let _ = socket.request(&device::without_automatic_address(link.index));
     Ok(link)
 }
@@ -213,8 +212,8 @@ impl DeviceEntries<'_> {
         self.claims.get(&key)?.value(key, self.locate)
     }
 
-    /// Returns whether the notifications show that an entry may differ from its desired value. Our
-    /// own changes match the desired values, so they do not have this effect.
+    /// Returns whether an entry may differ from its desired value, according to the notifications.
+    /// The mesh's own changes do not count, because they set the desired values.
     fn is_suspect(&self, notices: &Notices) -> bool {
         let mut own = notices.entries.get(&self.index).into_iter().flatten();
         notices.is_incomplete || own.any(|entry| entry.value != self.wanted(entry.key))

@@ -29,7 +29,7 @@ use crate::network::net::{Socket, is_missing};
 /// through 127.0.0.1. The second setting makes the reverse path filter use the route for answers.
 const SETTINGS: [&str; 2] = ["route_localnet", "src_valid_mark"];
 
-/// The names under which two parts of the ingress appear in logs and reports.
+/// Names for two parts of the ingress. These names appear in log messages and reports.
 const ROUTES: &str = "ingress routes";
 const FORWARDING: &str = "ingress forwarding";
 

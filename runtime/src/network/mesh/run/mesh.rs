@@ -42,9 +42,9 @@ struct Shared {
 }
 
 impl Mesh {
-    /// Creates a mesh that changes nothing until [`Self::set_complete`]. `network` provides the
-    /// bridges, and the forwarding between interfaces. `key_file` will contain the private key of
-    /// this machine, and should be on a tmpfs.
+    /// Creates a mesh. The mesh changes nothing until [`Self::set_complete`] is called. `network`
+    /// provides the bridges, and the forwarding between interfaces. `key_file` will contain the
+    /// private key of this machine, and should be on a tmpfs.
     #[must_use]
     pub fn new(network: Arc<Network>, key_file: PathBuf) -> Self {
         let state = Mutex::new(MeshState::new(network, key_file));
@@ -130,13 +130,15 @@ impl Mesh {
         Ok(())
     }
 
-    /// If a port did not work on this machine after the last update, returns the reason.
+    /// Returns why an ingress port does not work on this machine, or `None` if the last update
+    /// found no problem.
     #[must_use]
     pub fn port_problem(&self, protocol: Protocol, published: u16) -> Option<String> {
         self.0.state.lock().ingress.problem((protocol, published)).cloned()
     }
 
-    /// If an overlay did not reach the peers after the last update, returns the reason.
+    /// Returns why an overlay does not reach the peers, or `None` if the last update found no
+    /// problem.
     #[must_use]
     pub fn overlay_problem(&self, network_id: &str) -> Option<String> {
         let state = self.0.state.lock();
@@ -181,7 +183,7 @@ impl Mesh {
         let attached = state.overlays.attach(id, network_ids.iter().cloned().collect(), open);
         attached.map_err(|source| MeshError::Netlink { source })?;
         if state.is_complete {
-            // Errors of other parts do not concern this container.
+            // Ignore the error. A problem with this container is checked below.
             let _ = state.update(Depth::Nothing);
         }
         let problem = state.overlays.client_problem(id).cloned();

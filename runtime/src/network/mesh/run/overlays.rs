@@ -28,7 +28,7 @@ const FLOWS_TIME_MAX: Duration = Duration::from_millis(50);
 /// One overlay.
 #[derive(Debug)]
 pub(super) struct OverlayState {
-    /// `None` if only endpoints or balancers were set so far.
+    /// The overlay's spec, or `None` if the caller has set only endpoints or balancers.
     pub(super) spec: Option<Overlay>,
     pub(super) device: VxlanDevice,
     /// The backends of each virtual address.

@@ -20,7 +20,8 @@ pub(super) struct PartStatus {
 }
 
 impl PartStatus {
-    /// Describes the part. Returns `None` for a part that should not exist and has no problem.
+    /// Returns the report for this part of the mesh. Returns `None` if the part is not needed and
+    /// has no problem.
     pub(super) fn report(&self, name: String, network_id: Option<&str>) -> Option<MeshPart> {
         let Tally { wanted, found, .. } = self.tally;
         let (network_id, problem) = (network_id.map(str::to_owned), self.problem.clone());
@@ -28,8 +29,8 @@ impl PartStatus {
     }
 }
 
-/// Selects which parts an update pass compares with the kernel, even if the kernel has reported no
-/// change.
+/// Selects the parts that an update pass always compares with the kernel, even without a change
+/// notification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Depth {
     Nothing,
@@ -49,7 +50,8 @@ pub(super) struct Pass<'a> {
 }
 
 impl Pass<'_> {
-    /// Stores the result of a part's update. Logs a problem only when it begins and when it ends.
+    /// Stores the result of a part's update. Writes a log message only when a problem appears,
+    /// changes or disappears.
     pub(super) fn finish(&mut self, part: &str, status: &mut PartStatus, result: Result<(), MeshError>) {
         let problem = result.as_ref().err().map(MeshError::sentence);
         match &problem {

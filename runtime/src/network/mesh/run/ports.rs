@@ -37,7 +37,7 @@ enum Held {
 #[derive(Debug, Default)]
 struct PortState {
     wanted: Option<IngressPort>,
-    /// The address that `ipv4` and `ipv6` were reserved for.
+    /// The address to which the reservations `ipv4` and `ipv6` apply.
     address: Option<IpAddr>,
     ipv4: Held,
     ipv6: Held,

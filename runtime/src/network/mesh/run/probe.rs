@@ -37,8 +37,8 @@ struct Search {
     failed: u32,
 }
 
-/// Measures the largest packet size that passes each path, and stores it in `passed_size`. All
-/// paths must have the same address family.
+/// For each path, measures the size of the largest packet that gets through. Stores this size in
+/// `passed_size`. All paths must have the same address family.
 pub(super) fn measure(paths: &mut [(PeerPath, SocketAddr)]) -> io::Result<()> {
     let Some((_, first)) = paths.first() else { return Ok(()) };
     let socket = EchoSocket::open(first.is_ipv4())?;
@@ -79,7 +79,8 @@ impl EchoSocket {
         Ok(Self { fd, is_ipv4 })
     }
 
-    /// Sends a test packet for each pair of target and size. Returns the pairs that were answered.
+    /// Sends one test packet for each pair (target, size) in `open`. Returns the pairs that got an
+    /// answer.
     fn ask(&self, mut open: BTreeSet<(SocketAddr, u32)>, wait: Duration) -> io::Result<BTreeSet<(SocketAddr, u32)>> {
         let mut answered = BTreeSet::new();
         let mut buffer = vec![0; 1 << 16];

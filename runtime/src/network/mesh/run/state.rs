@@ -139,7 +139,7 @@ impl MeshState {
         let depth = if self.checks.is_multiple_of(DEVICE_CHECKS) { Depth::Devices } else { Depth::Nothing };
         let is_retry = self.needs_retry && self.checks.is_multiple_of(RETRY_CHECKS);
         if self.is_changed || depth > Depth::Nothing || is_retry || !notices.is_empty() || self.is_suspect() {
-            // Each part logs its own problem.
+            // Ignore the error, because the failed part has already logged it.
             let _ = self.run_pass(&notices, depth);
         }
         self.overlays.delete_stale_flows();
@@ -272,10 +272,10 @@ impl MeshState {
         MeshReport { is_complete: self.is_complete, parts: parts.collect(), repairs, paths: Vec::new() }
     }
 
-    /// Returns the paths to test, each with the destination address for the test packets. A peer
-    /// may not answer unless it shares a port or an overlay with this machine. The list starts with
-    /// the next peer number after this machine's number, so each machine tests a different peer
-    /// first.
+    /// Returns the paths to test, each with the destination address for the test packets. Without
+    /// ingress ports, only peers that share an overlay with this machine are tested, because other
+    /// peers might not answer. The list begins after this machine's peer number, so each machine
+    /// tests a different peer first.
     pub(super) fn paths(&self) -> Vec<(PeerPath, SocketAddr)> {
         let sharing = |is_encrypted: bool| -> BTreeSet<u16> {
             let is_chosen = |spec: &Overlay| spec.is_encrypted || !is_encrypted;

@@ -48,7 +48,7 @@ pub(super) struct KernelTable {
 }
 
 impl KernelTable {
-    /// Describes a table in the network namespace of the calling threads.
+    /// Describes a table in the network namespace of the daemon.
     pub(super) fn new(family: TableFamily, name: String) -> Self {
         let (part, id) = (format!("table {} {name}", family.name()), TableId { family, name });
         Self {
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn unprotected_nftables_table_is_repaired_after_deletion() {
+    fn deleted_nftables_table_is_restored() {
         assert!(matches!(delete_from_outside(false), None | Some((true, 1))));
     }
 

@@ -56,7 +56,7 @@ pub(super) struct Tunnel {
     /// The peers that have changed since the last update, each with its previous key.
     changed: BTreeMap<u16, Option<PublicKey>>,
     running: Option<Running>,
-    /// Whether the device is known not to exist.
+    /// True if this process knows that the kernel has no such device.
     is_absent: bool,
     status: PartStatus,
 }

@@ -26,8 +26,9 @@ use super::super::sys;
 /// Time between two checks of the protocol's timers.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Time after which an unanswered handshake is repeated. This is shorter than the protocol's five
-/// seconds, because a new peer often learns our key a moment after our first handshake.
+/// Time after which an unanswered handshake is repeated. The protocol specifies five seconds. This
+/// value is shorter, because our first handshake often arrives just before a new peer knows our
+/// key.
 const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
 
 /// Maximum size of a packet in bytes.
@@ -188,7 +189,8 @@ impl Shared {
         }
     }
 
-    /// Starts a handshake if there is no session, but not more often than [`HANDSHAKE_RETRY`].
+    /// Starts a handshake if none has succeeded yet. At least [`HANDSHAKE_RETRY`] passes between
+    /// two attempts.
     fn greet(&self, session: &mut PeerSession, output: &mut [u8]) {
         let is_due = session.greeted.is_none_or(|time| time.elapsed() >= HANDSHAKE_RETRY);
         if is_due && session.protocol.time_since_last_handshake().is_none() {

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn new_virtual_address_needs_a_fixed_number_of_changes() {
+    fn cost_of_adding_a_virtual_address_is_constant() {
         let mut content = TableContent::default();
         set(&mut content, address(0), Some(&[address(1), address(2)]));
         content.take_changes();

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn change_that_is_undone_is_not_reported() {
+    fn reverted_change_is_not_reported() {
         let mut content = TableContent::default();
         content.include(Set::ClearVnis, vec![1], true);
         content.include(Set::ClearVnis, vec![1], false);
@@ -149,7 +149,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn list_contains_exactly_the_most_recently_written_values(lists in prop::collection::vec(prop::collection::vec(0_u8..6, 0..9), 1..5)) {
+        fn writing_a_list_replaces_all_old_values(lists in prop::collection::vec(prop::collection::vec(0_u8..6, 0..9), 1..5)) {
             let mut content = TableContent::default();
             for mut numbers in lists {
                 content.put_list(Set::PortBackends, b"web", values(numbers.clone()));

@@ -55,8 +55,8 @@ pub(crate) fn layout(device: &str, local: u16, mtu: u32) -> TableLayout {
     let zone = vec![
         from_peer().loopback(SOURCE).discard(),
         from_peer().loopback(DESTINATION).discard(),
-        // Test packets come from the peer itself, so the answers to these packets take the normal
-        // route.
+        // Test packets (ICMP echo) are not forwarded for a client. So they get no zone, and their
+        // answers take the normal route.
         from_peer().equal(PROTOCOL, &[ICMP]).equal(ICMP_TYPE, &[ECHO_REQUEST]).accept(),
         from_peer().load(&[SOURCE_HARDWARE]).map(Set::Zones).store(PacketField::Zone),
     ];
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_get_connections_only_without_a_local_backend() {
+    fn local_backends_are_preferred_over_peers() {
         let remote = IngressPort { peers: vec![(1, 2), (2, 1), (3, 0), (9, 5)], ..IngressPort::default() };
         assert_eq!(shares(&remote), [1, 2, 1]);
         assert_eq!(shares(&IngressPort { backends: vec!["172.29.0.7:80".parse().unwrap()], ..remote.clone() }), [7]);
@@ -214,13 +214,13 @@ mod tests {
     }
 
     #[test]
-    fn load_shares_of_peers_with_many_backends_are_rounded() {
+    fn large_load_shares_are_scaled_down() {
         let port = IngressPort { peers: vec![(1, 800), (2, 200), (3, 1)], ..IngressPort::default() };
         assert_eq!(shares(&port), [1, 2, 3, 1, 2, 1, 1, 1, 1, 1, 1]);
     }
 
     #[test]
-    fn moving_a_port_to_another_address_removes_the_old_entries() {
+    fn address_change_removes_the_old_entries_of_a_port() {
         let (id, mut content) = ((Protocol::Udp, 53), TableContent::default());
         let old = PortRules {
             address: Some(Ipv4Addr::UNSPECIFIED),

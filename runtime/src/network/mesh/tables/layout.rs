@@ -85,7 +85,7 @@ pub(crate) enum Set {
     Marks,
     /// Maps the packet mark of a peer to its hardware address.
     Hardware,
-    /// The pairs of a peer's own address and its ingress address.
+    /// Contains one pair for each peer: the peer's real address and the peer's ingress address.
     Returning,
     /// Maps a port to its chain. Contains the ports that are published on all addresses.
     AnyAddress,

@@ -152,7 +152,8 @@ impl MeshRule {
         }
     }
 
-    /// Matches if the comparison of the loaded value with these bytes is true.
+    /// Compares the loaded value with `bytes`, using the operator `how`. The rule continues only if
+    /// the result is true.
     pub(super) fn compare(self, how: Compare, bytes: &[u8]) -> Self {
         self.then("cmp", &numbers([(1, DATA), (2, how as u32)]).nest(3, &value(bytes)))
     }
@@ -185,7 +186,8 @@ impl MeshRule {
         self.equal(FAMILY, &[family(version)])
     }
 
-    /// Matches if the comparison of the destination address with `address` is true.
+    /// Compares the destination address with `address`, using the operator `how`. The rule
+    /// continues only if the result is true.
     pub(super) fn sent_to(self, how: Compare, address: IpAddr) -> Self {
         self.load(&[destination(IpVersion::of(address))]).compare(how, &octets(address))
     }

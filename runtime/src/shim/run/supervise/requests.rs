@@ -150,8 +150,8 @@ impl Shim {
             send_with(connection, &ShimReply::Done, &input);
         }
         if has_input && self.config.stdin == StdinMode::Once {
-            // Close the shim's copy of the write end, so that the program gets EOF when the client
-            // closes the client's copy.
+            // Close the shim's copy of the write end. The client then has the only copy, so the
+            // program gets EOF when the client closes it.
             self.input = None;
         }
     }

@@ -64,7 +64,7 @@ fn files_of_a_container_become_a_layer() {
 }
 
 #[test]
-fn committed_image_has_new_defaults_and_inherits_the_history() {
+fn committed_image_inherits_the_history() {
     let fixture = Fixture::new();
     let base = fixture.import(&Tar::new().file("a", b"1").finish(), "base").unwrap();
     let config = ImageConfig { cmd: vec!["sh".to_owned()], ..ImageConfig::default() };

@@ -43,7 +43,8 @@ fn copy(from: &Fixture, to: &Fixture, document: &Document) -> Option<Image> {
     })
 }
 
-/// Returns both ends of a connection. The second end has sent `bytes`, and sends nothing more.
+/// Returns both ends of a connection. A reader of the first end gets `bytes`, and then the end of
+/// the stream.
 fn connection_with(bytes: &[u8]) -> (UnixStream, UnixStream) {
     let (near, mut far) = UnixStream::pair().unwrap();
     far.write_all(bytes).unwrap();
@@ -52,7 +53,7 @@ fn connection_with(bytes: &[u8]) -> (UnixStream, UnixStream) {
 }
 
 #[test]
-fn copied_image_keeps_its_digest_and_can_be_copied_again() {
+fn copied_image_keeps_the_registry_digest() {
     let ([first, second, third], image) = ([(); 3].map(|()| Fixture::new()), native(&[b"one", b"two"]));
     let index = index(&image.manifest, &Platform::of_this_machine());
     assert!(copy(&first, &second, &index).is_none(), "the sender lacks the image");
@@ -78,7 +79,7 @@ fn receiver_asks_only_for_missing_layers() {
 }
 
 #[test]
-fn receiver_refuses_all_content_that_the_digest_does_not_name() {
+fn receiver_refuses_content_with_a_wrong_digest() {
     let (fixture, good, evil) = (Fixture::new(), native(&[b"good"]), native(&[b"evil"]));
     let listing = index(&good.manifest, &Platform::of_this_machine());
     let foreign = index(&good.manifest, &Platform::parse("linux/s390x").unwrap());
@@ -105,7 +106,7 @@ fn receiver_refuses_all_content_that_the_digest_does_not_name() {
 }
 
 #[test]
-fn sender_sends_no_layer_of_another_image_and_no_layer_twice() {
+fn sender_refuses_invalid_layer_requests() {
     let (fixture, image, private) = (Fixture::new(), native(&[b"one", b"two"]), native(&[b"private"]));
     fixture.pull(&image, "reg.io/web").unwrap();
     fixture.pull(&private, "reg.io/private").unwrap();

@@ -119,7 +119,7 @@ fn skipped_signature_is_reported_after_an_image_load() {
 }
 
 #[test]
-fn image_load_reports_skipped_images_of_other_platforms() {
+fn images_for_other_platforms_are_reported_as_skipped() {
     let fixture = Fixture::new();
     let (a, b) = (layer("a"), layer("b"));
     let mut layout = Layout::default();
@@ -149,7 +149,7 @@ fn loading_a_root_filesystem_suggests_the_import_command() {
 }
 
 #[test]
-fn old_docker_archive_is_loaded_with_its_image_names() {
+fn old_docker_archive_format_can_be_loaded() {
     let fixture = Fixture::new();
     let (a, b) = (layer("a"), layer("b"));
     let config = config(&[&a, &b]);
@@ -166,7 +166,7 @@ fn old_docker_archive_is_loaded_with_its_image_names() {
 }
 
 #[test]
-fn layer_stored_as_a_link_can_be_loaded() {
+fn layer_file_can_be_a_symbolic_link() {
     let fixture = Fixture::new();
     let a = layer("a");
     let config = config(&[&a, &a]);
@@ -275,7 +275,7 @@ fn tampered(tar: &[u8], blob: usize) -> Vec<u8> {
 }
 
 #[test]
-fn archive_that_lacks_a_listed_file_is_refused() {
+fn archive_with_a_missing_layer_is_refused() {
     let fixture = Fixture::new();
     let a = layer("a");
     let config = config(&[&a]);
@@ -325,7 +325,7 @@ fn damage_at_the_end_of_a_compressed_archive_is_detected() {
 }
 
 #[test]
-fn image_load_reports_only_the_names_in_the_archive() {
+fn result_of_a_load_omits_existing_image_names() {
     let fixture = Fixture::new();
     let a = layer("a");
     load(&fixture, &old_layout(json!(["old"]), &config(&[&a]), &[&a]).finish()).unwrap();

@@ -236,7 +236,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(CASES))]
 
     #[test]
-    fn damaged_root_filesystem_is_never_imported_partly(damages in proptest::collection::vec(damage(), 1..4), packed in 0..3) {
+    fn import_of_a_damaged_root_filesystem_is_atomic(damages in proptest::collection::vec(damage(), 1..4), packed in 0..3) {
         let fixture = Fixture::with(limits());
         let mut tar = layer();
         match packed {
@@ -249,7 +249,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_saved_image_is_never_loaded_partly(damages in proptest::collection::vec(damage(), 1..4), kind in 0..4) {
+    fn loading_a_damaged_archive_is_atomic(damages in proptest::collection::vec(damage(), 1..4), kind in 0..4) {
         let fixture = Fixture::with(limits());
         let layer = layer();
         let mut tar = match kind {
@@ -263,7 +263,7 @@ proptest! {
     }
 
     #[test]
-    fn saved_image_with_unexpected_json_is_never_loaded_partly(document in 0..5, at in 0..25_usize, with in odd_value()) {
+    fn loading_an_image_with_unexpected_json_is_atomic(document in 0..5, at in 0..25_usize, with in odd_value()) {
         let fixture = Fixture::with(limits());
         let layer = layer();
         let mut odd = config(&layer);
@@ -283,7 +283,7 @@ proptest! {
     }
 
     #[test]
-    fn pulled_image_with_unexpected_json_is_never_stored_partly(
+    fn pulling_an_image_with_unexpected_json_is_atomic(
         is_config in any::<bool>(), at in 0..25_usize, with in odd_value()
     ) {
         let fixture = Fixture::with(limits());

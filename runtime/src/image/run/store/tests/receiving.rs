@@ -57,7 +57,7 @@ pub(super) fn tar(content: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn received_image_keeps_its_manifest_and_compressed_layers() {
+fn pull_stores_the_original_blobs() {
     let mut fixture = Fixture::new();
     let remote = remote(&[tar(b"one"), tar(b"two")]);
     let (image, written) = fixture.pull(&remote, "reg.io/team/web:1").unwrap();
@@ -103,7 +103,7 @@ fn pull_by_digest_does_not_create_a_tag() {
 }
 
 #[test]
-fn corrupt_layer_is_refused_and_deleted() {
+fn corrupt_layer_is_not_stored() {
     let fixture = Fixture::new();
     let good = remote(&[tar(b"one")]);
     let incoming = fixture.receive(&good).unwrap();
@@ -123,7 +123,7 @@ fn corrupt_layer_is_refused_and_deleted() {
 /// An attacker could push an image whose configuration contains the digest of another image's
 /// layer. Without this check, a container of the attacker could read the files of that layer.
 #[test]
-fn image_cannot_claim_the_layer_of_another_image() {
+fn forged_configuration_gives_no_access_to_other_layers() {
     let fixture = Fixture::new();
     let secret = tar(b"secret");
     fixture.pull(&remote(std::slice::from_ref(&secret)), "secret").unwrap();

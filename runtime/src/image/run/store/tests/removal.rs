@@ -18,7 +18,7 @@ fn image(fixture: &Fixture, content: &[u8], name: &str) -> Image {
 }
 
 #[test]
-fn image_is_removed_with_its_last_name() {
+fn removing_the_last_name_removes_the_image() {
     let mut fixture = Fixture::new();
     let web = image(&fixture, b"web", "web");
     fixture.store.tag("web", "web:two").unwrap();
@@ -44,7 +44,7 @@ fn removal_of_an_image_does_not_delete_shared_layers() {
 }
 
 #[test]
-fn removal_by_id_needs_force_for_an_image_with_several_names() {
+fn removing_several_names_by_id_must_be_forced() {
     let fixture = Fixture::new();
     let id = image(&fixture, b"a", "web").id;
     fixture.store.tag("web", "web:two").unwrap();
@@ -97,7 +97,7 @@ fn forcibly_removed_image_stays_usable_for_a_stopped_container() {
 
 /// A container can be created while its image is being removed.
 #[test]
-fn pinning_an_image_aborts_its_concurrent_removal() {
+fn new_pin_aborts_the_removal_of_an_image() {
     let fixture = Fixture::new();
     let web = image(&fixture, b"a", "web");
     let removed = fixture.store.commit(&StagedContent::default(), |catalogue| {
@@ -110,7 +110,7 @@ fn pinning_an_image_aborts_its_concurrent_removal() {
 }
 
 #[test]
-fn prune_removes_unused_images_and_reports_their_size() {
+fn pruning_removes_unused_images() {
     let fixture = Fixture::new();
     image(&fixture, b"12345", "web");
     let new = image(&fixture, b"1", "web");
@@ -158,7 +158,7 @@ fn least_recently_used_image_is_removed_first() {
 }
 
 #[test]
-fn disk_usage_reports_shared_layers_separately() {
+fn shared_layers_are_reported_separately_in_the_disk_usage() {
     let fixture = Fixture::new();
     let base = image(&fixture, b"12345", "base");
     let new = crate::image::NewLayer { parent: base.id.clone(), name: "web".to_owned(), ..Default::default() };
@@ -174,7 +174,7 @@ fn disk_usage_reports_shared_layers_separately() {
 }
 
 #[test]
-fn extra_name_of_an_image_in_use_can_be_removed() {
+fn second_name_of_a_pinned_image_can_be_removed() {
     let fixture = Fixture::new();
     image(&fixture, b"a", "web");
     fixture.store.tag("web", "web:two").unwrap();
@@ -203,7 +203,7 @@ fn imported_image_takes_over_an_existing_name() {
 }
 
 #[test]
-fn id_prefix_that_matches_several_images_is_refused() {
+fn ambiguous_id_prefix_is_refused() {
     let fixture = Fixture::new();
     let mut seen = BTreeMap::new();
     let shared = (0_u32..2_000).find_map(|number| {

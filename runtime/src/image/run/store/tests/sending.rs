@@ -141,7 +141,7 @@ fn layer_is_compressed_once_for_all_pushes() {
 /// A pulled image and an imported image share a layer. After the removal of the pulled image, the
 /// store needs the compressed copy of this layer to send the imported image.
 #[test]
-fn shared_layer_can_be_sent_after_one_image_is_removed() {
+fn compressed_copy_of_a_shared_layer_survives_an_image_removal() {
     let fixture = Fixture::new();
     fixture.pull(&remote(&[tar(b"one")]), "reg.io/web").unwrap();
     let saved = fixture.save(&["reg.io/web"]).unwrap();
