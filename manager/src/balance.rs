@@ -80,8 +80,8 @@ pub fn unfinished(state: &State, service: &Service) -> usize {
     state.tasks_of(service.id).filter(|task| task.is_move && is_wanted(task)).filter(has_old_task).count()
 }
 
-/// Returns at most `limit` moves, the most important one first. A node gets tasks only if it became
-/// ready no later than `ready_by`.
+/// Returns at most `limit` moves, sorted by importance. Nodes that became ready after `ready_by`
+/// get no tasks.
 #[must_use]
 pub fn moves<'a>(state: &'a State, service: &'a Service, limit: usize, ready_by: Moment) -> Vec<Move<'a>> {
     let mut shares = shares(state, service, ready_by);

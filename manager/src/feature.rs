@@ -75,7 +75,7 @@ pub struct UnsupportedLevel {
     pub newest: FeatureLevel,
 }
 
-/// Two managers cannot work together, because one of them does not support the level of the other.
+/// Two managers cannot work together, because their feature levels are incompatible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IncompatibleLevels {
     /// This manager does not support the level of the cluster.
@@ -94,7 +94,8 @@ pub enum IncompatibleLevels {
     },
 }
 
-/// Checks whether a manager can work at `level` if the manager supports all levels up to `newest`.
+/// Checks that a manager supports the feature level `level`. `newest` is the highest level that the
+/// manager supports.
 ///
 /// # Errors
 /// If the manager does not support the level.

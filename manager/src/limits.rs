@@ -105,8 +105,8 @@ pub const TUNNEL_MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// makes one call after the other.
 pub const ANONYMOUS_STREAMS_MAX: u32 = 4;
 
-/// Number of calls that are answered without delay on each connection without a certificate. A
-/// machine that joins makes one call on each connection.
+/// On a connection without a certificate, the first `ANONYMOUS_CALLS_FREE` calls are answered
+/// without delay. A joining machine makes only one call on each connection.
 pub const ANONYMOUS_CALLS_FREE: usize = 4;
 
 /// Delay of each call after the first [`ANONYMOUS_CALLS_FREE`] on a connection without a
@@ -192,8 +192,8 @@ pub const NETWORK_REPORT_TIME_MAX: Duration = Duration::from_secs(30);
 /// task fails. With a higher limit, the user would wait longer for this error.
 pub const IMAGE_SOURCES_MAX: usize = 8;
 
-/// A search for an image reads at most this many tasks and this many nodes. Any node can start a
-/// search, so the cost of a search must not grow with the size of the cluster.
+/// Maximum number of tasks, and of nodes, that the leader reads when it searches for an image. Any
+/// node can start a search, so the cost must not grow with the size of the cluster.
 pub const IMAGE_SEARCH_MAX: usize = 2_000;
 
 // Limits on the streams of agents and managers.
@@ -239,9 +239,9 @@ pub const KIB_PRICE: Duration = Duration::from_micros(500);
 /// starts a few hundred containers a second, and reports each of them up to five times.
 pub const TASK_PRICE: Duration = Duration::from_micros(100);
 
-/// Additional cost of a `Hello` message, a changed description or changed credentials. For each of
-/// these messages, the leader writes a separate Raft log entry or checks everything on the node. An
-/// agent describes its machine once a minute, and whenever it has a problem.
+/// Additional cost of a `Hello` message, a changed description or changed credentials. These
+/// messages are expensive: the leader writes a Raft log entry or checks all tasks of the node. An
+/// agent sends its description once a minute, and whenever it has a problem.
 pub const ENTRY_PRICE: Duration = Duration::from_millis(500);
 
 /// Additional cost of a message that the leader partly rejects. The leader logs a line for each
@@ -321,6 +321,5 @@ pub const LOGIN_BYTES_MAX: usize = 16 << 10;
 /// token that never expires.
 pub const TOKEN_LIFE_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 
-/// Highest limit for the number of times that a join token can be used: one million. No cluster has
-/// more nodes.
+/// Highest usage limit that a join token can have: one million. No cluster has that many nodes.
 pub const TOKEN_USES_MAX: u32 = 1_000_000;

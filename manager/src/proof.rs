@@ -23,13 +23,12 @@ const SUBJECT: &str = "skep-epoch";
 pub enum Claim {
     /// The cluster's epoch is the epoch in this manager's state.
     ClusterEpoch,
-    /// The cluster's epoch is the epoch in this manager's state. Also, the given node has the state
-    /// of the cluster.
+    /// Like [`Claim::ClusterEpoch`], and the given node has the state of the cluster.
     Holder(NodeId),
     /// The given node was removed from the cluster.
     Removed(NodeId),
-    /// The cluster's epoch is the epoch in this manager's state. Also, the manager with the given
-    /// node id and Raft id was removed from the Raft group.
+    /// Like [`Claim::ClusterEpoch`], and the manager with the given node id and Raft id was removed
+    /// from the Raft group.
     RemovedManager(NodeId, u64),
 }
 

@@ -39,8 +39,8 @@ impl From<CallerError> for Status {
             | CallerError::NotAManager { .. } => Code::PermissionDenied,
         };
         match error {
-            // Clients must be able to recognize this error. After a manager was demoted, its users
-            // get this error until the manager learns of its new role.
+            // Mark this error so that clients can recognize it. Users of a demoted manager get the
+            // error until that manager learns of its new role.
             CallerError::NotAManager { .. } => Reason::NotAManager.add_to(status(code, &error)),
             _ => status(code, &error),
         }

@@ -49,9 +49,8 @@ pub fn seed() -> Seed {
     Seed::new(uuid::Uuid::new_v4().as_u128())
 }
 
-/// The clock of a planning loop. This clock follows the wall clock, but never goes back. If it
-/// could go back by an hour, all planned work would be an hour late, including the regular check of
-/// the whole state.
+/// The clock of a planning loop. It follows the wall clock, but never goes back. Otherwise, setting
+/// the wall clock back by an hour would delay all planned work by an hour.
 #[derive(Debug)]
 pub struct SteadyClock {
     started: Instant,

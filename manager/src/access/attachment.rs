@@ -26,7 +26,8 @@ impl AttachmentRate {
     /// If the node has made too many calls.
     pub fn admit(&mut self, node: NodeId, now: Moment) -> Result<(), AccessError> {
         if !self.clear_at.contains_key(&node) {
-            // A counter that is zero needs no entry. So removed nodes do not stay in the table.
+            // Remove the entries that no longer limit a node. Otherwise removed nodes would stay in
+            // the table.
             self.clear_at.retain(|_, clear_at| *clear_at > now);
         }
         let clear_at = self.clear_at.entry(node).or_default();

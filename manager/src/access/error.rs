@@ -67,7 +67,7 @@ pub enum AccessError {
     /// Too many images are being copied, or the node has asked too often.
     #[error("copy the image: there are too many copies just now; try again in a few seconds")]
     TooManyCopies,
-    /// One end of a tunnel has disconnected before the end of its data, or this manager stops.
+    /// One end of a tunnel disconnected before all data was sent, or this manager is stopping.
     #[error("keep the tunnel open: it broke before all data had arrived")]
     Broken,
     /// A node has accepted the request for its network report, but has not sent a valid one.

@@ -64,12 +64,12 @@ pub fn sources(state: &State, task: &Task, digest: &str) -> Vec<NodeId> {
     users.into_iter().take(USERS_MAX).chain(others).filter(|id| seen.insert(*id)).take(IMAGE_SOURCES_MAX).collect()
 }
 
-/// Limits the copies that run at the same time, and how often each node asks.
+/// Limits how many images are copied at the same time, and how often a node may ask for an image.
 #[derive(Debug, Default)]
 pub struct CopyLimits {
-    /// The receiver of each running copy.
+    /// The receiving node of each running image transfer.
     running: Vec<NodeId>,
-    /// The time at which the cost counter of each node is zero again.
+    /// For each node, the time at which its recent calls no longer count against the rate limit.
     clear_at: BTreeMap<NodeId, Moment>,
 }
 
@@ -88,7 +88,7 @@ impl CopyLimits {
         Ok(())
     }
 
-    /// Counts a copy to a node, until [`Self::end`] is called.
+    /// Records that `node` is receiving an image, until [`Self::end`] is called.
     ///
     /// # Errors
     /// If this node or all nodes together receive too many images.
@@ -101,7 +101,7 @@ impl CopyLimits {
         Ok(())
     }
 
-    /// Ends one copy to a node.
+    /// Records that one image transfer to `node` has ended.
     pub fn end(&mut self, node: NodeId) {
         if let Some(position) = self.running.iter().position(|other| *other == node) {
             self.running.swap_remove(position);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn node_may_get_only_the_image_of_its_own_living_task() {
+    fn node_gets_images_only_for_its_own_active_tasks() {
         let (mut world, [task, ..]) = world();
         let ask = |world: &World, node, digest: &str| {
             let image = pb::TaskImage { task: task.to_bytes(), digest: digest.to_owned() };
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn one_node_cannot_use_up_the_copies_of_other_nodes() {
+    fn image_copies_are_limited_for_each_node() {
         let mut limits = CopyLimits::default();
         let begun = |limits: &mut CopyLimits, node| (0..9).filter(|_| limits.begin(node_id(node)).is_ok()).count();
         assert_eq!(begun(&mut limits, 1), IMAGE_COPIES_PER_NODE_MAX);

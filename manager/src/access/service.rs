@@ -81,7 +81,8 @@ struct Listener {
 }
 
 impl Listener {
-    /// Adds the node to the table. This drops the sender of its previous stream, which then ends.
+    /// Adds the node to the table. If the node already has a stream of offers, that older stream
+    /// ends.
     fn new(table: &Arc<Mutex<TunnelTable>>, node: NodeId) -> Self {
         let (sender, offers) = mpsc::channel(TUNNELS_MAX);
         table.lock().listeners.insert(node, sender);
@@ -103,7 +104,8 @@ impl Drop for Listener {
     fn drop(&mut self) {
         self.offers.close();
         let mut table = self.table.lock();
-        // An open sender belongs to a newer stream of the node.
+        // If the sender in the table is still open, it belongs to a newer stream of the node and
+        // must stay.
         if table.listeners.get(&self.node).is_some_and(mpsc::Sender::is_closed) {
             table.listeners.remove(&self.node);
         }
@@ -212,7 +214,7 @@ where
     relaying.boxed()
 }
 
-/// Reads the report that a node sends through a tunnel. Returns `None` if it is incomplete,
+/// Reads the report that a node sends through a tunnel. Returns `None` if the report is incomplete,
 /// malformed or too large.
 async fn read_report(mut parts: Replies<pb::TunnelPart>) -> Option<pb::NetworkReport> {
     let mut bytes = Vec::new();
@@ -373,7 +375,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tunnel_ends_with_an_error_unless_all_data_has_arrived() {
+    async fn tunnel_with_incomplete_data_ends_with_an_error() {
         let stop = CancellationToken::new();
         let successes = |parts: Vec<Result<pb::TunnelPart, Status>>| {
             relayed(stream::iter(parts), &stop).map(|part| part.is_ok()).collect::<Vec<_>>()

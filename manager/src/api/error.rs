@@ -148,7 +148,7 @@ pub enum ApiError {
     /// The request for an additional join token contains no limit.
     #[error("make another join token: the standard one already has no limits; use --expires or --uses")]
     TokenUnlimited,
-    /// The cluster already has too many valid join tokens that have limits.
+    /// The cluster already has too many valid join tokens with a time limit or a usage limit.
     #[error(
         "make another join token: {count} with limits are still valid; wait until some expire, or replace all of them \
          with --rotate"

@@ -123,8 +123,8 @@ pub fn history(service: &Service) -> Vec<pb::SpecRecord> {
     specs
 }
 
-/// Returns what the restart policy does next with the slot of this task. There is a result in two
-/// cases only: the task waits for its restart delay, or its slot has reached the restart limit.
+/// Returns a message if the task is waiting for its restart delay, or if the task's slot has
+/// reached the restart limit.
 #[must_use]
 pub fn next_step(state: &State, task: &Task, now: Moment) -> Option<String> {
     if task.desired == DesiredState::Ready && !task.status.state.is_terminal() {

@@ -87,7 +87,7 @@ impl TokenOptions {
     }
 }
 
-/// Finds the join token that contains `secret`. Returns `None` if that token was replaced.
+/// Looks up a join token by its secret. Returns `None` if the token was replaced.
 #[must_use]
 pub fn with_secret(cluster: &Cluster, secret: TokenSecret) -> Option<String> {
     let granted = cluster.grants.iter().filter(|grant| !grant.is_rotated).map(|grant| &grant.token);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn standard_join_token_can_be_limited_by_time_and_usage_count() {
+    fn standard_join_token_can_have_limits() {
         let mut cluster = cluster();
         options(1_000, 2).unwrap().rotate(&mut cluster, TokenSecret::new(13), NOW).unwrap();
         let grant = cluster.grants.iter().find(|grant| grant.token == cluster.worker_token).unwrap();

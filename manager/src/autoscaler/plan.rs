@@ -32,11 +32,11 @@ pub struct Autoscaler {
 /// A series of recent rounds that all need a change in the same direction.
 #[derive(Debug)]
 struct Trend {
-    /// The spec version and the number of replicas during these rounds.
+    /// The service's spec version and replica count during the trend.
     basis: (u64, u32),
     rounds: u32,
-    /// Each of these rounds needed some number of replicas. This is the number that is closest to
-    /// the current number.
+    /// The most cautious result of all rounds in the trend: the replica count that is closest to
+    /// the current count.
     need: ReplicaNeed,
 }
 

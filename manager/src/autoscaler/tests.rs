@@ -93,7 +93,7 @@ fn serving(millis: u64) -> pb::TaskUsage {
 
 /// Weakness O18.
 #[test]
-fn autoscaler_scales_up_quickly_and_down_slowly() {
+fn scaling_up_is_faster_than_scaling_down() {
     let mut scaled = ScaledWorld::with_metric(2);
     assert_eq!([50, 20, 50, 50, 50].map(|load| scaled.round_with_load(load)), [2, 2, 2, 5, 5]);
     let event = scaled.world.service(scaled.service).last_scale.clone().unwrap();

@@ -15,7 +15,7 @@ pub enum CaError {
     /// The text is not a join token.
     #[error(transparent)]
     Token(#[from] TokenError),
-    /// The token has the correct format, but belongs to another root certificate.
+    /// The join token has the correct format, but belongs to a swarm with another root certificate.
     #[error(
         "join: the token is for another swarm; check the address, or get the token of this swarm with `swarm join-token`"
     )]

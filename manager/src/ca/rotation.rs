@@ -56,7 +56,7 @@ pub struct RotationPlan {
     pub wake_at: Option<Moment>,
 }
 
-/// The digests that a node reports when it has finished the rotation.
+/// After the rotation, a node must report these digests of root certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RotationGoal {
     /// Digest of the new root.
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn root_rotation_waits_for_down_nodes_that_are_not_abandoned() {
+    fn root_rotation_waits_for_a_down_node() {
         let down = RotationNode { is_down: true, ..node(2) };
         let waiting = plan(&[certified(1), down], &BTreeMap::new(), NOW);
         assert_eq!((waiting.is_done, waiting.progress.waiting), (false, vec![(NodeId::new(2), true)]));

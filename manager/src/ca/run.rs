@@ -117,9 +117,8 @@ pub fn renew_own_certificate(state: &State, identity: &NodeIdentity) -> Result<O
     Ok(Some(NodeIdentity { certificate, ..identity.clone() }))
 }
 
-/// Returns whether less than a tenth of the certificate's lifetime is left. A manager that can
-/// reach other managers renews its certificate earlier, at the latest after four fifths of its
-/// lifetime.
+/// Returns whether less than 10% of the certificate's lifetime is left. This happens only if the
+/// normal renewal has failed, because that renewal starts when at least 20% is left.
 fn expires_soon(certificate: &str, now: Moment) -> bool {
     let der = CertificateDer::from_pem_slice(certificate.as_bytes()).ok();
     let Some((from, until)) = der.and_then(|der| validity(&der)) else { return false };

@@ -43,9 +43,8 @@ pub fn check_token(cluster: &Cluster, token: &str, now: Moment) -> Result<Accept
     Ok(accepted)
 }
 
-/// Allows a limited token to be used once more, because a machine joined with the token but never
-/// connected. Returns the changed cluster, or `None` if the token has no limit on the number of
-/// uses.
+/// Gives one use back to a join token. This is needed if a machine joined with the token but never
+/// connected. Returns the changed cluster, or `None` if the token has no usage limit.
 #[must_use]
 pub fn return_use(cluster: &Cluster, token: &str, role: NodeRole) -> Option<Cluster> {
     let token: JoinToken = token.parse().ok()?;
@@ -135,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn expired_or_used_up_join_token_is_refused() {
+    fn limits_of_a_join_token_are_enforced() {
         let (mut cluster, digest) = cluster();
         let grant = |secret, role| Grant {
             token: token(digest, secret),

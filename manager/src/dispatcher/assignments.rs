@@ -23,7 +23,7 @@ pub struct SentAssignments {
     tasks: BTreeMap<TaskId, DesiredState>,
     /// Tasks that have ended, and whose logs the agent must keep.
     kept: BTreeSet<TaskId>,
-    /// Tasks that ended according to the agent's reports in this session.
+    /// Tasks that the agent has reported as ended in this session.
     ended: BTreeSet<TaskId>,
     /// Specs that were sent, by service and spec version.
     templates: BTreeSet<(ServiceId, u64)>,

@@ -58,8 +58,8 @@ pub struct Batch {
     writes: Vec<PendingWrite>,
     items: usize,
     bytes: usize,
-    /// Number of writes in the next proposal. It is set if the last proposal was too large for the
-    /// Raft log. `None` means all writes.
+    /// Limits the number of writes in the next proposal, after a proposal was too large for the
+    /// Raft log. `None` means no limit.
     part: Option<usize>,
 }
 
@@ -169,8 +169,8 @@ impl Batch {
         outcome
     }
 
-    /// Removes the task reports, because the agents send them again in their next sessions if
-    /// necessary. Keeps the node statuses, because no agent would send these again.
+    /// Removes the task reports from the batch, because the agents repeat them in their next
+    /// sessions. Keeps the node statuses, because these are never repeated.
     fn forget_reports(&mut self) {
         self.writes.retain(|write| matches!(write, PendingWrite::Node { .. }));
         self.part = None;

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use skep_proto::model::Moment;
 
-/// If a check of the nodes is delayed by more than this, it must not mark silent nodes as down.
-/// Such a delay means that this process was suspended or got no CPU time. Agents may then have
-/// dropped their connections and may be reconnecting now. So every node gets a new grace period.
+/// Maximum delay of a check for silent nodes. A longer delay means that this process was suspended
+/// or got no CPU time. Agents may be reconnecting after such a delay. So the check marks no node as
+/// down, and every node gets a new grace period.
 const STALL: Duration = Duration::from_millis(1_000);
 
 /// The delay of a check of the nodes.

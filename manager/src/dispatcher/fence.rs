@@ -25,8 +25,8 @@ use crate::store::{ObservedStatus, State};
 /// written again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Stores two times for each silent node: the time of the node's last message, and the next time at
-/// which one of its tasks counts as stopped.
+/// Timers for silent nodes. For each node, `heard` is the time of its last message, and `due` is
+/// the time of the next check of its tasks.
 #[derive(Clone, Debug, Default)]
 pub struct FenceTimers {
     heard: BTreeMap<NodeId, Moment>,
@@ -75,7 +75,7 @@ impl FenceTimers {
         let Some(&heard) = self.heard.get(&node) else { return Vec::new() };
         let is_down = state.node(node).is_some_and(|node| node.status.state == NodeState::Down);
         let (over, open): (Vec<_>, Vec<_>) = fenced_tasks(state, node).partition(|(_, fence)| heard + *fence <= now);
-        // Check again later that the statuses from this call have reached the state.
+        // Check again later, in case the returned statuses are not committed.
         let again = (!over.is_empty()).then_some(now + RETRY_AFTER);
         match open.iter().map(|(_, fence)| heard + *fence).chain(again).min() {
             Some(next) => self.due.insert(node, next),

@@ -15,8 +15,8 @@ use super::clock_lag::ClockLag;
 /// A node is marked down after this many heartbeat periods without a message. So two heartbeats may
 /// be lost or late.
 const GRACE_PERIODS: u32 = 3;
-/// The leader checks for silence a little before the grace period ends, so that there is time to
-/// commit the new node state. The check is early by the heartbeat period divided by this number.
+/// The leader checks a silent node `period / EARLY_CHECK_DIVISOR` before the node's grace period
+/// ends. This leaves time to commit the new node state.
 const EARLY_CHECK_DIVISOR: u32 = 10;
 /// Maximum number of heartbeats per second from all nodes together. A heartbeat and its answer take
 /// about 130 microseconds on a busy machine, so this many heartbeats use an eighth of a CPU core.
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_get_a_new_grace_period_after_the_leader_was_suspended() {
+    fn pause_of_the_leader_restarts_all_grace_periods() {
         let mut deadlines = Deadlines::default();
         deadlines.set(NodeId::new(1), Moment(3_000));
         let suspended = ClockLag::measured(Moment(3_000), Moment(60_000), Moment(60_001));

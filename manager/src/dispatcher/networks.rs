@@ -88,7 +88,8 @@ impl SentNetworks {
     }
 }
 
-/// Adds the changes of one network since `seen`, or the whole network.
+/// Adds the changes of one network after the journal position `seen`. If these changes are not
+/// known, adds the whole network.
 fn add_network(state: &State, id: ObjectId, seen: Option<u64>, changes: &mut Vec<Change>) {
     let describe = |member| match member {
         NetworkMember::Service(service) => Change::Service(network_service(state, id, service)),

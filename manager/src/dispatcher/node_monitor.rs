@@ -94,7 +94,8 @@ pub struct NodeMonitor {
     /// For each node without a session, the last node state that the monitor has written. This
     /// write may not be committed yet.
     written_states: BTreeMap<NodeId, NodeState>,
-    /// For each node without a session, the time since which the node has certainly been silent.
+    /// For each node without a session, the time of its last message. If that time is not known
+    /// exactly, the value is later, never earlier.
     heard: BTreeMap<NodeId, Moment>,
     fence: FenceTimers,
 }
@@ -459,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_of_a_disconnected_node_begins_with_its_last_message() {
+    fn grace_period_begins_at_the_last_message() {
         let (mut world, mut monitor) = two_nodes();
         for node in [1, 2] {
             let (node, address) = (node_id(node), String::new());
@@ -535,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn late_tasks_on_a_down_node_are_reported_as_stopped() {
+    fn new_tasks_on_a_down_node_are_reported_as_stopped() {
         let (mut world, mut monitor, fence) = nodes_with_fenced_tasks();
         let silent = world.now;
         world.now = monitor.wake_at().unwrap();

@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::allowance::Allowance;
 
-/// Value of [`SessionHandle::last_heard_ms`] while the session does not read from its node. The
-/// node's silence does not count then.
+/// Value of [`SessionHandle::last_heard_ms`] while the session has paused reading. The node is not
+/// considered silent during this pause.
 const NOT_READING: u64 = u64::MAX;
 
 /// The handle through which the leader's loops communicate with a session.

@@ -179,8 +179,8 @@ impl MonitorLoop {
         }
     }
 
-    /// Reads all waiting messages, and then marks silent nodes as down. If a session ends during
-    /// the reading, the event about its end contains the time of the node's last message.
+    /// Reads all waiting messages, and then marks silent nodes as down. A session can end in the
+    /// meantime, so the waiting session events are handled before the check.
     async fn check_silence(
         &mut self,
         due: Moment,

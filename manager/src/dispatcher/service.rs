@@ -55,7 +55,7 @@ pub struct Dispatcher {
     pub(super) channels: watch::Sender<Option<TermChannels>>,
     own: u64,
     leader: watch::Receiver<Option<u64>>,
-    /// The leader before this term.
+    /// The previous leader, if known.
     pub(super) before: Option<Predecessor>,
 }
 

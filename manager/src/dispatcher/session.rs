@@ -202,7 +202,7 @@ impl Session {
     /// Returns the acknowledgement of a report whose statuses are committed.
     pub fn acknowledge_report(&mut self, seq: u64) -> pb::ManagerMessage {
         self.stored_seq = self.stored_seq.max(seq);
-        // Later reports that had nothing to commit are acknowledged together with this report.
+        // Also acknowledge later reports if they contained nothing that must be committed.
         let upto = if self.stored_seq == self.storing_seq { self.newest_seq } else { seq };
         self.ack(upto)
     }

@@ -92,7 +92,7 @@ impl SessionQueue {
         }
     }
 
-    /// Returns whether all messages were sent. The caller must not request new messages earlier.
+    /// Returns whether all messages were sent. Only then may the caller request new messages.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.outgoing.is_empty()
@@ -131,7 +131,8 @@ impl SessionQueue {
         self.usage_round = Some(0);
     }
 
-    /// Asks the agent to measure its tasks, once in each round.
+    /// Asks the agent to measure the load of its tasks. Sends at most one request in each
+    /// autoscaler round.
     pub fn request_usage(&mut self, round: &UsageRound) {
         let Some((number, request)) = round.request(self.node) else { return };
         if self.usage_round.is_some_and(|sent| sent != number) {

@@ -24,7 +24,8 @@ const CALLS_MAX: usize = 512;
 /// Maximum number of connections to the leader. If all of them are full, further calls are refused.
 /// Normal use needs far fewer connections.
 const CONNECTIONS_MAX: usize = 8;
-/// Maximum number of bytes of an answer that this manager buffers if the caller does not read them.
+/// If a caller does not read its answer, this manager buffers at most this many bytes of the
+/// answer.
 const CALL_WINDOW: u32 = 128 << 10;
 /// Flow control window of a connection. It is as large as the windows of all calls together, so a
 /// caller that does not read its answer cannot block other calls.
@@ -90,8 +91,9 @@ impl LeaderConnections {
         self.stale.store(true, Ordering::Relaxed);
     }
 
-    /// Returns a connection that can take another call. If a different call is already opening a
-    /// connection, waits for that attempt and uses its result, even if the result is an error.
+    /// Returns a connection that can take another call. If a connection is currently being opened,
+    /// waits for that connection instead of opening a second one. If the opening fails, returns its
+    /// error.
     ///
     /// # Errors
     /// If the leader cannot be reached, or if all connections are full.

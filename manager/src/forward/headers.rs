@@ -72,7 +72,7 @@ impl RequestOrigin {
     /// Returns the caller header for the leader.
     ///
     /// # Panics
-    /// Never: ids, roles and addresses are plain ASCII.
+    /// This cannot happen, because ids, roles and addresses are plain ASCII.
     #[must_use]
     pub fn header(&self) -> HeaderValue {
         let who = match self.caller {
@@ -121,9 +121,8 @@ fn parse_identity(words: &[&str]) -> Option<CertifiedNode> {
     })
 }
 
-/// Checks whether the called manager declined the call because that manager is not the leader. If
-/// so, returns the Raft id of the leader, or 0 if the leader is unknown. Returns `None` for any
-/// other answer.
+/// Reads the [`NOT_LEADING`] header of an answer. Returns the Raft id of the leader, or 0 if the
+/// leader is unknown. Returns `None` if the answer has no such header.
 #[must_use]
 pub fn declined(headers: &HeaderMap) -> Option<u64> {
     let value = headers.get(&NOT_LEADING)?;

@@ -85,9 +85,9 @@ pub fn is_small(path: &str) -> bool {
     [ca_server::SERVICE_NAME, membership_server::SERVICE_NAME].contains(&parts(path).0)
 }
 
-/// Refuses a call if this caller may never make it, in any cluster state. The check needs neither
-/// the leader nor the body of the request, so it is cheap. Every service still checks its callers
-/// against the state.
+/// Refuses a call if the caller's certificate does not permit the call. This check is cheap,
+/// because it needs neither the leader nor the request body. Each service later also checks the
+/// caller against the cluster state.
 ///
 /// # Errors
 /// If the call needs a valid certificate and the caller has none, or if a worker makes a call that

@@ -50,10 +50,9 @@ impl QuorumStatus {
         }
     }
 
-    /// Records which managers have missed a root rotation. They were disconnected during the
-    /// rotation and still use the old root certificate. Such a manager is reachable, but the
-    /// certificate check fails in both directions. `trust_mismatch` says whether this manager has
-    /// missed the rotation. `behind` has the Raft ids of the other managers that have missed it.
+    /// Records which managers have missed a root rotation and still use the old root certificate.
+    /// Such a manager is reachable, but its TLS handshakes fail. `trust_mismatch` is true if this
+    /// manager has missed the rotation. `behind` has the Raft ids of other such managers.
     #[must_use]
     pub fn trust_mismatch(self, trust_mismatch: bool, behind: &BTreeSet<u64>) -> Self {
         let (behind, silent) = self.silent.into_iter().partition::<Vec<_>, _>(|(id, _)| behind.contains(id));

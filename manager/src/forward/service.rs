@@ -181,8 +181,7 @@ impl Forwarder {
         Ok(serve(services, request).await)
     }
 
-    /// Reads a small request completely. An unfinished request reaches neither a service nor the
-    /// leader.
+    /// Reads the whole body of a small request. The request is passed on only after it is complete.
     async fn collect(&self, caller: Caller, body: Body) -> Result<Body, ForwardError> {
         // The per-node limit does not apply to managers, because they forward the requests of many
         // nodes. But the limit applies to a manager whose certificate has expired, because such a

@@ -16,8 +16,8 @@ use crate::store::Store;
 use crate::sys::Consensus;
 use crate::{allocator, api, ca, membership, orchestrator, scheduler};
 
-/// Delay before the loops start again after they have ended. Within this time, this manager learns
-/// whether it has lost leadership.
+/// Delay before the loops are restarted. If this manager has lost leadership, it learns of the loss
+/// during this delay.
 const RESTART_DELAY: Duration = Duration::from_millis(50);
 
 /// Number of times that the leader waits [`END_WAIT`] for its loops to end. Normally they end

@@ -158,8 +158,7 @@ fn demoted_leader_transfers_leadership_despite_any_interruption() {
         .run(TestBed::has_handed_over);
 }
 
-/// Simulates the managers of an earlier epoch. Their reply contains the same epoch as the request,
-/// as if they had accepted that epoch.
+/// Simulates the managers of an earlier epoch. They accept every epoch that the leader announces.
 struct Former(TestBed);
 
 #[async_trait]

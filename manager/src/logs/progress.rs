@@ -7,7 +7,7 @@ use skep_proto::pb;
 
 use crate::store::State;
 
-/// The request of one reader, and the lines that the reader has already received.
+/// Stores which logs one reader wants, and which lines the reader has already received.
 #[derive(Clone, Debug, Default)]
 pub struct ReadProgress {
     /// The reader wants the logs of all tasks of these services.
@@ -16,7 +16,7 @@ pub struct ReadProgress {
     pub tasks: Vec<TaskId>,
     /// Options of the reader's request.
     options: pb::LogOptions,
-    /// Tasks that have a subscription now, or had one that ended without a failure.
+    /// Tasks whose subscription is open or has ended successfully.
     subscribed: BTreeSet<TaskId>,
     /// Tasks whose lines cannot be read at the moment.
     missing: BTreeSet<TaskId>,
@@ -34,11 +34,10 @@ pub struct ReadProgress {
 struct ReadPosition {
     /// Time of the last line that the reader got.
     at: u64,
-    /// Number of lines with exactly this time that the reader got.
+    /// Number of received lines whose timestamp equals `at`.
     lines: usize,
-    /// Set while the task's log is read again after a failure. The reader already has all lines
-    /// before [`ReadPosition::at`], and this many lines with exactly that timestamp. These lines
-    /// are skipped.
+    /// Number of lines with the timestamp [`ReadPosition::at`] that must still be skipped, because
+    /// the reader already has them. Set only while the task's log is read again after a failure.
     skip: Option<usize>,
 }
 
@@ -67,7 +66,7 @@ pub struct NextSubscriptions {
 enum SubscriptionKind {
     /// The task existed when the reader started.
     Initial,
-    /// The task was created later, so all of its lines are new.
+    /// The task was created after the reader had started, so the reader wants all lines.
     NewTask,
     /// A previous subscription has failed.
     Resumed,
@@ -322,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_log_continues_without_lost_or_repeated_lines() {
+    fn interrupted_log_continues_at_the_next_line() {
         let (world, service) = running();
         let mut progress = follow(service, -1);
         let first = progress.next(&world.state).subscriptions.remove(0);
@@ -347,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn log_request_is_repeated_unchanged_if_no_line_has_arrived() {
+    fn subscription_that_failed_early_is_repeated_unchanged() {
         let (world, service) = running();
         let mut progress = follow(service, 0);
         let first = progress.next(&world.state).subscriptions.remove(0);

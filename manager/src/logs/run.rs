@@ -22,8 +22,8 @@ use super::progress::{PlannedSubscription, ReadProgress, is_up, missing_message,
 use crate::store::{Subscription, Watch};
 use crate::sys;
 
-/// Maximum number of events of one subscription that wait for the reader. If the queue is full, the
-/// agent must wait.
+/// Maximum number of queued events for each subscription. If the queue is full, the agent must
+/// wait.
 const EVENTS_MAX: usize = 4;
 /// Maximum number of lines in one reply.
 const LINES_MAX: usize = 256;
@@ -193,7 +193,7 @@ impl Reader {
         self.next_events.push(next.boxed());
     }
 
-    /// Lets the next periodic check subscribe to these tasks again, without a warning.
+    /// Lets the next periodic check subscribe to the logs of these tasks again. Sends no warning.
     fn retry_later(&mut self, node: NodeId, tasks: &[TaskId]) {
         let new_tasks = self.progress.mark_missing(tasks);
         if new_tasks > 0 {

@@ -40,8 +40,8 @@ impl CallSchedule {
         former.iter().map(|address| self.at(address)).min()
     }
 
-    /// Schedules a retry for an address. Use this method if the last call was not answered by a
-    /// manager of the current epoch.
+    /// Schedules the next call to this address, with backoff. This is needed until the manager at
+    /// this address has joined the current epoch.
     pub fn postpone(&mut self, address: &str, now: Moment) {
         let wait = self.0.get(address).map_or(RETRY_DELAY, |(_, wait)| (*wait * 2).min(RETRY_DELAY_MAX));
         self.0.insert(address.to_owned(), (now + wait, wait));

@@ -33,8 +33,8 @@ pub fn restore_backup(state: &State, newcomer: &Node, status: &ManagerStatus, no
 fn new_epoch(state: &State, own: Node, now: Moment) -> Option<Transaction> {
     let cluster = state.cluster()?;
     let epoch = cluster.epoch.next(now);
-    // Managers of the former epoch may have changed their unlock key in the meantime. The new
-    // version number makes them return to the key in this state.
+    // Managers of the former epoch may have changed their unlock key. Raise the version of the
+    // autolock settings, so that those managers switch to the key in this state.
     let lock = cluster.lock.in_epoch(epoch);
     let others = || state.managers().filter(|other| other.id != own.id);
     let former_managers = former_addresses(others().filter_map(|other| other.manager.as_ref()), cluster, &own);

@@ -87,9 +87,9 @@ impl MembershipService {
         Ok(pb::RaftJoinReply { members: managers(&self.store.read()), address })
     }
 
-    /// Checks that the new manager answers at its address, before the Raft group depends on this
-    /// manager. If the check fails, the new manager itself cancels the join (`Ca.Withdraw`). If its
-    /// daemon was killed, the manager joins again later.
+    /// Checks that the new manager answers at its address. This must happen before the manager
+    /// joins the Raft group. If the check fails, the new manager cancels the join (`Ca.Withdraw`),
+    /// or tries again after a crash.
     async fn check_address(&self, node: NodeId, raft_id: u64, address: &str) -> Result<(), MembershipError> {
         let unreachable = |source| MembershipError::Unreachable { address: address.to_owned(), source };
         let channel = self.dialer.dial(address).await.map_err(unreachable)?;
@@ -240,10 +240,10 @@ impl Membership for MembershipService {
 }
 
 impl MembershipService {
-    /// Handles an epoch that another manager has sent. Returns `true` if the epoch is accepted. It
-    /// must be later than this manager's epoch, and the caller must prove that it has the cluster
-    /// state. The proof must contain the caller's node id. Otherwise the addresses in the request
-    /// could not be trusted.
+    /// Handles an epoch that another manager has sent. Returns whether the epoch is accepted. The
+    /// epoch must be later than this manager's epoch, and the caller must prove that it has the
+    /// cluster state. Without this proof, the manager addresses in the request could not be
+    /// trusted.
     fn accept_epoch(&self, caller: Caller, request: pb::RaftProbeRequest) -> bool {
         let pb::RaftProbeRequest { epoch: Some(epoch), managers, proof } = request else { return false };
         let Caller::Node(CertifiedNode { node, .. }) = caller else { return false };

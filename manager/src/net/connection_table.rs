@@ -53,8 +53,8 @@ impl<O: Clone + Ord, H> ConnectionTable<O, H> {
         (number, displaced)
     }
 
-    /// Removes a connection that has ended. Does nothing if [`ConnectionTable::add`] has already
-    /// evicted it.
+    /// Removes a closed connection from the table. Does nothing if [`ConnectionTable::add`] has
+    /// already evicted the connection.
     pub fn remove(&mut self, owner: &O, number: u64) {
         self.change(owner, |connections| connections.remove(&number));
     }

@@ -38,9 +38,8 @@ use crate::sys;
 const BACKLOG: u32 = 4_096;
 /// The server sends a ping after this time without traffic.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Time limit for the answer to a ping. After this time, the connection is closed. The limit is
-/// much longer than the dispatcher's time limit for heartbeats, because it only serves to remove
-/// dead connections.
+/// A connection is closed if a ping is not answered within this time. This only cleans up dead
+/// connections, so the time can be much longer than the heartbeat timeout.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time that open calls get to finish when the manager stops. After this time, their
 /// connections are closed.
@@ -103,7 +102,7 @@ impl<S: RequestHandler> Listener<S> {
     /// address contains the port that the kernel has chosen.
     ///
     /// # Panics
-    /// Never: a bound socket has an address.
+    /// This cannot happen, because a bound socket has an address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.tcp.local_addr().expect("a bound socket has an address")

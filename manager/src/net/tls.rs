@@ -15,7 +15,8 @@ use tokio_rustls::TlsAcceptor;
 use super::error::NetError;
 use crate::caller::MANAGER_OU;
 
-/// Returns whether the certificate chain of a manager leads to one of these root certificates.
+/// Returns whether a manager's certificate chain can be verified with one of these root
+/// certificates.
 #[must_use]
 pub fn leads_to(chain: &str, roots: &str, now: Moment) -> bool {
     leads_to_as(MANAGER_OU, chain, roots, now)

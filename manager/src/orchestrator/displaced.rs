@@ -40,8 +40,8 @@ fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arriva
     (lost_its_node(view, last) && is_lost()) || arrivals.has_taken_room_of(view, last)
 }
 
-/// For each node, the last slot that moved to the node. A slot moves to a node if the slot gets a
-/// task there and its previous task was on another node.
+/// For each node, the slot that arrived there most recently. A slot arrives on a node if the slot's
+/// new task is on this node and its previous task was on another node.
 #[derive(Debug, Default)]
 struct Arrivals<'a>(BTreeMap<NodeId, Arrival<'a>>);
 
@@ -56,8 +56,8 @@ struct Arrival<'a> {
 }
 
 impl<'a> Arrivals<'a> {
-    /// Finds the slot that moved last to each node. Considers all tasks of the service, including
-    /// tasks that have ended.
+    /// Finds for each node the slot that arrived there most recently. Considers all tasks of the
+    /// service, including ended tasks.
     fn of_service(view: &PlannerView<'a>) -> Self {
         let mut arrivals = Self::default();
         for (slot, tasks) in view.state.slots(view.service.id) {
@@ -77,9 +77,9 @@ impl<'a> Arrivals<'a> {
         arrivals
     }
 
-    /// Returns whether a slot that was not running has taken the capacity that the task `last` has
-    /// freed. The capacity may also have gone to a slot whose old task was stopped by the update.
-    /// That old task has freed capacity too, so the search continues with that task.
+    /// The task `last` has ended and freed capacity on its node. Returns whether this capacity went
+    /// to a slot that had no running task. If the capacity went to a slot whose old task was
+    /// stopped by the update, repeats the check for that old task.
     ///
     /// Compare both the times and the versions to decide what happened later. Times alone are not
     /// sufficient, because they come from the clocks of different leaders. Versions alone are not

@@ -29,8 +29,8 @@ use super::view::{PlannerView, SlotTasks};
 use super::{displaced, trial};
 use crate::store::Change;
 
-/// Records a failure of a new task, or applies the failure action. Returns whether a change was
-/// added to the plan. In that case, the plan must contain no other change.
+/// Records a failure of a new task, or applies the failure action. Returns `true` if a change was
+/// added to the plan. The caller must then add no other change.
 pub(super) fn react(view: &PlannerView<'_>, slots: &[SlotTasks<'_>], draft: &mut PlanDraft) -> bool {
     let status = view.service.update_status.as_ref();
     let decision = match under_way(view) {
@@ -47,7 +47,8 @@ pub(super) fn react(view: &PlannerView<'_>, slots: &[SlotTasks<'_>], draft: &mut
     true
 }
 
-/// Returns the update's reaction to a task that has just failed, together with the failure.
+/// Looks for a new task that has just failed. Returns the change with which the update reacts, and
+/// the task's failure.
 fn judge_update(
     view: &PlannerView<'_>,
     status: &UpdateStatus,

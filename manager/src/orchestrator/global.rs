@@ -76,9 +76,9 @@ fn reconcile_slot<'a>(
     phase
 }
 
-/// Returns whether the slot of a disconnected node still counts towards the update's parallelism.
-/// This is the case if the slot already has its new task. The update must not stop another task
-/// instead, because the node will soon return or be marked down.
+/// Returns whether the slot of a disconnected node counts towards the update's parallelism. The
+/// slot counts if it already has its new task. The update then waits, because the node will soon
+/// return or be marked down.
 fn keeps_its_place(view: &PlannerView<'_>, node: &Node, tasks: &SlotTasks<'_>) -> bool {
     matches!(node.status.state, NodeState::Disconnected | NodeState::Unknown)
         && update::under_way(view).is_some()

@@ -65,7 +65,7 @@ pub(super) struct PlanDraft {
     plan: TaskPlan,
 }
 
-/// The properties that a new task derives from the task that it replaces.
+/// Properties of a new task that depend on the previous task of the slot.
 #[derive(Debug, Default)]
 pub(super) struct SuccessorOptions {
     pub(super) replaces: Option<TaskId>,
@@ -74,7 +74,7 @@ pub(super) struct SuccessorOptions {
     pub(super) failures: skep_proto::model::SlotFailures,
     /// Spec version of the new task. `None` means the newest version.
     pub(super) spec_version: Option<u64>,
-    /// When the newest task of the slot was created. The new task gets a later creation time.
+    /// Creation time of the slot's newest task. The new task gets a later creation time.
     pub(super) last_created_at: Moment,
 }
 

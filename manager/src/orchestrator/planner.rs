@@ -130,9 +130,9 @@ impl Planner {
         refused
     }
 
-    /// Handles a batch that was refused because the disk is full. Returns `true` if the batch did
-    /// nothing but add tasks. The loop can then continue with the next batch. After `false`, all
-    /// services must be planned again, and the next round puts new tasks into separate batches.
+    /// Handles a batch that was refused because the disk is full. Returns `true` if the batch only
+    /// added tasks, so the loop can continue with the next batch. If the result is `false`, all
+    /// services must be planned again. From now on, new tasks go into separate batches.
     pub fn handle_full_disk(&mut self, batch: &TransactionBatch, now: Moment) -> bool {
         self.is_disk_full = true;
         if batch.has_only_additional_tasks {
@@ -200,7 +200,7 @@ mod tests {
     use crate::fixture::{World, replicated};
 
     #[test]
-    fn full_disk_delays_new_tasks_but_not_other_changes() {
+    fn full_disk_delays_only_the_creation_of_tasks() {
         let mut world = World::new(1);
         let other = ServiceSpec { name: ServiceName::new("other").unwrap(), ..replicated(1) };
         let services = [replicated(1), other].map(|spec| world.create(spec));

@@ -43,7 +43,7 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
     draft.add_atomic(gone, || format!("{:?} has old tasks to delete", tasks.slot));
 }
 
-/// Returns whether the task is neither running nor meant to run.
+/// Returns whether the task is not running and should not run any more.
 fn is_over(task: &Task) -> bool {
     let state = task.status.state;
     !task.desired.is_live() && (state.is_terminal() || state < TaskState::Assigned)

@@ -112,7 +112,8 @@ fn shrink(
         ended.extend(surplus_free_slots(slots, phases, replicas.saturating_sub(occupied.len())));
     }
     if occupied.len() > replicas {
-        // If the slots have volumes, a service with N replicas always uses the volumes 1 to N.
+        // Slots with volumes are removed by number, so that N replicas always use the volumes 1 to
+        // N.
         let mut ordered =
             if view.service.spec.task.has_slot_volumes() { occupied } else { order_by_value(slots, occupied) };
         ended.extend(ordered.split_off(replicas));
@@ -139,10 +140,10 @@ fn surplus_free_slots(slots: &[SlotTasks<'_>], phases: &[SlotPhase], missing: us
     surplus_free_slots
 }
 
-/// Sorts the slots so that the last ones are the best to remove in a scale-down. The nodes with the
-/// most tasks of this service must lose tasks first. So the function numbers the slots on each
-/// node, running slots first, and sorts all slots by this number. Slots without a node or with
-/// several tasks come last, because their removal has the least effect.
+/// Sorts the slots for a scale-down, which removes slots from the end. The nodes with the most
+/// tasks must lose tasks first. So each slot gets a rank among the slots of its node, with running
+/// slots first, and the result is sorted by rank. Slots without a node or with several tasks come
+/// last, because their removal has the least effect.
 fn order_by_value(slots: &[SlotTasks<'_>], mut indexes: Vec<usize>) -> Vec<usize> {
     indexes.sort_by_key(|&index| !runs(&slots[index]));
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();

@@ -131,9 +131,9 @@ fn denies_restart(policy: &RestartPolicy, task: &Task, restarts: usize) -> bool 
     !wanted || policy.max_attempts.is_some_and(|max| restarts >= usize::try_from(max).unwrap_or(usize::MAX))
 }
 
-/// Returns the restarts that count towards the restart limit. A restart counts if it used the
-/// current spec version and lies in the restart window. The window closes at the time when the task
-/// ended. That time comes from the managers' clock, because the clocks of nodes may be wrong.
+/// Returns the restarts that count towards the restart limit: restarts with the current spec
+/// version inside the restart window. The window is measured backwards from the time when the
+/// managers recorded the task's end. Node clocks are not used, because they may be wrong.
 fn counted_restarts(view: &PlannerView<'_>, policy: &RestartPolicy, task: &Task) -> Vec<Moment> {
     if task.spec_version != view.next_version(task) {
         return Vec::new();

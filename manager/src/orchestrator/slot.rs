@@ -134,10 +134,9 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
         || start_prepared(view, tasks, head, draft)
 }
 
-/// Stops all tasks of the slot except `keeper`. Older tasks stay in the history, because `keeper`
-/// has replaced them. Newer tasks are deleted. They were created when the node of `keeper` was lost
-/// or drained, and that node is suitable again. As an exception, a newer task stays if its spec was
-/// rolled back, because the task's logs show why it failed.
+/// Stops all tasks of the slot except `keeper`. Older tasks stay in the history. Newer tasks are
+/// deleted, because they are replacements for `keeper` that are no longer needed. But a newer task
+/// that failed with an outdated spec stays, so that users can read its logs.
 fn keep_only(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, keeper: &Task, draft: &mut PlanDraft) -> bool {
     let place = tasks.all.iter().position(|task| task.id == keeper.id).unwrap_or(0);
     let has_failed = |task: &Task| task.status.state.has_ended_by_itself() && view.is_outdated(task);
@@ -215,10 +214,10 @@ fn roll_back(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: 
     true
 }
 
-/// Stops older tasks that are no longer needed. A task is not needed if it has ended, or if a newer
-/// task runs on a suitable node. A task on a lost or drained node is not needed unless it is
-/// running. A running task on a drained node is stopped if the slot has a running task on a
-/// suitable node. It is also stopped if the slot's newest task runs on a drained node.
+/// Stops older tasks of the slot that are no longer needed. An older task is stopped if it has
+/// ended, or if a newer task is running on a suitable node. On a lost or drained node, it is also
+/// stopped if it is not running. On a drained node, it is also stopped if `head` is running on a
+/// drained node, or if any task of the slot is running on a suitable node.
 fn stop_superseded(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let runs = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let last = tasks.wanted().rfind(runs).map(|task| task.id);
@@ -321,8 +320,8 @@ pub(super) fn start_prepared(
     true
 }
 
-/// Returns the time at which a prepared task may start, even if the end of the slot's stopping
-/// tasks is never reported.
+/// Returns when a prepared task may start at the latest. After this time, the task no longer waits
+/// for the stopping tasks of its slot.
 fn start_at(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task) -> Moment {
     let others = blockers(view, tasks).filter(|task| task.id != head.id);
     let stopped = others.map(|task| stop_deadline(view, task)).max();

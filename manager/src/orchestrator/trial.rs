@@ -51,15 +51,15 @@ pub(super) fn old_task_stop_time(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, 
     old_beside(view, tasks, new).filter(|old| !view.service.is_single_writer(old)).and_then(|_| end(view, new))
 }
 
-/// Returns the task that has an older spec and is still running at the same time as the new task,
-/// if any.
+/// Returns the slot's outdated task if that task is still running on a suitable node. Never returns
+/// `new`.
 pub(super) fn old_beside<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>, new: &Task) -> Option<&'a Task> {
     let serves = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     tasks.wanted().filter(serves).find(|task| task.id != new.id && view.is_outdated(task))
 }
 
-/// Returns the failure of the slot's newest task, if this task has ended and the update has not
-/// reacted yet.
+/// Checks whether the slot's newest task has just ended in a way that fails the update. If so,
+/// returns the failure record.
 pub(super) fn failure_in(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> Option<TaskFailure> {
     let head = tasks.head().filter(|head| head.status.state.is_terminal())?;
     fails_the_update(view, tasks, head).then(|| failure_of(head, reason(head)))
@@ -153,8 +153,8 @@ fn seconds(span: Duration) -> String {
     format!("{}.{}s", span.as_secs(), span.subsec_millis() / 100)
 }
 
-/// Returns the last task in this slot that has an older spec and ran without a failure. That task
-/// is still running, or was stopped or lost.
+/// Returns the task whose spec the slot gets back if the update fails. This is the slot's newest
+/// outdated task that has run without a failure.
 pub(super) fn fallback<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>) -> Option<&'a Task> {
     let served = |task: &&Task| {
         let status = &task.status;

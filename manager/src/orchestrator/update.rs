@@ -55,7 +55,7 @@ pub(super) struct Rollout<'a> {
     /// Number of slots in `unplaced` that lost their running task, but not because of the update
     /// ([`displaced`]).
     displaced: usize,
-    /// The next time at which a slot may stop counting towards the update's parallelism.
+    /// The next time at which the update may be able to continue with another slot.
     place_free_at: Option<Moment>,
     /// When the monitor time of the last new task ends.
     tried_until: Option<Moment>,
@@ -203,10 +203,9 @@ impl<'a> Rollout<'a> {
             }
             return;
         }
-        // Some updates replace no tasks, for example the start of a new service. A failure does not
-        // pause such an update. But an outdated task can appear later, when a lost node returns.
-        // After a failure, that task is replaced only when all new tasks have run for the monitor
-        // time.
+        // A failed task does not pause an update that replaces no tasks, such as the start of a new
+        // service. But a lost node can return later with an outdated task. After a failure, replace
+        // that task only when all new tasks have run for the monitor time.
         let has_failed = status.is_some_and(|status| {
             status.state == UpdateState::Updating && !status.replaces && status.failure.is_some()
         });
@@ -246,10 +245,10 @@ impl<'a> Rollout<'a> {
         places.saturating_sub(self.taken_places + missing.max(self.starting + self.idle.len()))
     }
 
-    /// Returns how many slots would have a running task now if there were no update. This is the
-    /// higher of two numbers: the running slots at the start of the update, and the running slots
-    /// now. The second number includes slots whose new task has a node but is not running yet.
-    /// Displaced slots do not count.
+    /// Returns how many slots would have a running task now if there were no update. Counts the
+    /// running slots at the start of the update and now, and takes the higher count. The current
+    /// count includes slots whose new task is assigned but not running yet. Displaced slots do not
+    /// count.
     fn expected(&self, view: &PlannerView<'_>) -> usize {
         let ran = under_way(view).map_or(0, |status| usize::try_from(status.running).unwrap_or(usize::MAX));
         ran.max(self.running + self.placed).min(self.slots - self.displaced)

@@ -89,8 +89,8 @@ impl<'a> PlannerView<'a> {
         Self { state, service, now, led_since, is_constrained, rooms, freshness }
     }
 
-    /// Returns the time at which a pending task will have waited long enough for a node. Returns
-    /// `None` if that time has passed.
+    /// Returns when a pending task's time limit for finding a node ends. Returns `None` if the
+    /// limit is already over.
     ///
     /// A creation time far in the future was set by a leader with a fast clock. The waiting time
     /// then counts from the election of this leader, so that the old task does not block the slot
@@ -139,8 +139,9 @@ impl<'a> PlannerView<'a> {
         if stays { task.spec_version } else { self.service.spec_version }
     }
 
-    /// Returns the spec version for a task in an empty slot. If a failure has paused the update,
-    /// the result is the last version that worked, provided that some tasks still use it.
+    /// Returns the spec version for a task in an empty slot, or `None` for the newest version. If a
+    /// failure has paused the update, returns the last version that worked, if some tasks still use
+    /// that version.
     pub(super) fn fill_version(&self) -> Option<u64> {
         self.service.update_status.as_ref().filter(|status| self.is_paused() && status.failure.is_some())?;
         let good = self.service.past_spec(self.service.last_good_version()?)?;

@@ -115,7 +115,8 @@ impl WorkQueue {
         }
     }
 
-    /// Returns when the next service or check of the nodes is due, if no change comes earlier.
+    /// Returns the time of the next planned work: a plan for a service, a check of the nodes, or a
+    /// full scan.
     pub(super) fn due(&self, now: Moment) -> Moment {
         if !self.now.is_empty() {
             return now;

@@ -18,7 +18,7 @@ const TRAILING_MAX: usize = 5_000;
 /// Members that need older entries receive the snapshot.
 const TRAILING_BYTES_MAX: u64 = 8 << 20;
 
-/// The entries of the log after the entry `base`. All of them are on disk.
+/// The part of the Raft log that is kept in memory. All these entries are also on disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Log {
     hard_state: HardState,
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn new_entry_replaces_all_entries_from_its_index_onwards() {
+    fn conflicting_entry_replaces_the_end_of_the_log() {
         let mut log = Log::new(new_cluster_base(1));
         assert!(log.append(vec![entry(2, 1), entry(3, 1), entry(4, 1)]));
         assert!(log.append(vec![entry(3, 2)]));
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_snapshot_is_requested_until_it_exists() {
+    fn outdated_snapshot_triggers_a_new_snapshot() {
         let mut log = Log::new(new_cluster_base(1));
         assert!(log.append(vec![entry(2, 1)]));
         assert!(log.snapshot(0, 1).is_err() && log.wants_snapshot());

@@ -127,8 +127,8 @@ impl RaftMachine {
         self.refresh_election_timeout();
     }
 
-    /// Handles a message from another member. Ignores messages that are not addressed to this
-    /// member. This is safe, because Raft tolerates lost messages.
+    /// Handles a message from another member. A message with the wrong receiver is dropped, which
+    /// is safe because Raft tolerates lost messages.
     pub(super) fn step(&mut self, message: Message) {
         // Ignore proposals that were forwarded by other members. Only the member that received a
         // proposal can answer the proposer, so that member must propose the change itself.

@@ -59,8 +59,8 @@ pub(super) struct LocalMember {
     pending_change: Option<(u64, u64, ChangeReply)>,
     /// Index and term of the last applied entry.
     applied: (u64, u64),
-    /// Objects that were changed by the entries that are being applied. After the last of these
-    /// entries, the watchers of the objects are notified once.
+    /// Collects the changed objects while entries are applied. The watchers are notified once,
+    /// after the last entry.
     changed_objects: ChangedObjects,
     /// Index of a committed entry that this version of Skep cannot read, and the error text. The
     /// caller logs both.
@@ -208,8 +208,8 @@ impl LocalMember {
     }
 
     /// Starts an election if this member is the only member of its group. Such a member gets no
-    /// ticks, so no timer would start the election later. The caller calls this method after
-    /// applying entries, because an entry may have removed the last other member.
+    /// ticks, so its election timer never expires. Call this method after applying entries, because
+    /// an entry may have removed all other members.
     fn campaign_if_alone(&mut self) -> bool {
         self.machine.is_alone() && !self.machine.leads() && self.machine.campaign().is_ok()
     }

@@ -59,8 +59,8 @@ impl EntryBatch {
 /// Channel for the answer to a proposer.
 pub(super) type Reply = oneshot::Sender<Result<Vec<TransactionResult>, ProposeError>>;
 
-/// A proposer, and the number of its transactions in an entry. The entry contains the transactions
-/// in the same order as the proposers.
+/// A caller that waits for the results of its transactions in a log entry. The waiting callers are
+/// listed in the same order as their transactions in the entry.
 #[derive(Debug)]
 pub(super) struct WaitingProposer {
     pub(super) transactions: usize,

@@ -203,8 +203,8 @@ impl Raft {
         let peers =
             peer_config.map(|peer_config| PeerStreams::new(raft_id, peer_config, addresses.clone(), commands.clone()));
         let mut driver = RaftDriver::recover(Arc::clone(&dir), channels, options, peers)?;
-        // Determine the members before this function returns. Otherwise a member of a group could
-        // look like a single manager.
+        // Publish the list of members before this function returns. Otherwise the caller could
+        // wrongly conclude that this manager is the only one.
         driver.drive();
         if let Some(error) = driver.too_old.take() {
             return Err(error);

@@ -92,8 +92,8 @@ pub(super) fn scan(bytes: &[u8], header: &SegmentHeader, limit: Option<u64>) -> 
     if is_complete { Ok(scan) } else { Err(SegmentDamage { offset: scan.end }) }
 }
 
-/// Returns whether the last log file can be ignored although its header is invalid. This is true if
-/// the file contains no records, because a crash then interrupted the creation of the file.
+/// Returns whether a log file has only zeros after its header. If the last file has an invalid
+/// header and no records, a crash interrupted its creation, and the file can be ignored.
 pub(super) fn is_unused(bytes: &[u8]) -> bool {
     bytes.get(HEADER_LEN..).is_none_or(|rest| rest.iter().all(|&byte| byte == 0))
 }

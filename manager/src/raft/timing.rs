@@ -15,10 +15,9 @@ use std::time::Duration;
 
 use raft::Config;
 
-/// Each voter has a different election timeout. The difference between one voter and the next is
-/// the base timeout divided by this number. With a base timeout of one second, the difference is 80
-/// ms, which is enough for a typical disk to store a vote. The last of seven voters starts its
-/// election after 1.5 seconds.
+/// Each voter has a different election timeout. The timeouts are `base timeout / VOTER_OFFSETS`
+/// apart. With a base timeout of one second, they are 80 ms apart, which is enough for a typical
+/// disk to store a vote. The last of seven voters starts its election after 1.5 seconds.
 const VOTER_OFFSETS: usize = 12;
 
 /// Returns the configuration of the raft crate. There are `heartbeat_tick` ticks between two

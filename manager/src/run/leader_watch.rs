@@ -11,10 +11,9 @@ use crate::group::{Group, Leadership};
 
 /// Publishes the leader and the reachable members until Raft stops.
 ///
-/// Without a leader, members send no messages until an election starts. So this manager learns
-/// which members are reachable only from the answers to its vote requests. The set of reachable
-/// members therefore stays empty for `election_time`. A former leader need not wait, because it has
-/// contacted all members recently.
+/// Publishes the leader and the reachable members. After losing its leader, a follower publishes an
+/// empty set for `election_time`, because only the answers to its vote requests show which members
+/// are reachable. A former leader need not wait, because it has contacted all members recently.
 pub(super) async fn watch_leader(
     (mut leadership, mut group): (watch::Receiver<Leadership>, watch::Receiver<Group>),
     leader_sender: watch::Sender<Option<u64>>,
@@ -94,7 +93,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn follower_without_a_leader_delays_its_reachability_report() {
+    async fn follower_needs_time_to_learn_which_members_are_reachable() {
         assert_eq!(reachable_after(2, LONG).await, BTreeSet::new());
         assert_eq!(reachable_after(2, Duration::ZERO).await, BTreeSet::from([1]));
         assert_eq!(reachable_after(1, LONG).await, BTreeSet::from([1]), "a former leader knows its reachable members");

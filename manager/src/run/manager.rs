@@ -111,8 +111,8 @@ impl Manager {
         Ok(manager.with_checks())
     }
 
-    /// Starts to check whether this manager was removed, and whether there is a later cluster
-    /// epoch.
+    /// Starts two background checks. One detects the removal of this manager, and the other detects
+    /// a later cluster epoch.
     fn with_checks(mut self) -> Self {
         self.background_tasks.push(AbortOnDropHandle::new(spawn(self.client().check_membership())));
         self.background_tasks.push(AbortOnDropHandle::new(spawn(self.client().check_epoch_claims())));

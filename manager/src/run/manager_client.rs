@@ -107,9 +107,8 @@ impl Manager {
     pub async fn leave(&self, force: bool) -> Result<(), ManagerError> {
         let client = self.client();
         match client.request(&MembershipRequest::Leave(pb::RaftLeaveRequest { force })).await {
-            // If this manager is the leader, it transfers leadership before it leaves. The new
-            // leader may then receive the call, and rejects it because this node is no longer a
-            // manager.
+            // This error means that the node is no longer a manager, so leaving has succeeded. It
+            // happens if this manager was the leader, and the next leader received the call.
             Err(ManagerError::Membership(status)) if status.code() == Code::PermissionDenied => Ok(()),
             left => left.map(drop),
         }

@@ -19,9 +19,9 @@ use crate::group::Group;
 use crate::store::EpochClaim;
 use crate::sys::Consensus as _;
 
-/// This manager asks the other managers about its membership if it has no leader, or is not a
-/// voter, for this long. The time is enough for several elections. The waiting time doubles after
-/// each attempt, because the other managers may have no leader either.
+/// After this time without a leader or as a learner, this manager asks the other managers whether
+/// it is still a member. The time is enough for several elections. It doubles after each attempt,
+/// because the other managers may have no leader either.
 const LEADERLESS_TIME: Duration = Duration::from_secs(2);
 const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(24);
 

@@ -1,5 +1,5 @@
-//! Makes sure that a scheduling pass places no more tasks than the overlay networks have free
-//! addresses. The addresses themselves are chosen later by `apply`.
+//! Limits a scheduling pass to the number of free addresses on the overlay networks. `apply`
+//! chooses the addresses later.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +36,7 @@ impl AddressBudget {
         overlays(&revision.task.networks).for_each(|id| *self.planned.entry(id).or_default() += count as u128);
     }
 
-    /// Explains why no further task of the revision can get its addresses.
+    /// Returns an error message if a network of the revision has no address for another task.
     pub(super) fn explain(&self, state: &State, revision: &Revision) -> Option<String> {
         let refusal = overlays(&revision.task.networks).find_map(|id| state.free_addresses(id, self.planned(id)).err());
         refusal.map(|refusal| format!("failed to {refusal}"))

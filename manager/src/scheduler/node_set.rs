@@ -75,10 +75,9 @@ impl<'a> NodeSet<'a> {
         Self { state, candidates, service: None, service_tasks, taken: BTreeMap::new(), placed: Vec::new() }
     }
 
-    /// Selects a service, and finds out how many of its tasks should run on each node. For a small
-    /// service, the function counts the tasks. If there are more tasks than nodes, it reads the
-    /// counts from the store instead. Only one service is selected at a time, because a pass
-    /// handles all groups of a service in a row.
+    /// Selects a service, and counts its live tasks on each node. If the service has more tasks
+    /// than there are nodes, uses the store's counters instead, which is faster. One selected
+    /// service is enough, because a pass handles the services one after another.
     pub(super) fn select_service(&mut self, service: ServiceId) {
         if self.service.replace(service) == Some(service) {
             return;

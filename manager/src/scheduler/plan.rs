@@ -74,9 +74,9 @@ struct PassBuilder<'a> {
 struct Unplaced {
     /// Number of tasks that may run on any node.
     free: usize,
-    /// For each task that can run on one node only: the index of this node.
+    /// Index of the required node for each task that can run on only one node.
     bound: Vec<usize>,
-    /// Whether a task can run only on a node that was removed.
+    /// Whether the required node of some task was removed.
     has_removed_node: bool,
 }
 

@@ -131,8 +131,8 @@ impl<'a> Preemption<'a> {
         if !may_read {
             return None;
         }
-        // Cap the count, so that a single very large node cannot reach `READ_TASKS_MAX` during the
-        // search. Its victims could then never be chosen.
+        // Cap the count. Otherwise one very large node could use up `READ_TASKS_MAX` during the
+        // search, and no victims could be chosen afterwards.
         self.read += candidate.active.min(SEARCHED_TASKS_MAX);
         let tasks = state.tasks_on(candidate.node.id).filter(|task| task.holds_resources());
         let mut others: Vec<&Task> = tasks.filter(|task| self.may_stop(task, need)).collect();

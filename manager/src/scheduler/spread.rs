@@ -34,9 +34,9 @@ struct RankedNode {
     fill: Fill,
     tie: u32,
     node: u32,
-    /// Number of tasks that still fit on the node. This number is computed only when the node first
-    /// becomes the best node, and is zero before that. Most nodes never become the best node, so
-    /// their constraints need not be checked.
+    /// Number of tasks that still fit on the node, or 0 if not computed yet. It is computed only
+    /// when the node is first chosen. Most nodes are never chosen, so their constraints need not be
+    /// checked.
     room: u32,
 }
 

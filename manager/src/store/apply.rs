@@ -47,9 +47,9 @@ pub(super) struct ApplyContext<'a> {
     /// Whether resources of a node became free. This matters only if a task is still waiting for
     /// the scheduler after the transaction.
     pub(super) freed: bool,
-    /// The services that will be updated later in this transaction, if the transaction deploys a
-    /// stack. Other services may already take their ports. This is safe: if the later update keeps
-    /// such a port, the update is refused.
+    /// If the transaction deploys a stack, the services that it updates later. Other services may
+    /// already take the ports of these services. This is safe, because the later update is refused
+    /// if it keeps such a port.
     pub(super) updated_later: BTreeSet<ServiceId>,
     /// The last service that was marked as changed. A batch often has many tasks of one service in
     /// a row. This field avoids marking that service again for each task.
@@ -179,8 +179,8 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    /// Restores the old objects in reverse order. So while a task exists, its service and its
-    /// revision always exist too.
+    /// Restores the old objects in reverse order, so that a task never exists without its service
+    /// and its revision.
     fn undo(&mut self) {
         while let Some(before) = self.undo_log.pop() {
             match before {

@@ -213,7 +213,7 @@ pub enum Change {
     SetMoveStatus {
         /// The service.
         service: ServiceId,
-        /// Version of the service from which the change was computed. 0: any version.
+        /// Expected version of the service. 0 accepts any version.
         if_version: u64,
         /// The new status of the move.
         status: MoveStatus,

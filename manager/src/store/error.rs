@@ -165,9 +165,9 @@ pub enum ProposeError {
          made; check this before you try again"
     )]
     NotLeader,
-    /// The Raft log cannot be written, so the change was not applied. There is one exception: the
-    /// failed write may have reached the disk. If this manager is then killed before it can write
-    /// again, it may find the change after its restart.
+    /// The Raft log cannot be written, so the change was not applied. But the failed write may have
+    /// reached the disk. So if this manager is killed before it can write again, the change may be
+    /// applied after the restart.
     #[error("write the change: this manager is read-only: {0}; free space on its disk, and it accepts changes again")]
     ReadOnly(String),
     /// The change is larger than a log entry can be. Nothing was changed.

@@ -93,8 +93,8 @@ impl ResolvedFiles {
         self.files.iter().map(|(reference, _)| reference)
     }
 
-    /// Returns the objects on which the content of the file at this position depends. A template
-    /// can include every other file of the container.
+    /// Returns the secrets and configs that are needed to create the file at `position`. A template
+    /// needs all of them, because it can include every other file of the container.
     #[must_use]
     pub fn sources(&self, position: usize) -> Vec<ObjectId> {
         match self.files.get(position) {

@@ -77,7 +77,7 @@ impl State {
     }
 
     /// Returns how many more tasks of revision `wanted` fit into the generic resources of a node.
-    /// If `held` is given, the units of one task of revision `held` count as free.
+    /// If `held` is given, assumes that one task of revision `held` has stopped.
     #[must_use]
     pub fn room_for_units(&self, node: &Node, wanted: &Revision, held: Option<&Revision>) -> u64 {
         let rooms = wanted.task.generic_reservations.iter().map(|need| {
@@ -90,8 +90,8 @@ impl State {
         rooms.min().unwrap_or(u64::MAX)
     }
 
-    /// Returns the node that has the volumes of a slot. A node that has rejected the first task of
-    /// the slot has no data, so it does not count.
+    /// Returns the node that stores the volumes of a slot. Returns `None` if that node rejected the
+    /// slot's first task, because the volumes then contain no data.
     #[must_use]
     pub fn volume_node(&self, service: &Service, slot: Slot) -> Option<NodeId> {
         let Slot::Replica(number) = slot else { return None };

@@ -29,14 +29,14 @@ impl JobIndex {
         self.closed.keys().copied()
     }
 
-    /// Returns the number of closed slots in which a run has succeeded.
+    /// Returns how many closed slots have a successful task of this job run.
     #[must_use]
     pub fn successes(&self, run: u64) -> u32 {
         self.closed.get(&run).map_or(0, |slots| slots.count)
     }
 
-    /// Returns the numbers from 1 to `total`, without the closed slots in which a run has
-    /// succeeded.
+    /// Returns the slot numbers from 1 to `total`. Skips the closed slots that have a successful
+    /// task of this job run.
     pub fn remaining_slots(&self, run: u64, total: u32) -> impl Iterator<Item = u32> {
         let closed = self.closed.get(&run);
         let first_from = move |number: u32| match closed.and_then(|slots| slots.range_of(number)) {
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_is_closed_only_after_all_its_work_is_done() {
+    fn slot_with_unfinished_work_stays_open() {
         let success = ended(1, TaskState::Complete, DesiredState::Shutdown);
         for (other, is_closed) in [
             (ended(1, TaskState::Failed, DesiredState::Shutdown), true),

@@ -22,14 +22,14 @@ impl<K> Default for Journal<K> {
 }
 
 impl<K: Copy + Ord> Journal<K> {
-    /// Creates a journal that has no information about the changes up to `position`.
+    /// Creates an empty journal that starts after `position`.
     pub(super) fn begin(position: u64) -> Self {
         Self { entries: VecDeque::new(), complete_after: position }
     }
 
-    /// Adds a change. `keys` is the number of existing keys. This number limits the length of the
-    /// journal, because sending everything is cheaper than replaying more changes than there are
-    /// keys.
+    /// Adds a change, and drops old changes if the journal is too long. `keys` is the total number
+    /// of keys. A journal with more changes than keys is useless, because sending all keys is then
+    /// cheaper.
     pub(super) fn add(&mut self, position: u64, key: K, keys: usize) {
         self.entries.push_back((position, key));
         while self.entries.len() > JOURNAL_MIN.max(keys) {

@@ -75,7 +75,7 @@ impl LeaderState {
     }
 
     /// Stores how far the clock of a node is ahead of the leader's clock. Entries of removed nodes
-    /// are deleted when the number of entries exceeds the maximum number of nodes in a cluster.
+    /// are deleted when there are more entries than nodes.
     pub(super) fn set_clock_ahead(&mut self, state: &State, node: NodeId, ahead_ms: i64) {
         self.clocks.insert(node, ahead_ms);
         if self.clocks.len() > state.nodes_max() {

@@ -11,8 +11,8 @@ use super::Change;
 use crate::feature;
 
 impl Change {
-    /// Checks whether `level` is too low for this kind of change or for one of its fields. If so,
-    /// returns the feature level that the change needs.
+    /// Returns the feature level that this change needs, or `None` if `level` is high enough.
+    /// Checks both the kind of the change and its fields.
     #[must_use]
     pub fn missing_level(&self, level: FeatureLevel) -> Option<FeatureLevel> {
         if level < feature::WORKLOADS && self.has_workload_fields() {

@@ -115,15 +115,14 @@ impl NetworkIndex {
         self.position
     }
 
-    /// Returns the taken addresses of a network. Only addresses with the same IP version as `like`
-    /// are included.
+    /// Returns the addresses that are in use on a network and have the same IP version as `like`.
     #[must_use]
     pub fn taken(&self, network: ObjectId, like: IpAddr) -> &BTreeSet<IpAddr> {
         static NONE: BTreeSet<IpAddr> = BTreeSet::new();
         self.networks.get(&network).map_or(&NONE, |entry| &entry.taken[usize::from(like.is_ipv6())])
     }
 
-    /// Takes over the taken addresses of a network from another index.
+    /// Copies the used addresses of a network from another index.
     pub(super) fn copy_taken(&mut self, from: &Self, network: ObjectId) {
         if let Some(entry) = from.networks.get(&network) {
             self.networks.entry(network).or_default().taken.clone_from(&entry.taken);

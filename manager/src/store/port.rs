@@ -31,9 +31,8 @@ pub(super) fn fixed_host_ports(service: &Service) -> Vec<(Protocol, u16)> {
     host_ports(&service.spec.ports).collect()
 }
 
-/// Returns the ports of a new spec. If an ingress port has no number, it keeps the number that was
-/// chosen for the same port of the old spec. Returns an empty list if an ingress port still has no
-/// number.
+/// Returns the ports of a new spec. An ingress port without a number gets its number from `before`.
+/// If such a port is not in `before`, the result is empty, and the allocator must choose a number.
 pub(super) fn resolve_ports(wanted: &[PortConfig], before: &[PortConfig]) -> Vec<PortConfig> {
     let named = |port: &PortConfig| wanted.iter().any(|w| (w.protocol, w.published) == (port.protocol, port.published));
     let mut left: Vec<PortConfig> = before.iter().filter(|port| !named(port)).copied().collect();
@@ -63,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn port_keeps_its_number_if_the_new_spec_gives_none() {
+    fn chosen_port_number_survives_an_update() {
         use PublishMode::{Host, Ingress};
         let chosen = [port(80, 30_000, Ingress), port(80, 30_001, Ingress)];
         let cases = [

@@ -83,13 +83,13 @@ struct Inner {
     /// Whether this manager is the leader and the only manager. In this case, no other manager can
     /// acknowledge a write.
     is_sole: AtomicBool,
-    /// Managers that are reachable, but with which the certificate check fails in either direction.
-    /// The key is the Raft id.
+    /// Managers that are reachable, but whose TLS handshake with this manager fails because of a
+    /// root certificate. The key is the Raft id.
     trust_mismatch: Mutex<BTreeMap<u64, OutdatedRoot>>,
     subscribers: Arc<Subscribers>,
     services: Arc<WatchRegistry<ServiceId>>,
     nodes: Arc<WatchRegistry<NodeId>>,
-    /// Notifies when the credentials of a node change.
+    /// Wakes its receivers when the credentials of a node change.
     credentials: watch::Sender<()>,
     rotation: watch::Sender<Option<RotationProgress>>,
     /// A later epoch that was reported without a proof, and HOST:PORT of managers in that epoch.

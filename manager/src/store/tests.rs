@@ -116,7 +116,7 @@ fn change_based_on_a_stale_version_is_refused() {
 }
 
 #[test]
-fn change_with_an_unknown_id_or_a_duplicate_name_is_refused() {
+fn changes_with_invalid_ids_or_names_are_refused() {
     let mut store = TestStore::with_running_task();
     let cases = [
         (Change::RemoveNode { node: node_id(9), if_version: 1 }, Refusal::NoNode(node_id(9))),
@@ -270,7 +270,7 @@ fn ingress_port_cannot_be_the_host_port_of_another_service() {
 }
 
 #[test]
-fn removed_service_frees_its_name_and_ports_immediately() {
+fn name_of_a_removed_service_can_be_reused_immediately() {
     let mut store = TestStore::with_running_task();
     store.apply(vec![update(&store, |it| it.ports = vec![port(80, 8080, PublishMode::Ingress)])]);
     store.apply(vec![Change::RemoveService { service: service_id(1), if_version: store.service_version(1) }]);

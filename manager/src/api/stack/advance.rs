@@ -13,8 +13,8 @@ use super::progress::{failure, is_satisfied, stored_progress};
 use super::rollback::restore;
 use crate::store::{Change, State};
 
-/// If the first deploy of a stack is rolled back, the stack object is kept for this time. So users
-/// can still read why the deploy failed.
+/// How long the stack object is kept after the first deploy was rolled back. During this time,
+/// users can still read why the deploy failed.
 const UNDONE_KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 
 /// The next step of a stack.
@@ -118,8 +118,8 @@ fn is_first_deploy(draft: &StackDraft<'_>, stack: &StackContent) -> bool {
     draft.live.values().all(|service| service.meta.created_at.0 >= only.created_at)
 }
 
-/// Returns the change that marks a deploy as failed. This is needed if the store has refused the
-/// rollback of the deploy. `was` is the version of the stack on which the rollback was based.
+/// Returns the change that marks a deploy as failed, after the store has refused to roll the deploy
+/// back. Returns `None` if the stack's version is no longer `was`.
 #[must_use]
 pub fn give_up(state: &State, (name, was): (&str, u64), failure: &str, refusal: &str) -> Option<Change> {
     let (object, stack) = state.stack(name).filter(|(object, _)| object.meta.version == was)?;

@@ -82,8 +82,8 @@ impl<'a> StackDraft<'a> {
         Self { state, name, seed, live, wanted, rollout, changes, plan }
     }
 
-    /// Returns the stack's history. If the stack has no services, the history is ignored, because
-    /// it only remains from an earlier `docker stack rm`.
+    /// Returns the stack's history, or `None` if the stack has no services. `docker stack rm`
+    /// removes the services but not the history, and that old history must not be used.
     pub(super) fn history(&self) -> Option<&'a StackContent> {
         let stack = self.state.stack(self.name).map(|(_, stack)| stack);
         stack.filter(|stack| !self.live.is_empty() && stack.undone_deploy().is_none())
@@ -107,7 +107,7 @@ impl<'a> StackDraft<'a> {
         self.problem(subject, chain(error).to_string(), false);
     }
 
-    /// Plans to give a service this spec. Returns the id that the service has afterwards.
+    /// Plans to create or update the service that `spec` describes. Returns the id of the service.
     pub(super) fn put_service(&mut self, spec: ServiceSpec) -> ServiceId {
         let (key, name) = (spec.name.folded(), spec.name.to_string());
         let before = self.live.get(&key).copied();
@@ -185,7 +185,8 @@ impl<'a> StackDraft<'a> {
                     | Refusal::File(FileError::Missing { .. })
                     | Refusal::Network(NetworkRefusal::Missing(_))
             );
-            // If an object is missing, the cause is another problem that the plan already contains.
+            // Do not report a missing object. The plan already contains the problem that caused it
+            // to be missing.
             let is_known = |problem: &pb::StackProblem| is_missing || (problem.subject == subject && !problem.missing);
             if !self.plan.problems.iter().any(is_known) {
                 self.refuse(subject, &refusal);
@@ -193,8 +194,8 @@ impl<'a> StackDraft<'a> {
         }
     }
 
-    /// Reports the ports that are already in use. The store checks ports too, but not if it has
-    /// already refused the service because of a missing secret.
+    /// Reports the ports that are already in use. The store also checks the ports, but it reports
+    /// only the first problem of a service, such as a missing secret.
     fn check_ports(&mut self) {
         let (mut refusals, mut published) = (Vec::<(String, Refusal)>::new(), BTreeMap::new());
         for (id, spec) in self.wanted.values() {

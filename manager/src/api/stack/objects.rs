@@ -11,8 +11,8 @@ use super::draft::{StackDraft, Stage, belongs_to};
 use crate::api::{ApiError, network};
 use crate::store::Change;
 
-/// The label that holds the name that an object has in the Compose file. When the content of a
-/// secret changes, the secret gets a new name in the cluster, but keeps this label.
+/// This label stores an object's name from the Compose file. When the content of a secret changes,
+/// the secret gets a new name in the cluster, but the label stays the same.
 pub(super) const NAME_LABEL: &str = "skep.stack.name";
 
 /// The kinds of objects that a stack can have.

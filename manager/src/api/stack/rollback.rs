@@ -24,8 +24,8 @@ pub fn rollback(
     let stack =
         draft.history().ok_or_else(|| refuse("it has no history; only `skep stack deploy` records one".to_owned()))?;
     let target = match request.revision {
-        // If other commands have changed the services since the last deploy, roll back to that
-        // deploy. It is the newest revision.
+        // If other commands have changed the services since the last deploy, undo only these
+        // changes. So the target is the newest revision.
         0 if draft.found(now).is_some() => stack.revisions.last(),
         0 => stack.rollback_target(),
         number => stack.revisions.iter().find(|revision| revision.number == number),

@@ -284,7 +284,7 @@ fn all_services_are_rolled_back_if_one_service_fails() {
 }
 
 #[test]
-fn failed_first_deploy_removes_only_what_it_has_created() {
+fn rollback_of_the_first_deploy_keeps_older_secrets() {
     let mut world = world();
     let mut older = with_secret("older", "v1").spec.unwrap().objects.remove(0);
     older.name = "older".to_owned();
@@ -307,7 +307,7 @@ fn failed_first_deploy_removes_only_what_it_has_created() {
 }
 
 #[test]
-fn failed_deploy_stays_if_rollback_is_impossible_or_disabled() {
+fn failed_deploy_is_not_always_rolled_back() {
     let mut world = world();
     let failing = request(vec![service("a", "v1"), service("b", "bad")]);
     world.deploy(&pb::DeployStackRequest { no_rollback: true, ..failing });

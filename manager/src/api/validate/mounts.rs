@@ -12,8 +12,8 @@ use super::invalid::Invalid;
 use super::{at_most, labels};
 use crate::limits::MOUNTS_MAX;
 
-/// The tmpfs options that have no value. The next list has the options that need a value. *Source:*
-/// tmpfs(5), Docker.
+/// Options of tmpfs that take no value. [`TMPFS_VALUES`] has the options that need a value.
+/// *Source:* tmpfs(5), Docker.
 const TMPFS_FLAGS: &str = "defaults private rprivate ro rw exec noexec suid nosuid dev nodev sync async dirsync atime \
     noatime diratime nodiratime relatime norelatime strictatime nostrictatime";
 const TMPFS_VALUES: [&str; 7] = ["size", "mode", "uid", "gid", "nr_inodes", "nr_blocks", "mpol"];

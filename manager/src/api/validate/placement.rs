@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_for_another_service_mode_are_refused() {
+    fn service_settings_must_fit_the_service_mode() {
         let minute = Some(Duration::from_secs(60));
         assert!(refusal(replicated(1), |spec| spec.job.time_limit = minute).contains("not a job"));
         assert_eq!(refusal(spec(Mode::GlobalJob), |spec| spec.job.time_limit = minute), "");

@@ -71,8 +71,8 @@ async fn step(store: &Store, renewing: &mut BTreeMap<NodeId, Moment>, clock: sys
     wake_at
 }
 
-/// Returns the digests that a node reports when it has finished the rotation. Returns `None` if no
-/// rotation is running.
+/// Returns the certificate digests that every node must report after the root rotation. Returns
+/// `None` if no rotation is running.
 fn goal(cluster: &Cluster) -> Option<RotationGoal> {
     let next = cluster.rotation.as_ref()?;
     Some(RotationGoal {

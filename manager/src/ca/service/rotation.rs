@@ -187,8 +187,8 @@ fn new_rotation(cluster: &Cluster, certificate: String, key: String) -> Result<R
     Ok(Rotation { certificate, key, cross_signed, started_at: now, abandoned: BTreeSet::new() })
 }
 
-/// Signs a test certificate with the new root. Checks that the certificate is accepted both by
-/// nodes that trust only the old root, and by nodes that trust only the new root.
+/// Signs a test certificate with the new root. Then verifies this certificate twice: against the
+/// old root, and against the new root.
 fn check_chain(cluster: &Cluster) -> Result<(), CaError> {
     let (next, now) = (Root::of(cluster), sys::now());
     let subject = Subject { node: NodeId::new(0), role: NodeRole::Manager, cluster: cluster.id };

@@ -53,7 +53,7 @@ fn node_receives_only_the_networks_of_its_tasks() {
 }
 
 #[test]
-fn every_node_receives_ingress_ports_and_their_targets() {
+fn node_without_tasks_receives_the_ingress_ports() {
     let mut world = World::with_networks(2);
     let web = world.service_on("web", &[]);
     let task = world.task_on(web, 1, 2);

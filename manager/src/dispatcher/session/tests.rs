@@ -22,7 +22,7 @@ fn ack(seq: u64) -> SessionEffect {
 }
 
 #[test]
-fn only_the_running_state_and_final_states_are_committed() {
+fn task_states_before_running_are_not_committed() {
     let (world, task) = world();
     let mut session = Session::new(node_id(1));
     for state in [TaskState::Accepted, TaskState::Preparing, TaskState::Ready, TaskState::Starting] {
@@ -37,7 +37,7 @@ fn only_the_running_state_and_final_states_are_committed() {
 }
 
 #[test]
-fn report_is_acknowledged_after_all_earlier_reports_are_committed() {
+fn reports_are_acknowledged_in_order() {
     let (world, task) = world();
     let mut session = Session::new(node_id(1));
     assert_eq!(session.handle_message(report(1, task, TaskState::Running), &world.state).unwrap().len(), 1);

@@ -86,7 +86,7 @@ async fn response_ends_with_an_error_when_leadership_is_lost() {
 }
 
 #[tokio::test]
-async fn local_handler_gets_the_whole_request_after_forwarding_fails() {
+async fn request_body_is_complete_after_a_failed_forwarding_attempt() {
     for attempts in 0..2 {
         let (feed, body) = channel_body();
         let replay = ReplayBody::new(body);

@@ -79,7 +79,7 @@ fn manager_cannot_leave_if_the_quorum_would_be_lost() {
 }
 
 #[test]
-fn old_raft_id_is_removed_after_a_manager_loses_its_log() {
+fn old_raft_id_of_a_rejoined_manager_is_removed() {
     use NodeRole::Manager;
     let state =
         state(vec![manager(1, Manager, Some(10)), manager(2, Manager, Some(20)), manager(3, Manager, Some(31))]);

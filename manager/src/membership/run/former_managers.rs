@@ -43,8 +43,8 @@ impl Probe for Dialer {
     }
 }
 
-/// Calls all former managers in the state until `stop` is cancelled. `own` is the Raft id of this
-/// manager.
+/// Calls the former managers that are stored in the cluster state. Runs until `stop` is cancelled.
+/// `own` is the Raft id of this manager.
 pub async fn run(store: Store, dialer: impl Probe, own: u64, stop: CancellationToken) {
     stop.run_until_cancelled(call_former_managers(&store, &dialer, own)).await;
 }

@@ -36,8 +36,8 @@ fn desired_end(
     (has_lost_slot || is_surplus(view, task, &tasks.all[index + 1..])).then_some(DesiredState::Remove)
 }
 
-/// Returns whether an ended task exceeds the task history limit. The newest task and the successful
-/// task of each slot in a run are always kept, because they show whether the slot needs another
+/// Returns whether an ended task exceeds the task history limit. In each slot and job run, the
+/// newest task and the successful task are always kept. They show whether the slot needs another
 /// task.
 fn is_surplus(view: &PlannerView<'_>, task: &Task, newer: &[&Task]) -> bool {
     if newer.is_empty() || !task.status.state.is_terminal() || task.status.state == TaskState::Complete {

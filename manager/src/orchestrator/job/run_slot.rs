@@ -23,7 +23,7 @@ pub(super) struct RunSlot<'a> {
 pub(super) enum RunSlotState<'a> {
     /// The slot needs a task.
     Vacant,
-    /// This task should run, although it may already have ended without success.
+    /// The managers want this task to run. The task may already have ended without success.
     Active(&'a Task),
     /// The slot needs another task after its last task has stopped.
     Stopping,
@@ -50,9 +50,9 @@ impl<'a> RunSlot<'a> {
         self.tasks.all.iter().copied().filter(|task| task.job_iteration == self.iteration)
     }
 
-    /// Returns whether the slot counts towards the limit of concurrent tasks. Even a slot that has
-    /// succeeded counts while it has a replacement task that is not stopped yet. The scheduler may
-    /// still assign that task to a node, and the task would then run.
+    /// Returns whether the slot counts towards the limit of concurrent tasks. A slot counts as long
+    /// as one of its tasks may still run. This is true even if another task of the slot has already
+    /// succeeded.
     pub(super) fn is_busy(&self, view: &PlannerView<'_>) -> bool {
         matches!(self.state, RunSlotState::Active(_)) || self.own().any(|task| task.is_live() || may_run(view, task))
     }
@@ -77,7 +77,7 @@ impl<'a> RunSlot<'a> {
         in_run(draft.new_task(view.service, self.tasks.slot, DesiredState::Ready, from), self.iteration)
     }
 
-    /// Returns the changes that stop all tasks that this job run has in this slot.
+    /// Returns the changes that stop the slot's tasks. Tasks of other job runs are not affected.
     pub(super) fn stop_all(&self) -> impl Iterator<Item = Change> {
         self.own().filter_map(|task| stop_task(task, DesiredState::Shutdown))
     }

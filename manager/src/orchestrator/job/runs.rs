@@ -14,7 +14,7 @@ use crate::store::{Change, JobIndex};
 /// transaction, which must fit into a proposal. The next plan counts the remaining failures.
 const FAILURES_MAX: usize = 128;
 
-/// A plan reads all slots of a job whose runs have at most this number of slots.
+/// A job run with at most this many slots is small. For small runs, each plan reads all slots.
 const SMALL_RUN_MAX: u32 = 64;
 
 /// Plans a job.
@@ -29,8 +29,8 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
     let nothing = JobIndex::default();
     let skipped = skipped.unwrap_or(&nothing);
     history::clean_up(view, stored, &slots, draft);
-    // First stop the tasks of job runs that have ended, because a new task waits only for tasks
-    // that are already stopping.
+    // First stop the remaining tasks of finished job runs. Otherwise a new task would not wait for
+    // them, because it waits only for tasks that were told to stop.
     let must_stop = |task: &&Task| task.is_live() && !stored.run(task.job_iteration).is_some_and(JobRun::is_active);
     if slots.iter().any(|tasks| tasks.all.iter().any(must_stop)) {
         return;
@@ -52,9 +52,9 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
     history::remove_when_due(view, stored, draft);
 }
 
-/// Returns the slots that a plan must read, in order. During a large run, skips the slots that have
-/// finished their work, and also returns the index that describes these slots. No slot is skipped
-/// if tasks of a deleted run still exist, because the plan must delete these tasks.
+/// Returns the slots that a plan must read, in order. During a large job run, skips the finished
+/// slots and also returns the [`JobIndex`]. Skips no slot while tasks of a deleted run exist,
+/// because the plan must delete these tasks.
 pub(in super::super) fn read_slots<'a>(
     view: &PlannerView<'a>,
     status: &JobStatus,
@@ -97,7 +97,7 @@ struct RunPlanner<'a> {
     run: &'a JobRun,
     /// The slots that the plan has read, in order.
     slots: Vec<RunSlot<'a>>,
-    /// Describes the other slots that have tasks.
+    /// Describes the slots that the plan has skipped.
     skipped: &'a JobIndex,
 }
 
@@ -198,8 +198,8 @@ impl<'a> RunPlanner<'a> {
         to_u32(done.count()) + self.skipped.successes(self.run.iteration)
     }
 
-    /// Returns a message if a global job ends although it has not finished on some nodes that
-    /// satisfy its constraints.
+    /// Returns a message about the unavailable nodes on which a global job has not completed. The
+    /// message is empty if there are no such nodes.
     fn unfinished_nodes(&self) -> String {
         let view = self.view;
         let is_done = |node| self.find(Slot::Node(node)).is_some_and(|slot| matches!(slot.state, RunSlotState::Done));

@@ -10,9 +10,9 @@ use super::super::view::PlannerView;
 /// takes much less time.
 const MISSED_AFTER: Duration = Duration::from_secs(60);
 
-/// Largest expected difference between the clocks of two leaders. A leader with a slow clock finds
-/// that the stored time of the next run is later than expected. Up to this difference, the leader
-/// keeps the stored time, so that no run is repeated. Above it, the leader computes the time again.
+/// Largest expected difference between the clocks of two leaders. If a new leader has a slow clock,
+/// the stored time of the next run seems too late. The leader recomputes that time only if the
+/// error exceeds this limit, so that no run is repeated.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3600);
 
 /// Starts or skips the run that is due, and sets the time of the next run.

@@ -85,7 +85,7 @@ fn drain_stops_a_task_that_fits_on_no_other_node() {
 }
 
 #[test]
-fn drain_keeps_the_old_task_while_the_replacement_is_unscheduled() {
+fn drain_waits_for_a_slow_scheduler() {
     let (mut world, service) = World::up(2, replicated(1));
     world.set_availability(1, Availability::Drain);
     world.plan_all(service);
@@ -174,7 +174,7 @@ fn drain_stops_a_task_if_its_replacement_fails() {
 }
 
 #[test]
-fn drain_retries_a_failed_replacement_while_the_old_task_is_needed() {
+fn drain_retries_a_failed_replacement_after_a_delay() {
     for condition in [RestartCondition::Any, RestartCondition::None] {
         let mut spec = with_minimum(1, MinAvailable::Tasks(1));
         spec.task.restart.condition = condition;

@@ -159,7 +159,7 @@ fn hanging_task_fails_at_its_deadline() {
 }
 
 #[test]
-fn slot_that_never_fitted_on_a_node_causes_no_rollback() {
+fn unschedulable_new_slot_causes_no_rollback() {
     let mut spec = reacting(2, FailureAction::Rollback);
     (spec.update.deadline, spec.update.delay) = (3 * SECOND, 20 * SECOND);
     spec.task.placement.max_replicas_per_node = Some(1);
@@ -206,7 +206,7 @@ fn paused_update_replaces_no_task_until_resumed() {
 }
 
 #[test]
-fn pause_of_a_user_ends_only_with_a_change_of_the_tasks() {
+fn manually_paused_update_stays_paused_after_scaling() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Pause));
     world.update(service, image("new"));
     world.settle(service);

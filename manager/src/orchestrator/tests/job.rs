@@ -147,7 +147,7 @@ fn failed_job_tasks_are_retried_up_to_the_backoff_limit() {
 
 /// Swarm weakness O16.
 #[test]
-fn job_with_a_failed_slot_fails_after_the_other_slots_finish() {
+fn failed_slot_does_not_stop_the_other_job_slots() {
     let mut spec = job(1, 2);
     spec.task.restart.condition = RestartCondition::None;
     let (mut world, service) = start(1, spec);
@@ -159,7 +159,7 @@ fn job_with_a_failed_slot_fails_after_the_other_slots_finish() {
 }
 
 #[test]
-fn job_fails_and_stops_its_tasks_at_the_time_limit() {
+fn job_is_stopped_at_its_time_limit() {
     let mut spec = job(2, 2);
     spec.job.time_limit = Some(MINUTE);
     let (mut world, service) = start(1, spec);
@@ -182,7 +182,7 @@ fn ended_job_is_removed_after_the_configured_time() {
 
 /// Swarm weakness O15.
 #[test]
-fn loss_or_drain_of_a_node_is_not_a_job_failure() {
+fn losing_a_node_is_not_a_job_failure() {
     let losses: [fn(&mut World); 3] = [
         |world| world.set_node_state(1, NodeState::Down),
         |world| world.set_availability(1, Availability::Drain),
@@ -246,7 +246,7 @@ fn global_job_does_not_retry_on_a_removed_node() {
 
 /// Swarm rule 57. Unlike in Swarm, the job also runs on a node that returns.
 #[test]
-fn global_job_runs_once_on_each_existing_and_new_node() {
+fn global_job_runs_once_on_every_node() {
     let (mut world, service) = start(3, spec(Mode::GlobalJob));
     world.set_availability(2, Availability::Drain);
     world.settle(service);
@@ -306,7 +306,7 @@ fn concurrency_policy_handles_overlapping_runs() {
 }
 
 #[test]
-fn missed_scheduled_runs_are_merged_into_at_most_one_run() {
+fn job_starts_at_most_once_after_missed_start_times() {
     let table = [(MissedRuns::RunOnce, 122, 1), (MissedRuns::Skip, 122, 0), (MissedRuns::Skip, 120, 1)];
     for (missed, minutes_late, runs) in table {
         let (mut world, service) = start(1, scheduled(ConcurrencyPolicy::Allow, missed));

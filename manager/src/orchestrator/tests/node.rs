@@ -16,7 +16,7 @@ fn never_restarted() -> ServiceSpec {
 
 /// Swarm rule 30.
 #[test]
-fn new_task_starts_if_the_old_task_does_not_stop_in_time() {
+fn new_task_does_not_wait_forever_for_the_old_task() {
     let (mut world, service) = World::up(2, never_restarted());
     world.update(service, |spec| spec.task.force_update += 1);
     let plan = world.plan_all(service);

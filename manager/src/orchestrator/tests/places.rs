@@ -40,8 +40,8 @@ fn run_without_scheduler(world: &mut World, service: ServiceId) {
     }
 }
 
-/// Starts an update that stops two of four tasks. One new task is assigned to the node where the
-/// stopped task of the other slot ran. Returns the node that is now free.
+/// Starts an update that stops the tasks of two slots. Then assigns the new task of one slot to the
+/// old node of the other slot. Returns the node that is still free.
 fn update_with_exchanged_nodes() -> (World, ServiceId, NodeId) {
     let (mut world, service) = World::up(4, one_on_each_node(2));
     world.update(service, |spec| spec.task.force_update += 1);
@@ -121,7 +121,7 @@ fn plan_now(world: &mut World, service: ServiceId) -> TaskPlan {
 }
 
 #[test]
-fn planned_stop_is_refused_after_the_parallelism_is_reduced() {
+fn stale_plan_cannot_exceed_a_reduced_parallelism() {
     let update = UpdateConfig { parallelism: 2, ..update_without_monitoring() };
     let (mut world, service) = World::up(1, ServiceSpec { update, ..replicated(4) });
     world.update(service, |spec| spec.task.force_update += 1);

@@ -184,7 +184,7 @@ proptest! {
     }
 
     #[test]
-    fn removed_service_loses_all_tasks_and_is_deleted(kind in modes(), events in prop::collection::vec(event(), 1..40), after in prop::collection::vec(event(), 0..20)) {
+    fn nothing_remains_of_a_removed_service(kind in modes(), events in prop::collection::vec(event(), 1..40), after in prop::collection::vec(event(), 0..20)) {
         let (mut world, service) = start(kind);
         for event in &events {
             apply_event(&mut world, service, event);

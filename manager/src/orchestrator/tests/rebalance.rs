@@ -63,7 +63,7 @@ fn rebalancing_keeps_the_old_task_during_the_monitor_time() {
 }
 
 #[test]
-fn failed_move_keeps_the_old_task_and_is_retried_later() {
+fn old_task_survives_a_failed_move() {
     let (mut world, service) = uneven(2, replicated(2));
     world.plan_all(service);
     world.place();
@@ -89,7 +89,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn rebalancing_ends_when_zones_and_nodes_are_balanced(
+    fn rebalancing_ends_with_evenly_distributed_tasks(
         zones in prop::collection::vec(0_usize..3, 1..7),
         replicas in 1_u32..14,
         parallelism in 0_u32..3,

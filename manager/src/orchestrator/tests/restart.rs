@@ -83,7 +83,7 @@ fn restart_delay_starts_again_if_the_waiting_successor_fails() {
 }
 
 #[test]
-fn restart_delay_from_a_leader_with_a_fast_clock_is_ignored() {
+fn restart_time_far_in_the_future_is_ignored() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, None, None));
     world.wait(Duration::from_secs(24 * 3600));
     let task = world.head(service, 1).id;

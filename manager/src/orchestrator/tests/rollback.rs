@@ -18,7 +18,7 @@ fn versions(world: &World, service: ServiceId) -> Vec<u64> {
 
 /// Swarm rule 20.
 #[test]
-fn failed_update_returns_to_the_previous_spec() {
+fn previous_spec_is_restored_after_a_failed_update() {
     for mode in [Mode::Replicated { replicas: 3 }, Mode::Global] {
         for start_first in [false, true] {
             let mut spec = ServiceSpec { mode, ..reacting(3, FailureAction::Rollback) };
@@ -46,7 +46,7 @@ fn failed_update_returns_to_the_previous_spec() {
 
 /// Swarm rule 20.
 #[test]
-fn rollback_uses_its_own_settings_and_can_be_undone() {
+fn rollback_uses_its_own_parallelism() {
     let mut spec = reacting(4, FailureAction::Pause);
     spec.rollback.parallelism = 3;
     let (mut world, service) = World::up_at_newest_level(2, spec);
@@ -114,7 +114,7 @@ fn update_is_paused_if_rollback_is_impossible() {
 
 /// Weakness O3.
 #[test]
-fn aborted_update_returns_to_the_last_completed_spec() {
+fn aborting_an_update_restores_the_last_working_spec() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Pause));
     for name in ["new", "newer"] {
         world.update(service, image(name));
@@ -128,7 +128,7 @@ fn aborted_update_returns_to_the_last_completed_spec() {
 
 /// Weakness O7.
 #[test]
-fn spec_history_drops_replica_count_changes_first() {
+fn scaling_does_not_push_older_specs_out_of_the_history() {
     let (mut world, service) = World::up_at_newest_level(1, reacting(1, FailureAction::Pause));
     world.update(service, image("second"));
     world.update(service, image("third"));

@@ -6,7 +6,7 @@ use crate::orchestrator::run;
 use crate::store::Change;
 
 #[tokio::test]
-async fn orchestrator_loop_creates_and_removes_the_tasks_of_a_service() {
+async fn orchestrator_loop_manages_the_tasks_of_a_service() {
     let running = RunningLoop::start(1, replicated(10_000), run).await;
     running.wait_for("made", |store| store.read().task_count() == 10_000).await;
     let if_version = running.store.read().service(SERVICE).unwrap().meta.version;

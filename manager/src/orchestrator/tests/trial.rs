@@ -229,7 +229,7 @@ fn monitor_time_begins_again_after_a_leader_change() {
 }
 
 #[test]
-fn rejection_is_not_a_failure_while_another_node_is_available() {
+fn rejection_by_one_node_does_not_fail_the_update() {
     let (mut world, service) = (World::new(2), None::<ServiceId>);
     let service = service.unwrap_or_else(|| world.create(watched(1, false)));
     let refuse = |world: &mut World, node: u32| {
@@ -310,7 +310,7 @@ fn many_quick_updates_stop_at_most_one_running_task() {
 }
 
 #[test]
-fn update_of_a_never_converged_service_stops_at_most_one_task() {
+fn update_of_a_new_service_stops_at_most_one_task() {
     let mut world = World::new(2);
     let service = world.create(watched(2, false));
     world.plan_all(service);

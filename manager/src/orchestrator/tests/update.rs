@@ -112,7 +112,7 @@ fn update_waits_for_the_configured_delay_between_tasks() {
 }
 
 #[test]
-fn update_delay_from_a_leader_with_a_fast_clock_is_ignored() {
+fn backward_clock_jump_does_not_delay_an_update() {
     let delay = Duration::from_secs(30);
     let (mut world, service) = World::up(1, rolling(2, UpdateConfig { delay, ..update_without_monitoring() }));
     world.wait(Duration::from_secs(24 * 3600));

@@ -47,7 +47,7 @@ impl World {
 }
 
 #[test]
-fn slot_keeps_its_volumes_across_failures_and_scaling() {
+fn slot_with_volumes_always_returns_to_the_same_node() {
     let (mut world, service) = start(7, None);
     let before = world.nodes_of_slots(service);
     world.report(world.head(service, 1).id, TaskState::Failed);
@@ -59,7 +59,7 @@ fn slot_keeps_its_volumes_across_failures_and_scaling() {
 }
 
 #[test]
-fn task_reports_waiting_for_the_node_that_has_its_volumes() {
+fn task_waits_for_the_node_that_stores_the_volumes() {
     let (mut world, service) = start(1, None);
     let node = world.first_node(service);
     world.set_availability(node, Availability::Drain);
@@ -93,7 +93,7 @@ fn slot_moves_permanently_after_a_long_outage_of_its_node() {
 }
 
 #[test]
-fn rejected_first_task_does_not_bind_its_slot_to_the_node() {
+fn slot_is_not_bound_to_a_node_by_a_rejected_task() {
     let (mut world, service) = start(0, None);
     world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 1 });
     world.plan_all(service);

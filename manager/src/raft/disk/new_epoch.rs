@@ -47,7 +47,7 @@ impl RecoveredState {
     /// Skep.
     ///
     /// # Panics
-    /// Never: a recovered log has every entry after its snapshot.
+    /// This cannot happen, because a recovered log has every entry after its snapshot.
     pub fn read(home: &RaftHome) -> Result<Self, RaftError> {
         let path = &home.dir;
         let dir = RaftDir::open(path, StartMode::Resume, home.node_key.as_ref())?;
@@ -188,8 +188,7 @@ pub fn restore_archive(path: &Path) -> Result<(), RaftError> {
     sync_dir(path.parent().unwrap_or(Path::new(".")))
 }
 
-/// Returns the two paths next to a raft directory that are used for a new and for an archived
-/// directory.
+/// Returns the paths `NAME.new` and `NAME.before` for the raft directory `NAME`.
 #[must_use]
 pub fn sibling_dirs(path: &Path) -> [PathBuf; 2] {
     [sibling(path, "new"), sibling(path, "before")]

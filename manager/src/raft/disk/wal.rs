@@ -20,9 +20,9 @@ use super::{RaftDir, list, random, sync_dir};
 const SEGMENT_BYTES: u64 = 16 << 20;
 
 /// Number of zero bytes that are written ahead of the records (preallocation). A record then
-/// overwrites blocks that are already allocated. So the sync of a record need not update the file
-/// size in the file system's journal, and only half as many bytes are written. About one record in
-/// a thousand takes a millisecond longer, because more zeros are written together with that record.
+/// overwrites allocated blocks, so its sync need not update the file size. This halves the number
+/// of written bytes. The cost is one extra millisecond whenever more zeros are written, about once
+/// in a thousand records.
 const ZEROED_AHEAD_BYTES: u64 = 1 << 20;
 
 /// Maximum size in bytes of a record buffer that is kept for the next record. Larger records are

@@ -41,9 +41,9 @@ impl LogLoss {
         has_lost.then_some(Self { acknowledged: message.commit, last_index, term: message.term })
     }
 
-    /// Returns whether the member may handle this message. The member must ignore requests to start
-    /// an election, and vote requests from candidates that may lack the lost entries. A candidate
-    /// has these entries if its last entry is at least as new as the last lost entry.
+    /// Returns whether a member with lost entries may handle this message. The member ignores an
+    /// order to start an election. It also ignores a vote request if the candidate's log is older
+    /// than the last lost entry.
     pub(super) fn accepts(self, message: &Message) -> bool {
         match message.get_msg_type() {
             MessageType::MsgTimeoutNow => false,
@@ -90,9 +90,9 @@ impl RaftMachine {
         self.unreported_loss.take()
     }
 
-    /// Checks whether a message proves that this member's log has lost acknowledged entries. If so,
-    /// lowers the commit index in the message to fit this log. Returns the message, and a request
-    /// for the missing entries if entries were lost.
+    /// Checks whether a message proves that this member has lost acknowledged entries. Returns the
+    /// message that the raft crate must handle. After a loss, that message has a lower commit
+    /// index, and the second result is a request for the missing entries.
     pub(super) fn detect_loss(&mut self, mut message: Message) -> (Message, Option<Message>) {
         let log = &self.raw.raft.raft_log;
         let (last, last_term) = (log.last_index(), log.last_term());

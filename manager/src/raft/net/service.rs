@@ -260,10 +260,10 @@ fn admit(caller: Caller, cluster: ClusterId, state: &State) -> Result<NodeId, Ca
     if role.min(now) == NodeRole::Manager { Ok(node) } else { Err(CallerError::NotAManager { node }) }
 }
 
-/// Returns whether to refuse a node that is not in the state. Such a node was either removed, or
-/// has joined very recently. The node is accepted only if it has proved that it has the cluster
-/// state, and this member knows no leader. If there is a leader, a new node can simply try again,
-/// because the leader will soon send the entry that adds the node.
+/// Returns whether a node must be refused as removed. A node that is not in the state was either
+/// removed or has just joined. Such a node is accepted only if this member knows no leader, and the
+/// node has proved that it has the cluster state. If there is a leader, a new node can retry,
+/// because this member will soon learn of the node.
 fn is_removed((node, is_holder): (NodeId, bool), leader: Option<u64>, state: &State) -> bool {
     let is_led = || leader.is_some_and(|leader| state.manager(leader).is_some());
     state.cluster().is_some() && state.node(node).is_none() && (!is_holder || is_led())

@@ -66,8 +66,8 @@ pub(super) struct RaftDriver {
     /// Earliest time for the next snapshot. After a failed snapshot, this time is a few seconds in
     /// the future.
     pub(super) snapshot_after: Instant,
-    /// Whether the newest snapshot uses the same data key as new files. The newest snapshot can be
-    /// one that is still being written.
+    /// Whether the newest snapshot uses the current data key. That snapshot may still be
+    /// unfinished.
     pub(super) snapshot_has_new_key: bool,
     pub(super) started: Instant,
     pub(super) slow_writes: SlowWriteCounter,
@@ -310,8 +310,8 @@ impl RaftDriver {
         }
     }
 
-    /// Answers a proposal while the member is read-only. Every write is refused. A read is answered
-    /// only if this manager is the only manager.
+    /// Answers a proposal while the member is read-only. Writes are refused. Reads are refused too,
+    /// unless the group has no other manager.
     pub(super) fn refuse(&self, proposal: Proposal) {
         let MemberState::ReadOnly { reason, .. } = &self.state else { return };
         let is_leader = self.channels.leadership.borrow().is_leader;
@@ -336,7 +336,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delayed_raft_driver_catches_up_at_most_five_ticks() {
+    fn at_most_five_missed_raft_ticks_are_run() {
         let ms = Duration::from_millis;
         for (passed, ticks) in [(0, 1), (20, 1), (39, 1), (40, 2), (99, 4), (100, 5), (60_000, 5)] {
             assert_eq!(ticks_due(ms(passed), ms(100)), ticks, "{passed} ms");

@@ -32,8 +32,8 @@ impl RaftDriver {
         self.report_leadership();
     }
 
-    /// Publishes the group if it has changed. The progress of the members changes all the time. So
-    /// if only the progress has changed, the group is published only if `ticked` is `true`.
+    /// Publishes the group if it has changed. The log positions of the members change all the time,
+    /// so these changes are published only after a tick (`ticked`).
     pub(super) fn report_group(&self, ticked: bool) {
         let MemberState::Running(member) = &self.state else { return };
         let mut now = member.group();

@@ -20,9 +20,8 @@ use crate::store::{Proposal, ProposeError};
 const BATCH_MAX: usize = 4096;
 const BATCH_BYTES: usize = 4 << 20;
 
-/// A round accepts no more messages from other members after it has received this many bytes. One
-/// more message with the largest possible entry can follow, and the whole round still fits into one
-/// log record.
+/// Maximum number of bytes that one round accepts from other members. The last message may exceed
+/// this limit. Even with the largest possible entry, the round still fits into one log record.
 const STEP_BYTES: usize = 16 << 20;
 
 /// The error text with which a manager refuses a proposal when its disk is full.

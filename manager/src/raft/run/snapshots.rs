@@ -110,9 +110,9 @@ impl RaftDriver {
         }
     }
 
-    /// First removes the log entries that are in the snapshot from memory. Then appends a record to
-    /// the log on disk, so that the newest file contains this member's Raft term and vote. Finally
-    /// deletes the old log files, and then the older snapshots.
+    /// Cleans up after a new snapshot. First drops the old log entries from memory. Then appends a
+    /// record to the log on disk, so that the newest file contains this member's Raft term and
+    /// vote. Finally deletes the old log files, and then the older snapshots.
     fn compact(&mut self, written: &WrittenSnapshot) {
         let log = match &mut self.state {
             MemberState::Running(member) => member.machine_mut().log_mut(),

@@ -128,7 +128,7 @@ async fn oversized_proposal_is_refused() {
 /// Makes changes until a snapshot exists, and then makes one more change. After a restart, the
 /// state must contain all changes.
 #[tokio::test]
-async fn restart_restores_the_state_from_snapshot_and_raft_log() {
+async fn entries_after_a_snapshot_survive_a_restart() {
     let temp = tempfile::tempdir().unwrap();
     let (store, raft) = start_raft(temp.path()).await;
     let large = |number: u128| {
@@ -258,7 +258,7 @@ impl SmallDisk {
 }
 
 #[tokio::test]
-async fn manager_with_a_full_disk_can_remove_but_not_add_objects() {
+async fn manager_with_a_full_disk_accepts_only_removals() {
     let Some(disk) = SmallDisk::mount() else {
         assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "cannot mount a small file system");
         println!("SKIP: needs to mount a small file system");
@@ -303,7 +303,7 @@ fn version(store: &Store, number: u128) -> u64 {
 }
 
 #[tokio::test]
-async fn replaced_unencrypted_key_cannot_decrypt_the_raft_log() {
+async fn key_from_before_autolock_cannot_decrypt_the_raft_log() {
     let temp = tempfile::tempdir().unwrap();
     let (store, raft) = start_raft(temp.path()).await;
     store.propose(with_node(1)).await.unwrap();

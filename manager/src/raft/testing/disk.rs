@@ -9,7 +9,8 @@ use crate::raft::log::{Log, new_cluster_base};
 use crate::raft::record::LogRecord;
 use crate::store::{State, StateBuilder};
 
-/// Says during which write a member crashes, and how much of this write reaches the disk.
+/// Describes a simulated crash: which write is interrupted, and how much of that write reaches the
+/// disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrashPoint {
     /// Number of the write that the crash interrupts, starting with 0.

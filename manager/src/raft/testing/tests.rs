@@ -249,7 +249,7 @@ fn waiting_proposals_share_one_log_entry() {
 }
 
 #[test]
-fn joined_members_can_elect_a_new_leader() {
+fn remaining_members_elect_a_new_leader() {
     let mut group = Group::of(3, 1);
     group.write(100);
     group.until_all_have(100);
@@ -333,7 +333,7 @@ fn read_request_waits_until_leadership_is_confirmed() {
 }
 
 #[test]
-fn waiting_for_earlier_writes_does_not_add_a_log_entry() {
+fn read_after_a_pending_write_adds_no_log_entry() {
     let mut group = Group::of(3, 5);
     let leader = group.leader();
     for write in [Some(700), None] {
@@ -465,8 +465,8 @@ fn torn_write(chance: u128) -> TornWrite {
     }
 }
 
-/// Crashes members during writes, leaves some writes incomplete, and breaks and restores
-/// connections. The order of these faults is random.
+/// The faults come in random order: crashes during writes, incomplete writes, and broken
+/// connections.
 #[test]
 fn acknowledged_writes_survive_random_faults() {
     for seed in 0..40 {

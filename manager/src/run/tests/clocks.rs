@@ -63,7 +63,7 @@ async fn node_with_a_wrong_clock_keeps_its_session() {
 }
 
 #[tokio::test]
-async fn time_spent_waiting_for_a_leader_is_not_network_delay() {
+async fn election_time_is_not_measured_as_network_delay() {
     let world = World::new(LONG_HEARTBEAT).await;
     let node = world.join().await;
     let mut before = world.open_session(&node).await;

@@ -44,7 +44,7 @@ async fn certificate_renewal_can_be_repeated_after_a_lost_answer() {
 }
 
 #[tokio::test]
-async fn expired_certificate_is_accepted_only_for_its_own_renewal() {
+async fn expired_certificate_allows_only_a_renewal() {
     let world = World::new(LONG_HEARTBEAT).await;
     let (member, other) = (world.join().await, world.join().await);
     let other_key = super::client::NodeCredentials { id: member.id, ..other.clone() };

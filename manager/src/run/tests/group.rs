@@ -293,7 +293,7 @@ async fn set_role(host: &TestHost, node: NodeId, role: NodeRole) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restarted_manager_notices_an_earlier_removal() {
+async fn manager_notices_its_removal_after_a_restart() {
     let mut hosts = three_hosts().await;
     let leading = leader(&hosts).await;
     let (removed, node) = ((leading + 1) % 3, hosts[(leading + 1) % 3].config.identity.node);

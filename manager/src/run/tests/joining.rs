@@ -15,7 +15,7 @@ use crate::caller::CertifiedNode;
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
-async fn joining_worker_is_stored_before_its_certificate_is_issued() {
+async fn new_worker_is_stored_with_its_certificate() {
     let world = World::new(LONG_HEARTBEAT).await;
     let member = world.join().await;
     let node = world.store.read().node(member.id).cloned().unwrap();

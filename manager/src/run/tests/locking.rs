@@ -28,7 +28,7 @@ async fn unlock_key(control: &mut ControlClient<Channel>, id: &str) -> Result<Un
 }
 
 #[tokio::test]
-async fn unlock_key_can_be_created_and_replaced_and_disabled() {
+async fn unlock_key_can_be_managed_through_the_api() {
     let world = World::new(LONG_HEARTBEAT).await;
     let mut control = ControlClient::new(world.connect(Some(&world.first_manager())).await);
     for refused in [

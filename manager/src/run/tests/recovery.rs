@@ -54,7 +54,7 @@ async fn forced_new_cluster_keeps_the_state_of_the_old_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn former_managers_stop_when_they_notice_the_new_cluster() {
+async fn former_managers_stop_after_a_cluster_recovery() {
     let mut hosts = three_hosts().await;
     let survivor = (leader(&hosts).await + 1) % 3;
     force_new_cluster(&mut hosts, survivor).await;

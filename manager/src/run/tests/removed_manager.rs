@@ -98,7 +98,7 @@ async fn removed_manager_cannot_stop_other_managers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manager_cannot_stop_other_managers_with_an_unproven_epoch() {
+async fn unproven_epoch_does_not_stop_any_manager() {
     let hosts = three_hosts().await;
     let attacker = &hosts[(leader(&hosts).await + 1) % 3].config.identity;
     for host in &hosts {

@@ -72,7 +72,7 @@ async fn wait_for_convergence(world: &World, name: &str) -> pb::ServiceProgress 
 }
 
 #[tokio::test]
-async fn basic_service_commands_work() {
+async fn api_supports_the_whole_life_cycle_of_a_service() {
     let world = World::new(LONG_HEARTBEAT).await;
     let member = world.join().await;
     let agent = world.open_session(&member).await;
@@ -108,7 +108,7 @@ async fn basic_service_commands_work() {
 }
 
 #[tokio::test]
-async fn rejected_request_returns_an_error_code_and_a_reason() {
+async fn api_explains_why_a_request_is_rejected() {
     let world = World::new(LONG_HEARTBEAT).await;
     create(&world, replicated("web", 0)).await;
     let duplicate = try_create(&world, replicated("Web", 0)).await.unwrap_err();

@@ -91,7 +91,7 @@ fn soft_constraint_is_ignored_when_the_preferred_node_is_full() {
 
 /// Swarm weakness S2.
 #[test]
-fn affinity_and_anti_affinity_select_the_right_nodes() {
+fn each_kind_of_affinity_selects_the_right_node() {
     for (is_anti, is_soft, node) in [(false, false, 1), (false, true, 1), (true, false, 2), (true, true, 2)] {
         let mut world = cluster(2);
         world.add_on(1, "db", 1, |_| {});
@@ -147,7 +147,7 @@ fn task_is_placed_only_on_a_supported_platform() {
 
 /// Swarm rules 45 and 46, weaknesses S7 and S10.
 #[test]
-fn task_holds_all_its_generic_resources_until_it_ends() {
+fn generic_resources_stay_reserved_until_the_task_ends() {
     let mut world = cluster(2);
     let units = |gpus| vec![GenericResource::counted("GPU", gpus), GenericResource::counted("fpga", 1)];
     world.edit_node(1, |node| node.description.generic_resources = vec![GenericResource::counted("gpu", 9)]);
@@ -206,7 +206,7 @@ fn preemption_does_not_stop_protected_tasks() {
 }
 
 #[test]
-fn global_tasks_share_one_preemption_search_limit() {
+fn preemption_search_is_limited_for_a_global_service() {
     let (mut world, count) = (cluster(2), SEARCHED_TASKS_MAX / 2);
     let tiny = |spec: &mut ServiceSpec| spec.task.reservations.nano_cpus = 4 * CPU / u64::from(count);
     world.add_on(1, "first", count, tiny);
@@ -220,7 +220,7 @@ fn global_tasks_share_one_preemption_search_limit() {
 }
 
 #[test]
-fn moving_task_does_not_bypass_the_placement_limit() {
+fn limit_of_placements_per_pass_includes_moved_tasks() {
     let mut world = cluster(1);
     let count = u32::try_from(PLACED_MAX).unwrap();
     let service = world.add("web", count, |_| {});
@@ -233,7 +233,7 @@ fn moving_task_does_not_bypass_the_placement_limit() {
 
 /// Swarm weakness S6.
 #[test]
-fn host_port_stays_reserved_until_its_last_task_has_ended() {
+fn host_port_stays_reserved_while_any_task_uses_it() {
     let mut world = cluster(1);
     let service = world.add_on(1, "web", 2, |spec| spec.ports = vec![port(80, 80, PublishMode::Host)]);
     let holders: Vec<_> = world.state.tasks_of(service).map(|task| task.id).collect();
@@ -248,7 +248,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn preemption_never_overcommits_and_eventually_ends(
+    fn preemption_never_overcommits_a_node(
         services in prop::collection::vec((1_u32..5, 1_u64..5, 0_u32..3), 1..7),
     ) {
         let mut world = cluster(3);

@@ -157,8 +157,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Removes the parts of a node description that a manager of the current feature level may not
-    /// know.
+    /// Removes the newer fields from a node description if the feature level is too low for them.
     fn known_at_level(&self, description: NodeDescription) -> NodeDescription {
         if self.state.feature_level() >= crate::feature::WORKLOADS {
             return description;

@@ -48,8 +48,8 @@ impl ApplyContext<'_> {
     }
 
     /// Returns the update status of a new service. A service without replicas has no task to
-    /// monitor, so its start is complete immediately. This saves the orchestrator a second write.
-    /// Services with ports or with a stack may still have to wait.
+    /// monitor, so it is marked as completed at once. This saves the orchestrator a write. It does
+    /// not apply to services that have ports or belong to a stack, because they may have to wait.
     fn first_update_status(&self, spec: &ServiceSpec) -> Option<UpdateStatus> {
         let may_wait = !spec.ports.is_empty() || stack_of(&spec.labels).is_some();
         let is_complete = spec.mode == Mode::Replicated { replicas: 0 } && !may_wait;
@@ -107,7 +107,8 @@ impl ApplyContext<'_> {
     /// copies the number of running slots from the old status. Otherwise several quick updates
     /// could each stop one more running task.
     ///
-    /// The pause of a user stays, unless the new spec asks for other tasks.
+    /// If a user has paused the update, it stays paused, unless the new spec changes the tasks or
+    /// the ports.
     fn replaced_update(&self, service: &Service, spec: &ServiceSpec) -> Option<UpdateStatus> {
         let before = service.update_status.as_ref().filter(|it| it.replaces && it.state != UpdateState::Completed)?;
         let begun = UpdateStatus::begun(true, before.running, self.at);

@@ -32,8 +32,8 @@ impl Store {
         self.read().cluster().map(|cluster| cluster.epoch)
     }
 
-    /// Retires this manager if another manager has proven a later epoch. Returns `true` in this
-    /// case.
+    /// Retires this manager if another manager has proven a later epoch. Returns whether the claim
+    /// was accepted.
     pub fn accept_epoch_claim(&self, claim: EpochClaim) -> bool {
         let EpochClaim { epoch, managers, proof } = claim;
         let is_later = self.is_later(epoch) && self.is_epoch_proven(epoch, &proof);

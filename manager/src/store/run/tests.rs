@@ -161,7 +161,7 @@ fn snapshot_reader_fails_if_the_state_is_replaced_meanwhile() {
 }
 
 #[test]
-fn slow_backup_does_not_truncate_the_next_snapshot() {
+fn failed_backup_does_not_affect_a_later_snapshot() {
     let chunks = large().snapshot().count();
     for read in 0..=chunks {
         let store = large();

@@ -42,9 +42,8 @@ impl Store {
         Some(if is_old { OutdatedRoot::Theirs } else { OutdatedRoot::Ours })
     }
 
-    /// Stores whether this manager or the manager `raft_id` has an outdated root. `None` means that
-    /// the two managers accept each other's certificates, or that the other manager does not
-    /// answer.
+    /// Stores which of two managers has an outdated root: this manager or the manager `raft_id`.
+    /// `None` means that no such problem is known.
     pub fn set_trust_mismatch(&self, raft_id: u64, why: Option<OutdatedRoot>) {
         let mut trust_mismatch = self.inner.trust_mismatch.lock();
         match why {

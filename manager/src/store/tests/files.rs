@@ -48,7 +48,7 @@ fn reference(state: &State, id: u128) -> &FileReference {
 }
 
 #[test]
-fn secret_reference_must_resolve_to_an_existing_id() {
+fn reference_to_an_unknown_secret_is_refused() {
     let mut state = with_key();
     apply(&mut state, vec![new_service(1, using("web", FileReference::named("KEY")))]).unwrap();
     assert_eq!((reference(&state, 1).id, reference(&state, 1).name.as_str()), (Some(KEY), "key"));
@@ -77,7 +77,7 @@ fn secret_in_use_cannot_be_removed() {
 }
 
 #[test]
-fn index_of_a_secret_lists_only_the_services_that_refer_to_it() {
+fn store_knows_which_services_use_a_secret() {
     let mut state = with_key();
     let user = |id, name| new_service(id, using(name, FileReference::named("key")));
     let listed = |state: &State| state.files.iter().map(|(_, service)| service.bits()).collect::<Vec<_>>();
@@ -91,7 +91,7 @@ fn index_of_a_secret_lists_only_the_services_that_refer_to_it() {
 }
 
 #[test]
-fn new_secret_version_updates_only_services_that_opted_in() {
+fn each_service_chooses_its_reaction_to_a_new_secret_version() {
     let mut state = with_key();
     let named = || FileReference::named("key");
     let services = vec![
@@ -112,7 +112,7 @@ fn new_secret_version_updates_only_services_that_opted_in() {
 }
 
 #[test]
-fn invalid_template_is_refused_on_creation_and_on_update() {
+fn service_can_never_get_an_invalid_template() {
     let mut state = state();
     let mut template = super::objects::spec("key", ObjectKind::Secret);
     let ObjectContent::Secret(file) = &mut template.content else { unreachable!() };

@@ -35,7 +35,7 @@ fn from_snapshot(state: &State) -> State {
 }
 
 #[test]
-fn subnets_avoid_other_networks_and_the_addresses_of_nodes() {
+fn new_subnet_contains_only_unused_addresses() {
     let mut world = World::with_networks(1);
     world.edit_node(1, |node| node.status.address = "10.0.1.9".into());
     let ids = ["a", "b"].map(|name| world.network(name, &[]));
@@ -124,7 +124,7 @@ fn small_subnet_leaks_no_address_after_ten_thousand_tasks() {
 }
 
 #[test]
-fn task_reports_waiting_for_a_free_address() {
+fn task_on_a_full_network_waits_for_an_address() {
     let mut world = World::with_networks(1);
     let network = world.network("tiny", &["10.1.0.0/29"]);
     let web = world.service_on("web", &[network]);
@@ -157,7 +157,7 @@ fn nodes_get_unique_numbers_when_networks_are_enabled() {
 }
 
 #[test]
-fn container_address_is_freed_on_detach_or_node_removal() {
+fn address_of_a_detached_container_is_freed() {
     let mut world = World::with_networks(2);
     let (open, closed) = (ObjectId::new(5), world.network("closed", &[]));
     let mut create = create_network(open, "open", &["10.1.0.0/24"]);

@@ -74,7 +74,7 @@ fn truncated_last_record_of_the_raft_log_is_ignored() {
 }
 
 #[test]
-fn flipped_bit_before_the_last_log_record_causes_an_error() {
+fn damage_in_the_middle_of_the_raft_log_is_detected() {
     let temp = tempfile::tempdir().unwrap();
     let file = write_log(temp.path(), 3);
     let (mut bytes, bounds) = (fs::read(&file).unwrap(), record_offsets(&file));

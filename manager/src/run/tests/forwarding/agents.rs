@@ -58,7 +58,7 @@ async fn agents_wait_for_the_election_of_a_leader() {
 }
 
 #[tokio::test]
-async fn session_request_waits_for_a_leader_only_for_a_limited_time() {
+async fn agent_does_not_wait_forever_for_a_leader() {
     let group = TestGroup::new(2).await;
     let member = join_worker(&group).await;
     group.set_leader(None);
@@ -67,7 +67,7 @@ async fn session_request_waits_for_a_leader_only_for_a_limited_time() {
 }
 
 #[tokio::test]
-async fn last_message_of_a_session_contains_the_address_of_the_new_leader() {
+async fn former_leader_redirects_agents_to_the_new_leader() {
     let group = TestGroup::new(2).await;
     let member = join_worker(&group).await;
     let mut agent = open_session(group.connect(1, Some(&member)).await, &member).await;

@@ -57,7 +57,7 @@ async fn forwarded_call_preserves_headers_and_trailers() {
 }
 
 #[tokio::test]
-async fn forwarded_error_keeps_its_code_and_message_and_details() {
+async fn error_from_the_leader_reaches_the_caller_unchanged() {
     let group = ForwardingGroup::new(2).await;
     let error = status(&group.local(2, "CreateRefused").await);
     assert_eq!((error.code(), error.message()), (Code::FailedPrecondition, "failed to create: a – dash"));

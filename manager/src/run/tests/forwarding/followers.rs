@@ -27,7 +27,7 @@ async fn list_nodes_at(group: &TestGroup, at: u64) -> Vec<(String, bool, bool, b
 }
 
 #[tokio::test]
-async fn services_can_be_created_and_listed_through_any_manager() {
+async fn services_can_be_managed_through_any_manager() {
     let group = TestGroup::new(3).await;
     for (at, name) in [(1, "one"), (2, "two"), (3, "three")] {
         let spec = Some(replicated(name, 0));
@@ -66,7 +66,7 @@ async fn node_list_shows_which_managers_are_reachable() {
 }
 
 #[tokio::test]
-async fn follower_forwards_requests_to_join_and_to_renew() {
+async fn follower_forwards_certificate_requests() {
     let group = TestGroup::new(2).await;
     let worker = group.cluster.join(group.manager(2).server.address()).await;
     assert!(group.cluster.store.read().node(worker.id).is_some());

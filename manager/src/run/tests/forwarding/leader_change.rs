@@ -94,7 +94,7 @@ async fn leader_confirms_leadership_before_answering() {
 }
 
 #[tokio::test]
-async fn call_to_a_former_leader_is_executed_once_by_the_new_leader() {
+async fn call_is_executed_once_despite_a_leader_change() {
     let group = ForwardingGroup::new(3).await;
     // Manager 2 does not know yet that manager 3 is the leader.
     group.manager(1).raft.set_leader(Some(3));
@@ -109,7 +109,7 @@ async fn call_to_a_former_leader_is_executed_once_by_the_new_leader() {
 }
 
 #[tokio::test]
-async fn error_about_a_missing_leader_contains_the_missing_managers() {
+async fn error_after_a_quorum_loss_contains_the_unreachable_managers() {
     let group = ForwardingGroup::new(3).await;
     group.set_leader(None);
     let refused = status(&response(start_call(&group, 2, "CreateHang")).await);
