@@ -5,7 +5,7 @@
 //! Huge pages are off, because they would add megabytes even to the smallest process.
 //!
 //! Shims and commands use the allocator of libc, which puts small objects of all sizes on the same
-//! page. mimalloc uses other pages for each size, and the first write to a page is a page fault.
+//! memory page. mimalloc uses separate pages for each size, and each new page causes a page fault.
 //! With mimalloc, each container would need 80 KiB more memory and 40 more page faults.
 #![expect(unsafe_code, reason = "an allocator is unsafe, and it must be chosen before `main`")]
 

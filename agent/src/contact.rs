@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn task_start_needs_new_leader_contact_after_a_daemon_restart() {
+    fn restarted_daemon_starts_no_task_until_the_leader_answers() {
         let mut contact = LeaderContact::restored(Some(SECOND * 90), SECOND * 100);
         assert!(contact.allows_running(AFTER) && !contact.allows_start(AFTER));
         let seq = contact.next_heartbeat();
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn confirmation_of_an_unknown_heartbeat_is_ignored() {
+    fn answer_to_an_unknown_heartbeat_is_ignored() {
         let mut contact = LeaderContact::restored(None, SECOND);
         let old = contact.next_heartbeat();
         contact.begin_session();
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn late_confirmation_of_an_old_heartbeat_is_ignored() {
+    fn late_answer_to_an_old_heartbeat_is_ignored() {
         let mut contact = LeaderContact::restored(None, SECOND);
         let first = contact.next_heartbeat();
         contact.advance(SECOND * 2);

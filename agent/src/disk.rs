@@ -200,8 +200,8 @@ fn exchange(path: &Path, bytes: &[u8]) -> io::Result<()> {
     sync_parent(path)
 }
 
-/// Opens a file and makes sure that it has space for `bytes` bytes. If the file is too small, tries
-/// to preallocate at least twice that size.
+/// Opens a file and makes sure that the file has space for `bytes` bytes. If the file is too small,
+/// tries to preallocate at least twice as many bytes as needed.
 fn allocated(path: &Path, bytes: u64) -> io::Result<File> {
     let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
     let there = file.metadata()?.len();
@@ -230,8 +230,8 @@ pub(crate) fn replace_and_wipe(path: &Path, bytes: &[u8], mode: u32) -> io::Resu
     before.map_or(Ok(()), |before| wipe(&before))
 }
 
-/// Returns how many blocks root can still use. `available` excludes the blocks that are reserved for
-/// root. On ext4, `free` includes up to 4,096 blocks that not even root can use.
+/// Returns how many disk blocks the root user can still use. `available` excludes the blocks that
+/// are reserved for this user. On ext4, `free` includes up to 4,096 blocks that no user can use.
 fn usable_blocks(free: u64, available: u64) -> u64 {
     available.max(free.saturating_sub(4_096))
 }
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn new_task_list_needs_no_new_disk_space() {
+    fn task_list_is_rewritten_without_using_more_disk_space() {
         use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tasks");
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_cluster_information_can_be_read_again() {
+    fn stored_epoch_and_manager_addresses_can_be_read_again() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(&Vault::at(dir.path()), NodeRole::Worker).unwrap();
         assert!(files.read_managers().is_empty());

@@ -30,9 +30,8 @@ use crate::task::TaskInput;
 use crate::worker::{TaskList, Worker, WorkerEffect};
 use crate::write_schedule::WriteSchedule;
 
-/// Some tasks must stop after a time limit without leader contact. The node sends at least this
-/// number of heartbeats within that limit. So such a task keeps running even if two heartbeats and
-/// one answer are lost.
+/// Minimum number of heartbeats within the disconnect time limit of a task. With this number, the
+/// task keeps running even if two heartbeats and one answer are lost.
 const HEARTBEATS_MIN: u32 = 4;
 
 /// The state machine of one node.
@@ -413,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn new_node_description_does_not_delete_the_reported_problem() {
+    fn node_still_reports_its_problem_after_its_description_changes() {
         let (now, managers) = (Moment(0), vec!["a:1".to_owned()]);
         let mut machine = NodeMachine::new(NodeId::new(1), String::new(), managers, Seed::new(1), now);
         assert!(machine.set_trouble("full".into()).is_empty(), "there is no session yet");
@@ -544,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn disconnect_time_limit_shortens_the_heartbeat_interval() {
+    fn node_with_a_fenced_task_sends_heartbeats_more_often() {
         let (mut machine, effects) = fenced();
         assert_eq!(heartbeats(&effects), [1], "immediately, because a task waits for the confirmation");
         machine.receive(Moment(0), FromManager::Heartbeat(pb::HeartbeatPeriod { heartbeat_ms: 600_000 }));
@@ -554,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_contact_is_stored_before_a_task_starts() {
+    fn time_of_the_confirmed_heartbeat_is_stored_before_a_task_starts() {
         let (mut machine, _) = fenced();
         machine.step(Moment(0), TaskId::new(7), TaskInput::Prepared(Ok(())));
         assert!(machine.begin_write(Moment(0)).is_some());

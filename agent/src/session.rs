@@ -47,9 +47,9 @@ pub const REDIRECTS_MAX: u32 = 3;
 /// ignored.
 pub const MANAGERS_MAX: usize = 64;
 
-/// Minimum number of unanswered heartbeats before the manager is considered dead. A suspended agent
-/// sends only one overdue heartbeat when it resumes. So a pause of the agent cannot make the
-/// manager look dead.
+/// Minimum number of unanswered heartbeats before the manager is considered dead. If the agent's
+/// process was paused, it sends only one late heartbeat afterwards. One heartbeat is below this
+/// limit, so such a pause does not end the session.
 const UNANSWERED_MAX: u32 = 2;
 
 /// Minimum time without a message before a manager is considered dead, even with a short heartbeat

@@ -56,9 +56,9 @@ pub enum WorkerEffect {
     /// Write the task list. If the value is `true`, write as soon as possible, because a report is
     /// waiting for the write.
     Persist(bool),
-    /// Begin a new session, because a task refers to an unknown template. This effect is not used
-    /// for a task in a complete set of assignments, because a new session would send the same set
-    /// again. Such a task is refused.
+    /// Begin a new session, because a task refers to an unknown template. If the task is part of a
+    /// complete set of assignments, the worker refuses the task instead, because a new session
+    /// would send the same set again.
     Resync,
 }
 

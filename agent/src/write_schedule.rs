@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_a_failed_disk_write_are_part_of_the_next_write() {
+    fn changes_are_written_again_after_a_disk_error() {
         let mut schedule = WriteSchedule::default();
         schedule.mark_changed(Moment(0), true);
         let before = schedule.covering_write();

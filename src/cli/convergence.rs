@@ -79,8 +79,8 @@ pub(crate) fn all_run(progress: &pb::ServiceProgress, target: &ConvergenceTarget
     progress.spec_version >= target.spec_version && served == progress.desired && progress.leftover == 0
 }
 
-/// Returns why a task of the target version failed, or `None` if no task has failed. The text is
-/// written to follow "failed to".
+/// Returns why a task of the target version failed, or `None` if no task has failed. The text
+/// completes a sentence that begins with "failed to".
 pub(crate) fn failure_message(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> Option<String> {
     let failure = progress.failure.as_ref().filter(|_| progress.spec_version >= target.spec_version)?;
     let (name, what) = (&target.name, outcome::failed_task(&target.name, failure));
@@ -118,7 +118,8 @@ pub(crate) fn cannot_converge(progress: &pb::ServiceProgress, target: &Convergen
         && progress.running + ended == progress.desired
 }
 
-/// Returns why the service cannot converge. The text is written to follow "failed to".
+/// Returns why the service cannot converge. The text completes a sentence that begins with "failed
+/// to".
 pub(crate) fn cannot_converge_message(name: &str, progress: &pb::ServiceProgress) -> String {
     let mut parts = vec![format!("{} of {} tasks are running", progress.running, progress.desired)];
     parts.extend(reasons(progress));
@@ -268,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_continues_if_only_an_older_version_has_converged() {
+    fn command_keeps_waiting_until_the_requested_version_has_converged() {
         let converged = pb::ServiceProgress { converged: true, spec_version: 2, ..Default::default() };
         assert!(target(2, false).is_met(&converged) && target(1, false).is_met(&converged));
         assert!(!target(3, false).is_met(&converged));

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn line_limit_drops_only_old_log_lines() {
+    fn tail_option_does_not_drop_new_log_lines() {
         let kept = |new_from| {
             let mut tail = Tail::new(2, new_from);
             (1..=5).for_each(|at| tail.push(at, at));

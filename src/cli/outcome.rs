@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn rolled_back_version_has_its_own_exit_code() {
+    fn command_has_a_special_exit_code_if_the_update_was_rolled_back() {
         let done = rolled_back(pb::UpdateState::RollbackCompleted);
         let exits = [2, 3, 4, 5].map(|version| ending(&done, version).map(|(exit, _)| exit));
         assert_eq!(exits, [None, Some(Exit::RolledBack), Some(Exit::RolledBack), None]);

@@ -268,8 +268,8 @@ async fn make_swarm(plan: &UpPlan, daemons: &[Daemon]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the address of this machine if it has exactly one, or else the loopback address. A swarm
-/// of one node must not depend on the current network.
+/// Returns the address of this machine. If the machine has no address or several, returns the
+/// loopback address, which is enough for a swarm of one node.
 fn own_address() -> String {
     crate::daemon::run::only_address().map_or_else(|| "127.0.0.1".to_owned(), |address| address.to_string())
 }

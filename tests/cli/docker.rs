@@ -137,7 +137,7 @@ fn failed_push_is_reported_with_the_error_of_the_registry() {
 }
 
 #[test]
-fn each_failed_container_removal_is_reported() {
+fn remove_command_prints_one_error_per_container() {
     let fake = fake(&[("DELETE /containers/a", 204, ""), ("DELETE /containers/c", 204, "")]);
     let result = fake.run("rm -f a b c");
     assert_exit_code(&result, 1);

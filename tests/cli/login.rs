@@ -48,8 +48,9 @@ fn password_is_stored_by_the_credential_helper() {
          get) if [ -e kept ]; then /bin/cat kept; else echo credentials not found in native keychain; exit 1; fi;; esac\n",
         home.display()
     );
-    // Let another process write the program. If this process had it open for writing, a child of
-    // another test could inherit it. The kernel would then refuse to run the program (ETXTBSY).
+    // Write the script in another process. If the test process opened the script for writing, a
+    // child process of another test could inherit the file descriptor. The kernel would then refuse
+    // to run the script (ETXTBSY).
     let source = home.join("script");
     fs::write(&source, script).unwrap();
     assert!(Command::new("install").args([&source, &helper]).status().unwrap().success());

@@ -54,7 +54,7 @@ fn assert_exit_code(result: &CommandResult, code: i32) {
 }
 
 #[test]
-fn service_creation_waits_for_convergence() {
+fn create_command_waits_until_the_service_has_converged() {
     let fake = FakeDaemon::start(state(&[], vec![stuck(), running(1)]));
     let result = fake.run("service create --name web -e A=1 busybox sleep 1000");
     assert_exit_code(&result, 0);
@@ -67,7 +67,7 @@ fn service_creation_waits_for_convergence() {
 }
 
 #[test]
-fn quiet_service_creation_prints_only_the_id() {
+fn quiet_create_command_prints_only_the_service_id() {
     for flag in ["-q", "-d", "--detach=true"] {
         let fake = FakeDaemon::start(state(&[], vec![running(1)]));
         let result = fake.run(&format!("service create {flag} --name web busybox"));
@@ -104,7 +104,7 @@ fn interrupted_command_says_that_the_operation_continues() {
 }
 
 #[test]
-fn service_creation_tolerates_a_broken_progress_stream() {
+fn create_command_tolerates_a_broken_progress_stream() {
     let fake = FakeDaemon::start(DaemonState { broken_watches: 2, ..state(&[], vec![running(1)]) });
     assert_exit_code(&fake.run("service create --name web busybox"), 0);
 }
@@ -125,7 +125,7 @@ fn update_is_retried_after_a_conflict() {
 }
 
 #[test]
-fn scaling_prints_a_result_for_each_service() {
+fn scale_command_prints_a_result_for_each_service() {
     let fake = FakeDaemon::start(state(&["a", "b"], vec![running(2)]));
     let result = fake.run("service scale -q a=3 nosuch=1 b=0");
     assert_exit_code(&result, 1);
@@ -136,7 +136,7 @@ fn scaling_prints_a_result_for_each_service() {
 }
 
 #[test]
-fn removal_waits_until_all_tasks_have_stopped() {
+fn remove_command_waits_until_all_tasks_have_stopped() {
     let fake = FakeDaemon::start(state(
         &["a", "b"],
         vec![pb::ServiceProgress { leftover: 2, ..Default::default() }, removed()],
@@ -165,7 +165,7 @@ fn service_list_supports_formats_and_filters() {
 }
 
 #[test]
-fn inspection_continues_after_an_unknown_service_name() {
+fn inspect_command_continues_after_an_unknown_service_name() {
     let fake = FakeDaemon::start(state(&["web"], Vec::new()));
     let result = fake.run("service inspect web nosuch");
     assert_exit_code(&result, 1);

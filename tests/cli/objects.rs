@@ -87,7 +87,7 @@ fn configs_and_secrets_have_separate_lists() {
 }
 
 #[test]
-fn inspection_hides_only_the_data_of_secrets() {
+fn inspect_command_shows_config_data_but_not_secret_data() {
     let fake = daemon_with_objects();
     let spec = |line: &str| serde_json::from_str::<Value>(&fake.run(line).out).unwrap()[0]["Spec"].clone();
     let config = json!({"Name": "site.conf", "Labels": {"app": "web"}, "Data": "bGlzdGVuIDgwOw=="});
@@ -102,7 +102,7 @@ fn inspection_hides_only_the_data_of_secrets() {
 }
 
 #[test]
-fn removal_of_several_configs_continues_after_an_unknown_name() {
+fn remove_command_continues_after_an_unknown_config_name() {
     let fake = daemon_with_objects();
     let result = fake.run("config rm nosuch site.conf password");
     assert_exit_code(&result, 1);

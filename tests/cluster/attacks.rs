@@ -184,7 +184,7 @@ fn restart_the_worker(swarm: &mut Swarm) {
 }
 
 #[test]
-fn silent_connections_do_not_block_other_clients() {
+fn idle_connections_of_an_attacker_do_not_block_other_clients() {
     if !can_run() {
         return;
     }
@@ -257,7 +257,7 @@ fn huge_strings_from_a_worker_do_not_slow_down_the_managers() {
 }
 
 #[test]
-fn flood_of_node_descriptions_does_not_slow_down_the_managers() {
+fn worker_cannot_slow_down_the_managers_with_many_node_descriptions() {
     if !can_run() {
         return;
     }
@@ -270,7 +270,7 @@ fn flood_of_node_descriptions_does_not_slow_down_the_managers() {
 }
 
 #[test]
-fn flood_of_network_attachments_does_not_block_other_workers() {
+fn worker_cannot_block_other_workers_with_many_network_requests() {
     if !can_run() {
         return;
     }
@@ -313,7 +313,7 @@ fn malformed_http2_does_not_slow_down_the_managers() {
 }
 
 #[test]
-fn silent_clients_of_the_local_socket_do_not_block_other_clients() {
+fn idle_clients_of_the_local_socket_do_not_block_other_clients() {
     if !can_run() {
         return;
     }

@@ -89,7 +89,7 @@ fn inherited_file_descriptors_are_closed() {
 }
 
 #[test]
-fn containers_use_the_upstream_name_servers_of_a_local_resolver() {
+fn containers_get_the_real_name_servers_instead_of_the_local_dns_stub() {
     if !can_run() {
         return;
     }

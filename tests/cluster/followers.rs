@@ -216,7 +216,7 @@ fn quorum_error_shows_which_managers_are_missing() {
 /// A silent machine closes no connections, so only timeouts can detect its failure. Managers,
 /// agents and waiting clients must all detect it.
 #[test]
-fn silent_leader_is_replaced_without_moving_tasks() {
+fn unreachable_leader_is_replaced_without_moving_tasks() {
     if !can_run() {
         return;
     }

@@ -74,7 +74,7 @@ fn backup_example_of_the_documentation_works() {
 }
 
 #[test]
-fn high_priority_task_gets_a_cdi_device_by_preemption() {
+fn task_takes_a_gpu_from_a_task_with_lower_priority() {
     if !can_run() {
         return;
     }

@@ -86,7 +86,7 @@ fn restore_is_refused_while_the_old_managers_are_running() {
 }
 
 #[test]
-fn dead_manager_can_be_removed_without_a_demotion() {
+fn dead_manager_can_be_removed_without_being_demoted_first() {
     if !can_run() {
         return;
     }
@@ -111,7 +111,7 @@ fn dead_manager_can_be_removed_without_a_demotion() {
 }
 
 #[test]
-fn user_is_warned_if_leaving_breaks_the_quorum() {
+fn leave_command_warns_if_the_swarm_loses_its_quorum() {
     if !can_run() {
         return;
     }

@@ -142,7 +142,7 @@ fn all_logs(machines: &[&Machine]) -> Vec<String> {
 }
 
 #[test]
-fn manager_accepts_the_old_key_after_a_missed_key_rotation() {
+fn manager_that_missed_a_key_rotation_accepts_the_old_unlock_key() {
     if !can_run() {
         return;
     }
@@ -229,7 +229,7 @@ pub(crate) fn wait_for_new_tls_key(machine: &Machine) {
 }
 
 #[test]
-fn enabling_autolock_resumes_after_a_crash() {
+fn daemon_finishes_enabling_autolock_after_a_crash() {
     if !can_run() {
         return;
     }
@@ -268,7 +268,7 @@ fn enabling_autolock_resumes_after_a_crash() {
 }
 
 #[test]
-fn disabling_autolock_resumes_after_a_crash() {
+fn daemon_finishes_disabling_autolock_after_a_crash() {
     if !can_run() {
         return;
     }
@@ -341,7 +341,7 @@ fn only_managers_encrypt_their_keys() {
 }
 
 #[test]
-fn forced_new_cluster_keeps_autolock() {
+fn autolock_stays_enabled_after_forcing_a_new_cluster() {
     if !can_run() {
         return;
     }

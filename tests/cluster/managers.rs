@@ -71,7 +71,7 @@ fn slot(name: &str) -> String {
 
 /// Swarm rule 40.
 #[test]
-fn new_leader_does_not_move_tasks_of_healthy_machines() {
+fn tasks_on_healthy_nodes_keep_running_after_a_leader_change() {
     if !can_run() {
         return;
     }
@@ -134,7 +134,7 @@ fn tasks_continue_after_the_loss_of_the_quorum() {
 }
 
 #[test]
-fn disconnected_leader_returns_as_a_follower() {
+fn old_leader_becomes_a_follower_when_it_reconnects() {
     if !can_run() {
         return;
     }

@@ -75,7 +75,7 @@ fn drain_command_warns_about_tasks_that_cannot_move() {
 }
 
 #[test]
-fn tasks_of_a_silent_node_are_shown_as_unknown() {
+fn tasks_of_an_unreachable_node_are_shown_as_unknown() {
     if !can_run() {
         return;
     }

@@ -27,7 +27,7 @@ fn running(machine: &Machine, service: &str) -> usize {
 }
 
 #[test]
-fn forced_new_cluster_keeps_all_running_containers() {
+fn containers_keep_running_when_a_manager_forces_a_new_cluster() {
     if !can_run() {
         return;
     }
@@ -82,7 +82,7 @@ fn forced_new_cluster_keeps_all_running_containers() {
 }
 
 #[test]
-fn forced_new_cluster_can_use_another_address() {
+fn manager_can_change_its_address_when_it_forces_a_new_cluster() {
     if !can_run() {
         return;
     }

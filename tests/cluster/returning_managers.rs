@@ -24,7 +24,7 @@ fn wait_until_back(machine: &Machine, at: &Machine, managers: usize) {
 }
 
 #[test]
-fn manager_rejoins_after_missing_two_role_changes() {
+fn manager_rejoins_after_its_role_was_changed_twice_while_it_was_offline() {
     if !can_run() {
         return;
     }
@@ -148,7 +148,7 @@ fn manager_can_leave_immediately_after_its_demotion() {
 }
 
 #[test]
-fn former_manager_can_force_a_new_cluster_from_its_archived_state() {
+fn former_manager_can_recover_the_cluster_from_its_archived_state() {
     if !can_run() {
         return;
     }

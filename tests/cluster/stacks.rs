@@ -53,7 +53,7 @@ fn example_stack_for_a_shop_works() {
 }
 
 #[test]
-fn all_parts_of_a_stack_change_together() {
+fn services_and_secrets_of_a_stack_are_updated_together() {
     if !can_run() {
         return;
     }

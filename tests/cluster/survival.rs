@@ -20,7 +20,7 @@ fn kill_process(pid: &str) {
 }
 
 #[test]
-fn containers_survive_a_kill_of_the_daemon() {
+fn containers_keep_running_when_the_daemon_is_killed() {
     if !can_run() {
         return;
     }
@@ -42,7 +42,7 @@ fn containers_survive_a_kill_of_the_daemon() {
 }
 
 #[test]
-fn restarted_daemon_reports_a_missed_container_exit() {
+fn restarted_daemon_notices_that_a_container_has_exited() {
     if !can_run() {
         return;
     }
@@ -100,7 +100,7 @@ fn parent(pid: &str) -> String {
 }
 
 #[test]
-fn acknowledged_service_survives_a_kill_of_the_daemon() {
+fn new_service_is_not_lost_when_the_daemon_is_killed() {
     if !can_run() {
         return;
     }

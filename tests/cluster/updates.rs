@@ -54,7 +54,7 @@ fn create_command_fails_if_the_program_exits_early() {
 }
 
 #[test]
-fn update_to_a_crashing_program_is_paused() {
+fn update_is_paused_if_the_new_program_crashes() {
     if !can_run() {
         return;
     }
@@ -112,7 +112,7 @@ fn unschedulable_task_does_not_block_the_update_of_other_tasks() {
 
 /// Swarm rule 48.
 #[test]
-fn missing_host_port_is_chosen_by_the_node() {
+fn node_chooses_a_host_port_if_the_user_gives_none() {
     if !can_run() {
         return;
     }

@@ -133,7 +133,8 @@ fn acknowledged_changes_survive_a_rolling_upgrade() {
         upgrade(&mut swarm, &load);
     });
 
-    // The gap is only printed, because it depends on the load of the machine.
+    // Print the longest pause between writes, but do not check it. It depends on the load of the
+    // machine.
     let written = load.written.into_inner().unwrap();
     let gap = written.windows(2).map(|pair| pair[1].1.duration_since(pair[0].1)).max().unwrap();
     eprintln!("{} writes were acknowledged; the longest gap between two of them was {gap:?}", written.len());

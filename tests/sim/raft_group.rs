@@ -206,8 +206,8 @@ impl Simulation {
         }
     }
 
-    /// Transfers the leadership repeatedly; `times` is the number of transfers. The pauses are so
-    /// short that a manager may be the leader again before its loops notice the change.
+    /// Transfers the leadership `times` times. The pauses between the transfers are very short. So
+    /// a manager can lose the leadership and get it back before its loops notice the loss.
     pub(super) fn transfer_leadership(&mut self, times: u32) {
         for index in (0..self.managers.len()).filter(|_| times > 0) {
             self.managers[index].send_to_raft(&mut self.ctx, RaftInput::Transfer, false);

@@ -172,7 +172,7 @@ containerEdits:
     }
 
     #[test]
-    fn json_file_is_accepted_unless_it_is_malformed() {
+    fn only_valid_cdi_files_are_accepted() {
         let json = r#"{"kind": "a.b/c", "devices": [{"name": "x", "containerEdits": {"hooks": [{}], "additionalGids": [44]}}]}"#;
         let device = read_devices(json).unwrap().remove(0);
         assert_eq!((device.name.as_str(), device.has_hooks, device.groups), ("a.b/c=x", true, vec!["44".to_owned()]));

@@ -44,8 +44,9 @@ pub(super) struct TaskNotes {
     /// Signals that must still be sent to the program because its files have changed.
     #[prost(string, repeated, tag = "5")]
     pub(super) signals: Vec<String>,
-    /// The reason why the executor is stopping the container, or empty. Without this note, a
-    /// program that exits with 0 after the stop signal would count as complete.
+    /// The reason why the executor is stopping the container. Empty if there is no failure. Without
+    /// this field, a failed task would count as complete if its program exits with 0 after the stop
+    /// signal.
     #[prost(string, tag = "6")]
     pub(super) failure: String,
 }

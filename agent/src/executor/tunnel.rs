@@ -23,8 +23,8 @@ const PART_BYTES_MAX: usize = 32 << 10;
 /// read.
 const WAITING_PARTS_MAX: usize = 4;
 
-/// Maximum number of open tunnels of this node. The node ignores offers of further tunnels, and the
-/// users of these tunnels get an error from the manager.
+/// Maximum number of open tunnels of this node. At this limit, the node accepts no new tunnel, and
+/// the user who requested the tunnel gets an error from the manager.
 const TUNNELS_MAX: usize = 128;
 
 /// A function that serves the connection of a tunnel. It provides either the Docker API for the

@@ -76,8 +76,8 @@ fn with_h2(mut config: ClientConfig) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
-/// Accepts every server certificate. The signatures of the handshake are still checked, because
-/// this check needs only one call of the TLS library.
+/// Accepts every server certificate. The signatures in the TLS handshake are still verified,
+/// because the TLS library makes this easy.
 #[derive(Debug)]
 struct NoVerification {
     provider: Arc<CryptoProvider>,

@@ -26,11 +26,10 @@ pub(super) fn rest_of_grace(grace: Duration, drained: Duration) -> Duration {
 /// The requests that were in flight when a task stopped getting new connections.
 #[derive(Debug, Default)]
 pub(super) struct OpenRequests {
-    /// For each connection: the number of received bytes at the time when the agent first saw the
-    /// task answer.
+    /// For each connection: how many bytes had been received when the agent first saw a response
+    /// from the task.
     answered: BTreeMap<u64, u64>,
-    /// For each connection: the number of sent bytes at the time when the agent first saw the
-    /// connection.
+    /// For each connection: how many bytes had been sent when the agent first saw the connection.
     first_sent: BTreeMap<u64, u64>,
 }
 
@@ -85,13 +84,13 @@ mod tests {
     }
 
     #[test]
-    fn draining_does_not_wait_for_new_requests() {
+    fn agent_does_not_wait_for_requests_that_arrive_during_draining() {
         let samples = [(90, 700), (180, 1_400), (270, 2_100)].map(|bytes| connection(bytes, (0, 0)));
         assert_eq!(remain(&samples), [true, true, false]);
     }
 
     #[test]
-    fn draining_waits_only_for_active_incoming_connections() {
+    fn agent_drains_only_active_incoming_connections() {
         let waiting = connection((90, 0), (900, 900));
         let others = [TcpSocket { port: 40_000, ..waiting }, TcpSocket { is_loopback: true, ..waiting }];
         for socket in others.into_iter().chain([connection((90, 700), (901, 900)), connection((0, 0), (900, 900))]) {
@@ -100,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn draining_shortens_the_remaining_grace_period() {
+    fn time_for_draining_is_subtracted_from_the_grace_period() {
         let rest = |grace, drained| rest_of_grace(Duration::from_secs(grace), Duration::from_secs(drained)).as_secs();
         assert_eq!([rest(60, 0), rest(60, 20), rest(60, 61), rest(2, 2), rest(0, 1)], [60, 40, 5, 2, 0]);
     }

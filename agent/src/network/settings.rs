@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_creation_of_a_network_is_retried() {
+    fn network_is_created_again_after_a_failed_attempt() {
         let subnets = vec![pb::Subnet { cidr: "10.0.0.0/24".into(), ..Default::default() }];
         let content = Some(Content::Network(pb::NetworkContent { subnets, ..Default::default() }));
         let network = pb::Object {

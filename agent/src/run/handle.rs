@@ -233,7 +233,7 @@ impl Driver {
     }
 
     /// Stores the addresses of the managers. A failure is not fatal: the next daemon only needs
-    /// longer to find a manager.
+    /// more time to find a manager.
     fn store_managers(&self, managers: &[String]) {
         if let Err(error) = self.files.write_managers(managers) {
             tracing::warn!(error = %skep_proto::chain::chain(&error), "failed to store the addresses of the managers");

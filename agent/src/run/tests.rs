@@ -396,7 +396,7 @@ fn play(case: Case) -> bool {
 }
 
 #[test]
-fn agent_runs_all_tasks_despite_any_interruption() {
+fn interrupted_agent_eventually_runs_all_tasks() {
     watched(|cases| {
         for seed in [None].into_iter().chain((1..=SEEDS).map(Some)) {
             for cut in [Cut::Crash, Cut::Stop, Cut::Disconnect] {

@@ -357,7 +357,8 @@ impl TaskMachine {
     }
 }
 
-/// Returns the delay before the next stop attempt: one second, doubled with every attempt.
+/// Returns the delay before the next stop attempt. The delay starts at one second, and doubles with
+/// every attempt.
 fn stop_delay(tries: u32) -> Duration {
     RETRY_DELAY.saturating_mul(1 << tries.min(6)).min(STOP_RETRY_DELAY_MAX)
 }

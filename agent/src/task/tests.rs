@@ -164,7 +164,7 @@ fn task_can_be_stopped_in_every_non_final_state() {
 }
 
 #[test]
-fn preparation_of_an_unwanted_task_is_cancelled() {
+fn agent_stops_preparing_an_unwanted_task() {
     for input in [TaskInput::Desired(DesiredState::Shutdown, 6), TaskInput::Forget(false)] {
         let mut task = at(TaskState::Preparing);
         assert_eq!(task.step(NOW, input.clone()).first(), Some(&TaskEffect::CancelStep), "{input:?}");
@@ -182,7 +182,7 @@ fn task_can_be_stopped_before_its_first_health_check() {
 }
 
 #[test]
-fn unready_task_is_never_reported_as_running() {
+fn task_that_ends_during_its_start_is_not_reported_as_running() {
     let unhealthy = Exited { error: Some("unhealthy container".into()), ..exit(0) };
     for (exit, state) in [(exit(0), TaskState::Complete), (unhealthy, TaskState::Failed)] {
         let mut task = at(TaskState::Starting);
@@ -228,7 +228,7 @@ fn container_is_kept_after_the_task_has_ended() {
 }
 
 #[test]
-fn forced_removal_kills_a_task_during_its_grace_period() {
+fn stopping_task_is_killed_if_it_is_removed_by_force() {
     let mut task = at(TaskState::Running);
     task.step(NOW, TaskInput::Desired(DesiredState::Shutdown, 6));
     assert_eq!(task.step(NOW, TaskInput::Forget(true)), [TaskEffect::Stop(true)]);
@@ -260,7 +260,7 @@ fn stop_request_cancels_a_pending_retry() {
 }
 
 #[test]
-fn failed_stop_is_repeated_with_growing_delays() {
+fn agent_retries_stopping_a_task_with_growing_delays() {
     let mut task = at(TaskState::Running);
     task.step(NOW, TaskInput::Desired(DesiredState::Shutdown, 6));
     let (mut now, mut delays) = (NOW, Vec::new());
@@ -327,7 +327,7 @@ fn task_state_is_restored_from_the_container() {
 }
 
 #[test]
-fn requested_task_stop_continues_after_a_daemon_restart() {
+fn restarted_daemon_continues_to_stop_a_task() {
     let status = TaskStatus::new(TaskState::Running, NOW, "");
     let mut task = TaskMachine::restored(DesiredState::Shutdown, 5, &status);
     let effects = task.step(NOW, TaskInput::Recovered(Some(Recovered::Running(started()))));

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn disconnect_time_limit_also_stops_a_starting_task() {
+    fn task_that_is_still_starting_stops_after_a_long_disconnection() {
         let mut worker = prepared(true);
         worker.step(NOW, TASK, TaskInput::Prepared(Ok(())));
         assert!(stops(&worker.advance_uptime(NOW, SECOND * 131)).is_empty(), "one step at a time");

@@ -28,8 +28,9 @@ use tonic::{Request, Response, Status, Streaming};
 /// Maximum time that a test waits for an event.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Heartbeat interval in the tests. A session answers heartbeats only while its test receives
-/// messages. With a short interval, the agent would close the session during a slow disk write.
+/// Heartbeat interval in the tests. The fake manager answers heartbeats only while the test is
+/// reading the agent's messages. The interval is long, so that the agent does not close the session
+/// while the test waits for something else.
 pub(crate) const HEARTBEAT_MS: u64 = 10_000;
 
 type Outbound = mpsc::Sender<Result<pb::ManagerMessage, Status>>;

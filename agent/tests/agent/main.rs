@@ -88,7 +88,7 @@ fn ids(range: std::ops::Range<u128>) -> Vec<TaskId> {
 }
 
 #[tokio::test]
-async fn number_of_simultaneous_container_creations_is_limited() {
+async fn agent_creates_only_a_few_containers_at_the_same_time() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let slow = SimConfig { prepare: Duration::from_millis(20), ..SimConfig::default() };
     let executor = Arc::new(SimExecutor::new(slow));
@@ -230,7 +230,7 @@ async fn agent_connects_to_a_newly_added_manager() {
 }
 
 #[tokio::test]
-async fn restarted_daemon_continues_with_the_existing_containers() {
+async fn restarted_daemon_keeps_the_existing_containers() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     let (agent, session) = running(dir.path(), &mut manager, &executor, &ids(1..4)).await;
@@ -295,7 +295,7 @@ async fn agent_removes_its_containers_only_when_leaving_the_swarm() {
 }
 
 #[tokio::test]
-async fn removal_message_without_a_proof_is_ignored() {
+async fn agent_does_not_believe_without_proof_that_its_node_was_removed() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     let (agent, session) = running(dir.path(), &mut manager, &executor, &ids(1..2)).await;

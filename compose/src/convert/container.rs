@@ -16,8 +16,8 @@ impl Converter<'_> {
         let text = |key| service.get(key).text();
         let texts = |key| service.get(key).texts();
         let flag = |key| service.get(key).flag();
-        // Mark these keys as read. The loader removes these keys unless a file is missing, and has
-        // already reported such a file.
+        // Mark these keys as read. Normally the loader has removed them. They remain only if a file
+        // is missing, and the loader has already reported that problem.
         service.get("env_file");
         service.get("label_file");
         Ok(pb::ContainerSpec {

@@ -82,7 +82,7 @@ fn ignored_compose_keys_are_reported_as_notices() {
 }
 
 #[test]
-fn completed_dependency_is_not_restarted() {
+fn service_that_must_complete_is_restarted_only_after_a_failure() {
     let stack =
         stack(&(web("depends_on: {init: {condition: service_completed_successfully}}") + "  init: {image: i}\n"));
     let condition = |key| stack.task(key).restart.as_ref().unwrap().condition();

@@ -114,7 +114,7 @@ fn service_is_skipped_unless_its_profile_is_active() {
 }
 
 #[test]
-fn printed_project_describes_the_same_stack() {
+fn stack_is_unchanged_after_printing_and_reloading_the_project() {
     let text = web(
         "command: echo $$HOME \"a b\"\nports: ['127.0.0.1:80:80/udp']\nenvironment: {A: 'no', B: 007, C: '', D: \"a\\nb\"}\n\
          volumes: ['./x:/x:ro']\nsecrets: [{source: key, mode: 0440}]\nentrypoint: []",

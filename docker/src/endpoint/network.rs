@@ -37,8 +37,9 @@ pub(super) enum FoundNetwork {
 }
 
 impl FoundNetwork {
-    /// Finds a local network by its name, its id, or an id prefix. A name has priority over an id
-    /// prefix. So the result is "not found" if a short prefix is also the name of a swarm network.
+    /// Finds a local network by its name, its id, or an id prefix. If `text` is both a short id
+    /// prefix of a local network and the name of a swarm network, the name has priority, and the
+    /// result is "not found".
     pub(super) async fn find(call: &Call, text: &str) -> Result<Self, ApiError> {
         let found = Self::find_local(&call.api.config, text);
         let is_prefix = match &found {

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn path_header_is_the_same_as_in_docker() {
+    fn http_header_with_file_information_is_the_same_as_in_docker() {
         let stat = PathStat {
             name: "tmp".to_owned(),
             size_bytes: 4096,

@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn request_of_the_docker_command_is_translated() {
+    fn request_to_create_a_network_is_translated_for_the_engine() {
         let text = r#"{"Driver":"bridge","Scope":"","EnableIPv6":true,"IPAM":{"Driver":"default","Options":{},"Config":[
             {"Subnet":"10.44.0.0/24","IPRange":"10.44.0.128/25","AuxiliaryAddresses":{"a":"10.44.0.9"}}]},
             "Internal":true,"ConfigFrom":null,"Options":{},"Labels":{"a":"b"},"Name":"net2"}"#;

@@ -46,8 +46,8 @@ pub(crate) struct AttachOptions {
 /// The reason why an attachment has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AttachEnd {
-    /// The streams have ended normally. Either the program has closed its output, or a client that
-    /// uses only the input has closed the input.
+    /// The streams have ended normally. Usually the program has closed its output. If the client is
+    /// attached only to the input, the client has closed the input.
     Finished,
     /// The user has pressed the detach keys.
     Detached,

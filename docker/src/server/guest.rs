@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guest_can_use_only_its_own_container() {
+    fn tunnel_client_can_use_only_one_container() {
         let guest = Guest { container: "own".into(), user: "root@m1".into(), denies_privileges: false };
         let may_call = |method, path| guest.may_call(&method, path, |exec| exec.strip_prefix("in-").map(Into::into));
         for path in ["/containers/own/exec", "/containers/own/archive", "/exec/in-own/start"] {

@@ -38,7 +38,7 @@ impl fmt::Display for Interrupted {
 
 impl std::error::Error for Interrupted {}
 
-/// The error for data that were not sent because the client has disconnected.
+/// The client has disconnected, so the data could not be sent.
 #[derive(Debug)]
 pub(crate) struct ClientGone;
 

@@ -315,7 +315,7 @@ async fn error_during_a_stream_does_not_change_the_http_status() {
 }
 
 #[tokio::test]
-async fn unread_upload_does_not_block_the_response() {
+async fn client_gets_a_response_even_if_the_handler_ignores_the_upload() {
     let mut session = Session::begin().await;
     let archive = "x".repeat(20 << 20);
     session.send(post("/test/upload", "", &archive)).await;
@@ -390,7 +390,7 @@ async fn client_can_detach_from_a_terminal() {
 /// A client without input closes its sending side at once. So the server cannot rely on EOF to
 /// detect a disconnect.
 #[tokio::test]
-async fn idle_attachment_ends_when_the_client_disconnects() {
+async fn server_notices_that_an_idle_attached_client_has_disconnected() {
     let mut session = Session::begin().await;
     session.send(post("/test/attach", "Connection: Upgrade\r\nUpgrade: tcp\r\n", "")).await;
     session.read_until("ready\n").await;

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn backup_does_not_overwrite_a_file_of_another_process() {
+    fn backup_does_not_overwrite_a_file_that_was_created_in_the_meantime() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup");
         let file = AtomicFile::create(&path, false).unwrap();

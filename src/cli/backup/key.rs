@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backup_key_tolerates_confusion_of_similar_characters() {
+    fn similar_looking_characters_are_equal_in_a_backup_key() {
         let (secret, text) = Secret::generate();
         assert_eq!(text.len(), PREFIX.len() + 4 * 9);
         let by_hand = text.to_uppercase().replace('-', " ").replace('0', "O").replace('1', "l");

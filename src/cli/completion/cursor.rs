@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn completion_offers_the_right_kind_of_object_for_each_command() {
+    fn shell_completes_object_names_of_the_right_kind() {
         let cases = [
             ("service ps ", Some(LookupKind::Services)),
             ("service ps a b ", Some(LookupKind::Services)),
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn completion_offers_the_fixed_words_of_each_command() {
+    fn shell_completes_subcommands_flags_and_flag_values() {
         let has = |line: &str, word: &str| at(line).words.iter().any(|found| found == word);
         let cases = [
             ("", "service"),
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn completion_uses_the_host_from_the_command_line() {
+    fn shell_completion_respects_the_host_option() {
         assert_eq!(at("-H /x.sock service ps ").host.as_deref(), Some("/x.sock"));
         assert_eq!(at("--host=/y.sock service ps ").host.as_deref(), Some("/y.sock"));
         assert_eq!(at("service create --host db:10.0.0.1 ").host, None);

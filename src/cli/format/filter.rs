@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_filter_matches_every_object() {
+    fn every_object_matches_if_no_filter_is_given() {
         let filters = filters(&[]);
         assert!(filters.is_exact("id", "x") && filters.has_labels("label", &BTreeMap::new()));
     }
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn special_filter_value_can_be_replaced() {
+    fn placeholder_in_a_filter_can_be_replaced_by_a_value() {
         let mut filters = filters(&["name=self", "name=web", "id=self"]);
         filters.replace("name", "self", "api");
         assert!(

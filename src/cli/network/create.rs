@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn each_address_is_assigned_to_its_subnet() {
+    fn gateways_and_ip_ranges_are_assigned_to_the_matching_subnet() {
         let sent = body(
             "create -d overlay --attachable --ipv6 -o encrypted --subnet 10.1.0.0/24,fd00::/64 --gateway fd00::9 \
              --ip-range 10.1.0.0/25 --aux-address a=10.1.0.5 net1",

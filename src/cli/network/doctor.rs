@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn network_repair_does_not_count_as_a_fault() {
+    fn repaired_network_problem_is_not_reported_as_a_fault() {
         let page = page(&report(&[1450]), Moment(6_000));
         let lines: Vec<String> =
             page.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn summary_shows_the_node_of_each_fault() {
+    fn network_report_shows_on_which_node_each_fault_was_found() {
         let reports = [("a", Ok(report(&[1450]))), ("b", Ok(report(&[0]))), ("c", Err("it is down".to_owned()))];
         let (text, objects, faults) = summary(&reports.map(|(node, report)| (node.to_owned(), report)), Moment(0));
         assert!(text.starts_with("Node a:\nPART") && text.ends_with("Node c:\nThere is no report.\n"), "{text}");

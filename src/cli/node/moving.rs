@@ -62,8 +62,9 @@ impl TaskMoves {
         )
     }
 
-    /// Returns the final warnings. One warning is for moved tasks that do not run on another node.
-    /// The other is for tasks that may still run on this node, which is down.
+    /// Returns up to two warnings for the end of the command. The first says that some moved tasks
+    /// are not running. The second says that the node is down, so some of its tasks may still be
+    /// running there.
     pub(super) fn warnings(&self, node: &str) -> Vec<String> {
         let (count, unconfirmed) = (self.last.unschedulable, self.last.unconfirmed);
         let reasons = task_reasons(&self.last.moves).join("; ");
@@ -135,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_of_an_empty_node_shows_no_progress() {
+    fn drain_command_shows_no_progress_for_an_empty_node() {
         let mut moves = TaskMoves::default();
         moves.update(drain(0, Vec::new()));
         assert!(moves.lines().is_empty() && moves.is_done());

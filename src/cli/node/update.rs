@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_of_a_missing_label_is_an_error() {
+    fn missing_node_label_cannot_be_removed() {
         assert!(edited("--label-rm z").is_err());
     }
 }

@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_of_a_port_keeps_other_ports_with_the_same_target() {
+    fn one_of_two_ports_with_the_same_target_can_be_removed() {
         let mut spec = start();
         spec.ports = ports("8080-8081:80-81").unwrap();
         spec.ports.extend(ports("9090:80").unwrap());
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_of_a_missing_list_element_is_reported() {
+    fn user_is_warned_if_the_element_to_remove_does_not_exist() {
         let missing = |line: &str| {
             let words = ["update"].into_iter().chain(line.split_whitespace()).chain(["web"]);
             TestCommand::try_parse_from(words).unwrap().flags.lists.missing(&start()).unwrap()
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn adding_a_capability_cancels_an_earlier_drop() {
+    fn dropped_capability_can_be_added_again() {
         let spec = edited("--cap-add chown --cap-drop net_admin --cap-drop kill");
         assert_eq!(spec.task.container.cap_add, Vec::<String>::new());
         assert_eq!(spec.task.container.cap_drop, ["CAP_KILL"]);

@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn change_of_the_log_driver_drops_the_old_options() {
+    fn old_log_options_are_removed_when_the_log_driver_changes() {
         let mut spec = ContainerSpec::default();
         apply(&mut spec, "--log-opt max-size=1m");
         assert_eq!(spec.log_driver.options["max-size"], "1m");

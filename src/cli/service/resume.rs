@@ -29,9 +29,10 @@ struct Position {
 #[derive(Debug)]
 pub(super) struct PrintedLines {
     options: pb::LogOptions,
-    /// Time when the command started, in Unix milliseconds. The request after an interruption
-    /// cannot use `--tail`, so it returns too many lines. If the user gave `--tail` and a task has
-    /// no printed lines yet, its lines from before this time are dropped.
+    /// Time when the command started, in Unix milliseconds. After an interruption, the command
+    /// requests the lines again without `--tail`, and gets too many old lines. If the user gave
+    /// `--tail`, lines from before this time are dropped for each task that has no printed line
+    /// yet.
     started_at: u64,
     newest: u64,
     positions: BTreeMap<SourceKey, Position>,
@@ -111,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn resumed_log_stream_skips_too_old_lines() {
+    fn tail_option_still_hides_old_lines_after_a_reconnect() {
         let lines = [line(1, 60_000)];
         let older = [line(2, 49_000), line(2, 55_000)];
         assert_eq!(new(&mut shown(3, &lines), &older), [false, true]);

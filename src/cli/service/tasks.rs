@@ -204,8 +204,8 @@ impl DisplayedTask {
 
     fn fits(&self, filters: &Filters) -> bool {
         let desired = desired_word(self.task.desired);
-        // The filter value `accepted` also selects tasks whose desired state is `ready`. Docker
-        // uses this value for tasks that are not started yet.
+        // Docker uses the word `accepted` for tasks that are not started yet. So the filter value
+        // `accepted` also selects tasks whose desired state is `ready`.
         let desired =
             if desired == "ready" && filters.is_exact("desired-state", "accepted") { "accepted" } else { desired };
         filters.is_prefix("id", &self.id())

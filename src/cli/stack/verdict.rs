@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn verdict_depends_on_the_state_of_the_requested_revision() {
+    fn result_of_a_deploy_depends_on_the_state_of_the_deployed_revision() {
         use StackState::{Completed, Deploying, Failed, Replaced, RolledBack};
         let failed = |text: &str| Verdict::Failed(text.to_owned());
         let cases: [(&[StackState], bool, Verdict); 10] = [
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn rollback_of_a_new_stack_waits_for_service_removal() {
+    fn new_stack_counts_as_rolled_back_when_its_services_are_gone() {
         let mut progress = progress(&[StackState::RolledBack], false);
         assert_eq!(verdict(&progress, 1), Verdict::Waiting);
         progress.services.clear();

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_line_shows_the_pending_nodes() {
+    fn progress_line_shows_which_nodes_delay_the_certificate_rotation() {
         let waiting = vec![wait("m2", true), wait("m3", false)];
         let progress =
             pb::RotationProgress { running: true, nodes: 3, trusting: 2, certified: 1, waiting, ..Default::default() };

@@ -30,7 +30,7 @@ pub(crate) struct SwarmUpdateFlags {
     /// certificate
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     cert_expiry: Option<Duration>,
-    /// Whether autolock is enabled: a manager that starts again then needs an unlock key
+    /// Whether autolock is enabled; if so, a restarted manager needs an unlock key
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     autolock: Option<bool>,
     /// Refuse services that newly use these options: privileged, capabilities, devices,

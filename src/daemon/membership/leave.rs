@@ -98,8 +98,8 @@ impl Membership {
     }
 
     /// If this manager was demoted, waits until it has become a worker and returns true. The wait
-    /// is needed because `node demote` returns as soon as the manager is no longer a voter. The
-    /// demoted manager learns this a moment later.
+    /// is needed because `node demote` can return a moment before the manager knows that it was
+    /// demoted.
     async fn wait_for_demotion(&self) -> bool {
         let asking = match &*self.state.lock().await {
             State::Active(active) => active.manager.as_ref().map(Manager::must_leave),

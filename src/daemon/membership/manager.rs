@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_for_a_leaving_manager_shows_how_many_managers_remain() {
+    fn error_says_how_many_managers_would_remain_after_leaving() {
         let group = |count| {
             let member = |id| MemberView { id, is_voter: true, matched: 0, is_reachable: true, newest_level: None };
             Group { members: (1..=count).map(member).collect(), ..Group::default() }

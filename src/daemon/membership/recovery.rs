@@ -30,8 +30,9 @@ const LEADER_LOSS_TIME: Duration = Duration::from_secs(5);
 /// lost.
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// If the swarm has a long election timeout, the two times above grow to these multiples of the
-/// timeout. A leader can need two timeouts to notice that it has lost its followers.
+/// Lower bounds for [`LEADER_LOSS_TIME`] and [`ELECTION_TIME_MAX`], as numbers of election
+/// timeouts. The bounds matter only if the election timeout is long. A leader can need two timeouts
+/// to notice that it has lost its followers.
 const LEADER_LOSS_TIMEOUTS: u32 = 3;
 const ELECTION_TIMEOUTS_MAX: u32 = 6;
 

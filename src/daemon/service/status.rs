@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn existing_membership_is_reported_with_its_own_reason_code() {
+    fn node_that_is_already_in_a_swarm_returns_a_special_error_code() {
         let reason = |error: anyhow::Error| Reason::of(&membership_status(&error));
         assert_eq!(reason(AlreadyAMember.into()), Some(Reason::AlreadyAMember));
         assert_eq!(reason(anyhow::anyhow!("find the swarm again")), None);

@@ -38,7 +38,7 @@ fn first_disk(swarm: &Swarm) -> &Disk {
 /// immediately, and all containers must keep running. The old leader rejoins when its disk has
 /// space again.
 #[test]
-fn full_disk_of_the_leader_causes_an_election() {
+fn leader_with_a_full_disk_is_replaced() {
     if !can_run() {
         return;
     }
@@ -200,7 +200,7 @@ fn worker_with_a_full_disk_gets_no_tasks() {
 /// The leader's disk does not answer. In other orchestrators, every change waits for this disk.
 /// Here, another manager must become the leader.
 #[test]
-fn hanging_disk_of_the_leader_causes_an_election() {
+fn leader_with_an_unresponsive_disk_is_replaced() {
     if !can_run() {
         return;
     }

@@ -41,7 +41,7 @@ fn new_manager_is_refused_without_a_quorum() {
 /// The leader is demoted while another node is promoted. In other orchestrators, this can leave the
 /// cluster without a leader.
 #[test]
-fn leader_can_be_demoted_during_a_promotion() {
+fn leader_can_be_demoted_while_a_worker_is_being_promoted() {
     if !can_run() {
         return;
     }

@@ -18,7 +18,7 @@ fn wait_for_replicas(manager: &Machine, wanted: &str) {
 /// other orchestrators, old and new tasks run with the same addresses.
 /// Swarm rules 34 and 35.
 #[test]
-fn returning_node_stops_its_replaced_tasks() {
+fn reconnected_node_stops_tasks_that_were_replaced() {
     if !can_run() {
         return;
     }
@@ -116,7 +116,7 @@ fn task_moves_to_a_node_that_already_has_its_image() {
 /// orchestrators, the nodes cannot find each other, and the cluster must be created again. Here,
 /// the operator starts each daemon with its new address and the new address of one manager.
 #[test]
-fn swarm_survives_an_address_change_of_all_machines() {
+fn swarm_still_works_after_all_machines_get_new_addresses() {
     if !can_run() {
         return;
     }

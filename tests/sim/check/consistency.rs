@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn unanswered_call_that_takes_effect_twice_is_detected() {
+    fn checker_detects_that_an_unanswered_call_was_applied_twice() {
         assert!(holds([label(1, Some(2), "a"), label(1, None, "b"), read(30, 31, "a"), read(40, 41, "b")]));
         assert!(holds([label(1, Some(2), "a"), label(1, None, "b"), read(30, 31, "a")]));
         let repeated = [label(1, None, "b"), read(2, 3, "b"), label(4, Some(5), "a"), read(6, 7, "a"), read(8, 9, "b")];
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_write_can_be_ordered_after_a_concurrent_write() {
+    fn checker_accepts_a_slow_write_that_restores_an_earlier_value() {
         let earlier = [label(1, Some(2), "a"), read(3, 4, "a")];
         let concurrent = [label(5, Some(9), "a"), label(5, Some(6), "b"), read(7, 8, "b"), read(10, 11, "a")];
         assert!(holds(earlier.into_iter().chain(concurrent)));
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_removal_of_an_existing_node_is_detected() {
+    fn checker_detects_that_the_api_wrongly_refused_to_remove_a_node() {
         let refused = |started_at, ended| ApiCall {
             request: ApiRequest::RemoveNode(NODE),
             started_at,

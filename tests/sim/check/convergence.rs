@@ -257,7 +257,8 @@ fn describe_slot(state: &State, service: &Service, slot: Slot) -> String {
     format!("{tasks:?}; spec v{} {:?}", service.spec_version, service.update_status)
 }
 
-/// A node whose agent reaches the leader must be ready. Otherwise its tasks are moved without need.
+/// A node must be ready if its agent can reach the leader. Otherwise its tasks are moved
+/// unnecessarily.
 fn invariant_reachable_nodes_are_ready(agent: &SimAgent, state: &State) -> Verdict {
     let known = state.node(agent.node).map(|node| node.status.state);
     match known {

@@ -74,8 +74,8 @@ fn invariant_successful_slot_gets_no_further_task(seen: &SeenRun, task: &Task) -
     Ok(())
 }
 
-/// A run must respect its limits. They protect the systems that the job uses, and they end a job
-/// that cannot succeed.
+/// A run of a job must respect the job's limits. The concurrency limits protect the systems that
+/// the job uses. The failure limit ends a job that cannot succeed.
 fn invariant_run_respects_its_limits(state: &State, service: &Service, run: &JobRun) -> Verdict {
     let live = live_tasks(state, service, run).count();
     let (job, runs) = (&service.spec.job, service.job_status.iter().flat_map(|status| &status.runs));

@@ -9,8 +9,8 @@ use super::super::time::{Micros, SECOND};
 use super::{InvariantChecker, Verdict, Violation, violated};
 
 /// Maximum time between the creation of a plan and its commit. A plan may add a second task to a
-/// slot, for example because a node is down. The checker accepts such a task for this long after
-/// the reason has gone.
+/// slot, for example because a node is down. If the node then comes back, the checker still accepts
+/// the second task during this time.
 const PLAN_AGE_MAX: Micros = 15 * SECOND;
 
 /// The last seen state of a task.
@@ -124,8 +124,8 @@ impl InvariantChecker {
     }
 
     /// Returns whether the task may run although its slot has another task. This is allowed if the
-    /// update order is `start-first`, or if the other task's node is unavailable. It is also
-    /// allowed if the task replaces a task that had this permission.
+    /// update order is `start-first`, or if the other task's node is unavailable. If such an extra
+    /// task is replaced, its successor may run, too.
     fn may_be_extra(&self, state: &State, task: &Task) -> bool {
         let recent = |at: Option<&Micros>| at.is_some_and(|at| self.now - at <= PLAN_AGE_MAX);
         let starts_first = recent(self.start_first_at.get(&task.service));

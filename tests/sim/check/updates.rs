@@ -92,8 +92,8 @@ impl InvariantChecker {
         violated("update_respects_its_parallelism", details)
     }
 
-    /// Returns the parallelism of the update that has stopped these tasks. One log entry can
-    /// contain a step of an update and then a new spec. The step belongs to the earlier spec.
+    /// Returns the parallelism of the update that has stopped these tasks. One Raft entry can both
+    /// stop tasks and store a new spec. In that case, the parallelism of the previous spec applies.
     fn parallelism(&self, state: &State, service: &Service, stopped: &[&&Task]) -> u32 {
         let has_successor = |old: &Task, version: u64| {
             state.slot(service.id, old.slot).any(|new| new.desired.is_live() && new.spec_version == version)

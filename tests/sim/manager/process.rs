@@ -152,9 +152,9 @@ impl SimManager {
         Some(daemon.raft.take_results())
     }
 
-    /// Queues an input for the Raft thread, and schedules a round of the thread. With
-    /// `without_write`, the input needs no disk write, so no round is scheduled. Returns true if
-    /// the caller must run a round immediately.
+    /// Queues an input for the Raft thread, and schedules a round of the thread. If `without_write`
+    /// is set, no round is scheduled, because the input needs no disk write. Returns true if the
+    /// caller must run a round immediately.
     pub(crate) fn send_to_raft(&mut self, ctx: &mut SimContext, input: RaftInput, without_write: bool) -> bool {
         let Some(daemon) = &mut self.daemon else { return false };
         daemon.raft.add_input(input);

@@ -11,9 +11,9 @@ use crate::order::FaultKind;
 use crate::sys::ExecError;
 
 impl RuntimeExecutor {
-    /// Makes sure that this node has one of the images of a task. If the image is already present,
-    /// the registry is not contacted. If the pull fails, falls back to an older local image with
-    /// the same name.
+    /// Makes sure that this node has the image of `container`. If the image is already present, the
+    /// registry is not contacted. If the pull fails, an older local image with the same name is
+    /// used.
     pub(super) async fn fetch_one_image(&self, task: TaskId, container: &ContainerSpec) -> Result<(), ExecError> {
         let images = self.runtime.images();
         let has_name = images.contains(&container.image);
@@ -35,8 +35,9 @@ impl RuntimeExecutor {
         }
     }
 
-    /// Pulls an image. If the registry is unavailable, gets the image from another node. This needs a
-    /// digest, because other nodes are not trusted.
+    /// Pulls an image. If the registry is unavailable, copies the image from another node. The copy
+    /// is possible only if the image name contains a digest, because data from other nodes must be
+    /// verified.
     async fn pull_or_copy(&self, task: TaskId, name: ImageReference) -> Result<(), MissingImage> {
         let Err(source) = self.pull(task, name.clone()).await else { return Ok(()) };
         if !source.is_unavailable() || name.digest().is_none() {

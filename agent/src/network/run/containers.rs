@@ -1,7 +1,8 @@
 //! Connects the standalone containers of users to attachable overlay networks.
 //!
-//! The managers store the attachments of each node. This node releases an attachment if no local
-//! container uses it. So no address is leaked if the daemon crashes.
+//! The managers store which containers of each node are attached to overlay networks. This node
+//! releases each attachment that is not used by a local container. So no address is leaked if the
+//! daemon crashes.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -41,8 +42,8 @@ pub(super) struct ContainerAttachments {
     /// The attachments that are in use, as pairs of container id and network. `None` while the node
     /// is not part of a swarm.
     held: parking_lot::Mutex<Option<BTreeSet<(String, ObjectId)>>>,
-    /// This lock is held during each call to the manager. So the request to release an attachment
-    /// cannot arrive after a later request to attach.
+    /// This lock is held during each call to the manager. So the manager receives the attach and
+    /// release requests in the order in which they were made.
     calls: Mutex<()>,
     /// The connection of the newest session.
     session: watch::Sender<Option<Channel>>,

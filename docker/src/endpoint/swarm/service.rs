@@ -105,7 +105,7 @@ async fn has_service_named(daemon: &DaemonConnection, name: &str) -> bool {
     spec.is_some_and(|spec| spec.name.eq_ignore_ascii_case(name))
 }
 
-/// Returns the error for a refused spec. Docker reports a port that is in use as invalid input.
+/// Returns the error for a refused spec. As in Docker, a port conflict counts as invalid input.
 fn write_error(status: Status) -> ApiError {
     if status.code() == Code::AlreadyExists { ApiError::invalid(status.message()) } else { status.into() }
 }

@@ -222,8 +222,8 @@ fn tmpfs_options(options: &TmpfsOptions) -> String {
     size.into_iter().chain(mode).chain(others).collect::<Vec<_>>().join(",")
 }
 
-/// Returns the source directories of those bind mounts that do not need an existing source. If such
-/// a directory is missing, Docker creates it before the container starts.
+/// Returns the source directories of bind mounts that must be created if they are missing. Docker
+/// creates these directories before the container starts.
 pub(crate) fn created_sources(host: &HostConfig) -> Vec<PathBuf> {
     let binds = host.binds.iter().flatten().filter_map(|text| parse_bind(text).ok()).map(|bind| bind.source);
     let is_created = |mount: &&MountRequest| {

@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_create_request_is_computed_from_the_configuration() {
+    fn container_without_a_stored_request_is_described_by_its_configuration() {
         let port = PublishedPort { published: 8080, target: 80, ..PublishedPort::default() };
         let spec = ContainerSpec { image: "web".to_owned(), ports: vec![port], ..ContainerSpec::default() };
         let restart = RestartPolicy::OnFailure { tries: 3 };
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn update_keeps_unspecified_values() {
+    fn container_update_keeps_settings_that_are_not_given() {
         let mut request = StoredRequest::default();
         request.host_config.nano_cpus = 5;
         request.host_config.restart_policy.name = "always".to_owned();

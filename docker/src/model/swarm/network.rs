@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn network_description_contains_only_its_running_tasks() {
+    fn only_running_tasks_are_listed_in_a_network() {
         let id = id_text(&1_u128.to_be_bytes());
         assert_eq!(containers(&[task(pb::TaskState::Failed, 1), task(pb::TaskState::Running, 2)], &id), json!({}));
         assert_eq!(containers(&[task(pb::TaskState::Running, 1)], &id)["c1"]["IPv4Address"], "10.0.1.5/24");

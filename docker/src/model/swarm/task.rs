@@ -33,8 +33,8 @@ pub fn task(entry: &pb::TaskEntry) -> Value {
 }
 
 /// Returns a task for Docker's clients. It differs from [`task`] in four points:
-/// - A task on a lost node shows its last reported state, and only its error says that the node is
-///   lost. Some clients refuse the whole list if a task has the state `unknown`.
+/// - A task on a lost node keeps its last reported state, because some clients reject a task list
+///   that contains the state `unknown`. Only the task's error message says that the node is lost.
 /// - The slots of a job count from 0, and its tasks have the desired state `complete`.
 /// - The networks have their names and settings.
 /// - An ended task has no addresses, because monitoring programs connect to each listed address.

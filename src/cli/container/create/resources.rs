@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_one_restart_policy_accepts_a_retry_limit() {
+    fn retry_limit_is_accepted_only_for_restarts_on_failure() {
         let read = |text| restart_policy(text).map(|policy| (policy.name, policy.maximum_retry_count)).ok();
         assert_eq!(read("always"), Some(("always".to_owned(), 0)));
         assert_eq!(read("on-failure:3"), Some(("on-failure".to_owned(), 3)));

@@ -58,7 +58,7 @@ fn assert_same(path: &str, sent: &Value, recorded: &Value) {
 }
 
 #[test]
-fn create_request_is_equivalent_to_the_request_of_the_docker_client() {
+fn skep_and_docker_send_equivalent_requests_to_create_a_container() {
     let line = "--rm --mount type=bind,src=/tmp,dst=/x --tmpfs /y --init --cap-add NET_ADMIN --ulimit nofile=100 \
                 --sysctl net.core.somaxconn=99 --annotation k=v --add-host h:1.2.3.4 busybox true";
     let sent = body(false, &line.split_whitespace().collect::<Vec<_>>()).unwrap();

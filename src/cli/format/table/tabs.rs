@@ -8,8 +8,8 @@ const PADDING: usize = 3;
 
 /// Aligns lines of cells. The last cell of a line is not padded and does not widen its column.
 ///
-/// A line that has no cell in a column interrupts that column. The parts of the column above and
-/// below this line get separate widths.
+/// A column ends at a line that has too few cells. The lines below get their own width for that
+/// column.
 pub(crate) fn align(lines: &[Vec<String>]) -> String {
     align_with(lines, MIN_WIDTH, PADDING)
 }

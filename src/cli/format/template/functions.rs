@@ -165,7 +165,8 @@ impl FunctionCall<'_, '_> {
         }
     }
 
-    /// Returns the start and the end of a slice. They satisfy start <= end <= length.
+    /// Returns the start index and the end index for the function `slice`. They satisfy start <=
+    /// end <= length.
     fn bounds(&self, bounds: CallArguments<'_, '_>, length: usize) -> Result<(usize, usize), ValueProblem> {
         let bound = |position: usize, default: usize| match bounds.get(position) {
             None => Ok(default),
@@ -234,7 +235,7 @@ fn element<'a>(items: &'a [Value], key: &Value) -> Result<&'a Value, ValueProble
     found.ok_or_else(|| ValueProblem::OutOfRange { index: key.to_string(), length: items.len() })
 }
 
-/// Reads the start or the end of a slice. The maximum is the length of the list or string.
+/// Converts an argument of `slice` to an index. The index must not be greater than `length`.
 fn within(value: &Value, length: usize) -> Result<usize, ValueProblem> {
     let bound = value.as_u64().and_then(|index| usize::try_from(index).ok()).filter(|index| *index <= length);
     bound.ok_or_else(|| ValueProblem::OutOfRange { index: value.to_string(), length })

@@ -294,7 +294,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_words_cause_no_panic(pieces in prop::collection::vec(piece(), 0..24)) {
+    fn arbitrary_template_tokens_cause_no_panic(pieces in prop::collection::vec(piece(), 0..24)) {
         let _ = show(&pieces.concat());
     }
 

@@ -134,7 +134,7 @@ fn spec_survives_a_round_trip_through_the_docker_command() {
 }
 
 #[test]
-fn update_keeps_skep_specific_settings() {
+fn update_from_a_docker_client_keeps_skep_specific_settings() {
     let port = json!({"Protocol": "udp", "TargetPort": 53, "PublishedPort": 54});
     let body = json!({"TaskTemplate": {"ContainerSpec": {"Image": "web:2"}}, "EndpointSpec": {"Ports": [port]}});
     let mut spec = applied(&body, &spec_of_skep()).unwrap();
