@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_of_a_voter_must_keep_the_quorum() {
+    fn voter_can_be_removed_only_if_a_quorum_remains() {
         let three = group(&[(1, true, true), (2, true, true), (3, true, false)]);
         assert_eq!(three.can_lose(3), Ok(()), "a dead voter can always be removed");
         let loss = three.can_lose(2).unwrap_err();

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn last_item_of_a_source_is_marked() {
+    fn merge_says_which_item_is_the_last_of_its_source() {
         let mut merge = Merge::default();
         merge.open(1, false);
         merge.push(1, items(&[1, 2]));

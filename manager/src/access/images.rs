@@ -12,8 +12,8 @@ use crate::limits::{
 };
 use crate::store::State;
 
-/// Maximum number of sources that are chosen because they have run tasks with the image. The
-/// remaining sources are managers and other nodes, because an operator may have pulled the image
+/// Maximum number of image sources that are nodes which have run a task with the image. The list of
+/// sources also contains managers and other nodes, because an operator may have pulled the image
 /// there.
 const USERS_MAX: usize = 4;
 
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn image_copies_are_limited_for_each_node() {
+    fn node_can_copy_only_a_few_images_at_once() {
         let mut limits = CopyLimits::default();
         let begun = |limits: &mut CopyLimits, node| (0..9).filter(|_| limits.begin(node_id(node)).is_ok()).count();
         assert_eq!(begun(&mut limits, 1), IMAGE_COPIES_PER_NODE_MAX);

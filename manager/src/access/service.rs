@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn listener_is_registered_while_its_newest_stream_is_open() {
+    async fn node_stays_registered_until_its_newest_stream_is_closed() {
         let (table, node) = (Arc::<Mutex<TunnelTable>>::default(), NodeId::new(1));
         let (mut old, mut new) = (Listener::new(&table, node), Listener::new(&table, node));
         assert_eq!(old.next_offer(|| true).await, None);

@@ -69,9 +69,9 @@ impl<'a> NodeProgressBuilder<'a> {
         (next.is_live() && next.status.state < TaskState::Running).then_some(next)
     }
 
-    /// Adds the replacement of a task to the report, after the task has left the node. If no node
-    /// is suitable for the replacement, the drained node still counts as converged, because waiting
-    /// would not help.
+    /// Adds the replacement task `next` to the report. The old task has already left the drained
+    /// node. If no other node is suitable for `next`, the drained node still counts as converged,
+    /// because waiting would not help.
     fn add_moved(&mut self, next: &Task) {
         match self.waiting(next) {
             Some(reason) => {

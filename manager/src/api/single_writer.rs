@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_task_shows_the_blocking_node() {
+    fn user_is_told_which_node_delays_a_single_writer_task() {
         let mut world = World::new(2);
         let mut spec = replicated(1);
         spec.task.on_disconnect = OnDisconnect::StopAfter(Duration::from_secs(30));

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn rotation_invalidates_all_old_join_tokens_of_the_role() {
+    fn old_join_tokens_of_a_role_are_invalid_after_a_rotation() {
         let mut cluster = cluster();
         let manager = TokenOptions { role: NodeRole::Manager, life: None, uses: Some(1) };
         manager.create(&mut cluster, TokenSecret::new(11), NOW).unwrap();

@@ -140,7 +140,7 @@ fn new_leader_waits_a_whole_quiet_period_before_scaling_down() {
 }
 
 #[test]
-fn autoscaler_uses_the_highest_replica_count_of_all_targets() {
+fn autoscaler_follows_the_metric_that_needs_the_most_replicas() {
     let autoscale = Autoscale { cpu_percent: Some(50), memory_percent: Some(50), metric: None, ..settings() };
     let mut spec = ServiceSpec { autoscale: Some(autoscale), ..replicated(2) };
     (spec.task.reservations.nano_cpus, spec.task.limits.memory_bytes) = (200_000_000, 1000);

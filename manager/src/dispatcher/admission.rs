@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_leader_informs_a_node_of_its_removal() {
+    fn only_the_leader_tells_a_node_that_it_was_removed() {
         let mut world = World::new(1);
         world.create_cluster(5);
         assert_eq!(admit(caller(1, 1), true, &world.state), Ok(StreamAdmission::Served(node_id(1))));
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn follower_redirect_contains_the_address_of_the_leader() {
+    fn follower_sends_the_address_of_the_leader_to_the_agent() {
         let state = manager_state(&[(1, "10.0.0.1:2377"), (2, "10.0.0.2:2377"), (3, "")]);
         let hint = |leader| redirect(&state, 1, leader).leader;
         assert_eq!(hint(Some(2)), "10.0.0.2:2377");

@@ -26,8 +26,8 @@ pub enum PendingWrite {
         reported: Vec<ObservedStatus>,
     },
     /// Task statuses that need no acknowledgement, for example for tasks that stopped on a silent
-    /// node. A later write may mark the node as ready, and must not be committed before these
-    /// statuses. So the writes must not be reordered.
+    /// node. These statuses must be committed before any later write that marks the node as ready.
+    /// So the writes must keep their order.
     Statuses(Vec<ObservedStatus>),
     /// The status of a node. The newest status replaces earlier ones in the same proposal.
     Node {

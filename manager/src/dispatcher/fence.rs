@@ -45,8 +45,8 @@ impl FenceTimers {
         };
     }
 
-    /// Restarts the timers of a node after its status "down" was committed. This is necessary
-    /// because the node may have received more tasks until that commit.
+    /// Restarts the timers of a node. Call this function when the node's status "down" is
+    /// committed, because the node may have received more tasks before that commit.
     pub fn restart(&mut self, state: &State, node: NodeId) {
         if let Some(&heard) = self.heard.get(&node) {
             self.start(state, node, heard);

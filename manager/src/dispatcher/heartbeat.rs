@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn pause_of_the_leader_restarts_all_grace_periods() {
+    fn nodes_get_a_new_grace_period_after_the_leader_was_suspended() {
         let mut deadlines = Deadlines::default();
         deadlines.set(NodeId::new(1), Moment(3_000));
         let suspended = ClockLag::measured(Moment(3_000), Moment(60_000), Moment(60_001));

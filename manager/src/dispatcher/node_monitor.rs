@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_of_the_former_leader_shortens_its_grace_period() {
+    fn new_leader_waits_less_for_the_node_of_the_former_leader() {
         let (mut world, _) = two_nodes();
         world.edit_node(1, |node| node.manager = Some(ManagerStatus { raft_id: 7, address: "a:1".into() }));
         for (silent, left) in [(0, 2_910), (2_000, 910), (60_000, 500)] {
@@ -616,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_measures_node_silence_from_the_start_of_the_term() {
+    fn new_leader_counts_the_fence_time_from_its_election() {
         let (mut world, _, fence) = nodes_with_fenced_tasks();
         world.set_node_state(1, NodeState::Down);
         world.wait(fence);

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn node_is_considered_alive_while_the_leader_pauses_reading() {
+    fn node_stays_alive_while_the_leader_does_not_read_its_messages() {
         let handle = SessionHandle::new(SessionId::new(1), Moment(1));
         handle.pause_silence();
         assert_eq!(handle.last_heard(Moment(99)), Moment(99));

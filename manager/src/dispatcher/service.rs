@@ -93,10 +93,10 @@ impl Dispatcher {
     /// Confirms that this manager is still the leader, and then decides whether to serve the
     /// stream.
     ///
-    /// A stale leader, which does not know yet that it was replaced, must not open a session. Such
-    /// a leader could assign a task that has ended in the meantime, and the node would run the task
-    /// again. It could also tell a new node that the node was removed, and the node would then
-    /// leave the swarm. Concurrent streams share one confirmation.
+    /// Admits a caller after the other managers have confirmed that this manager is still the
+    /// leader. A replaced leader must not open a session, because its state is stale. It could make
+    /// a node run an ended task again, or tell a new node that the node was removed. Concurrent
+    /// streams share one confirmation.
     async fn admit_as_leader(&self, caller: Caller) -> Result<StreamAdmission, DispatchError> {
         match self.store.barrier().await {
             Ok(()) => self.admit(caller, true),

@@ -185,7 +185,7 @@ fn leader_informs_all_former_managers_despite_any_interruption() {
 }
 
 #[test]
-fn removal_of_unconnected_nodes_succeeds_despite_any_interruption() {
+fn leader_removes_unconnected_nodes_despite_any_interruption() {
     Trial::new("unconnected nodes", |bed| membership::run::remove_unconnected_nodes(bed.store(), bed.stop()))
         .given(|world| world.edit_node(3, |node| node.status = NodeStatus::new(NodeState::Unknown, "", "")))
         // A node has one hour to connect. Each new leader restarts this timer.

@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn subscription_that_failed_early_is_repeated_unchanged() {
+    fn same_logs_are_requested_again_if_no_line_has_arrived() {
         let (world, service) = running();
         let mut progress = follow(service, 0);
         let first = progress.next(&world.state).subscriptions.remove(0);

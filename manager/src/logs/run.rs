@@ -112,8 +112,8 @@ struct OpenSubscription {
     /// Time of the last event, or time when the subscription was sent if there was no event yet.
     last_event_at: Instant,
     started: bool,
-    /// The channel for the subscription's events. It is kept here, and not read, until the lines of
-    /// the previous event have been sent to the user.
+    /// The channel for the events of the subscription. The channel is stored here while the lines
+    /// of the previous event wait to be sent to the user. During this time, no event is read.
     parked: Option<mpsc::Receiver<LogEvent>>,
 }
 
@@ -257,7 +257,7 @@ impl Reader {
     }
 
     /// Sends the lines that are ready. A line is ready if no node can still send an older line.
-    /// After the last existing line, sends a marker that says so. The marker is sent only once.
+    /// When all existing lines are sent, also sends a marker for their end, but only once.
     async fn send_ready_lines(&mut self) -> Result<(), ReaderGone> {
         // Wait for nodes that are not connected yet, because they may have older lines.
         if !self.is_live && !self.absent.is_empty() {

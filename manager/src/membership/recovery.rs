@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn forced_new_cluster_has_one_manager() {
+    fn only_one_manager_remains_after_forcing_a_new_cluster() {
         let state = manager_state(&[(1, "10.0.0.1:2377"), (2, "10.0.0.2:2377"), (3, "10.0.0.3:2377")]);
         let mut world = World { state, ..World::new(0) };
         world.create_cluster(5);

@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn address_without_a_host_gets_the_host_of_the_connection() {
+    fn ip_of_the_caller_is_used_if_the_address_has_no_host() {
         let peer = Some(PeerAddress("10.0.0.7:41234".parse().unwrap()));
         for (given, expected) in [
             (":2377", "10.0.0.7:2377"),

@@ -77,9 +77,9 @@ impl<'a> Arrivals<'a> {
         arrivals
     }
 
-    /// The task `last` has ended and freed capacity on its node. Returns whether this capacity went
-    /// to a slot that had no running task. If the capacity went to a slot whose old task was
-    /// stopped by the update, repeats the check for that old task.
+    /// Returns whether the capacity that the ended task `last` has freed went to a slot that had no
+    /// running task. The capacity may instead have gone to a slot whose old task was stopped by the
+    /// update. The function then repeats the check for that old task.
     ///
     /// Compare both the times and the versions to decide what happened later. Times alone are not
     /// sufficient, because they come from the clocks of different leaders. Versions alone are not

@@ -200,7 +200,7 @@ mod tests {
     use crate::fixture::{World, replicated};
 
     #[test]
-    fn full_disk_delays_only_the_creation_of_tasks() {
+    fn only_new_tasks_must_wait_while_the_disk_is_full() {
         let mut world = World::new(1);
         let other = ServiceSpec { name: ServiceName::new("other").unwrap(), ..replicated(1) };
         let services = [replicated(1), other].map(|spec| world.create(spec));

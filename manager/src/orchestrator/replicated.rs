@@ -140,10 +140,10 @@ fn surplus_free_slots(slots: &[SlotTasks<'_>], phases: &[SlotPhase], missing: us
     surplus_free_slots
 }
 
-/// Sorts the slots for a scale-down, which removes slots from the end. The nodes with the most
-/// tasks must lose tasks first. So each slot gets a rank among the slots of its node, with running
-/// slots first, and the result is sorted by rank. Slots without a node or with several tasks come
-/// last, because their removal has the least effect.
+/// Sorts the slots so that a scale-down can remove the last ones. The nodes with the most tasks
+/// must lose tasks first. So the slots of each node are numbered, running slots first, and all
+/// slots are sorted by this number. Slots without a node or with several tasks come last, because
+/// removing them has the least effect.
 fn order_by_value(slots: &[SlotTasks<'_>], mut indexes: Vec<usize>) -> Vec<usize> {
     indexes.sort_by_key(|&index| !runs(&slots[index]));
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();

@@ -214,10 +214,10 @@ fn roll_back(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: 
     true
 }
 
-/// Stops older tasks of the slot that are no longer needed. An older task is stopped if it has
-/// ended, or if a newer task is running on a suitable node. On a lost or drained node, it is also
-/// stopped if it is not running. On a drained node, it is also stopped if `head` is running on a
-/// drained node, or if any task of the slot is running on a suitable node.
+/// Stops the older tasks of the slot that are no longer needed. An older task is not needed if it
+/// has ended, or if a newer task runs on a suitable node. A task on a lost or drained node is not
+/// needed if it is not running. A task on a drained node is also not needed if another task serves
+/// the slot: `head` on a drained node, or any task on a suitable node.
 fn stop_superseded(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let runs = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let last = tasks.wanted().rfind(runs).map(|task| task.id);

@@ -245,10 +245,9 @@ impl<'a> Rollout<'a> {
         places.saturating_sub(self.taken_places + missing.max(self.starting + self.idle.len()))
     }
 
-    /// Returns how many slots would have a running task now if there were no update. Counts the
-    /// running slots at the start of the update and now, and takes the higher count. The current
-    /// count includes slots whose new task is assigned but not running yet. Displaced slots do not
-    /// count.
+    /// Returns how many slots the update must treat as normally running. This is the higher of two
+    /// numbers: the number in the update status, and the slots whose task now runs or is assigned.
+    /// Displaced slots do not count.
     fn expected(&self, view: &PlannerView<'_>) -> usize {
         let ran = under_way(view).map_or(0, |status| usize::try_from(status.running).unwrap_or(usize::MAX));
         ran.max(self.running + self.placed).min(self.slots - self.displaced)

@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn log_gap_error_contains_the_last_index_before_the_gap() {
+    fn error_says_where_entries_are_missing_in_the_raft_log() {
         let record = |commit, entries| {
             let hard_state = HardState { commit, term: 1, ..HardState::default() };
             LogRecord { hard_state, entries }
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn outdated_snapshot_triggers_a_new_snapshot() {
+    fn new_snapshot_is_requested_if_the_last_one_is_too_old_to_send() {
         let mut log = Log::new(new_cluster_base(1));
         assert!(log.append(vec![entry(2, 1)]));
         assert!(log.snapshot(0, 1).is_err() && log.wants_snapshot());

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decryption_fails_with_any_wrong_parameter() {
+    fn record_cannot_be_decrypted_with_a_wrong_key_or_nonce() {
         let key = |bits, salt| DataKey::new(&[bits; KEY_LEN]).file_key(&[salt; KEY_LEN]);
         let mut sealed = b"secret".to_vec();
         key(1, 1).seal(5, &mut sealed);

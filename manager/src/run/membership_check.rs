@@ -189,7 +189,7 @@ mod tests {
     use crate::group::{Leadership, MemberView};
 
     #[test]
-    fn only_a_voter_with_a_leader_notices_its_removal() {
+    fn only_a_voter_with_a_leader_would_notice_being_removed() {
         let member = |is_voter| MemberView { id: 1, is_voter, matched: 0, is_reachable: true, newest_level: None };
         let group = |leader, members| {
             let leadership = Leadership { leader, ..Leadership::default() };
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_is_confirmed_only_by_managers_of_the_same_epoch() {
+    fn only_a_manager_of_the_same_epoch_can_say_that_a_member_was_removed() {
         let reply =
             |is_removed, epoch| pb::RaftMembershipReply { is_removed, must_leave: false, epoch, proof: String::new() };
         for (ours, is_removed, theirs, expected) in [

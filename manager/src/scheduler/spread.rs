@@ -79,8 +79,8 @@ pub(super) struct Spread {
 #[derive(Debug)]
 enum Branch {
     Leaf(BinaryHeap<Reverse<RankedNode>>),
-    /// An inner branch. The list contains the sub-branches. For each sub-branch, the heap contains
-    /// the number of the service's tasks and the index in the list.
+    /// A branch that has sub-branches, which are stored in the vector. The heap has one pair for
+    /// each sub-branch: its number of tasks of the service, and its index in the vector.
     Fork(BinaryHeap<Reverse<(u64, usize)>>, Vec<Branch>),
 }
 

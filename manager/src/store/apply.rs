@@ -47,9 +47,9 @@ pub(super) struct ApplyContext<'a> {
     /// Whether resources of a node became free. This matters only if a task is still waiting for
     /// the scheduler after the transaction.
     pub(super) freed: bool,
-    /// If the transaction deploys a stack, the services that it updates later. Other services may
-    /// already take the ports of these services. This is safe, because the later update is refused
-    /// if it keeps such a port.
+    /// The services that this transaction will still update, if the transaction deploys a stack.
+    /// Other services may already take the ports of these services. This is safe, because the later
+    /// update is refused if it keeps such a port.
     pub(super) updated_later: BTreeSet<ServiceId>,
     /// The last service that was marked as changed. A batch often has many tasks of one service in
     /// a row. This field avoids marking that service again for each task.

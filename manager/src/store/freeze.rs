@@ -75,8 +75,8 @@ impl State {
         frozen
     }
 
-    /// Releases a frozen state and returns its data. Release the lock before you drop the returned
-    /// data, because dropping can take a while.
+    /// Removes a frozen state and returns it. The caller should unlock the store before it drops
+    /// the result, because dropping can take a while.
     #[must_use]
     pub(super) fn thaw(&mut self, id: &FrozenId) -> Option<FrozenState> {
         let position = self.frozen.iter().position(|frozen| frozen.id == *id)?;

@@ -128,7 +128,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn index_skips_exactly_the_closed_slots(steps in prop::collection::vec((1_u32..12, any::<bool>()), 0..60)) {
+        fn job_index_returns_all_slots_except_the_finished_ones(steps in prop::collection::vec((1_u32..12, any::<bool>()), 0..60)) {
             let success = ended(1, TaskState::Complete, DesiredState::Shutdown);
             let (mut index, mut remaining) = (JobIndex::default(), (1..=12).collect::<BTreeSet<u32>>());
             for (number, closes) in steps {

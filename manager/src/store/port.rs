@@ -32,7 +32,8 @@ pub(super) fn fixed_host_ports(service: &Service) -> Vec<(Protocol, u16)> {
 }
 
 /// Returns the ports of a new spec. An ingress port without a number gets its number from `before`.
-/// If such a port is not in `before`, the result is empty, and the allocator must choose a number.
+/// If `before` has no number for such a port, returns an empty list, and the allocator must choose
+/// the number.
 pub(super) fn resolve_ports(wanted: &[PortConfig], before: &[PortConfig]) -> Vec<PortConfig> {
     let named = |port: &PortConfig| wanted.iter().any(|w| (w.protocol, w.published) == (port.protocol, port.published));
     let mut left: Vec<PortConfig> = before.iter().filter(|port| !named(port)).copied().collect();

@@ -20,9 +20,10 @@ pub enum RetiredReason {
 impl RetiredReason {
     /// Returns `new` if it must replace the known reason `before`. Returns `None` otherwise.
     ///
-    /// `NewerEpoch` replaces `Removed`, because an operator may then want to inspect the data of
-    /// the old cluster. A `NewerEpoch` that has manager addresses replaces a `NewerEpoch` that has
-    /// none, because this node needs an address to join the cluster.
+    /// Returns `new` if it should replace the stored reason `before`. `NewerEpoch` replaces
+    /// `Removed`, because an operator may then want to inspect the data of the old cluster. A
+    /// `NewerEpoch` with manager addresses replaces one without addresses, because this node needs
+    /// an address to join the cluster.
     #[must_use]
     pub fn merge(before: Option<&Self>, new: Self) -> Option<Self> {
         let is_better = match (before, &new) {
@@ -41,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn newer_epoch_overrides_removal_as_the_retirement_reason() {
+    fn retired_manager_keeps_the_most_useful_reason_for_stopping() {
         let with_managers =
             || RetiredReason::NewerEpoch { epoch: ClusterEpoch(7), managers: vec!["10.0.0.9:2377".to_owned()] };
         let without_managers = || RetiredReason::NewerEpoch { epoch: ClusterEpoch(7), managers: Vec::new() };

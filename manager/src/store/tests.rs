@@ -165,7 +165,7 @@ fn cluster_cannot_be_created_twice() {
 }
 
 #[test]
-fn refused_join_does_not_use_up_the_token() {
+fn token_is_not_used_up_if_the_join_is_refused() {
     let mut store = TestStore::default();
     let grant = |token: &str, uses| Grant {
         token: token.into(),
@@ -411,7 +411,7 @@ fn unaffected_objects_are_not_marked_as_changed() {
 }
 
 #[test]
-fn irrelevant_node_change_does_not_affect_services() {
+fn services_are_not_marked_as_changed_when_a_node_gets_a_new_address() {
     let mut store = TestStore::with_running_task();
     let mut global = service(2, "global");
     global.spec = spec("global", Mode::Global);
@@ -432,7 +432,7 @@ fn irrelevant_node_change_does_not_affect_services() {
 }
 
 #[test]
-fn repeated_node_state_does_not_change_the_timestamp() {
+fn node_keeps_its_timestamp_if_the_same_state_is_stored_again() {
     let mut store = TestStore::with_running_task();
     let set = |status| Change::SetNodeStatus { node: node_id(1), status, description: None };
     store.apply(vec![set(status(NodeState::Down))]);

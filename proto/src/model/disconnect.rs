@@ -40,11 +40,11 @@
 //! contains all decisions of earlier leaders. The new leader applies these decisions before it
 //! acknowledges a heartbeat.
 //!
-//! *Decisions during the disconnection.* When the managers decide that a task has stopped, they
-//! write this decision to the Raft log before the node counts as ready again. The leader
-//! acknowledges heartbeats only from ready nodes. A node needs such an acknowledgement to start a
-//! task, but the order to remove the task arrives before the acknowledgement. So a task that was
-//! not started before the decision never starts.
+//! *Decisions during the disconnection.* Assume that the managers decide that a task has stopped.
+//! First they write this decision to the Raft log. Then the node becomes ready again, and gets the
+//! command to remove the task. Only then does the leader acknowledge the node's heartbeats. The
+//! node cannot start a task without such an acknowledgement. So the task cannot start after the
+//! decision.
 //!
 //! # Limits of timers
 //! The guarantee has two limits. A process that hangs in the kernel ends only when the kernel call
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replacement_delay_allows_for_a_slow_node_clock() {
+    fn managers_wait_long_enough_even_if_the_node_clock_is_slow() {
         for (after, grace) in [(5_000, 0), (30_000, 10_000), (86_400_000, 3_600_000)] {
             let policy = OnDisconnect::StopAfter(Duration::from_millis(after));
             let waited = policy.fence(Duration::from_millis(grace)).unwrap();
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn task_without_a_disconnect_limit_has_no_stop_deadline() {
+    fn task_that_keeps_running_on_a_disconnected_node_has_no_fence_time() {
         assert_eq!(OnDisconnect::Keep.fence(Duration::ZERO), None);
     }
 }

@@ -194,7 +194,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn expansion_of_a_file_does_not_panic_on_any_text(text in "(\\{\\{|\\}\\}|/\\*|\\*/|[- \"aä])*") {
+        fn expanding_a_file_template_never_panics(text in "(\\{\\{|\\}\\}|/\\*|\\*/|[- \"aä])*") {
             let _ = expand(&text);
         }
     }

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn full_token_list_keeps_all_valid_tokens() {
+    fn only_invalid_tokens_are_deleted_from_a_full_token_list() {
         let mut grants = vec![grant(None, Some(1)); GRANTS_MAX];
         assert!(!make_room(&mut grants, NOW));
         assert_eq!(grants.len(), GRANTS_MAX);

@@ -172,8 +172,8 @@ impl JobStatus {
         Some(status)
     }
 
-    /// Returns the job's new status after a change of the spec. If the job has no schedule before
-    /// and after the change, a new run starts.
+    /// Returns the job's new status after a change of the spec. A new run starts if neither the old
+    /// nor the new spec has a schedule.
     #[must_use]
     pub fn after_update(&self, before: &ServiceSpec, (after, version): (&ServiceSpec, u64), now: Moment) -> Self {
         let mut status = self.clone();

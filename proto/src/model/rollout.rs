@@ -29,7 +29,7 @@ pub enum FailureAction {
     /// The update replaces no more tasks.
     #[default]
     Pause,
-    /// The update goes on.
+    /// The update continues.
     Continue,
     /// The service returns to the last spec that worked.
     Rollback,
@@ -178,9 +178,9 @@ impl Service {
         record.map(|record| &record.spec).or(previous)
     }
 
-    /// Returns the spec version to restore if an update fails. The function first finds the last
-    /// spec whose update was completed. Then it returns the newest past version that describes
-    /// the same tasks and has not failed. So a rollback keeps a recent change of the replica count.
+    /// Returns the spec version to restore if an update fails. First finds the last spec whose
+    /// update was completed. Then returns the newest past version that has the same task spec and
+    /// ports, and has not failed. So a rollback does not undo a recent change of the replica count.
     /// If no update was completed, returns the previous version.
     #[must_use]
     pub fn last_good_version(&self) -> Option<u64> {

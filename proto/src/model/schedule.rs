@@ -105,9 +105,9 @@ impl Schedule {
     /// Returns the first scheduled time after `after`, or `None` if that time is beyond the
     /// supported range of dates.
     ///
-    /// Daylight saving time: if the clocks skip an hour, a run in that hour is delayed by the
-    /// skipped time. If the clocks repeat an hour, a run in that hour starts only the first time,
-    /// unless the job runs every hour.
+    /// Daylight saving time can skip or repeat an hour. A run in a skipped hour is delayed by the
+    /// skipped time. A run in a repeated hour starts only once, in the first of the two hours. But
+    /// a job that runs every hour starts in both.
     #[must_use]
     pub fn next_after(&self, after: Moment) -> Option<Moment> {
         match self.cron.times {

@@ -114,7 +114,8 @@ pub enum UpdateState {
     /// New tasks are starting, or have not run for the monitor time yet.
     Updating,
     /// New tasks have failed, or a user has paused the update. No further task is replaced until a
-    /// user resumes the update or changes the tasks. After a failure, any new spec ends the pause.
+    /// user resumes the update or changes the task spec. If a failure caused the pause, any new
+    /// service spec ends the pause.
     Paused,
     /// Every slot has a task with the newest spec. If the status has no failure, each of these
     /// tasks has also run for the monitor time.
@@ -229,7 +230,7 @@ mod tests {
     use crate::model::{Constraint, ServiceName};
 
     #[test]
-    fn placement_change_is_distinguished_from_other_spec_changes() {
+    fn service_detects_revisions_that_differ_only_in_placement() {
         let revision = |change: &dyn Fn(&mut Revision)| {
             let mut revision = Revision { task: TaskSpec::default(), ports: Vec::new() };
             change(&mut revision);

@@ -290,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn availability_percentage_is_rounded_up_to_whole_tasks() {
+    fn minimum_percentage_of_running_tasks_is_rounded_up() {
         let cases = [
             (MinAvailable::Percent(50), 3, 2),
             (MinAvailable::Percent(100), 7, 7),

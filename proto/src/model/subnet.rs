@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn allocation_skips_unusable_addresses() {
+    fn reserved_addresses_of_a_subnet_are_never_allocated() {
         let mut subnet = Subnet::new(net("10.0.0.0/29"));
         subnet.reserved.insert("printer".into(), "10.0.0.4".parse().unwrap());
         assert_eq!(give_all(subnet), ["10.0.0.2", "10.0.0.3", "10.0.0.5", "10.0.0.6"]);

@@ -50,9 +50,9 @@ pub struct ClockOffset {
 /// Compares our clock with a peer's clock, using one request and its answer. Returns `None` if the
 /// peer does not know the time.
 ///
-/// By our clock, the request was sent at the time `sent`, and the answer arrived after the duration
-/// `round`. By the peer's clock, the request arrived at the time `received`, and the answer was
-/// sent at the time `answered`.
+/// `sent` is when we sent the request, and `round` is how long we waited for the answer. Both come
+/// from our clock. `received` is when the peer got the request, and `answered` is when the peer
+/// sent the answer. Both come from the peer's clock.
 ///
 /// *Source*: RFC 5905, section 8.
 #[must_use]

@@ -45,7 +45,7 @@ fn paused_node_is_reported_as_converged() {
 }
 
 #[test]
-fn drain_of_a_down_node_waits_only_for_replacements() {
+fn drain_does_not_wait_for_tasks_on_a_down_node() {
     let (mut world, service, old) = drained();
     world.set_node_state(1, NodeState::Down);
     let new = replace(&mut world, service, old[0]);
@@ -75,7 +75,7 @@ fn node_progress_explains_why_tasks_remain_on_a_drained_node() {
 }
 
 #[test]
-fn blocked_drain_reports_the_minimum_number_of_tasks() {
+fn node_progress_shows_how_many_tasks_must_keep_running() {
     let (mut world, service, old) = drained();
     world.update(service, |spec| spec.min_available = MinAvailable::Percent(100));
     assert_eq!(reasons(&progress_of(&world, 1))[0].2, "web must keep 1 of 1 tasks running, and only 1 run");

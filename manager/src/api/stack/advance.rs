@@ -76,8 +76,8 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     }
     let has_converged =
         failed.is_none() && rollout.waiting.is_empty() && watched.iter().all(|(_, progress)| progress.converged);
-    // A failed revision counts as completed only if the services have recovered with the specs of
-    // this revision. A recovery through a later `service update` does not count.
+    // A failed revision counts as completed only if the services now work with the specs of this
+    // revision. It does not count if a later `service update` has repaired the services.
     let has_own_specs = || {
         let live = StackDraft::new(state, name, seed).live_revision(now);
         stack.revisions.last().is_some_and(|newest| newest.snapshot == live.snapshot)
@@ -118,8 +118,9 @@ fn is_first_deploy(draft: &StackDraft<'_>, stack: &StackContent) -> bool {
     draft.live.values().all(|service| service.meta.created_at.0 >= only.created_at)
 }
 
-/// Returns the change that marks a deploy as failed, after the store has refused to roll the deploy
-/// back. Returns `None` if the stack's version is no longer `was`.
+/// Returns the change that marks a deploy as failed. Call this function if the store has refused
+/// the rollback of the deploy. Returns `None` if the stack no longer has the version in the
+/// argument `was`.
 #[must_use]
 pub fn give_up(state: &State, (name, was): (&str, u64), failure: &str, refusal: &str) -> Option<Change> {
     let (object, stack) = state.stack(name).filter(|(object, _)| object.meta.version == was)?;

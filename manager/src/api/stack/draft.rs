@@ -212,8 +212,8 @@ impl<'a> StackDraft<'a> {
         refusals.iter().for_each(|(name, refusal)| self.refuse(name, refusal));
     }
 
-    /// Returns the transaction, which stores `revision` as the newest revision of the stack.
-    /// `ended` is the outcome of the current revision, if the caller knows the outcome.
+    /// Returns the transaction that stores `revision` as the newest revision of the stack. `ended`
+    /// says how the previous revision ended, if the caller knows this.
     pub(super) fn finish(mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> StackTransaction {
         self.check_ports();
         let history = self.history();

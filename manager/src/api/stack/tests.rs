@@ -154,7 +154,7 @@ fn unchanged_stack_causes_no_write() {
 }
 
 #[test]
-fn default_tag_of_an_image_is_not_a_change() {
+fn image_without_a_tag_equals_the_image_with_the_default_tag() {
     let mut world = world();
     world.deploy(&request(vec![service("web", "web:latest")]));
     assert_eq!(world.stack_plan(&request(vec![service("web", "web")])).changes, []);
@@ -176,7 +176,7 @@ fn each_problem_in_a_plan_contains_the_service_name() {
 }
 
 #[test]
-fn plan_reports_the_refusals_of_the_store() {
+fn stack_plan_contains_the_errors_that_the_store_would_return() {
     let mut world = world();
     let tiny = world.network("tiny", &["10.9.0.0/29"]);
     for number in 0..world.state.free_addresses(tiny, 0).unwrap() {
@@ -284,7 +284,7 @@ fn all_services_are_rolled_back_if_one_service_fails() {
 }
 
 #[test]
-fn rollback_of_the_first_deploy_keeps_older_secrets() {
+fn secret_from_before_the_first_deploy_survives_a_rollback() {
     let mut world = world();
     let mut older = with_secret("older", "v1").spec.unwrap().objects.remove(0);
     older.name = "older".to_owned();
@@ -363,7 +363,7 @@ fn secret_is_removed_when_no_stored_revision_needs_it() {
 }
 
 #[test]
-fn nothing_remains_after_the_removal_of_a_stack() {
+fn nothing_remains_after_a_stack_is_removed() {
     let mut world = world();
     let count = |world: &World| ObjectKind::ALL.into_iter().flat_map(|kind| world.state.objects(kind)).count();
     let before = count(&world);

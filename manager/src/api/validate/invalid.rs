@@ -87,7 +87,7 @@ pub enum Invalid {
         text: String,
         /// Hostname of the node.
         node: String,
-        /// Length in bytes on that node.
+        /// Length of the expanded text on that node, in bytes.
         length: usize,
         /// Maximum length in bytes.
         max: usize,

@@ -76,7 +76,7 @@ fn duplicate_published_port_is_refused() {
 }
 
 #[test]
-fn host_port_is_checked_against_the_maximum_of_the_autoscaler() {
+fn host_port_is_refused_if_autoscaled_replicas_could_share_a_node() {
     let check = |max_replicas: Option<u32>, per_node: u32| {
         with(|spec| {
             spec.mode = Mode::Replicated { replicas: 1 };
@@ -165,7 +165,7 @@ fn global_service_cannot_have_a_minimum_of_available_tasks() {
 }
 
 #[test]
-fn single_writer_cannot_use_the_start_first_update_order() {
+fn single_writer_cannot_be_updated_in_start_first_order() {
     use skep_proto::model::OnDisconnect;
     let stop_after = |start_first| {
         with(|spec| {

@@ -52,7 +52,7 @@ fn world(tasks: u32) -> (World, Vec<TaskId>) {
 }
 
 #[test]
-fn last_message_of_a_complete_assignment_set_is_marked() {
+fn only_the_last_page_of_assignments_has_the_end_marker() {
     let (world, _) = world(1_200);
     let pages = SentAssignments::default().refresh(node_id(1), &world.state);
     let sizes: Vec<usize> = pages.iter().map(|page| page.tasks.len()).collect();

@@ -73,7 +73,7 @@ fn node_without_tasks_receives_the_ingress_ports() {
 }
 
 #[test]
-fn lagging_session_resends_the_whole_network_in_pages() {
+fn whole_network_is_sent_again_if_a_session_missed_many_changes() {
     let mut world = World::with_networks(2);
     let network = world.network("big", &["10.1.0.0/16"]);
     let web = world.service_on("web", &[network]);

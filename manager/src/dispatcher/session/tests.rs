@@ -105,7 +105,7 @@ fn beat(seq: u64) -> pb::AgentMessage {
 }
 
 #[test]
-fn only_ready_nodes_get_a_leadership_confirmation() {
+fn leader_confirms_only_heartbeats_of_ready_nodes() {
     let (mut world, task) = world();
     let mut session = Session::new(node_id(1));
     session.refresh(&world.state);
@@ -123,7 +123,7 @@ fn only_ready_nodes_get_a_leadership_confirmation() {
 }
 
 #[test]
-fn agent_gets_all_assignments_before_a_leadership_confirmation() {
+fn leader_sends_all_assignments_before_confirming_a_heartbeat() {
     let (world, _) = world();
     let said = Session::new(node_id(1)).confirm_leadership(1, &world.state);
     let complete =

@@ -124,8 +124,8 @@ impl<'a> RunPlanner<'a> {
         changed
     }
 
-    /// Reopens the job run if a node needs a task, or if a node has reported a late success.
-    /// Returns the reopened run.
+    /// Returns the job run with the state `Running` again if a node needs a task, or if a task has
+    /// succeeded after the run ended. Otherwise returns `None`.
     fn reopened(&self) -> Option<JobRun> {
         if self.vacant().next().is_none() && self.completed() <= self.run.completed {
             return None;

@@ -43,7 +43,7 @@ fn restart_delay_doubles_until_a_task_is_stable() {
 
 /// Swarm rule 27b, weakness O10b.
 #[test]
-fn loss_of_a_node_does_not_change_the_restart_delay() {
+fn restart_delay_stays_the_same_when_a_node_is_lost() {
     let (mut world, service) = World::up_at_newest_level(2, replicated(1));
     crash(&mut world, service);
     let lost = u32::try_from(world.head(service, 1).node.unwrap().bits()).unwrap();

@@ -95,7 +95,7 @@ fn drain_waits_for_a_slow_scheduler() {
 }
 
 #[test]
-fn drain_moves_a_task_during_a_start_first_update() {
+fn drain_moves_a_task_during_an_update_in_start_first_order() {
     let mut spec = with_minimum(1, MinAvailable::Tasks(1));
     spec.update = UpdateConfig { start_first: true, ..UpdateConfig::default() };
     let (mut world, service) = World::up(2, spec);
@@ -124,7 +124,7 @@ fn drain_tolerates_a_replacement_with_a_future_creation_time() {
 }
 
 #[test]
-fn drain_keeps_the_availability_minimum_in_a_full_cluster() {
+fn minimum_number_of_tasks_stays_on_a_drained_node_in_a_full_cluster() {
     let (mut world, service) = drained_without_other_node(with_minimum(4, MinAvailable::Percent(50)));
     world.wait(PLACEMENT_TIME_MAX);
     let plan = world.settle(service);
@@ -139,7 +139,7 @@ fn drain_keeps_the_availability_minimum_in_a_full_cluster() {
 }
 
 #[test]
-fn availability_percentage_ignores_completed_slots() {
+fn completed_slots_do_not_count_for_the_minimum_percentage_of_tasks() {
     let mut spec = with_minimum(4, MinAvailable::Percent(50));
     spec.task.restart.condition = RestartCondition::None;
     let (mut world, service) = World::up(1, spec);
@@ -233,7 +233,7 @@ fn tasks_are_replaced_when_their_drained_node_goes_down() {
 }
 
 #[test]
-fn replacement_is_kept_if_both_nodes_are_drained() {
+fn moved_task_keeps_running_if_its_new_node_is_drained_too() {
     let (mut world, service) = World::up(2, with_minimum(1, MinAvailable::Tasks(1)));
     world.set_availability(1, Availability::Drain);
     world.plan_all(service);
@@ -287,7 +287,7 @@ fn apply_event(world: &mut World, service: ServiceId, event: &Event) {
 
 proptest! {
     #[test]
-    fn drain_never_violates_the_availability_minimum(
+    fn drain_always_keeps_the_minimum_number_of_running_tasks(
         replicas in 1u32..6,
         percent in 0u32..101,
         events in prop::collection::vec(event(), 1..80),

@@ -101,7 +101,7 @@ fn failure_action_starts_when_too_many_slots_fail() {
 }
 
 #[test]
-fn tolerated_failure_is_forgotten_when_the_slot_recovers() {
+fn update_status_shows_no_failure_after_the_failed_slot_recovers() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Continue));
     world.update(service, image("bad"));
     world.run_for(service, 1, is_bad);

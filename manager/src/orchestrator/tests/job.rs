@@ -201,7 +201,7 @@ fn losing_a_node_is_not_a_job_failure() {
 }
 
 #[test]
-fn late_success_of_a_lost_task_stops_its_replacement() {
+fn replacement_is_stopped_if_the_lost_job_task_has_succeeded() {
     let (mut world, service) = start(2, job(1, 1));
     let old = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);
@@ -266,7 +266,7 @@ fn global_job_runs_once_on_every_node() {
 }
 
 #[test]
-fn completed_global_job_counts_a_late_success() {
+fn task_that_succeeds_after_its_global_job_has_ended_is_counted() {
     let (mut world, service) = start(2, spec(Mode::GlobalJob));
     let [first, second] = [1, 2].map(|node| world.state.tasks_on(node_id(node)).next().unwrap().id);
     world.set_node_state(2, NodeState::Down);
@@ -288,7 +288,7 @@ fn global_job_that_fits_on_no_node_is_not_complete() {
 }
 
 #[test]
-fn concurrency_policy_handles_overlapping_runs() {
+fn concurrency_policy_decides_whether_job_runs_may_overlap() {
     use RunState::{Replaced, Running};
     let table = [
         (ConcurrencyPolicy::Forbid, vec![(1, Running)], 1, 1),

@@ -138,7 +138,7 @@ fn stale_plan_cannot_exceed_a_reduced_parallelism() {
 }
 
 #[test]
-fn slot_counts_towards_parallelism_after_a_refused_removal() {
+fn update_stops_no_extra_task_if_the_store_refuses_a_scale_down() {
     let (mut world, service) = World::up(1, replicated(3));
     world.update(service, |spec| spec.task.force_update += 1);
     world.plan_all(service);
@@ -182,7 +182,7 @@ fn update_respects_its_parallelism_despite_a_slow_leader_clock() {
 }
 
 #[test]
-fn missed_deadline_of_a_displaced_slot_stops_no_other_task() {
+fn update_stops_no_extra_task_if_a_displaced_slot_misses_its_deadline() {
     let mut world = World::new(3);
     let service = world.create(one_on_each_node(1));
     world.plan_all(service);

@@ -124,7 +124,7 @@ fn single_writer_on_a_drained_node_stops_before_its_replacement_starts() {
 }
 
 #[test]
-fn minimum_task_count_blocks_the_drain_of_a_single_writer() {
+fn single_writer_stays_on_a_drained_node_to_keep_the_minimum_task_count() {
     let (mut world, service) = World::up(2, ServiceSpec { min_available: MinAvailable::Tasks(1), ..single_writer(1) });
     world.set_availability(1, Availability::Drain);
     world.settle(service);
@@ -149,7 +149,7 @@ fn single_writer_moves_if_its_node_no_longer_satisfies_the_constraints() {
 }
 
 #[test]
-fn single_writer_protection_survives_scaling_to_zero() {
+fn new_single_writer_waits_for_the_lost_task_even_after_scaling_to_zero() {
     let (mut world, service) = World::up(2, single_writer(1));
     world.set_node_state(1, NodeState::Down);
     for replicas in [0, 1] {

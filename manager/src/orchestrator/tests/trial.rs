@@ -202,7 +202,7 @@ fn update_waits_for_the_monitor_time_between_tasks() {
 }
 
 #[test]
-fn start_first_update_keeps_the_old_task_during_the_monitor_time() {
+fn old_task_runs_during_the_monitor_time_in_start_first_order() {
     let (mut world, service) = up_for_a_minute(1, watched(1, true));
     world.update(service, force);
     world.settle(service);
@@ -229,7 +229,7 @@ fn monitor_time_begins_again_after_a_leader_change() {
 }
 
 #[test]
-fn rejection_by_one_node_does_not_fail_the_update() {
+fn update_does_not_fail_if_only_one_node_rejects_the_task() {
     let (mut world, service) = (World::new(2), None::<ServiceId>);
     let service = service.unwrap_or_else(|| world.create(watched(1, false)));
     let refuse = |world: &mut World, node: u32| {
@@ -403,7 +403,7 @@ fn update_continues_after_a_node_is_lost() {
 }
 
 #[test]
-fn node_loss_does_not_make_an_update_stop_extra_tasks() {
+fn update_stops_no_extra_tasks_after_a_node_is_lost() {
     let nowhere = Constraint::new("node.hostname", true, "nowhere");
     for too_large in [false, true] {
         for lose in LOSSES {
@@ -430,7 +430,7 @@ fn node_loss_does_not_make_an_update_stop_extra_tasks() {
 
 /// Weakness O12.
 #[test]
-fn start_first_update_stops_a_blocking_old_task() {
+fn old_task_stops_first_if_the_new_task_needs_its_host_port() {
     for (own_port, stops) in [(443, true), (444, false)] {
         let mut spec = watched(1, true);
         spec.ports = vec![port(80, 443, PublishMode::Host)];
@@ -454,7 +454,7 @@ fn start_first_update_stops_a_blocking_old_task() {
 }
 
 #[test]
-fn start_first_update_waits_for_a_slow_scheduler() {
+fn update_in_start_first_order_waits_for_a_slow_scheduler() {
     let (mut world, service) = up_for_a_minute(2, watched(1, true));
     world.update(service, force);
     world.plan_all(service);
@@ -507,7 +507,7 @@ fn update_of_a_global_service_pauses_if_a_new_task_fails() {
 
 /// Weakness O12.
 #[test]
-fn start_first_update_stops_the_old_task_to_free_capacity() {
+fn old_task_stops_first_if_the_node_cannot_run_two_tasks() {
     for limits_the_count in [false, true] {
         let mut spec = watched(1, true);
         match limits_the_count {

@@ -28,7 +28,7 @@ fn updated_slots(world: &World, service: ServiceId) -> usize {
 
 /// Swarm rules 13 and 23.
 #[test]
-fn update_keeps_unaffected_tasks() {
+fn update_replaces_only_the_tasks_that_the_change_affects() {
     let label = |spec: &mut ServiceSpec| drop(spec.labels.insert("a".to_owned(), "b".to_owned()));
     let hostname = |value: &str| {
         let constraint = Constraint::new("node.hostname", false, value);
@@ -56,7 +56,7 @@ fn update_keeps_unaffected_tasks() {
 
 /// Swarm rule 15.
 #[test]
-fn stop_first_update_waits_until_the_old_task_has_stopped() {
+fn update_in_stop_first_order_waits_until_the_old_task_has_stopped() {
     let (mut world, service) = World::up(1, replicated(1));
     world.update(service, force);
     world.plan_all(service);
@@ -70,7 +70,7 @@ fn stop_first_update_waits_until_the_old_task_has_stopped() {
 
 /// Swarm rules 11 and 15.
 #[test]
-fn start_first_update_starts_the_new_task_first() {
+fn old_task_stops_after_the_new_task_runs_in_start_first_order() {
     let (mut world, service) =
         World::up(1, rolling(1, UpdateConfig { start_first: true, ..update_without_monitoring() }));
     world.update(service, force);
@@ -213,7 +213,7 @@ fn new_task_waits_for_a_stop_grace_period_of_several_minutes() {
 }
 
 #[test]
-fn start_first_update_completes_if_the_new_task_succeeds() {
+fn update_in_start_first_order_completes_if_the_new_task_succeeds() {
     let mut spec = rolling(1, UpdateConfig { start_first: true, ..UpdateConfig::default() });
     spec.task.restart.condition = RestartCondition::OnFailure;
     let (mut world, service) = World::up(1, spec);

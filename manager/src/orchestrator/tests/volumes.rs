@@ -93,7 +93,7 @@ fn slot_moves_permanently_after_a_long_outage_of_its_node() {
 }
 
 #[test]
-fn slot_is_not_bound_to_a_node_by_a_rejected_task() {
+fn slot_is_not_bound_to_a_node_that_rejected_its_first_task() {
     let (mut world, service) = start(0, None);
     world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 1 });
     world.plan_all(service);

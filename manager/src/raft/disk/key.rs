@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn encryption_of_the_raft_key_file_adds_a_new_data_key() {
+    fn new_data_key_is_added_when_the_key_file_is_encrypted() {
         let temp = tempfile::tempdir().unwrap();
         let (dir, node_key) = (temp.path(), NodeKey::new([7; 32]));
         drop(RaftDir::open(dir, StartMode::Create, None).unwrap());

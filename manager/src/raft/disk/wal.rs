@@ -199,9 +199,9 @@ impl Wal {
     }
 
     /// Deletes the oldest log files if a durable snapshot contains all their entries. The caller
-    /// must have appended a record since that snapshot, so that a remaining file contains this
-    /// member's Raft term and vote. The oldest file is deleted first, so a crash leaves no gap in
-    /// the log.
+    /// must first append a record after that snapshot. Otherwise this member's current Raft term
+    /// and its vote in that term could be lost. The oldest file is deleted first, so a crash leaves
+    /// no gap in the log.
     pub(in super::super) fn compact(&mut self, snapshot_index: u64) -> Result<(), RaftError> {
         let covered = self.closed.iter().take_while(|file| file.last_index <= snapshot_index).count();
         for file in self.closed.drain(..covered) {

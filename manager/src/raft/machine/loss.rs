@@ -91,8 +91,8 @@ impl RaftMachine {
     }
 
     /// Checks whether a message proves that this member has lost acknowledged entries. Returns the
-    /// message that the raft crate must handle. After a loss, that message has a lower commit
-    /// index, and the second result is a request for the missing entries.
+    /// message for the raft crate. If entries were lost, lowers the commit index in that message,
+    /// and also returns a request for the missing entries.
     pub(super) fn detect_loss(&mut self, mut message: Message) -> (Message, Option<Message>) {
         let log = &self.raw.raft.raft_log;
         let (last, last_term) = (log.last_index(), log.last_term());
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeat_reveals_lost_log_entries_to_a_member() {
+    fn member_learns_from_a_heartbeat_that_it_has_lost_log_entries() {
         let heartbeat = |commit| Message { commit, term: 7, ..message(MessageType::MsgHeartbeat, 0, 0) };
         assert_eq!(LogLoss::detect(&heartbeat(5), 5), None);
         assert_eq!(LogLoss::detect(&heartbeat(9), 5), Some(LogLoss { acknowledged: 9, last_index: 5, term: 7 }));

@@ -155,7 +155,8 @@ impl PeerContext {
             match self.config.dialer.dial(&address).await {
                 Ok(channel) => return Some(channel),
                 Err(error) => {
-                    // A stale address must not hide a refusal at another address.
+                    // Keep the error about an outdated root certificate, even if the next address
+                    // fails for another reason.
                     outdated = outdated.or(self.config.store.outdated_root(&error));
                     self.config.store.set_trust_mismatch(to, outdated);
                     let error = skep_proto::chain::chain(&error).to_string();
@@ -221,7 +222,7 @@ impl PeerContext {
                 self.config.store.set_trust_mismatch(to, self.config.store.outdated_root(status));
             }
             // The connection broke before the other member could accept or reject our certificate.
-            // So the result of the last attempt stays valid.
+            // So keep the trust mismatch that an earlier attempt has recorded, if any.
             Some(status) if status.source().is_some() => {}
             _ => self.config.store.set_trust_mismatch(to, None),
         }

@@ -46,8 +46,8 @@ pub(super) fn recovered_log(
     Ok(log)
 }
 
-/// [`cluster_options`] searches this many entries at the beginning of a new log for the cluster's
-/// settings. If there is no snapshot yet, the settings are always among these entries.
+/// Number of entries at the beginning of a new log that [`cluster_options`] reads to find the
+/// cluster's settings. If there is no snapshot yet, the settings are always among these entries.
 const FOUNDING_MAX: u64 = 16;
 
 /// Returns the Raft timing from the cluster's settings, if this member knows them.

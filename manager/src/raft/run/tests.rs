@@ -76,7 +76,7 @@ async fn raft_options_of_the_cluster_survive_a_restart() {
 }
 
 #[tokio::test]
-async fn raft_directory_of_an_interrupted_join_cannot_be_resumed() {
+async fn raft_cannot_restart_after_an_interrupted_join() {
     let temp = tempfile::tempdir().unwrap();
     for mode in [StartMode::Join, StartMode::Resume] {
         let (store, proposals) = Store::new();
@@ -303,7 +303,7 @@ fn version(store: &Store, number: u128) -> u64 {
 }
 
 #[tokio::test]
-async fn key_from_before_autolock_cannot_decrypt_the_raft_log() {
+async fn old_key_cannot_decrypt_the_raft_log_after_autolock_is_enabled() {
     let temp = tempfile::tempdir().unwrap();
     let (store, raft) = start_raft(temp.path()).await;
     store.propose(with_node(1)).await.unwrap();

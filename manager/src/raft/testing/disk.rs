@@ -22,7 +22,7 @@ pub struct CrashPoint {
 /// The part of an unsynced record that remains on disk after a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TornWrite {
-    /// Nothing remains.
+    /// No part of the record reached the disk.
     Nothing,
     /// The whole record remains.
     All,

@@ -293,7 +293,7 @@ async fn set_role(host: &TestHost, node: NodeId, role: NodeRole) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manager_notices_its_removal_after_a_restart() {
+async fn restarted_manager_notices_that_it_was_removed() {
     let mut hosts = three_hosts().await;
     let leading = leader(&hosts).await;
     let (removed, node) = ((leading + 1) % 3, hosts[(leading + 1) % 3].config.identity.node);
@@ -338,7 +338,7 @@ async fn joining_manager_uses_the_raft_options_of_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn running_manager_notices_its_removal() {
+async fn running_manager_notices_that_it_was_removed() {
     let hosts = three_hosts().await;
     let leading = leader(&hosts).await;
     let removed = (leading + 1) % 3;

@@ -224,7 +224,7 @@ async fn concurrent_requests_of_one_join_attempt_create_one_node() {
 }
 
 #[tokio::test]
-async fn withdrawn_join_does_not_use_up_the_token() {
+async fn token_can_be_used_again_after_a_cancelled_join() {
     let world = World::new(LONG_HEARTBEAT).await;
     let token = token_for_one(&world).await;
     let mut ca = CaClient::new(world.connect(None).await);

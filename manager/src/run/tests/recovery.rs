@@ -31,7 +31,7 @@ async fn force_new_cluster(hosts: &mut [TestHost], survivor: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn forced_new_cluster_keeps_the_state_of_the_old_cluster() {
+async fn recovered_cluster_keeps_the_state_of_the_old_cluster() {
     let mut hosts = three_hosts().await;
     let leading = leader(&hosts).await;
     add_label(&hosts[leading], "before").await.unwrap();
@@ -183,7 +183,7 @@ async fn manager_does_not_join_a_cluster_with_an_older_epoch() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn forced_new_cluster_can_use_a_new_address() {
+async fn recovered_cluster_can_use_a_new_address() {
     let mut hosts = three_hosts().await;
     for host in &mut hosts {
         host.stop().await;

@@ -98,7 +98,7 @@ async fn removed_manager_cannot_stop_other_managers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unproven_epoch_does_not_stop_any_manager() {
+async fn managers_ignore_a_later_epoch_without_a_proof() {
     let hosts = three_hosts().await;
     let attacker = &hosts[(leader(&hosts).await + 1) % 3].config.identity;
     for host in &hosts {
@@ -138,7 +138,7 @@ impl Membership for Impostor {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manager_accepts_its_removal_only_with_a_valid_proof() {
+async fn manager_needs_a_valid_proof_to_believe_that_it_was_removed() {
     let mut host = new_cluster().await;
     let attacker = removed_manager(std::slice::from_ref(&host)).await;
     let store = host.manager().store().clone();

@@ -54,7 +54,7 @@ fn related(service: &str, is_anti: bool, is_soft: bool) -> impl FnOnce(&mut Serv
 
 /// Swarm rule 42, weakness S1.
 #[test]
-fn task_with_a_reservation_prefers_the_least_reserved_node() {
+fn task_that_reserves_cpu_goes_to_the_node_with_the_most_free_cpu() {
     let mut world = cluster(2);
     world.add_on(1, "large", 1, sized(2, 0));
     world.add_on(2, "small", 5, |_| {});
@@ -102,7 +102,7 @@ fn each_kind_of_affinity_selects_the_right_node() {
 }
 
 #[test]
-fn anti_affinity_applies_in_both_directions_within_one_pass() {
+fn anti_affinity_separates_two_services_in_either_placement_order() {
     for first in [0, 1] {
         let mut world = cluster(1);
         world.add("db", 1, sized(0, first));
@@ -120,7 +120,7 @@ fn anti_affinity_applies_in_both_directions_within_one_pass() {
 }
 
 #[test]
-fn affinity_to_a_newly_placed_service_triggers_another_pass() {
+fn task_with_an_affinity_is_placed_right_after_the_other_service() {
     let mut world = cluster(2);
     let db = world.add("db", 1, |_| {});
     let web = world.add("web", 1, |spec| {
@@ -206,7 +206,7 @@ fn preemption_does_not_stop_protected_tasks() {
 }
 
 #[test]
-fn preemption_search_is_limited_for_a_global_service() {
+fn scheduler_examines_a_limited_number_of_tasks_for_preemption() {
     let (mut world, count) = (cluster(2), SEARCHED_TASKS_MAX / 2);
     let tiny = |spec: &mut ServiceSpec| spec.task.reservations.nano_cpus = 4 * CPU / u64::from(count);
     world.add_on(1, "first", count, tiny);
@@ -220,7 +220,7 @@ fn preemption_search_is_limited_for_a_global_service() {
 }
 
 #[test]
-fn limit_of_placements_per_pass_includes_moved_tasks() {
+fn moved_task_waits_if_the_scheduling_pass_is_full() {
     let mut world = cluster(1);
     let count = u32::try_from(PLACED_MAX).unwrap();
     let service = world.add("web", count, |_| {});

@@ -80,7 +80,7 @@ fn spread_preference_distributes_tasks_evenly_over_label_values() {
 }
 
 #[test]
-fn distribution_over_zones_includes_tasks_on_paused_nodes() {
+fn tasks_on_paused_nodes_are_counted_when_a_zone_is_chosen() {
     let mut world = zones();
     let service = world.create(by_zone());
     world.add_tasks(service, 4);

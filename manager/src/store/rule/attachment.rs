@@ -12,8 +12,8 @@ use super::super::error::{NetworkRefusal, Refusal};
 const ATTACHMENTS_MAX: usize = 1_024;
 
 impl ApplyContext<'_> {
-    /// Replaces the attachment of a container to a network. If the new attachment has no DNS names,
-    /// the old attachment is only removed.
+    /// Stores the attachment that connects a container to a network, and removes the old
+    /// attachment. If `wanted` has no DNS names, only removes the old attachment.
     pub(in super::super) fn set_attachment(
         &mut self,
         id: NodeId,

@@ -48,8 +48,9 @@ impl ApplyContext<'_> {
     }
 
     /// Returns the update status of a new service. A service without replicas has no task to
-    /// monitor, so it is marked as completed at once. This saves the orchestrator a write. It does
-    /// not apply to services that have ports or belong to a stack, because they may have to wait.
+    /// monitor. So it is marked as completed at once, and the orchestrator need not write this
+    /// status. Returns `None` for all other services, and for services that have ports or belong to
+    /// a stack, because these may have to wait.
     fn first_update_status(&self, spec: &ServiceSpec) -> Option<UpdateStatus> {
         let may_wait = !spec.ports.is_empty() || stack_of(&spec.labels).is_some();
         let is_complete = spec.mode == Mode::Replicated { replicas: 0 } && !may_wait;

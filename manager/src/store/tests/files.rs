@@ -91,7 +91,7 @@ fn store_knows_which_services_use_a_secret() {
 }
 
 #[test]
-fn each_service_chooses_its_reaction_to_a_new_secret_version() {
+fn each_service_chooses_what_happens_when_its_secret_changes() {
     let mut state = with_key();
     let named = || FileReference::named("key");
     let services = vec![
@@ -148,7 +148,7 @@ fn stored_credentials_are_hidden_from_clients() {
 }
 
 #[test]
-fn forbidden_option_is_refused_only_in_new_container_specs() {
+fn existing_service_may_keep_an_option_that_is_now_forbidden() {
     let mut state = with_key();
     let privileged = |name| {
         let mut spec = using(name, FileReference { on_change: OnChange::Roll, ..FileReference::named("key") });

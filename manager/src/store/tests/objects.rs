@@ -54,7 +54,7 @@ fn two_objects_of_the_same_kind_cannot_have_the_same_name() {
 }
 
 #[test]
-fn label_change_from_an_outdated_version_is_refused() {
+fn labels_cannot_be_changed_with_an_outdated_object_version() {
     let mut state = state();
     let created = apply(&mut state, vec![create(1, "a", ObjectKind::Secret)]).unwrap();
     let labels = BTreeMap::from([("k".to_owned(), "v".to_owned())]);

@@ -67,7 +67,7 @@ fn former_leader_with_an_outdated_log_receives_the_lost_entries() {
 /// Of three members, one never received an acknowledged entry, and a second member has lost this
 /// entry. These two members are a majority, but must not elect a leader.
 #[test]
-fn outdated_candidate_is_not_elected_after_a_log_loss() {
+fn member_that_lost_entries_does_not_help_an_outdated_candidate_to_win() {
     let mut group = Group::of(3, 12);
     group.write(100);
     group.until_all_have(100);

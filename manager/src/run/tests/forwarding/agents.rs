@@ -77,7 +77,7 @@ async fn former_leader_redirects_agents_to_the_new_leader() {
 }
 
 #[tokio::test]
-async fn agent_gets_each_change_of_the_manager_list() {
+async fn agent_is_told_when_the_list_of_managers_changes() {
     let group = TestGroup::new(2).await;
     let member = join_worker(&group).await;
     let mut agent = open_session(group.connect(1, Some(&member)).await, &member).await;

@@ -109,7 +109,7 @@ async fn call_is_executed_once_despite_a_leader_change() {
 }
 
 #[tokio::test]
-async fn error_after_a_quorum_loss_contains_the_unreachable_managers() {
+async fn error_about_a_lost_quorum_says_which_managers_are_unreachable() {
     let group = ForwardingGroup::new(3).await;
     group.set_leader(None);
     let refused = status(&response(start_call(&group, 2, "CreateHang")).await);
