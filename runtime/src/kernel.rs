@@ -2,8 +2,8 @@
 
 /// The oldest supported version of Linux. It is the kernel of Debian 12, which `tests/vm` boots.
 ///
-/// The system calls alone would allow 5.12 (`mount_setattr`). But no test runs on such a kernel, and
-/// a missing feature can weaken the isolation without an error.
+/// Linux 5.12 already has all needed system calls (the newest is `mount_setattr`). But Skep is not
+/// tested on such old kernels, and a missing feature could silently weaken the isolation.
 const OLDEST: (u32, u32) = (6, 1);
 
 /// The kernel is older than the oldest supported one.

@@ -36,8 +36,8 @@ pub struct ContainerConfig {
     /// Names or ids of other containers. This container also gets the volumes and bind mounts of
     /// those containers. The suffix `:ro` makes these mounts read-only.
     pub volumes_from: Vec<String>,
-    /// The local networks to which the container is connected. They replace the endpoints in
-    /// `spec`. If this is `None`, the endpoints in `spec` are used.
+    /// The local networks of the container. If this field is set, these networks replace the
+    /// endpoints in `spec`.
     pub networks: Option<Vec<NetworkRequest>>,
     /// Decides whether the container starts again after its program has ended.
     pub restart: RestartPolicy,
@@ -92,8 +92,8 @@ pub enum RestartPolicy {
         /// Maximum number of restarts in a row. 0 means no limit.
         tries: u32,
     },
-    /// Always, except after `docker stop`. After a reboot, the container starts even if a user had
-    /// stopped it.
+    /// The container always restarts, except after `docker stop`. After a reboot, even a stopped
+    /// container starts again.
     Always,
     /// Always, except after `docker stop`. A stopped container stays stopped after a reboot.
     UnlessStopped,

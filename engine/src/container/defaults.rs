@@ -1,5 +1,5 @@
-//! Adds the default settings of an image to the configuration of a new container. The runtime adds
-//! the defaults for the program, for example its command.
+//! Adds the default settings of an image to the configuration of a new container. The default
+//! settings of the program, such as its command, are added later by the runtime.
 
 use serde::Deserialize;
 use serde::de::value::{Error as ValueError, StrDeserializer};

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn container_is_found_by_every_kind_of_reference() {
+    fn container_is_found_by_id_or_by_name() {
         let index = index();
         for (reference, expected) in
             [("abc1", 0), ("web", 0), ("/web", 0), ("abc", 1), ("abd", 1), ("f", 2), ("/db", 2)]
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn lookup_ignores_reserved_ids() {
+    fn container_is_not_found_while_its_id_is_only_reserved() {
         let mut index = index();
         assert!(index.reserve_id("abc2") && !index.reserve_id("abc2") && !index.reserve_id("f0"));
         assert!(index.find("abc2").is_err());

@@ -109,9 +109,9 @@ impl Lifecycle {
         if self.is_restarting_by_user() { ContainerState::Running } else { self.state }
     }
 
-    /// Records that a user wants to end the run. If there are several such requests, the last
-    /// `stop` or `restart` decides whether the container starts again. A later `kill` does not
-    /// override that decision.
+    /// Records that a user wants to end the run. If users send several requests, the last `stop` or
+    /// `restart` decides whether the container starts again. A later `kill` does not change that
+    /// decision.
     pub(super) fn request_end(&mut self, reason: EndReason) -> RunFound {
         match self.state {
             ContainerState::Running | ContainerState::Paused => {

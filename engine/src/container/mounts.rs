@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn mount_list_contains_every_kind_of_mount() {
+    fn volumes_and_bind_mounts_are_listed_as_mount_points() {
         let config = config(vec![volume("data", "/data")], vec![bind("/etc/app")]);
         let record = Record { config: config.into(), volume_dirs: vec!["/volumes/data".into()], ..Record::default() };
         let points = mount_points(&record);

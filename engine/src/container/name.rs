@@ -36,9 +36,9 @@ pub(super) fn valid(text: &str) -> Option<&str> {
     is_valid.then_some(name)
 }
 
-/// Returns a random name such as `eager_turing`. `random` selects the words. `tries` is the number
-/// of earlier attempts, whose names were already in use. After [`PLAIN_TRIES`] attempts, a number
-/// is appended to make the name unique.
+/// Returns a random name such as `eager_turing`. The words are chosen with `random`. `tries` counts
+/// the earlier attempts that gave a name that was already in use. After [`PLAIN_TRIES`] attempts, a
+/// number is appended to make the name unique.
 pub fn generated(random: u64, tries: u32) -> String {
     let [first, second, third, fourth, ..] = random.to_ne_bytes();
     let word = |words: &[&'static str; 64], byte: u8| words[usize::from(byte % 64)];
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn word_lists_for_generated_names_have_no_duplicates() {
+    fn words_for_generated_names_are_unique() {
         for words in [ADJECTIVES, SURNAMES] {
             assert_eq!(BTreeSet::from(words).len(), words.len());
         }

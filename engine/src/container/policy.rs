@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn policy_decides_whether_a_container_restarts() {
+    fn restart_policy_decides_whether_a_container_restarts() {
         let on_failure = |tries| RestartPolicy::OnFailure { tries };
         let table = [
             (RestartPolicy::No, last(1, 0), false),

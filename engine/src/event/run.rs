@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn subscriber_misses_no_event_while_catching_up() {
+    async fn subscriber_gets_stored_events_before_new_events() {
         let events = Events::default();
         let publish = |id: usize| events.publish(EventKind::Container, "start", id.to_string(), BTreeMap::new());
         (0..KEPT_EVENTS_MAX + 3).for_each(publish);

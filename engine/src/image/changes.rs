@@ -377,7 +377,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn instruction_parser_does_not_panic_on_any_arguments(
+        fn instruction_parser_does_not_panic_on_random_arguments(
             word in prop::sample::select(vec!["CMD", "ENV", "LABEL", "EXPOSE", "HEALTHCHECK", "VOLUME", "WORKDIR", "ONBUILD"]),
             rest in "[ a=$\"'\\\\{}\\[\\]0-9/,-]{0,30}|\\PC{0,30}"
         ) {

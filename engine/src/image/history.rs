@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn mismatch_between_image_history_and_layers_is_tolerated() {
+    fn image_history_may_have_more_or_fewer_steps_than_layers() {
         let more = history(&image("web", &[("ADD", false), ("RUN", false)], &[10]), &[]);
         assert_eq!(more.iter().map(|step| step.size_bytes).collect::<Vec<_>>(), [0, 10]);
         let none = history(&image("web", &[], &[10, 20]), &[]);

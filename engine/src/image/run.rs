@@ -250,8 +250,8 @@ impl Images {
         self.events.publish_image(action, id, id, &labels);
     }
 
-    /// Pushes the image `name` to the registry that is part of this name. `progress` gets the state
-    /// of the layers.
+    /// Pushes the image `name` to a registry. The address of the registry is part of `name`.
+    /// `progress` gets the state of the layers.
     ///
     /// # Errors
     /// If the image does not exist, or if the registry refuses the image.

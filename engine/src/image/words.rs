@@ -166,7 +166,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn expansion_of_any_text_does_not_cause_a_panic(text in "[ a\"'\\\\${}:+A-]{0,30}|\\PC{0,30}") {
+        fn expanding_random_text_does_not_panic(text in "[ a\"'\\\\${}:+A-]{0,30}|\\PC{0,30}") {
             for word in split(&text) {
                 let _ = expand(&word, &["A=1".to_owned()]);
             }

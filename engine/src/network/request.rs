@@ -45,9 +45,9 @@ impl NetworkRequest {
         Self { network: network.to_owned(), ..Self::default() }
     }
 
-    /// Returns whether the request refers to `network`. If the field `network_id` is set, the field
-    /// `network` is a name. Otherwise, it may also be the id of an overlay network, whose name the
-    /// engine does not know.
+    /// Returns whether the request refers to `network`. Usually, `self.network` is the name of a
+    /// network. If `self.network_id` is empty, `self.network` can also be the id of an overlay
+    /// network.
     #[must_use]
     pub fn is_for(&self, network: &NetworkSpec) -> bool {
         let can_be_id = self.network_id.is_empty() && network.driver == NetworkDriver::Overlay;

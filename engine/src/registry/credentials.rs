@@ -114,7 +114,7 @@ impl DockerConfig {
         let helpers = self.fields.get("credHelpers").and_then(Value::as_object);
         let own = helpers.and_then(|helpers| find(helpers, registry)).map(|(_, helper)| helper);
         let helper = own.or_else(|| self.fields.get("credsStore")).and_then(Value::as_str)?;
-        // The name becomes a part of a program's name, so it must not be a path.
+        // The helper runs as the program `docker-credential-NAME`, so its name must not be a path.
         let is_name = helper.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'));
         (is_name && !helper.is_empty()).then_some(helper)
     }

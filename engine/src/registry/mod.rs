@@ -16,8 +16,8 @@
 //!   that the operator lists, and names that resolve only to loopback addresses. The connector
 //!   resolves a name once, and connects to the addresses that it has checked. This prevents DNS
 //!   rebinding.
-//! - The image store verifies the digests of all content. So a registry can refuse to send content,
-//!   but it cannot send other content for the same digest.
+//! - The image store verifies the digests of all content. So a registry can refuse to send an
+//!   image, but cannot replace the image with other content.
 //! - A registry cannot cause unlimited work: there are limits for documents, redirects, retries and
 //!   connections.
 //! - A failed or cancelled pull leaves no files.

@@ -21,8 +21,8 @@ const ATTESTATION: (&str, &str) = ("vnd.docker.reference.type", "attestation-man
 pub(super) enum SearchStep {
     /// Fetch this document, and pass it to [`ManifestSearch::read`].
     Fetch(Descriptor),
-    /// The last document is an image manifest, and the value describes the image's configuration.
-    /// If the configuration is for another platform, the caller must continue with
+    /// The last document is an image manifest. This variant contains the descriptor of the image's
+    /// configuration. If the configuration is for another platform, the caller must continue with
     /// [`ManifestSearch::reject`].
     Found(Descriptor),
 }
@@ -44,7 +44,7 @@ pub enum SearchError {
     /// The manifest has an old format, which Docker abandoned in 2017.
     #[error("its manifest has the old format \"schema 1\"; push it again with a current tool")]
     OldFormat,
-    /// The document could be read as an index or as a manifest, with different results.
+    /// The document is both an index and a manifest, so its meaning is unclear.
     #[error("its manifest is an index at the same time, so it is ambiguous")]
     Ambiguous,
     /// The index refers to too many documents.

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn cache_returns_only_valid_matching_tokens() {
+    fn cache_does_not_return_expired_or_unrelated_tokens() {
         let (mut cache, second) = (TokenCache::default(), Duration::from_secs(1));
         cache.insert(key("a", Some(&password())), "Bearer a".into(), second * 60, second);
         assert_eq!(cache.get(&key("a", Some(&password())), second * 50).as_deref(), Some("Bearer a"));

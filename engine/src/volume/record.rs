@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn volume_does_not_match_a_request_with_other_options() {
+    fn existing_volume_cannot_be_requested_with_different_options() {
         let record = VolumeRecord::new(request("v", &[("type", "tmpfs"), ("device", "tmpfs")]), 1);
         assert!(record.fits(&request("v", &[])));
         assert!(record.fits(&request("v", &[("device", "tmpfs"), ("type", "tmpfs")])));

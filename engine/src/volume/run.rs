@@ -80,8 +80,8 @@ impl Drop for VolumeLock<'_> {
 }
 
 impl Volumes {
-    /// Reads the records in `DATA-DIR/volumes`. Volumes that the previous daemon has mounted stay
-    /// mounted until [`Self::unmount_unused`] is called.
+    /// Reads the records in `DATA-DIR/volumes`. If the previous daemon has mounted a volume, the
+    /// mount is kept until [`Self::unmount_unused`] is called.
     ///
     /// # Errors
     /// If the directory cannot be created or read.
@@ -171,8 +171,8 @@ impl Volumes {
                     removed.push(volume.name);
                     freed += bytes;
                 }
-                // Since the volumes were listed, a container has started to use this volume, or
-                // another client has removed the volume.
+                // The list of volumes is outdated: a container now uses this volume, or another
+                // client has removed the volume.
                 Err(VolumeError::InUse { .. } | VolumeError::NotFound { .. }) => {}
                 Err(error) => {
                     tracing::warn!(volume = volume.name, %error, source = ?std::error::Error::source(&error), "an unused volume cannot be removed");

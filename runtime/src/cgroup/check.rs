@@ -64,8 +64,8 @@ pub enum InvalidLimit {
     },
 }
 
-/// Returns a controller that a limit needs but that no hierarchy has. For example, the kernel may
-/// have been booted without this controller.
+/// Returns a controller that is needed for one of the limits, but is missing on this machine. For
+/// example, the kernel may have been booted without this controller.
 #[must_use]
 pub fn missing_controller(hierarchies: &[Hierarchy], resources: &Resources) -> Option<&'static str> {
     let Resources { nano_cpus, cpu_quota_us, cpu_period_us, cpu_shares, .. } = resources;
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_controller_for_a_limit_is_detected() {
+    fn limit_that_needs_a_missing_cgroup_controller_is_detected() {
         let tree =
             |version, name: &str| Hierarchy { version, controllers: vec![name.to_owned()], mount: PathBuf::new() };
         let trees = [tree(Version::V1, "cpu"), tree(Version::V1, "blkio"), tree(Version::V2, "pids")];

@@ -15,8 +15,8 @@ pub fn oom_events_file(version: Version) -> &'static str {
     }
 }
 
-/// Reads the number of killed processes from the content of [`oom_events_file`]. Returns 0 if the
-/// kernel does not count killed processes.
+/// Returns how many processes the out-of-memory killer has killed. `events` is the content of
+/// [`oom_events_file`]. Returns 0 if the kernel has no such counter.
 #[must_use]
 pub fn oom_kills(events: &str) -> u64 {
     let counter = events.lines().find_map(|line| line.strip_prefix("oom_kill "));
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn resuming_uses_the_same_cgroup_file_as_freezing() {
+    fn same_cgroup_file_is_used_to_freeze_and_to_resume() {
         for version in [Version::V1, Version::V2] {
             assert_eq!(freeze(version, true).file, freeze(version, false).file);
             assert_ne!(freeze(version, true).value, freeze(version, false).value);

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_with_an_extra_device_is_not_restricted() {
+    fn cgroup_that_allows_an_extra_device_counts_as_unrestricted() {
         assert!(is_restricted("c *:* m\nb *:* m\nc 1:3 rwm\n") && is_restricted(""));
         assert!(!is_restricted("a *:* rwm\n"));
         assert!(!is_restricted("c 1:3 rwm\nb 8:0 rwm\n"));

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn machine_without_mounted_cgroups_gets_all_hierarchies() {
+    fn missing_cgroup_hierarchies_are_selected_for_mounting() {
         let all =
             ["systemd:none,name=systemd", "memory:memory", "cpu,cpuacct:cpu,cpuacct", "devices:devices", "unified:"];
         assert_eq!(names(&[], HYBRID), all);

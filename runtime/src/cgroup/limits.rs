@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn omitted_limits_are_reset_by_an_update() {
+    fn limits_that_are_missing_in_an_update_return_to_their_defaults() {
         let files = |file: &str| match file {
             "../cpuset.cpus" => "0-3\n",
             "../cpuset.mems" => "0\n",

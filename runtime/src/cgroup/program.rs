@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn device_filter_allows_the_standard_devices_and_denies_all_others() {
+    fn device_filter_allows_only_the_standard_devices() {
         let program = program(&ALLOWED);
         let cases = [
             (false, READ | WRITE, (1, 3), 1),

@@ -302,10 +302,9 @@ pub fn children(parents: &[ControlGroup]) -> Vec<String> {
     names
 }
 
-/// Removes the parent groups. If the name of the parent group is a path such as `a/b`, also removes
-/// the empty groups above it. A parent group that directly contains processes is shared with other
-/// programs, for example with the service unit of this daemon. Such a group stays, and its
-/// processes are not killed.
+/// Removes the parent groups. If the name of a parent group is a path such as `a/b`, also removes
+/// the empty groups above that group. A parent group is kept if it directly contains processes.
+/// These processes are not killed, because they belong to other programs, such as this daemon.
 ///
 /// # Errors
 /// Returns the same errors as [`remove`].
@@ -363,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn error_for_a_failed_write_contains_the_file_and_the_value() {
+    fn cgroup_write_error_contains_the_file_name_and_the_value() {
         let root = tempfile::tempdir().unwrap();
         let group = group(&root.path().join("web"), vec![Setting::required("pids.max", 9)]);
         let text = create(&group).unwrap_err().to_string();

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_can_be_read_despite_missing_files_or_limits() {
+    fn resource_usage_can_be_read_from_a_cgroup_without_limits() {
         for version in [Version::V1, Version::V2] {
             let unlimited = usage(version, &[("memory.max", "max\n"), ("pids.max", "max\n"), ("io.stat", "x\n8:0\n")]);
             assert_eq!((unlimited.memory_limit_bytes, unlimited.pids_limit), (u64::MAX, 0));

@@ -164,14 +164,14 @@ mod tests {
     }
 
     #[test]
-    fn containers_get_no_unreachable_name_servers() {
+    fn containers_get_only_reachable_name_servers() {
         let machine = "# told by DHCP\nsearch lan\nnameserver 127.0.0.53\nnameserver 10.1.1.1\nnameserver ::1\nnameserver fe80::1%eth0\n";
         assert_eq!(resolv_conf(&ContainerSpec::default(), [machine, ""]), "nameserver 10.1.1.1\nsearch lan\n");
         assert_eq!(resolv_conf(&with_server("9.9.9.9"), [machine, ""]), "nameserver 9.9.9.9\nsearch lan\n");
     }
 
     #[test]
-    fn daemon_becomes_the_only_name_server() {
+    fn resolv_conf_lists_only_the_name_server_of_the_daemon() {
         let machine = "nameserver 10.1.1.1\nsearch lan\n";
         let text = resolv_conf_with_names(&with_server("9.9.9.9"), machine);
         assert_eq!(text, "nameserver 127.0.0.11\nsearch lan\noptions ndots:0\n");

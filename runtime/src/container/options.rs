@@ -17,7 +17,7 @@ pub struct Mount {
     /// Whether the container can write to the mount.
     #[serde(default)]
     pub access: MountAccess,
-    /// Whether later mounts below this mount appear both on the machine and in the container.
+    /// Whether a new mount inside this directory appears both on the machine and in the container.
     #[serde(default)]
     pub propagation: Propagation,
 }
@@ -69,9 +69,9 @@ pub enum MountAccess {
     ReadOnlyStrict,
 }
 
-/// Whether later mounts below a mount appear both on the machine and in the container. The variants
-/// have the same names as in mount(8). The prefix `R` (recursive) makes no difference, because the
-/// propagation is always set recursively.
+/// Whether a new mount inside a mounted directory appears both on the machine and in the container.
+/// The variants have the same names as in mount(8). The prefix `R` (recursive) makes no difference,
+/// because the propagation is always set recursively.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Propagation {

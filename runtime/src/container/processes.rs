@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_interface_is_not_listed() {
+    fn network_statistics_omit_the_loopback_interface() {
         let text = "Inter-|   Receive  |  Transmit\n face |bytes packets |bytes\n    lo: 1 1 0 0 0 0 0 0 1 1 0 0 0 0 0 0\n  \
                     eth0:10 2 3 4 0 0 0 0 50 6 7 8 0 0 0 0\n";
         let eth0 = InterfaceUsage { name: "eth0".to_owned(), received: [10, 2, 3, 4], sent: [50, 6, 7, 8] };

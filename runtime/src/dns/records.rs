@@ -178,7 +178,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn reused_address_resolves_to_the_new_owner() {
+    fn reverse_lookup_of_a_reused_address_returns_the_new_name() {
         let (mut records, front) = (Records::default(), [network("front")]);
         records.set("front", "old", vec![record("old", &["10.0.0.2"])]);
         records.set("front", "new", vec![record("new", &["10.0.0.2"])]);

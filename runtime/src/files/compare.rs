@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_of_content_and_attributes_are_detected() {
+    fn file_with_a_new_size_or_new_attributes_counts_as_modified() {
         let old = Fingerprint { mode: 0o100_644, size: 5, mtime: (9, 0), ..Fingerprint::default() };
         assert_eq!(change(&old, None), Some(ChangeKind::Added));
         assert_eq!(change(&Fingerprint { mtime: (9, 7), ..old.clone() }, Some(&old)), None);

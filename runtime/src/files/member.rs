@@ -218,7 +218,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn encoding_preserves_names_of_any_length(name in "[a-zé]{1,90}(/[a-z]{1,120}){0,6}", link in "[a-zé/]{1,240}") {
+        fn tar_header_can_store_file_names_of_any_length(name in "[a-zé]{1,90}(/[a-z]{1,120}){0,6}", link in "[a-zé/]{1,240}") {
             let (name, link) = (name.into_bytes(), link.into_bytes());
             let member = NewMember { name: name.clone(), kind: NewMemberKind::Symlink(link.clone()), ..NewMember::default() };
             let (read, target, ..) = decoded(&member);

@@ -182,8 +182,8 @@ impl ContainerFiles {
     }
 }
 
-/// Returns true if `layer` hides `path` in the base layer. This is the case if `path` exists in
-/// `layer`, or if a parent of `path` is a link or a file there.
+/// Returns true if `layer` hides the base layer's file at `path`. This is the case if `layer`
+/// contains `path`, or has a link or a file in place of a parent directory of `path`.
 fn has(layer: BorrowedFd<'_>, path: &[u8]) -> bool {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let found = openat2(layer, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH);

@@ -121,8 +121,9 @@ impl ArchiveLimits {
     };
 }
 
-/// The bytes and members that an image has used so far. The [`ArchiveLimits`] apply to the total of
-/// all layers, even if the layers are unpacked at the same time.
+/// Counts the bytes and the archive members that were unpacked for an image so far. The
+/// [`ArchiveLimits`] apply to the total of all layers, even if the layers are unpacked at the same
+/// time.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Spending {
     image_bytes: u64,

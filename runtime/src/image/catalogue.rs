@@ -400,7 +400,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_highest_copy_of_a_layer_is_used() {
+    fn layer_that_occurs_twice_in_an_image_is_used_once() {
         let [a, b, c] = [b"a", b"b", b"c"].map(|bytes| Digest::of(bytes));
         let diff_ids = [a.clone(), b.clone(), a.clone(), c.clone(), b.clone()];
         assert_eq!(distinct_layers(&diff_ids), [&a, &c, &b]);

@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_specific_fields_are_kept() {
+    fn image_configuration_keeps_the_fields_that_only_docker_uses() {
         let text = r#"{"config":{"Healthcheck":{"Test":["CMD-SHELL","true"],"Interval":2000000000,"Timeout":-1,"Retries":null},
             "OnBuild":["RUN x"],"Shell":["/bin/bash","-c"],"ArgsEscaped":true,"Tty":false,"x":[1]},
             "rootfs":{"type":"layers"}}"#;
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn image_configuration_survives_a_round_trip() {
+    fn stored_image_configuration_can_be_read_again() {
         let config = ImageConfig {
             entrypoint: vec!["/a".to_owned()],
             user: Some("1:2".to_owned()),

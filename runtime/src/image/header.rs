@@ -22,8 +22,8 @@ pub(crate) struct MemberAttributes {
     pub(crate) gid: u32,
     /// Permission bits, with the setuid, setgid and sticky bits.
     pub(crate) mode: u32,
-    /// Modification time as seconds since 1970, and nanoseconds. If this is `None`, the file keeps
-    /// the time at which it is unpacked.
+    /// Modification time as seconds since 1970, and nanoseconds. If this is `None`, the time of
+    /// unpacking becomes the modification time.
     pub(crate) mtime: Option<(i64, u32)>,
     pub(crate) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
@@ -241,8 +241,8 @@ fn symlink(target: Vec<u8>) -> Result<MemberKind, ArchiveRefusal> {
     Ok(MemberKind::Symlink(target))
 }
 
-/// Adapts a path error to the target of a hard link: `AboveRoot` becomes `LinkOutOfRoot`, because
-/// the text of `AboveRoot` describes the member's own path.
+/// Converts the error `AboveRoot` to `LinkOutOfRoot`. The message of `AboveRoot` describes the path
+/// of an archive member, so it would be wrong for the target of a hard link.
 fn link_refusal(refusal: ArchiveRefusal) -> ArchiveRefusal {
     match refusal {
         ArchiveRefusal::AboveRoot => ArchiveRefusal::LinkOutOfRoot,

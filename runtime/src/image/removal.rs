@@ -76,7 +76,7 @@ impl Catalogue {
             return Err(in_use(text.to_owned(), &id, user));
         }
         self.remove_reference(&id, &name, &mut removed);
-        // It is not an error if the image itself must stay, because the requested name was removed.
+        // The caller asked only to remove the name. So it is not an error if the image must stay.
         if self.references(&id).is_empty() && self.check_removal(&id, users, force).is_ok() {
             self.delete(&id, users, &mut removed);
         }
@@ -209,8 +209,9 @@ impl Catalogue {
         }
     }
 
-    /// Inserts the removed `layers` into the list `removed`. Each layer comes after the first
-    /// deleted image that contained it. `self` must be the catalogue from before the removal.
+    /// Adds the deleted `layers` to `removed`, which is a list of images. Each layer is inserted
+    /// after the first deleted image that contained the layer. `self` must be the catalogue as it
+    /// was before the images were removed.
     pub(crate) fn with_layers(&self, removed: Vec<RemovedImage>, layers: &[Digest]) -> Vec<RemovedImage> {
         let mut left: BTreeSet<&Digest> = layers.iter().collect();
         let mut result = Vec::new();
@@ -324,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn stopped_container_does_not_prevent_a_forced_removal() {
+    fn image_of_a_stopped_container_can_be_removed_by_force() {
         let images = catalogue(&[("a", None, &["web:1"])]);
         let id = digest("a").hex().to_owned();
         let (running, stopped) = (users(&[("a", "c0", false), ("a", "c1", true)]), users(&[("a", "c0", false)]));
@@ -350,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_the_last_child_removes_an_unnamed_parent() {
+    fn unnamed_parent_image_is_removed_with_its_last_child() {
         let mut images = catalogue(&[("a", None, &["base:1"]), ("b", Some("a"), &[]), ("c", Some("b"), &["web:1"])]);
         let none = ImageUsers::default();
         assert!(matches!(images.remove(digest("a").hex(), &none, true), Err(ImageError::HasChildren { .. })));
@@ -363,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn automatic_removal_keeps_locally_named_images() {
+    fn images_with_a_local_name_are_not_removed_automatically() {
         let by_digest = format!("web@{}", digest("a"));
         let images = catalogue(&[
             ("a", None, &["web:1", &by_digest]),

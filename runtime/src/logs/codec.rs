@@ -300,7 +300,7 @@ mod tests {
         }
 
         #[test]
-        fn decoder_does_not_panic_on_any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+        fn log_decoder_does_not_panic_on_random_bytes(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
             let _ = decode(&bytes);
             let _ = last_record(&bytes);
         }

@@ -183,8 +183,8 @@ fn log_end(dir: &Path, numbers: &[u64]) -> (u64, u64) {
 /// long line count as one line.
 fn tail_start(dir: &Path, numbers: &[u64], query: &LogQuery, newest: (u64, u64)) -> Option<(u64, u64)> {
     let (mut start, mut missing) = (None, query.tail?);
-    // One flag for stdout and one for stderr: whether the loop has already read a record of that
-    // stream. The loop reads backwards. So if the flag is set, a partial record belongs to a line
+    // Has one flag for stdout and one for stderr. A flag is set when the loop has read a record of
+    // that stream. The loop reads backwards, so after that, each partial record belongs to a line
     // that was already counted.
     let mut is_continued = [false; 2];
     for number in numbers.iter().rev() {

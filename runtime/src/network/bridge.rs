@@ -39,8 +39,8 @@ const IPV6_MARK: &str = "; IPv6 forwarding was off";
 pub(crate) struct Bridge {
     /// Name of the bridge, at most 15 bytes.
     pub(crate) name: String,
-    /// The subnets, IPv4 first. Unless `is_overlay` is set, each value also contains the bridge's
-    /// address in that subnet. Containers use this address as their gateway.
+    /// The subnets, IPv4 first. Each value also contains the bridge's address in that subnet, which
+    /// containers use as their gateway. The bridge of an overlay has no such address.
     pub(crate) subnets: Vec<IpNet>,
     /// Whether the bridge belongs to an overlay. The machine then has no address on the bridge, and
     /// does not take part in the overlay's traffic.
@@ -114,7 +114,8 @@ pub(crate) fn alias(main: &str, has_ipv6_mark: bool) -> String {
     format!("skep: a network beside {main}{}", if has_ipv6_mark { IPV6_MARK } else { "" })
 }
 
-/// Returns whether an interface is a bridge of the daemon whose default bridge is `main`.
+/// Returns whether an interface is a bridge of this daemon. `main` is the name of the daemon's
+/// default bridge.
 pub(crate) fn belongs_to(link: &Link, main: &str) -> bool {
     link.kind == "bridge" && link.alias == alias(main, has_ipv6_mark(link))
 }

@@ -80,8 +80,8 @@ impl EndpointTable {
     }
 
     /// Adds an endpoint to a container, and chooses the addresses and the interface name of the
-    /// endpoint. `later` contains the endpoints that will be added next, so that their interface
-    /// names stay free. After an error, nothing is leased.
+    /// endpoint. `later` contains the endpoints that will be added next. Their interface names are
+    /// not chosen. After an error, nothing is leased.
     pub(crate) fn lease(
         &mut self,
         id: &ContainerId,
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_endpoint_keeps_no_address() {
+    fn no_address_is_leased_for_a_refused_endpoint() {
         let (mut table, spec) = (EndpointTable::default(), on("a", "10.9.0.1/24"));
         let first = table.lease(&id(0), &spec, &[]).unwrap();
         let fixed = EndpointSpec { ipv4: Some([10, 9, 0, 7].into()), ..spec.clone() };
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn automatic_interface_names_skip_the_requested_names() {
+    fn generated_interface_name_never_conflicts_with_a_requested_name() {
         let mut table = EndpointTable::default();
         let named = EndpointSpec { interface: Some("eth0".into()), ..on("b", "10.2.0.1/24") };
         let specs = [on("a", "10.1.0.1/24"), named, on("c", "10.3.0.1/24")];

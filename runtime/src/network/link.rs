@@ -100,7 +100,7 @@ mod tests {
     use crate::network::netlink::replies;
 
     #[test]
-    fn interface_message_survives_a_round_trip() {
+    fn encoded_interface_message_can_be_decoded() {
         let info = Attributes::new().text(IFLA_INFO_KIND, "bridge");
         let list = Attributes::new().text(IFLA_IFNAME, "br0").u32(IFLA_MTU, 1400).nest(IFLA_LINKINFO, &info);
         let bytes = Message::new(RTM_NEWLINK, 0, &header(7, true), &list).to_bytes(1, 0);

@@ -64,9 +64,9 @@ impl Socket {
         Err(io::ErrorKind::Interrupted.into())
     }
 
-    /// Applies all messages atomically. The caller gives each message an index, which identifies
-    /// the change that the message belongs to. On failure, returns the index and the error of the
-    /// first rejected message.
+    /// Applies all messages atomically. Each message comes with an index that the caller has
+    /// chosen. If the kernel rejects a message, returns the index of the first rejected message and
+    /// its error.
     pub(super) fn batch(&mut self, messages: &[(usize, Message)]) -> Result<(), (usize, io::Error)> {
         let first = self.sequence.wrapping_add(1);
         let mut bytes = batch_boundary(NFNL_MSG_BATCH_BEGIN).to_bytes(self.next_sequence(), 0);

@@ -378,7 +378,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn network_spec_survives_a_round_trip() {
+    fn serialized_network_spec_can_be_read_again() {
         let mut spec = network("a", "10.1.0.1/24");
         spec.ipv4.range = "10.1.0.128/25".parse().ok();
         assert_eq!(serde_json::from_str::<NetworkSpec>(&serde_json::to_string(&spec).unwrap()).unwrap(), spec);

@@ -114,8 +114,8 @@ pub fn refusal(target: &str, real: &str, is_proc: bool) -> Option<String> {
     })
 }
 
-/// Returns the steps that protect paths in or below `real`. These steps must be repeated after a
-/// mount has covered the directory.
+/// Returns the steps that protect the sensitive paths at or below the path `real`. If a user's
+/// mount covers `real`, these steps must run again.
 #[must_use]
 pub fn protection_of(real: &str) -> Vec<super::RootStep> {
     mounts::protection().into_iter().filter(|(at, _)| Path::new(at).starts_with(real)).map(|(_, step)| step).collect()

@@ -274,8 +274,8 @@ fn condition(argument: &ProfileArgument) -> Result<ArgumentCondition, InvalidPro
         return Err(invalid(format!("it has a condition for argument {index}, and system calls have {ARGUMENTS}")));
     }
     let equal = Comparison::Equal { mask: u64::MAX, value: *value };
-    // For the highest 64-bit number, "greater than" must always be false. The comparison `argument
-    // & 0 == 1` has this effect.
+    // No argument can be greater than the highest 64-bit number. In that case, use a comparison
+    // that is always false: `argument & 0 == 1`.
     let greater = value.checked_add(1).map_or(Comparison::Equal { mask: 0, value: 1 }, Comparison::AtLeast);
     let (comparison, is_negated) = match op.as_str() {
         "SCMP_CMP_EQ" => (equal, false),

@@ -97,8 +97,8 @@ pub fn filter(capabilities: CapabilitySet) -> Vec<FilterInstruction> {
 /// compiles the filter at each start of a container, and the time grows with the number of
 /// instructions.
 fn share_returns(program: &[FilterInstruction]) -> Vec<FilterInstruction> {
-    // For each instruction, the latest position to which it can move. From a later position, the
-    // instruction would be too far away for one of its predecessors.
+    // Stores the highest position to which each instruction can be moved. At a higher position, the
+    // instruction would be too far away from an instruction that leads to it.
     let mut reach = vec![usize::MAX; program.len()];
     for (at, i) in program.iter().enumerate() {
         let (skips, skip_max) = match i.code {

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn numeric_user_is_always_an_id() {
+    fn number_is_read_as_a_user_id_and_not_as_a_name() {
         let passwd = "1000:x:0:0::/root:/bin/sh\napp:x:1000:100::/home/app:/bin/sh\n";
         assert_eq!(resolve("1000", passwd, "").map(|i| i.uid), Ok(1000));
         assert_eq!(resolve("0:7", passwd, "7:x:0:\n").map(|i| i.gid), Ok(7));

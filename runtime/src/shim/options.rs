@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_options_describe_a_plain_container() {
+    fn missing_shim_options_get_their_default_values() {
         assert_eq!(serde_json::from_str::<ShimOptions>("{}").unwrap(), ShimOptions::PLAIN);
     }
 }

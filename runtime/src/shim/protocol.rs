@@ -194,8 +194,8 @@ pub enum ShimRequest {
 /// A message from the shim to the daemon. Each message is one datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShimReply {
-    /// The init process exists, has this process id, and is in its new namespaces. The shim sends
-    /// this message without a request.
+    /// The init process was created in its new namespaces. The value is its process id. The shim
+    /// sends this message without a request.
     Cloned(u32),
     /// The container is created, and the only remaining step is `execve`. The shim sends this
     /// message without a request.
@@ -395,7 +395,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn shim_messages_survive_a_round_trip() {
+    fn encoded_shim_messages_can_be_decoded() {
         let streams = StreamSelection { stdin: true, stdout: false, stderr: true };
         for request in [
             ShimRequest::Start,

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn image_files_are_used_only_in_the_new_root() {
+    fn init_process_enters_the_new_root_before_reading_image_files() {
         assert!(at(InitStage::EnterRoot) < at(InitStage::MountFilesystems));
         assert!(at(InitStage::EnterRoot) < at(InitStage::FindUser));
         assert!(at(InitStage::ChooseProfile) < at(InitStage::EnterRoot));

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn late_watchdog_check_shortens_the_grace_period() {
+    fn container_gets_less_time_to_stop_if_the_watchdog_runs_late() {
         assert_eq!(WATCHDOG.next_action(Some(seconds(100)), None, seconds(137)), WatchdogAction::Stop(seconds(140)));
         assert_eq!(WATCHDOG.next_action(Some(seconds(100)), None, seconds(3_600)), WatchdogAction::Kill);
         assert_eq!(WATCHDOG.next_action(None, None, seconds(1)), WatchdogAction::Kill, "no readable refresh");

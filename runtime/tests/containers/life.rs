@@ -17,7 +17,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("program_that_ignores_the_stop_signal_is_killed", program_that_ignores_the_stop_signal_is_killed),
     ("log_contains_one_record_for_each_line", log_contains_one_record_for_each_line),
     ("log_stream_ends_when_the_container_ends", log_stream_ends_when_the_container_ends),
-    ("container_removal_still_works_after_a_purge", container_removal_still_works_after_a_purge),
+    ("containers_can_still_be_removed_after_a_purge", containers_can_still_be_removed_after_a_purge),
     ("large_output_is_logged_completely", large_output_is_logged_completely),
     ("second_container_with_the_same_id_is_refused", second_container_with_the_same_id_is_refused),
     ("second_start_of_a_container_fails", second_start_of_a_container_fails),
@@ -212,7 +212,7 @@ fn second_start_of_a_container_fails() {
     });
 }
 
-fn container_removal_still_works_after_a_purge() {
+fn containers_can_still_be_removed_after_a_purge() {
     with_env(async |env| {
         let runtime = env.open().await;
         runtime.purge().await.unwrap();

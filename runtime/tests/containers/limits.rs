@@ -14,7 +14,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("cpu_limit_is_written_to_the_cgroup", cpu_limit_is_written_to_the_cgroup),
     ("limits_are_written_to_the_cgroups", limits_are_written_to_the_cgroups),
     ("updated_limits_replace_the_old_limits", updated_limits_replace_the_old_limits),
-    ("refused_update_does_not_change_any_limit", refused_update_does_not_change_any_limit),
+    ("limits_stay_unchanged_if_an_update_is_refused", limits_stay_unchanged_if_an_update_is_refused),
     ("invalid_limits_are_rejected_with_a_reason", invalid_limits_are_rejected_with_a_reason),
     ("program_runs_in_the_cgroups_of_its_container", program_runs_in_the_cgroups_of_its_container),
     ("purge_removes_a_nested_cgroup_parent", purge_removes_a_nested_cgroup_parent),
@@ -153,7 +153,7 @@ fn updated_limits_replace_the_old_limits() {
 
 /// In this test, the kernel first accepts some limits, and then refuses a limit for a disk that
 /// does not exist.
-fn refused_update_does_not_change_any_limit() {
+fn limits_stay_unchanged_if_an_update_is_refused() {
     with_env(async |env| {
         let runtime = env.open().await;
         let mut spec = spec(&["sleep", "1000"]);
@@ -161,7 +161,7 @@ fn refused_update_does_not_change_any_limit() {
         let before = spec.resources.clone();
         runtime.create(id("a"), spec).await.unwrap();
         if setting(&env, ["blkio.throttle.read_bps_device", "io.max"]).is_none() {
-            println!("refused_update_does_not_change_any_limit: this kernel cannot limit disks");
+            println!("limits_stay_unchanged_if_an_update_is_refused: this kernel cannot limit disks");
             return;
         }
         let device = env.path().join("disk");

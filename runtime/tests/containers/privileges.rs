@@ -19,7 +19,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("container_gets_default_or_requested_ulimits", container_gets_default_or_requested_ulimits),
     ("container_can_have_its_own_kernel_parameters", container_can_have_its_own_kernel_parameters),
     ("user_of_a_container_gets_the_requested_groups", user_of_a_container_gets_the_requested_groups),
-    ("init_process_reaps_orphans", init_process_reaps_orphans),
+    ("init_process_reaps_orphaned_processes", init_process_reaps_orphaned_processes),
     ("init_process_returns_the_result_of_the_program", init_process_returns_the_result_of_the_program),
     ("invalid_options_are_refused", invalid_options_are_refused),
 ];
@@ -239,7 +239,7 @@ fn user_of_a_container_gets_the_requested_groups() {
     });
 }
 
-fn init_process_reaps_orphans() {
+fn init_process_reaps_orphaned_processes() {
     with_env(async |env| {
         let runtime = env.open().await;
         // An ended process stays in `/proc` until the init process has removed it.

@@ -17,7 +17,7 @@ use crate::support::{
 };
 
 pub(crate) const TESTS: &[Test] = &[
-    ("early_client_gets_all_output", early_client_gets_all_output),
+    ("client_that_attaches_before_the_start_gets_all_output", client_that_attaches_before_the_start_gets_all_output),
     ("every_client_gets_all_output", every_client_gets_all_output),
     ("program_waits_for_a_slow_client", program_waits_for_a_slow_client),
     ("slow_client_gets_all_output_of_an_ended_container", slow_client_gets_all_output_of_an_ended_container),
@@ -85,7 +85,7 @@ async fn attached(runtime: &Arc<Runtime>, spec: ContainerSpec) -> ProgramStreams
     streams
 }
 
-fn early_client_gets_all_output() {
+fn client_that_attaches_before_the_start_gets_all_output() {
     with_env(async |env| {
         let runtime = env.open().await;
         let count = scaled(50_000);

@@ -71,7 +71,7 @@ fn ingress_port_is_reachable_for_every_kind_of_client() {
 }
 
 #[test]
-fn ingress_port_is_open_only_where_requested() {
+fn ingress_port_can_be_limited_to_one_machine_or_address() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, both) = (one.start(11), [&one, &two]);
     publish(&both, &[&a], &IngressPort { is_local_only: true, ..IngressPort::default() });

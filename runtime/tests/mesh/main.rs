@@ -134,7 +134,7 @@ fn damaged_vxlan_device_is_repaired() {
 }
 
 #[test]
-fn cleanup_after_a_restart_does_not_interrupt_traffic() {
+fn overlay_keeps_working_while_a_restarted_daemon_removes_old_devices() {
     let Some([mut one, two]) = machines(ipv4) else { return };
     let (a, b) = pair(&one, &two);
     balance(&one, 2, &[12]);
@@ -161,7 +161,7 @@ fn cleanup_after_a_restart_does_not_interrupt_traffic() {
 }
 
 #[test]
-fn test_packets_detect_faulty_links() {
+fn faulty_links_are_detected_with_test_packets() {
     let Some([one, two, three]) = machines(ipv4) else { return };
     let (a, b, c) = (one.start(11), two.start(12), three.start(13));
     announce(&[&one, &two, &three], &[&a, &b, &c]);

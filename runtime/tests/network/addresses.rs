@@ -111,7 +111,7 @@ fn port_on_an_unusable_address_is_rejected() {
 }
 
 #[test]
-fn publishing_error_frees_automatically_chosen_ports() {
+fn automatically_chosen_ports_are_freed_if_publishing_fails() {
     if !enter_test_machine_alone() {
         return;
     }

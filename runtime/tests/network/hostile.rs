@@ -210,7 +210,7 @@ fn virtual_machines_on_another_bridge_reach_each_other() {
 }
 
 #[test]
-fn existing_packet_forwarding_keeps_working() {
+fn machine_that_was_a_router_continues_to_forward_packets() {
     for switch in ["ip_forward", "conf/out77/forwarding"] {
         if !enter_test_machine() {
             return;

@@ -36,7 +36,7 @@ fn run(status: ContainerStatus, paused: bool) -> ContainerInfo {
 /// `docker compose` reads the state of a container when the event `die` arrives. So the state at
 /// this time must be the same as in Docker.
 #[test]
-fn state_after_an_exit_depends_on_the_cause_of_the_exit() {
+fn container_state_depends_on_why_the_program_exited() {
     use ContainerState::{Exited, Restarting, Running};
     let on_failure = RestartPolicy::OnFailure { tries: 1 };
     let table = [
@@ -144,7 +144,7 @@ fn containers_keep_running_after_a_daemon_restart() {
 }
 
 #[test]
-fn container_still_exists_after_an_interrupted_removal() {
+fn container_is_kept_if_the_daemon_crashes_while_removing_it() {
     for is_first in [false, true] {
         let mut lifecycle = Lifecycle { state: ContainerState::Removing, ..running() };
         assert_eq!(lifecycle.recover(None, is_first, RestartPolicy::UnlessStopped, 9), NextStep::Rest);

@@ -49,8 +49,8 @@ pub(super) struct CurrentState {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Run {
     pub(super) stage: RunStage,
-    /// Number of times that this daemon has started the container. With this number, a background
-    /// task detects that the container was started again.
+    /// Number of times that this daemon has started the container. A background task compares this
+    /// number to detect a new start of the container.
     pub(super) number: u64,
     pub(super) pid: u32,
     pub(super) address: Option<Ipv4Addr>,

@@ -80,7 +80,7 @@ impl RecordStore {
     }
 
     /// Creates the directory for transient containers. A reboot removes this directory. So if a
-    /// later daemon finds the directory, there was no reboot.
+    /// later daemon finds the directory, that daemon knows that the machine has not rebooted.
     pub(super) fn mark_opened(&self) -> Result<(), ContainerError> {
         make_private_dir(&self.run)
     }

@@ -19,7 +19,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// Options for [`Containers::write_files`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriteFilesOptions {
-    /// Whether to refuse to replace a file with a directory, or a directory with a file.
+    /// If true, a directory must not replace a file, and a file must not replace a directory.
     pub no_overwrite_dir_non_dir: bool,
     /// Whether new files belong to the user that runs the container's program. Otherwise, they keep
     /// their owner from the archive. Docker's API calls this option `copyUIDGID`.
@@ -229,8 +229,8 @@ fn add_layer(files: &ContainerFiles, images: &ImageStore, new: NewLayer) -> Resu
         drop(reader);
         let written = writing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         match written {
-            // The image store has failed before the end of the layer, so the writer has failed,
-            // too. Return the error of the image store, because it is the cause.
+            // The image store failed before it had read the whole layer, so the writing thread
+            // failed, too. Return the error of the image store, because it is the cause.
             Err(FilesError::Output { .. }) if image.is_err() => Ok(image?),
             written => written.map_err(ContainerError::from).and_then(|()| Ok(image?)),
         }

@@ -70,7 +70,7 @@ pub(super) trait Machine: Debug + Send + Sync {
     /// Releases the volumes that a container has reserved. Then removes the volumes in `unneeded`,
     /// unless another container has reserved them.
     async fn release_volumes(&self, container: &str, unneeded: Vec<String>);
-    /// Unmounts the volumes that the previous daemon has mounted and that no container uses now.
+    /// Unmounts all unused volumes that the previous daemon left mounted.
     async fn unmount_unused_volumes(&self);
 }
 

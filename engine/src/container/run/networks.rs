@@ -226,8 +226,8 @@ impl Engine {
     }
 }
 
-/// Stores the endpoints and ports of a run after a change. It is not an error if the run has just
-/// ended, because the next run gets the change from the record.
+/// Stores the new endpoints and ports of a running container. If the container has just ended, this
+/// is not an error: the next run reads its networks from the record.
 fn update_run(container: &Container, changed: Result<ContainerInfo, RuntimeError>) -> Result<(), ContainerError> {
     let info = match changed {
         Err(RuntimeError::WrongState { .. }) => return Ok(()),

@@ -14,8 +14,8 @@ use crate::container::lifecycle::{Lifecycle, NextStep};
 use crate::container::record::{RECORD_VERSION, Record};
 use crate::container::{ContainerConfig, ContainerError, HealthStatus, RestartPolicy, defaults};
 
-/// Maximum number of existing containers that are restored at the same time. Most of that time is
-/// spent waiting for the disk.
+/// Maximum number of existing containers that are restored in parallel. Restoring a container
+/// mostly waits for the disk.
 const ADOPTIONS_MAX: usize = 16;
 
 impl Engine {

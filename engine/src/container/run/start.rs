@@ -9,8 +9,8 @@ use super::engine::Engine;
 use crate::container::record::Record;
 use crate::container::{ContainerError, ContainerState, HealthState};
 
-/// Exit code for a failed start that was not caused by the program, for example if a volume cannot
-/// be mounted. *Source:* Docker.
+/// Exit code of a container that cannot start although its program is not at fault. For example, a
+/// volume cannot be mounted. *Source:* Docker.
 const NOT_STARTED: i32 = 128;
 
 impl Engine {

@@ -31,7 +31,7 @@ const REDIRECTS_MAX: usize = 5;
 /// Maximum size of the content of an error answer in bytes.
 const ERROR_BYTES_MAX: usize = 16 << 10;
 
-/// Maximum time to read the content of an error answer. After this time, the error is returned
+/// Maximum time to read the body of an HTTP error response. After this time, the error is returned
 /// without the message of the registry.
 const DETAIL_TIME_MAX: Duration = Duration::from_secs(5);
 

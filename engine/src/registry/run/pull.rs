@@ -164,7 +164,7 @@ pub(super) async fn blocking<T: Send + 'static>(
     match tokio::task::spawn_blocking(call).await {
         Ok(result) => Ok(result?),
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The tokio runtime is shutting down. It will drop this future, so wait for that.
+        // The tokio runtime is shutting down. Wait until it drops this future.
         Err(_) => std::future::pending().await,
     }
 }

@@ -17,8 +17,8 @@ use crate::registry::error::RegistryError;
 use crate::registry::progress::{LayerProgress, LayerState, PullProgress};
 use crate::registry::settings::registry_endpoint;
 
-/// Maximum number of repositories from which a registry may copy layers. The token needs one right
-/// for each repository, and some token services limit the number of rights.
+/// Maximum number of repositories from which a registry may copy layers. The access token needs one
+/// permission for each repository, and some token services limit the number of permissions.
 const SOURCES_MAX: usize = 4;
 
 /// A pushed image.
@@ -34,8 +34,8 @@ pub struct PushedImage {
 }
 
 impl Registries {
-    /// Pushes the local image `name` to the registry that is part of this name. `progress` gets the
-    /// state of the layers. Dropping the returned future cancels the push.
+    /// Pushes the local image `name` to a registry. The address of the registry is part of `name`.
+    /// `progress` gets the state of the layers. Dropping the returned future cancels the push.
     ///
     /// # Errors
     /// If the image does not exist, if the name has a digest, or if the registry refuses the image

@@ -211,7 +211,7 @@ fn restarted_daemon_unmounts_only_unused_volumes() {
 }
 
 #[test]
-fn removal_of_a_bind_volume_does_not_delete_the_mounted_directory() {
+fn mounted_directory_is_kept_when_its_bind_volume_is_removed() {
     needs_root!();
     let machine = Machine::new();
     let volumes = machine.open();
@@ -272,7 +272,7 @@ fn only_an_empty_volume_is_filled_from_the_image() {
 }
 
 #[test]
-fn copy_of_image_files_to_a_volume_is_atomic() {
+fn image_files_are_copied_to_a_volume_atomically() {
     needs_root!();
     let machine = Machine::new();
     let volumes = machine.open();

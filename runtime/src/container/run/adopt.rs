@@ -161,10 +161,10 @@ fn remove_leftovers(runtime: &Arc<Runtime>, name: &str) {
 /// this time, the daemon removes these files at its next start.
 const KILLED_SHIM_SECONDS: i64 = 5;
 
-/// Kills the shim whose working directory is `dir`. Returns true if there was such a shim. This is
-/// needed if the shim has not stored its process id yet. Otherwise the shim could create the
-/// cgroups again after their removal. No new shim can start in `dir`, because the directory was
-/// already removed.
+/// Kills the shim whose working directory is `dir`, and returns true if there was such a shim. This
+/// function finds a shim that has not stored its process id yet. If that shim kept running, it
+/// could create the removed cgroups again. No new shim can start in `dir`, because the directory
+/// was already removed.
 fn kill_unregistered_shim(dir: &fs::File) -> bool {
     let Ok(dir_metadata) = dir.metadata() else { return false };
     let works_there = |pid: &str| {

@@ -210,9 +210,8 @@ fn read_in_container(process: ProcessId, path: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Returns the hostname of a container. If the container uses the network of the machine, its
-/// default hostname is the hostname of the machine. The same rule applies if it uses the network of
-/// another container. *Source:* Docker.
+/// Returns the hostname of a container. A container that shares the network of the machine or of
+/// another container also shares that hostname by default. *Source:* Docker.
 fn hostname(id: &ContainerId, spec: &ContainerSpec, network: &NetworkFiles) -> Result<String, OptionError> {
     match (&spec.hostname, &spec.namespaces.uts) {
         (Some(_), NamespaceMode::Host) => {

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn link_follows_the_address_of_the_target_container() {
+    fn linked_name_resolves_to_the_current_address_of_its_container() {
         let [web, db] = ["web", "db"].map(|id| ContainerId::new(id).unwrap());
         let names = ContainerNames::default();
         names.publish(&web, &[endpoint("web", 2, Some("db"))]);

@@ -25,8 +25,8 @@ pub(crate) fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     Ok(registered?)
 }
 
-/// Converts `program`, which is a path through another mount namespace, to a path in the current
-/// mount namespace. Fails if the two paths lead to different files.
+/// The path `program` leads through another mount namespace. Returns the path of the same file in
+/// the current mount namespace. Fails if the new path leads to a different file.
 fn local_path(program: &Path) -> io::Result<PathBuf> {
     let path = program.canonicalize()?;
     let (here, there) = (path.metadata()?, program.metadata()?);

@@ -19,7 +19,8 @@ const BOUND: Duration = Duration::from_secs(60);
 
 /// Creates a network namespace whose loopback interface is up.
 fn new_namespace() -> File {
-    // A child process would briefly hold the locks and pipes of other tests, so a thread does this.
+    // Create the namespace in a thread. A child process would briefly hold the locks and pipes of
+    // other tests.
     let create = || {
         unshare(CloneFlags::CLONE_NEWNET).expect("this test needs root");
         File::open("/proc/thread-self/ns/net").unwrap()
@@ -85,7 +86,7 @@ async fn dns_server_tolerates_faulty_upstream_servers() {
 }
 
 #[tokio::test]
-async fn query_flood_does_not_block_other_containers() {
+async fn container_that_sends_too_many_queries_does_not_block_others() {
     let (server, namespaces) = (NameServer::new(), [new_namespace(), new_namespace()]);
     let view = DnsView { networks: Vec::new(), upstreams: Upstreams::Servers(vec!["127.0.0.3".parse().unwrap()]) };
     let [flooder, other] = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone()).unwrap());

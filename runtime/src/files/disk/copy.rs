@@ -84,9 +84,9 @@ impl Copier<'_> {
     }
 }
 
-/// Opens the new directory that contains a copied file. Returns this directory and the name of the
-/// file. Does not follow links, because another program may already have replaced a new directory
-/// with a link.
+/// Opens the parent directory of `path` in the copy. Returns this directory and the name of the
+/// file. Does not follow links, because another program may have replaced a copied directory with a
+/// link.
 fn open_parent<'a>(root: BorrowedFd<'_>, path: &'a [u8]) -> io::Result<(OwnedFd, &'a [u8])> {
     let slash = path.iter().rposition(|byte| *byte == b'/');
     let (parent, name) = slash.map_or((&b"."[..], path), |at| (&path[..at], &path[at + 1..]));

@@ -24,8 +24,8 @@ const FRACTION_BITS: u32 = 32;
 pub fn size_bytes(dir: &Path) -> io::Result<u64> {
     let start = rustix::fs::open(dir, DIRECTORY, Mode::empty())?;
     let mut open = vec![Dir::new(start)?];
-    // A file with N hard links adds 1/N of its size for each link. So the loop need not remember
-    // which files it has already counted.
+    // For a file with N hard links, each link adds 1/N of the file's size. So the loop does not
+    // need to remember which files were already counted.
     let mut sum: u128 = 0;
     while let Some(current) = open.last_mut() {
         let Some(entry) = current.read().transpose()? else {

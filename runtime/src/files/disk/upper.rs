@@ -42,9 +42,9 @@ struct UpperReader<'a> {
     /// The root filesystem of the image.
     image: BorrowedFd<'a>,
     mount_points: &'a MountPoints,
-    /// Directories that were not returned yet. Such a directory is returned only together with a
-    /// file inside the directory. This applies to unchanged directories, and to directories that
-    /// the engine created for mount points.
+    /// Directories that [`Self::next`] has not returned yet, because they are unchanged or were
+    /// created only for mount points. Such a directory is returned only if a file inside it is
+    /// returned.
     waiting: Vec<(usize, UpperFile)>,
 }
 
@@ -53,8 +53,8 @@ impl<'a> UpperReader<'a> {
         Ok(Self { walk: Walk::new(upper)?, image, mount_points, waiting: Vec::new() })
     }
 
-    /// Returns a list whose last element is the next file. The earlier elements are the parent
-    /// directories that were not returned yet. The list is empty at the end of the layer.
+    /// Returns the next file as the last element of a list. Before the file, the list contains its
+    /// parent directories that were not returned yet. The list is empty at the end of the layer.
     /// `is_wanted` filters the files, but not the directories.
     fn next(&mut self, is_wanted: impl Fn(&UpperFile) -> bool) -> Result<Vec<UpperFile>, FilesError> {
         while let Some(file) = self.walk.next()? {
@@ -230,7 +230,8 @@ fn is_reference(file: &FoundFile) -> bool {
     file.xattr(attribute).is_ok_and(|value| value.is_some())
 }
 
-/// Returns an empty archive member whose name marks files of the lower layers as removed.
+/// Returns an empty archive member. Its special name says that files of the lower layers were
+/// removed.
 fn marker(name: Vec<u8>) -> NewMember {
     NewMember { name, kind: NewMemberKind::File(0), mode: 0o600, ..NewMember::default() }
 }

@@ -179,8 +179,8 @@ impl<W: Write> Packer<W> {
         self.append(&mut header, Records::new(), b"", io::empty())
     }
 
-    /// Writes a member with the current path. A path or link target that does not fit into the
-    /// header is written to an extended header.
+    /// Writes an archive member for the current path. If the path or the link target is too long
+    /// for the header, writes an extended header.
     fn append(
         &mut self,
         header: &mut Header,

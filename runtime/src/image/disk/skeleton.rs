@@ -360,7 +360,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn every_accepted_archive_can_be_rebuilt(members in proptest::collection::vec(
+        fn original_archive_can_be_rebuilt_from_an_unpacked_layer(members in proptest::collection::vec(
             ("[ab]{1,2}(/[ab]){0,2}", prop::sample::select(vec![b'0', b'0', b'0', b'1', b'2', b'5']), "[ab]", 0..1_500_usize), 1..12)) {
             let mut tar = Vec::new();
             for (name, kind, target, size) in members {

@@ -107,7 +107,7 @@ impl<R: BufRead> TarReader<R> {
         if skipped == rest { Ok(()) } else { Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated }) }
     }
 
-    /// Reads the content of an extended header. The error is `None` if the header is too large.
+    /// Reads the content of an extended header. Returns `Err(None)` if the header is too large.
     fn read_extension(&mut self, size: u64) -> Result<Vec<u8>, Option<ImageError>> {
         if size > EXTENSION_BYTES_MAX {
             return Err(None);

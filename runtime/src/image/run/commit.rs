@@ -135,9 +135,9 @@ impl ImageStore {
 
     /// Applies `change` to the catalogue, and stores the new catalogue.
     ///
-    /// The order is: move new content to its final path, write the new index, remove old content.
-    /// So the index never refers to a missing layer. A crash can leave unused files, which are
-    /// removed at the next start.
+    /// First moves the new content to its final path, then writes the new index, and then removes
+    /// the old content. So the index never refers to a missing layer. A crash can leave unused
+    /// files, which are removed at the next start.
     pub(super) fn commit<T>(
         &self,
         staged: &StagedContent,

@@ -62,7 +62,8 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Returns the parts of an image, or `None` if a part is missing in its original form.
+    /// Returns the parts of an image as they came from the registry, or `None` if the store lacks
+    /// one of these parts.
     fn offer(&self, digest: &Digest) -> Option<OfferedImage> {
         let (catalogue, dir) = (self.catalogue(), &self.inner.dir);
         let id = catalogue.resolve(&digest.to_string()).ok()?;

@@ -220,8 +220,9 @@ impl<R: Read> CopyingReader<R> {
     /// SHA-256.
     ///
     /// # Errors
-    /// If the copy could not be written, or if the input was longer than the layer. In both cases
-    /// `read` has failed too, but with a less precise error.
+    /// If the copy could not be written, or if the input was longer than the expected size of the
+    /// layer. In both cases, an earlier call of `read` has already failed, but with a less precise
+    /// error.
     fn finish(self, path: &Path) -> Result<Option<Digest>, ImageError> {
         if let Some(error) = self.write_error {
             return Err(ImageError::disk("write", path, error));

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changed_keys_are_reported() {
+    fn only_modified_claims_are_reported_as_changed() {
         let mut claims = Claims::default();
         claims.set("web", [(1, 'a'), (2, 'b'), (3, 'c')].into());
         claims.take_changed();

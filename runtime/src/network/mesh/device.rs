@@ -145,7 +145,7 @@ mod tests {
     use crate::network::netlink::replies;
 
     #[test]
-    fn device_is_recreated_for_a_new_transport() {
+    fn vxlan_device_is_outdated_after_its_transport_settings_change() {
         let transport = Transport { source: [10, 0, 0, 1].into(), port: 4789, tunnel: None };
         let role = DeviceRole::Port { bridge: "br0".into() };
         let spec = DeviceSpec { name: "v".into(), vni: 5000, transport, role };

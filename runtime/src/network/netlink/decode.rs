@@ -102,7 +102,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn netlink_attributes_survive_a_round_trip(list in prop::collection::vec((0_u16..0x3fff, prop::collection::vec(any::<u8>(), 0..40)), 0..8)) {
+        fn encoded_netlink_attributes_can_be_decoded(list in prop::collection::vec((0_u16..0x3fff, prop::collection::vec(any::<u8>(), 0..40)), 0..8)) {
             let built = list.iter().fold(Attributes::new(), |a, (kind, payload)| a.bytes(*kind, payload));
             let read: Vec<_> = attributes(built.as_bytes()).map(|(k, p)| (k, p.to_vec())).collect();
             prop_assert_eq!(read, list);

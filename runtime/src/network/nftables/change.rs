@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn old_firewall_table_gets_the_missing_port_map() {
+    fn missing_port_map_is_added_to_an_existing_firewall_table() {
         let mut ports = Ports::default();
         publish(&mut ports, 2, &[80]);
         let mut have = Snapshot::default();
@@ -397,7 +397,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn one_batch_repairs_any_firewall_table(
+        fn damaged_firewall_table_is_repaired_in_one_batch(
             before in prop::collection::vec((2_u8..6, prop::collection::vec(80_u16..84, 0..3)), 0..6),
             after in prop::collection::vec((2_u8..6, prop::collection::vec(80_u16..84, 0..3)), 0..6),
             lost in prop::collection::vec(any::<prop::sample::Index>(), 0..3),

@@ -378,7 +378,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn port_key_survives_a_round_trip() {
+    fn encoded_port_key_can_be_decoded() {
         for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
             for address in [ANY, [10, 1, 2, 3].into()] {
                 let key = PortKey { protocol, port: 8080, address };

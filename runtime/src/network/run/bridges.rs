@@ -162,7 +162,7 @@ impl Bridges {
         Err(NetworkError::Bridge { action: "set up", bridge: want.name.clone(), source })
     }
 
-    /// Adds the route to the subnet of a bridge again if somebody has deleted this route.
+    /// If the route to a bridge's subnet was deleted, adds this route again.
     fn repair_route(&mut self, want: &Bridge, index: u32) -> Result<(), NetworkError> {
         let Some(message) = bridge::subnet_route(want, index) else { return Ok(()) };
         match self.kernel.change("add the route of", &want.name, &message) {
@@ -222,9 +222,9 @@ impl Bridges {
     }
 
     /// Returns the interfaces that forwarded packets before Skep changed the settings. Normally,
-    /// this list is stored in the alias of a bridge. Otherwise the function reads the current
-    /// settings. The result is then empty if forwarding is already on for `default`, because the
-    /// original settings are lost.
+    /// this list is stored in the alias of a bridge. If no list is stored, the function reads the
+    /// current settings. But if the setting `default` is already on, the original settings are
+    /// lost, and the result is empty.
     fn find_forwarding_links(&self) -> BTreeSet<String> {
         let stored = self.others.iter().find_map(forwarding::from_alias);
         stored.unwrap_or_else(|| {

@@ -203,8 +203,8 @@ async fn run(table: Arc<PortTable>, events: OwnedFd) {
     }
 }
 
-/// Serves one client on each port that has a new connection or datagram. Returns the number of
-/// these ports, or the last unexpected error.
+/// Serves one client on each port that has a new connection or datagram. Returns how many ports
+/// were served. If unexpected errors occur, returns the last error instead.
 fn serve_ready_ports(table: &Arc<PortTable>, buffer: &mut [u8]) -> io::Result<usize> {
     let mut ready = Vec::with_capacity(EVENTS_MAX);
     epoll::wait(&table.events, spare_capacity(&mut ready), Some(&Timespec::default()))?;

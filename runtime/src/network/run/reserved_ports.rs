@@ -61,7 +61,8 @@ impl ReservedPorts {
         self.try_reserve(port, new)
     }
 
-    /// Reserves a port for each of its [`PortKey`] values. After an error, `new` is unchanged.
+    /// Reserves a published port, with one socket for each [`PortKey`] of the port. After an error,
+    /// `new` is unchanged.
     fn try_reserve(
         &self,
         mut port: PublishedPort,
@@ -102,8 +103,8 @@ impl ReservedPorts {
                     Ok(port) => Reservation::Relayed(port),
                     Err(error) => {
                         tracing::warn!(port = key.port, %error, "a published port does not answer over IPv6");
-                        // The port stays reserved. The next change of the port's backends causes a
-                        // new attempt.
+                        // The port stays reserved. The relay tries again when the backends of the
+                        // port change.
                         Reservation::Socket(socket)
                     }
                 }

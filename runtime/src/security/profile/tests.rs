@@ -49,7 +49,7 @@ fn permissive_profile_allows_newer_system_calls() {
 }
 
 #[test]
-fn seccomp_rule_applies_only_within_its_scope() {
+fn seccomp_rule_can_be_limited_to_certain_containers_or_machines() {
     let rule = |name: &str, scope: &str| format!(r#"{{"names": ["{name}"], "action": "SCMP_ACT_ALLOW", {scope}}}"#);
     let rules = [
         rule("mount", r#""includes": {"caps": ["CAP_SYS_ADMIN"]}"#),

@@ -303,8 +303,9 @@ impl Exec {
             received => received.unwrap_or_default(),
         };
         match InitReport::decode(&message[..length]) {
-            // After the message `Program`, the sender is a process that is visible in the
-            // container. The shim does not trust that process, and accepts only `Failed` from it.
+            // After the message `Program`, all further messages come from a process that is visible
+            // in the container. The shim does not trust that process, and accepts only the message
+            // `Failed`.
             Some(InitReport::Terminal) if self.program.is_none() => self.use_terminal(descriptors),
             Some(InitReport::Program(pid)) if self.program.is_none() => self.program = Some(pid),
             Some(InitReport::Failed(failure)) => self.failure = Some(failure),

@@ -42,8 +42,8 @@ pub(super) struct ShimDefaults {
 impl ShimDefaults {
     fn new() -> Self {
         let capabilities = CapabilitySet::default();
-        // If the file cannot be read, assume that this process is protected. Each container then
-        // resets its `oom_score_adj`, which is harmless even if the assumption is wrong.
+        // If the file cannot be read, assume that this process is protected from the out-of-memory
+        // killer. Each container then resets its `oom_score_adj`, which is always harmless.
         let is_protected = fs::read("/proc/self/oom_score_adj").map_or(true, |score| score != b"0\n");
         Self { is_protected, filter: (capabilities, filter(capabilities)), buffer: vec![0; READ_MAX] }
     }

@@ -64,8 +64,8 @@ impl ContainerLog {
         self.receiver.as_ref().is_some_and(|receiver| receiver.is_busy())
     }
 
-    /// Returns the socket of the log receiver if the program must wait. The socket becomes ready
-    /// when the receiver accepts lines again.
+    /// Returns the socket of the log receiver if some lines could not be sent yet. The container's
+    /// program must then wait until this socket is writable again.
     pub(super) fn waiting_for(&self) -> Option<PollFd<'_>> {
         self.receiver.as_ref()?.waiting_for()
     }

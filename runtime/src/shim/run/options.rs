@@ -117,9 +117,9 @@ fn open_shared_memory(process: ProcessId) -> io::Result<OwnedFd> {
     opened.map_err(|e| io::Error::other(format!("open {SHARED_MEMORY} of the other container: {}", io::Error::from(e))))
 }
 
-/// Sets the resource limits and, if requested, the flag `no_new_privs`. If the container has the
-/// option `init`, also clears the dumpable flag. The reason is that this process then stays in the
-/// container, where the program must not read its memory.
+/// Sets the resource limits and, if requested, the flag `no_new_privs`. With the option `init`,
+/// this process stays in the container. The function then also clears the dumpable flag, so that
+/// the container's program cannot read the memory of this process.
 pub(super) fn set_limits(options: &ShimOptions) -> io::Result<()> {
     if options.has_init {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;

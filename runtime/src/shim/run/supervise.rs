@@ -47,8 +47,8 @@ pub(super) struct InitProcess {
 enum Phase {
     Creating,
     Created,
-    /// The start request was sent to the init process. The connection with this index waits for the
-    /// reply.
+    /// The start request was sent to the init process. The value is the index of the connection
+    /// that waits for the reply.
     Starting(usize),
     Started,
 }

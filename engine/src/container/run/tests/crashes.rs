@@ -21,7 +21,7 @@ async fn restarted_daemon_monitors_running_containers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restarted_daemon_handles_missed_exits() {
+async fn restarted_daemon_notices_that_a_container_has_exited() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     run(&containers, "c1", config("exit 5 1000")).await;
@@ -172,7 +172,7 @@ async fn exit_code_survives_a_daemon_crash_at_any_point() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forced_removal_can_be_repeated_after_any_daemon_crash() {
+async fn half_removed_container_can_be_removed_after_a_daemon_crash() {
     for steps in 0..30 {
         let bed = TestBed::new(u64::from(steps));
         let containers = bed.open().await;

@@ -75,7 +75,7 @@ async fn kill_event_contains_the_number_of_the_signal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forced_removal_publishes_a_kill_event() {
+async fn kill_event_is_published_when_a_container_is_removed_by_force() {
     let (_bed, containers, mut events) = begin("sleep").await;
     containers.remove("c1", FORCE).await.unwrap();
     assert_eq!(seen(&mut events), ["kill (9)", "network disconnect", "die (exit 137)", "destroy"]);
@@ -106,7 +106,7 @@ async fn automatic_restart_publishes_no_restart_event() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_simple_container_operation_publishes_one_event() {
+async fn simple_operations_such_as_pause_publish_one_event() {
     let (bed, containers, mut events) = begin("sleep").await;
     containers.pause("c1").await.unwrap();
     containers.unpause("c1").await.unwrap();

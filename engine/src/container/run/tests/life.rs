@@ -78,7 +78,7 @@ async fn container_with_a_missing_program_does_not_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_kind_of_wait_returns_the_exit_code() {
+async fn waiting_for_a_container_returns_its_exit_code() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     create(&containers, "c1", config("exit 3 100")).await;
@@ -98,7 +98,7 @@ async fn every_kind_of_wait_returns_the_exit_code() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_client_is_informed_of_each_exit() {
+async fn waiting_client_is_told_each_time_the_container_exits() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     create(&containers, "c1", with_policy("exit 3", RestartPolicy::Always)).await;
@@ -359,7 +359,7 @@ async fn newest_container_is_listed_first() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_running_container_blocks_the_removal_of_its_networks() {
+async fn network_can_be_removed_after_its_container_has_stopped() {
     use crate::network::{NetworkRequest, NewNetwork};
     let bed = TestBed::new(0);
     let containers = bed.open().await;

@@ -125,7 +125,7 @@ async fn random_calls(seed: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forced_removal_succeeds_while_the_container_is_starting() {
+async fn container_can_be_removed_by_force_during_its_start() {
     for seed in 0..100 {
         let bed = TestBed::new(seed);
         let containers = bed.open().await;

@@ -145,8 +145,8 @@ impl FakeRegistry {
         let is_upload = request.uri().path().contains("/blobs/uploads/");
         match self.check(&request) {
             Err(refusal) => {
-                // Unread content would make the kernel reset the connection. The client could then
-                // get a write error instead of the refusal.
+                // Read the whole request first. Otherwise, the kernel would reset the connection,
+                // and the client could get a write error instead of the response.
                 request.into_body().collect().await.map_err(io::Error::other)?;
                 Ok(refusal)
             }

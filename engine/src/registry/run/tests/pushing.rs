@@ -137,7 +137,7 @@ async fn refused_push_does_not_change_the_tag() {
 /// The registry can send an upload to another server. That other server must not receive the
 /// password.
 #[tokio::test]
-async fn upload_to_another_server_contains_no_credentials() {
+async fn credentials_are_not_sent_to_a_separate_upload_server() {
     let (registry, storage, node) = (FakeRegistry::start().await, FakeRegistry::start().await, Node::new());
     let name = format!("{}/team/web", registry.address);
     node.import(&name, &tar(1, 10_000));

@@ -72,7 +72,7 @@ impl Drop for RealRegistry {
 
 /// The image has a small and a large layer, because only large layers need several requests.
 #[tokio::test]
-async fn image_survives_a_round_trip_through_a_real_registry() {
+async fn image_pushed_to_a_real_registry_can_be_pulled_again() {
     let Some(registry) = RealRegistry::start().await else { return };
     let (node, other) = (Node::new(), Node::new());
     let (images, first) = (&node.registries.images, registry.name("a/web:1"));

@@ -8,7 +8,7 @@ use tar::EntryType;
 use super::*;
 
 #[test]
-fn trailing_slash_makes_stat_follow_a_link() {
+fn link_is_followed_if_the_path_ends_with_a_slash() {
     needs_root!();
     let container = Container::new();
     container.put("layer1/usr/lib/x", "12345").link("layer2/lib", "usr/lib").link("layer2/l2", "/lib/./x");
@@ -92,7 +92,7 @@ fn new_files_get_the_attributes_from_the_archive() {
 }
 
 #[test]
-fn new_files_get_the_owner_from_the_write_options() {
+fn caller_can_choose_the_owner_of_unpacked_files() {
     needs_root!();
     let container = Container::new();
     container.put("layer1/etc/passwd", "web:x:70:71::/:/bin/sh\n").put("layer1/etc/group", "web:x:71:\n");
@@ -109,7 +109,7 @@ fn new_files_get_the_owner_from_the_write_options() {
 }
 
 #[test]
-fn write_option_protects_directories_from_replacement() {
+fn caller_can_forbid_replacing_a_directory_with_a_file() {
     needs_root!();
     let container = Container::new();
     container.put("layer1/dir/x", "").put("layer1/file", "");
@@ -207,7 +207,7 @@ fn decompression_does_not_run_programs_of_the_container() {
 }
 
 #[test]
-fn volatile_layer_accepts_repeated_writes() {
+fn several_archives_can_be_unpacked_into_an_unsynced_layer() {
     needs_root!();
     let container = Container::new();
     container.put("home/upper/f", "1");

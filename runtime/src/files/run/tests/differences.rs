@@ -144,7 +144,7 @@ fn size_includes_a_hard_linked_file_only_once() {
 }
 
 #[test]
-fn output_error_stops_the_export() {
+fn export_fails_if_its_output_cannot_be_written() {
     needs_root!();
     struct Broken;
     impl Write for Broken {

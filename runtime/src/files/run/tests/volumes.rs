@@ -54,7 +54,7 @@ fn copied_directory_is_identical_to_the_original() {
 }
 
 #[test]
-fn missing_image_directory_is_not_copied() {
+fn nothing_is_copied_if_the_image_lacks_the_directory() {
     needs_root!();
     let container = Container::new();
     container.put("layer1/file", "");

@@ -192,7 +192,7 @@ fn hello_image_is_created_again_after_an_upgrade() {
 }
 
 #[test]
-fn hello_layer_has_the_digest_of_an_equivalent_tar_archive() {
+fn layer_of_the_hello_image_has_the_correct_digest() {
     let Some(()) = root_or_skip("hello belongs to root") else { return };
     let fixture = Fixture::new();
     let image = fixture.store.get("skep/hello").unwrap();
@@ -206,7 +206,7 @@ fn hello_layer_has_the_digest_of_an_equivalent_tar_archive() {
 }
 
 #[test]
-fn path_of_a_missing_layer_appears_in_the_error() {
+fn error_message_contains_the_path_of_a_missing_layer() {
     let fixture = Fixture::new();
     let image = fixture.import(&Tar::new().file("a", b"a").finish(), "web").unwrap();
     fs::remove_dir_all(&image.layers[0]).unwrap();

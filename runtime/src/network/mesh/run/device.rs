@@ -212,8 +212,9 @@ impl DeviceEntries<'_> {
         self.claims.get(&key)?.value(key, self.locate)
     }
 
-    /// Returns whether an entry may differ from its desired value, according to the notifications.
-    /// The mesh's own changes do not count, because they set the desired values.
+    /// Returns whether the kernel's notifications suggest that an entry of the device is wrong.
+    /// Notifications about the mesh's own changes are ignored, because they contain the desired
+    /// values.
     fn is_suspect(&self, notices: &Notices) -> bool {
         let mut own = notices.entries.get(&self.index).into_iter().flatten();
         notices.is_incomplete || own.any(|entry| entry.value != self.wanted(entry.key))

@@ -203,8 +203,9 @@ impl Overlays {
         }
     }
 
-    /// Returns a pair for each changed overlay: the changes to its table content, and the virtual
-    /// addresses that may have stale flows.
+    /// Returns two values for each changed overlay. The first value contains the changes to the
+    /// overlay's nftables table. The second value lists the virtual addresses that may have stale
+    /// UDP flows.
     fn take_changes(&mut self) -> BTreeMap<String, (ContentChanges, Vec<IpAddr>)> {
         let mut changed = BTreeMap::new();
         for (id, OverlayState { balancers, content, .. }) in &mut self.by_id {

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn protected_nftables_table_needs_no_repair() {
+    fn other_programs_cannot_delete_a_protected_nftables_table() {
         // Kernels before 6.9 cannot protect the table.
         assert!(matches!(delete_from_outside(true), None | Some((false, 0) | (true, 1))));
     }

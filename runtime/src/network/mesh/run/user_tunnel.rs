@@ -189,8 +189,8 @@ impl Shared {
         }
     }
 
-    /// Starts a handshake if none has succeeded yet. At least [`HANDSHAKE_RETRY`] passes between
-    /// two attempts.
+    /// Starts a handshake if no handshake has succeeded yet. Two attempts are at least
+    /// [`HANDSHAKE_RETRY`] apart.
     fn greet(&self, session: &mut PeerSession, output: &mut [u8]) {
         let is_due = session.greeted.is_none_or(|time| time.elapsed() >= HANDSHAKE_RETRY);
         if is_due && session.protocol.time_since_last_handshake().is_none() {

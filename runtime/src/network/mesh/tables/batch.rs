@@ -105,8 +105,8 @@ impl TableId {
 
     fn add_set(&self, set: Set) -> Message {
         let ((key_type, key_length), values) = set.types();
-        // This user data tells the program `nft` the byte order of the set. Each entry has a type,
-        // a length and a value.
+        // The user data of the set tells the program `nft` which byte order the set has. Each entry
+        // of the user data has a type, a length and a value.
         let host_order = (0..).zip(set.host_order()).filter(|(_, is_host)| *is_host);
         let notes: Vec<u8> =
             host_order.flat_map(|(kind, _)| [kind, 4].into_iter().chain(1_u32.to_ne_bytes())).collect();

@@ -42,7 +42,8 @@ fn replace<K: Ord, T>(map: &mut BTreeMap<K, T>, key: K, value: Option<T>) -> Opt
     }
 }
 
-/// The elements of all sets, and the chains that have one rule and no hook.
+/// The changeable part of a table: the elements of all sets, and the dynamic chains. Each dynamic
+/// chain has one rule and no hook.
 #[derive(Debug, Default)]
 pub(crate) struct TableContent {
     /// Sets without elements are not in this map.
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_from_a_long_list_changes_only_two_elements() {
+    fn removing_a_value_from_a_list_changes_only_two_set_elements() {
         let mut content = TableContent::default();
         content.put_list(Set::PortBackends, b"web", values(0..200));
         content.take_changes();

@@ -55,8 +55,8 @@ pub(crate) fn layout(device: &str, local: u16, mtu: u32) -> TableLayout {
     let zone = vec![
         from_peer().loopback(SOURCE).discard(),
         from_peer().loopback(DESTINATION).discard(),
-        // Test packets (ICMP echo) are not forwarded for a client. So they get no zone, and their
-        // answers take the normal route.
+        // Test packets (ICMP echo) come from the peer itself, and not from a client. So they get no
+        // conntrack zone, and their answers take the normal route.
         from_peer().equal(PROTOCOL, &[ICMP]).equal(ICMP_TYPE, &[ECHO_REQUEST]).accept(),
         from_peer().load(&[SOURCE_HARDWARE]).map(Set::Zones).store(PacketField::Zone),
     ];
@@ -214,13 +214,13 @@ mod tests {
     }
 
     #[test]
-    fn large_load_shares_are_scaled_down() {
+    fn peer_with_many_backends_gets_a_limited_number_of_entries() {
         let port = IngressPort { peers: vec![(1, 800), (2, 200), (3, 1)], ..IngressPort::default() };
         assert_eq!(shares(&port), [1, 2, 3, 1, 2, 1, 1, 1, 1, 1, 1]);
     }
 
     #[test]
-    fn address_change_removes_the_old_entries_of_a_port() {
+    fn old_entries_are_removed_when_a_port_moves_to_another_address() {
         let (id, mut content) = ((Protocol::Udp, 53), TableContent::default());
         let old = PortRules {
             address: Some(Ipv4Addr::UNSPECIFIED),

@@ -59,7 +59,7 @@ const PORT: DataType = (13, 2);
 /// The type of packet marks. This type is also used for plain numbers, because `nft` can print such
 /// values without further information.
 const NUMBER: DataType = (19, 4);
-/// A number of 16 bits, which `nft` prints like a port.
+/// The type of conntrack zones. A zone is a 16-bit number, so the type of ports is used.
 const ZONE: DataType = PORT;
 pub(super) const VERDICT: DataType = (NFT_DATA_VERDICT, 0);
 

@@ -24,7 +24,8 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// Describes the differences, or returns `None` if there are none. `objects` is a plural noun.
+    /// Describes the differences, or returns `None` if there are none. `objects` says what was
+    /// counted, as a plural noun for the message.
     pub(crate) fn damage(&self, objects: &str) -> Option<String> {
         match (self.wanted - self.found, self.foreign) {
             (0, 0) => None,

@@ -195,7 +195,7 @@ fn archive_with_too_much_metadata_is_refused() {
 }
 
 #[test]
-fn image_size_limit_also_applies_to_refused_layers() {
+fn refused_layers_count_towards_the_size_limit_of_an_image() {
     let limits = small();
     let fixture = Fixture::with(limits.clone());
     let bad = Tar::new().file("a", &vec![1; 900 << 10]).file("../x", b"").finish();

@@ -103,7 +103,7 @@ fn signed(config_type: &str, signature_config: &[u8], layer_type: &str) -> Vec<u
 }
 
 #[test]
-fn skipped_signature_is_reported_after_an_image_load() {
+fn signature_in_an_image_archive_is_reported_as_skipped() {
     let oci = "application/vnd.oci.image.config.v1+json";
     for (config_type, config, layer_type) in [
         ("application/vnd.oci.empty.v1+json", &b"{}"[..], "application/vnd.dev.cosign.simplesigning.v1+json"),
@@ -325,7 +325,7 @@ fn damage_at_the_end_of_a_compressed_archive_is_detected() {
 }
 
 #[test]
-fn result_of_a_load_omits_existing_image_names() {
+fn loading_an_image_returns_only_the_names_from_the_archive() {
     let fixture = Fixture::new();
     let a = layer("a");
     load(&fixture, &old_layout(json!(["old"]), &config(&[&a]), &[&a]).finish()).unwrap();

@@ -123,7 +123,7 @@ fn corrupt_layer_is_not_stored() {
 /// An attacker could push an image whose configuration contains the digest of another image's
 /// layer. Without this check, a container of the attacker could read the files of that layer.
 #[test]
-fn forged_configuration_gives_no_access_to_other_layers() {
+fn forged_image_cannot_use_the_layers_of_another_image() {
     let fixture = Fixture::new();
     let secret = tar(b"secret");
     fixture.pull(&remote(std::slice::from_ref(&secret)), "secret").unwrap();
@@ -147,7 +147,7 @@ fn layers_can_have_sha512_digests() {
 }
 
 #[test]
-fn configuration_of_another_image_is_refused() {
+fn image_configuration_must_match_the_manifest() {
     let fixture = Fixture::new();
     let (one, two) = (remote(&[tar(b"one")]), remote(&[tar(b"one"), tar(b"two")]));
     let mixed = fixture.store.receive(vec![one.manifest.clone()], two.config.clone());

@@ -33,7 +33,7 @@ fn removing_the_last_name_removes_the_image() {
 }
 
 #[test]
-fn removal_of_an_image_does_not_delete_shared_layers() {
+fn shared_layers_are_kept_when_one_image_is_removed() {
     let fixture = Fixture::new();
     image(&fixture, b"same", "one");
     let config = ImageConfig { cmd: vec!["other".to_owned()], ..ImageConfig::default() };
@@ -44,7 +44,7 @@ fn removal_of_an_image_does_not_delete_shared_layers() {
 }
 
 #[test]
-fn removing_several_names_by_id_must_be_forced() {
+fn image_with_several_names_can_be_removed_by_id_only_with_force() {
     let fixture = Fixture::new();
     let id = image(&fixture, b"a", "web").id;
     fixture.store.tag("web", "web:two").unwrap();
@@ -97,7 +97,7 @@ fn forcibly_removed_image_stays_usable_for_a_stopped_container() {
 
 /// A container can be created while its image is being removed.
 #[test]
-fn new_pin_aborts_the_removal_of_an_image() {
+fn image_is_kept_if_a_container_starts_using_it_during_the_removal() {
     let fixture = Fixture::new();
     let web = image(&fixture, b"a", "web");
     let removed = fixture.store.commit(&StagedContent::default(), |catalogue| {
@@ -174,7 +174,7 @@ fn shared_layers_are_reported_separately_in_the_disk_usage() {
 }
 
 #[test]
-fn second_name_of_a_pinned_image_can_be_removed() {
+fn second_name_of_an_image_in_use_can_be_removed() {
     let fixture = Fixture::new();
     image(&fixture, b"a", "web");
     fixture.store.tag("web", "web:two").unwrap();

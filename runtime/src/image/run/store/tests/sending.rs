@@ -141,7 +141,7 @@ fn layer_is_compressed_once_for_all_pushes() {
 /// A pulled image and an imported image share a layer. After the removal of the pulled image, the
 /// store needs the compressed copy of this layer to send the imported image.
 #[test]
-fn compressed_copy_of_a_shared_layer_survives_an_image_removal() {
+fn compressed_layer_is_kept_while_another_image_needs_it() {
     let fixture = Fixture::new();
     fixture.pull(&remote(&[tar(b"one")]), "reg.io/web").unwrap();
     let saved = fixture.save(&["reg.io/web"]).unwrap();
