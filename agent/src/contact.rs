@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Maximum number of unconfirmed heartbeats to remember. The oldest ones are forgotten first,
-/// because the confirmation of a newer heartbeat proves a later contact.
+/// because only the newest confirmed heartbeat matters.
 const UNCONFIRMED_MAX: usize = 16;
 
 /// Records when this node was last in contact with the current leader.

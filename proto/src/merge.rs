@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn merge_says_which_item_is_the_last_of_its_source() {
+    fn merge_marks_the_last_item_of_each_source() {
         let mut merge = Merge::default();
         merge.open(1, false);
         merge.push(1, items(&[1, 2]));

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn command_fails_if_the_requested_version_cannot_run() {
+    fn command_fails_if_the_new_service_version_cannot_run() {
         let failure = Some(pb::SlotProgress::default());
         let plain = |update: pb::UpdateState| pb::ServiceProgress {
             spec_version: 4,

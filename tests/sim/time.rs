@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use skep_proto::model::Moment;
 
-/// A true time or a duration, in microseconds. The simulation starts at 0.
+/// A duration, or a time on the global clock of the simulation, in microseconds. The global clock
+/// starts at 0. The clocks of the machines can differ from it.
 pub(crate) type Micros = u64;
 
 /// One millisecond.

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn lock_file_can_be_decrypted_only_with_its_unlock_key() {
+    fn autolock_file_can_be_decrypted_only_with_its_unlock_key() {
         for file in [file(), LockFile { version: 8, sealed: None }, LockFile::default()] {
             assert_eq!(LockFile::decode(&file.encode()), Ok(file));
         }

@@ -150,8 +150,8 @@ impl<'a> NodeProgressBuilder<'a> {
             let newest = self.state.slot(service.id, Slot::Node(self.node.id)).last();
             match newest {
                 Some(task) if task.status.state == TaskState::Running && task.desired.is_live() => {}
-                // This task has ended and gets no replacement. The orchestrator would have created
-                // a replacement in the same transaction that marked this task as stopped.
+                // This task has ended and gets no replacement. The orchestrator stops a task and
+                // creates its replacement in one transaction, so a replacement would already exist.
                 Some(task) if task.status.state.has_ended_by_itself() => {}
                 Some(task) if task.is_live() => {
                     let why = self.waiting(task);

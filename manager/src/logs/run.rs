@@ -31,9 +31,9 @@ const LINES_MAX: usize = 256;
 const BYTES_MAX: usize = 256 << 10;
 /// Maximum number of replies that wait to be sent to the reader.
 const REPLIES_MAX: usize = 4;
-/// If a node does not start to answer a subscription within this time, the reader gets a warning.
-/// If a node stops in the middle of its answer, the lines of other nodes are also delayed by at
-/// most this time.
+/// Maximum time to wait for a node. If a node has not started to answer by then, the reader gets a
+/// warning. If a node stops in the middle of its answer, the lines of other nodes wait at most this
+/// long.
 const OPEN_TIME_MAX: Duration = Duration::from_secs(5);
 /// How often to check whether the nodes still answer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

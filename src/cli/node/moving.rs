@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_command_warns_about_tasks_without_a_new_node() {
+    fn drain_command_warns_about_tasks_that_no_other_node_can_run() {
         let mut moves = TaskMoves::default();
         let stranded =
             pb::NodeProgress { unschedulable: 1, ..drain(0, vec![task(1, "moved, and waits for a node: none")]) };

@@ -145,7 +145,8 @@ fn service_update_loses_no_client_requests() {
     if !can_run() {
         return;
     }
-    // The clients use all processors, and a stopping task waits only briefly for open connections.
+    // Run this test alone, because its clients use all processors. With more load, a request could
+    // take longer than a stopping task waits for open connections.
     let network = TestNetwork::alone();
     let machine = network.machine();
     machine.init();

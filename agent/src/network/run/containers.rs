@@ -96,7 +96,8 @@ impl ContainerAttachments {
 }
 
 impl NodeNetworks {
-    /// Uses the connection of a session for attachments, until the caller drops the future.
+    /// Sends the requests for network attachments over `channel`, until the caller drops the
+    /// future.
     pub(crate) async fn serve_attachments(&self, channel: Channel) -> Infallible {
         let attachments = &self.0.attachments;
         attachments.session.send_replace(Some(channel));

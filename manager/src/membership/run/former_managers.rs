@@ -23,8 +23,8 @@ const CALL_TIME_MAX: Duration = Duration::from_secs(3);
 /// notification about a former manager is lost, the first call is late by at most this time.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
 
-/// Asks a manager of an earlier epoch for its epoch. The request also tells that manager the
-/// current epoch.
+/// Exchanges epochs with a former manager. The request contains the epoch of this manager, and the
+/// answer contains the epoch of the former manager.
 #[async_trait]
 pub trait Probe: Send + Sync {
     /// Calls the manager at HOST:PORT. Returns the answer, which contains that manager's epoch.

@@ -42,8 +42,8 @@ pub enum BitFlipOutcome {
     Undetected,
 }
 
-/// To simulate damage, this many records at the end of the log are written in the real file format.
-/// The last of them is the interrupted record.
+/// Number of records at the end of the log that are encoded in the real file format, so that a test
+/// can damage their bytes. A crash interrupts the write of the last record.
 const TAIL: usize = 3;
 
 /// Durable data of one member. It survives a crash of the member.

@@ -141,8 +141,8 @@ pub(crate) fn possible_groups(runtime: &Runtime, id: &str) -> Vec<ControlGroup> 
     [groups, others].concat()
 }
 
-/// Returns all parent groups, including the second parent for containers with their own device
-/// rules.
+/// Returns all parent cgroups. This includes the separate parent of containers that have their own
+/// device rules.
 pub(crate) fn all_parents(runtime: &Runtime) -> Vec<ControlGroup> {
     let mut parents = cgroup::parents(&runtime.hierarchies, &runtime.config.cgroup_parent);
     parents.extend(own_rules_parent(&parents).map(|(_, parent)| parent));

@@ -32,7 +32,7 @@ impl Screen {
         Self { target, drawn: Vec::new() }
     }
 
-    /// Returns the text that replaces the previous lines by `lines`, or an empty text if nothing
+    /// Returns the text to print so that the display shows `lines`. The text is empty if nothing
     /// has changed.
     ///
     /// After the text is printed, the cursor is at the start of the line below the display. So an
