@@ -93,6 +93,9 @@ impl EndpointTable {
         if self.of(id).iter().any(|endpoint| endpoint.network().id == spec.network.id) {
             return Err(conflict("the container is already connected to it".to_owned()));
         }
+        if let Some(reason) = self.of(id).iter().find_map(|endpoint| overlap(&spec.network, endpoint.network())) {
+            return Err(conflict(reason));
+        }
         let interface = self.interface(id, spec, later).map_err(conflict)?;
         let network = self.network(&spec.network);
         let ipv4 = take::<4, Ipv4Addr>(&mut network.ipv4, spec.ipv4.map(IpAddr::V4), &spec.network)?;
@@ -203,6 +206,15 @@ fn take<const N: usize, A: From<[u8; N]>>(
     };
     let bytes = address.and_then(|address| super::bridge::octets(address).try_into().ok());
     bytes.map(A::from).ok_or_else(|| NetworkError::Exhausted { network: network() })
+}
+
+/// Explains why a container on network `old` cannot also be on network `new`, if their subnets
+/// overlap. The managers choose the subnets of overlays, and do not know the networks of a node.
+fn overlap(new: &NetworkSpec, old: &NetworkSpec) -> Option<String> {
+    let mut pairs = new.subnets().flat_map(|own| old.subnets().map(move |other| (own.net, other.net)));
+    let (own, other) = pairs.find(|(own, other)| own.contains(other) || other.contains(own))?;
+    let name = &old.name;
+    Some(format!("its subnet {own} overlaps {other} of the container's network {name}; use another subnet"))
 }
 
 #[cfg(test)]
