@@ -3,7 +3,7 @@
 
 use std::convert::Infallible;
 use std::env;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -31,6 +31,9 @@ const PORT: u16 = 80;
 /// Maximum number of connections that are served at the same time. Further connections wait in the
 /// kernel's queue. The wait is short, because a page takes microseconds.
 const CONNECTIONS_MAX: u32 = 256;
+
+/// Maximum number of connections that wait in the kernel. Further clients must repeat their SYN.
+const BACKLOG: u32 = 1024;
 
 /// Time limit for open connections after SIGTERM or SIGINT. An answer takes microseconds, so the
 /// limit matters only for clients that connect but send nothing.
@@ -60,7 +63,7 @@ pub(crate) fn main() -> ExitCode {
 async fn serve() -> std::io::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
+    let listener = listen(PORT).await?;
     let (server, permits) = (Server::default(), Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)));
     println!("serving on port {PORT} as {}", values(0).task);
     loop {
@@ -80,6 +83,15 @@ async fn serve() -> std::io::Result<()> {
     server.stop.cancel();
     let _ = tokio::time::timeout(DRAIN_TIME_MAX, permits.acquire_many(CONNECTIONS_MAX)).await;
     Ok(())
+}
+
+/// Listens on all IPv4 and IPv6 addresses, or only on IPv4 if the kernel has no IPv6.
+async fn listen(port: u16) -> std::io::Result<TcpListener> {
+    let Ok(socket) = TcpSocket::new_v6() else { return TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await };
+    rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
+    socket.listen(BACKLOG)
 }
 
 /// Returns a connection that already waits in the kernel's queue, if there is one.
@@ -231,5 +243,14 @@ mod tests {
         server.stop.cancel();
         assert!(first(&mut client).await.contains("connection: close"));
         serving.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn server_listens_on_both_address_families() {
+        let listener = listen(0).await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.unwrap();
+        let has_ipv6 = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).await.is_ok();
+        assert_eq!(TcpStream::connect((Ipv6Addr::LOCALHOST, port)).await.is_ok(), has_ipv6);
     }
 }
