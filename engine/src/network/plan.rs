@@ -129,9 +129,13 @@ fn apply_option(spec: &mut NetworkSpec, key: &str, value: &str) -> Result<(), St
         ("bridge.name", _) => spec.bridge_name = Some(value.to_owned()),
         ("bridge.enable_icc", _) => spec.isolates_containers = !flag()?,
         ("bridge.enable_ip_masquerade", _) => spec.keeps_source_address = !flag()?,
+        ("bridge.host_binding_ipv4", _) => {
+            let address = value.parse::<Ipv4Addr>().ok().filter(|it| !it.is_multicast() && !it.is_broadcast());
+            let problem = || format!("the option {key} must be an IPv4 address of this machine, but not {value:?}");
+            spec.host_address = Some(address.ok_or_else(problem)?).filter(|address| !address.is_unspecified());
+        }
         // These values are the default behaviour, so there is nothing to set.
-        ("bridge.host_binding_ipv4", "0.0.0.0")
-        | ("bridge.default_bridge", "false")
+        ("bridge.default_bridge", "false")
         | ("bridge.gateway_mode_ipv4" | "bridge.gateway_mode_ipv6", "nat") => {}
         _ => return Err(format!("the option {key}={value} is not supported; leave it out")),
     }
@@ -236,6 +240,8 @@ mod tests {
         let options = [("driver.mtu", "1400"), ("bridge.enable_icc", "false"), ("bridge.name", "br7")];
         let spec = planned(request(&["10.5.0.0/16"], &options)).unwrap();
         assert_eq!((spec.mtu, spec.isolates_containers, spec.bridge().as_str()), (Some(1400), true, "br7"));
+        let host = |value| planned(request(&[], &[("bridge.host_binding_ipv4", value)])).unwrap().host_address;
+        assert_eq!((host("127.0.0.1"), host("0.0.0.0")), (Some(Ipv4Addr::LOCALHOST), None));
     }
 
     #[test]
@@ -248,6 +254,7 @@ mod tests {
             (request(&["10.1.0.0/32"], &[]), "too small"),
             (request(&["fd00::/64"], &[("driver.mtu", "1000")]), "MTU of 1000"),
             (request(&[], &[("bridge.enable_icc", "maybe")]), "true or false"),
+            (request(&[], &[("bridge.host_binding_ipv4", "::1")]), "must be an IPv4 address"),
             (request(&[], &[("bridge.gateway_mode_ipv4", "routed")]), "not supported"),
             (NewNetwork { name: "a/b".into(), ..request(&[], &[]) }, "a name has"),
             (NewNetwork { driver: "macvlan".into(), ..request(&[], &[]) }, "parent=INTERFACE"),

@@ -47,6 +47,9 @@ pub struct NetworkSpec {
     pub keeps_source_address: bool,
     /// Name of the bridge. If this is `None`, the name is derived from the id.
     pub bridge_name: Option<String>,
+    /// The address of the machine for published ports that name no address. `None` means all
+    /// addresses.
+    pub host_address: Option<Ipv4Addr>,
 }
 
 /// The kind of a network.

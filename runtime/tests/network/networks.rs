@@ -194,3 +194,21 @@ fn ipv6_traffic_follows_the_same_rules_as_ipv4() {
     network.remove_all().unwrap();
     assert_eq!((settings(), run("nft list ruleset")), ("0\n".to_owned(), String::new()));
 }
+
+#[test]
+fn ports_without_an_address_get_the_host_address_of_their_network() {
+    if !enter_test_machine() {
+        return;
+    }
+    let (network, local) = (network(), IpAddr::from([127, 0, 0, 1]));
+    let bound = NetworkSpec { host_address: Some([127, 0, 0, 1].into()), ..bridge(2) };
+    let web = Member::start(&network, "web", &[on(&bridge(1)), on(&bound)]);
+    let open = network.publish_at(&web.id, web.endpoints[0].ipv4, &[tcp(8080)]).unwrap();
+    assert_eq!(open[0].address, None);
+    // A child process of another test can hold the released sockets until it calls `exec`.
+    wait_for("the port on one address", || {
+        network.publish_at(&web.id, web.endpoints[1].ipv4, &open).is_ok_and(|ports| ports[0].address == Some(local))
+    });
+    wait_for("an answer on the host address", || call_tcp(local, 8080).as_deref() == Some("web"));
+    assert_eq!(call_tcp(HOST, 8080), None);
+}

@@ -246,11 +246,13 @@ impl Network {
     /// Publishes `ports` on this machine and forwards them to the container's address. Replaces the
     /// earlier ports of container `id`. Several containers can publish the same port on the same
     /// address. New connections are then distributed among these containers. Returns the published
-    /// ports, in which port 0 is replaced by a free port.
+    /// ports, in which port 0 is replaced by a free port. A port without an address gets the
+    /// [`NetworkSpec::host_address`] of the network to which `address` belongs.
     ///
     /// # Errors
     /// If another process uses a port, if the machine does not have the requested address, or if
-    /// the kernel refuses a change. After an error, the container keeps its earlier ports.
+    /// the kernel refuses a change. After an error, the container keeps its earlier ports, unless
+    /// they had to move from all addresses to such a host address.
     pub fn publish_at(
         &self,
         id: &ContainerId,
@@ -259,11 +261,18 @@ impl Network {
     ) -> Result<Vec<PublishedPort>, NetworkError> {
         let mut state = self.state.lock();
         let own = state.ports.address(id).unwrap_or(address);
+        let endpoint = state.endpoints.of(id).iter().find(|endpoint| endpoint.ipv4 == address);
+        let host = endpoint.and_then(|endpoint| endpoint.network().host_address).map(IpAddr::V4);
+        if host.is_some() && own != address && ports.iter().any(|port| port.address.is_none()) {
+            // The earlier reservation of all addresses would prevent the reservation of one address.
+            state.publish(id, None)?;
+        }
+        let ports: Vec<_> = ports.iter().map(|port| PublishedPort { address: port.address.or(host), ..*port }).collect();
         if let Some(taken) = ports.iter().find(|port| state.ports.is_taken(port, own)) {
             let address = taken.address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
             return Err(NetworkError::PortInUse { address, port: taken.published, protocol: taken.protocol });
         }
-        let ports = state.reserved.reserve(ports)?;
+        let ports = state.reserved.reserve(&ports)?;
         state.publish(id, Some(Publication { address, ports: ports.clone() }))?;
         Ok(ports)
     }
