@@ -6,7 +6,7 @@ use skep_proto::model::{ObjectId, Protocol, ServiceId, TaskId};
 use skep_proto::pb;
 use skep_runtime::dns::NameRecord;
 use skep_runtime::network::NetworkSpec;
-use skep_runtime::network::mesh::{Balancer, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
+use skep_runtime::network::mesh::{Balancer, IngressNetwork, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
 
 use super::routes::LocalTask;
 use super::view::NetworkView;
@@ -98,7 +98,11 @@ impl GivenSettings {
 
 fn local_peer(own: &pb::DataPath) -> Option<LocalPeer> {
     let (number, port) = (own.number.try_into().ok()?, own.port.try_into().ok()?);
-    Some(LocalPeer { number, address: own.address.parse().ok()?, port })
+    let mut ingress = IngressNetwork { mtu: Some(own.ingress_mtu).filter(|mtu| *mtu != 0), ..IngressNetwork::RESERVED };
+    if !own.ingress_subnet.is_empty() {
+        (ingress.subnet, ingress.gateway) = (own.ingress_subnet.parse().ok()?, own.ingress_gateway.parse().ok()?);
+    }
+    Some(LocalPeer { number, address: own.address.parse().ok()?, port, ingress })
 }
 
 fn peer(peer: &pb::NetworkPeer) -> Option<Peer> {

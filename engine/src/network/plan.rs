@@ -135,8 +135,7 @@ fn apply_option(spec: &mut NetworkSpec, key: &str, value: &str) -> Result<(), St
             spec.host_address = Some(address.ok_or_else(problem)?).filter(|address| !address.is_unspecified());
         }
         // These values are the default behaviour, so there is nothing to set.
-        ("bridge.default_bridge", "false")
-        | ("bridge.gateway_mode_ipv4" | "bridge.gateway_mode_ipv6", "nat") => {}
+        ("bridge.default_bridge", "false") | ("bridge.gateway_mode_ipv4" | "bridge.gateway_mode_ipv6", "nat") => {}
         _ => return Err(format!("the option {key}={value} is not supported; leave it out")),
     }
     Ok(())

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use skep_proto::model::{NetworkAttachment, ObjectId, ObjectKind, PortConfig, Protocol, PublishMode, ServiceSpec};
 
 use super::{ApiError, lookup};
+use crate::feature;
 use crate::limits::{ALIASES_MAX, DNS_NAME_LEN_MAX, SERVICE_NETWORKS_MAX};
 use crate::store::State;
 
@@ -111,6 +112,9 @@ fn broken_port_rule(state: &State, spec: &ServiceSpec, port: &PortConfig) -> Opt
         }
         () if is_host_mode && port.local_only => "a port in host mode never leads to other nodes; omit the scope",
         () if port.bind_address.is_some_and(|address| address.is_multicast()) => "a node has no multicast address",
+        () if !is_host_mode && state.feature_level() >= feature::WORKLOADS && state.ingress_network().is_none() => {
+            "the swarm has no ingress network; create one with 'skep network create --driver overlay --ingress ingress'"
+        }
         () if is_used_by_swarm(state, port) => "the nodes of the swarm use it themselves; use another port",
         () => return None,
     })
@@ -151,6 +155,15 @@ mod tests {
         let id = world.network("back", &[]).to_string();
         assert_eq!(resolved(&world, &["BACK"], &[]), Ok(vec![id]));
         assert_eq!(resolved(&world, &["host"], &[port(80, 80, PublishMode::Host)]), Ok(vec!["host".to_owned()]));
+    }
+
+    #[test]
+    fn ingress_port_needs_an_ingress_network() {
+        let mut world = World::with_networks(1);
+        world.apply(vec![world.ingress_removal()]);
+        let refused = resolved(&world, &[], &[port(80, 8080, PublishMode::Ingress)]);
+        assert!(refused.unwrap_err().contains("no ingress network"));
+        assert_eq!(resolved(&world, &[], &[port(80, 8080, PublishMode::Host)]), Ok(vec![]));
     }
 
     #[test]

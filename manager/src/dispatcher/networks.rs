@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use prost::Message;
 use skep_proto::model::template::{Piece, Placeholder, pieces};
 use skep_proto::model::{
-    NetworkAddress, NodeId, NodeState, ObjectId, ObjectKind, Service, ServiceId, Slot, Task, TaskId,
+    NetworkAddress, NetworkContent, NodeId, NodeState, ObjectId, ObjectKind, Service, ServiceId, Slot, Task, TaskId,
 };
 use skep_proto::pb;
 use skep_proto::pb::network_change::Change;
@@ -108,7 +108,12 @@ fn add_network(state: &State, id: ObjectId, seen: Option<u64>, changes: &mut Vec
 }
 
 fn data_path(state: &State, node: NodeId) -> Option<pb::DataPath> {
+    let ingress = state.ingress_network().map(|(_, network)| network);
+    let subnet = ingress.and_then(|network| network.subnets.first());
     Some(pb::DataPath {
+        ingress_subnet: subnet.map(|subnet| subnet.cidr.to_string()).unwrap_or_default(),
+        ingress_gateway: subnet.map(|subnet| subnet.gateway.to_string()).unwrap_or_default(),
+        ingress_mtu: ingress.and_then(NetworkContent::mtu).unwrap_or(0),
         number: state.networks().number(node)?.into(),
         address: state.node(node)?.data_path_address()?.to_string(),
         port: state.cluster()?.spec.overlay.data_path_port.into(),

@@ -225,7 +225,11 @@ impl<'a> ApplyContext<'a> {
 
     /// Writes a named object, or removes it if `object` is `None`.
     pub(super) fn write_object(&mut self, key: (ObjectKind, ObjectId), object: Option<Object>) {
+        let ingress = self.state.objects.ingress;
         let before = self.state.objects.set(key, object.map(Arc::new));
+        if ingress != self.state.objects.ingress {
+            self.state.networks.record_ingress_network();
+        }
         self.push_undo(UndoEntry::Object(key, before));
         self.effects.changed.objects.insert(key);
     }

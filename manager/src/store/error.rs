@@ -252,7 +252,26 @@ pub enum NetworkRefusal {
         /// Hostname of the container's node.
         node: String,
     },
-    /// The ingress network cannot be removed.
-    #[error("remove network ingress: it is built in and carries the traffic of published ports")]
-    BuiltIn,
+    /// The ingress network cannot be created or removed while a service has an ingress port.
+    #[error(
+        "change the ingress network: service {0} publishes a port through it; remove the port or the service first"
+    )]
+    IngressInUse(String),
+    /// The cluster already has an ingress network.
+    #[error("create an ingress network: the swarm already has one; first remove it with 'skep network rm {0}'")]
+    IngressExists(String),
+    /// The subnet of a new ingress network has too few addresses for the nodes.
+    #[error("create an ingress network: the nodes need {needed} addresses in {subnet}; use a larger subnet")]
+    IngressTooSmall {
+        /// The requested subnet.
+        subnet: IpNet,
+        /// The highest node number.
+        needed: u16,
+    },
+    /// The ingress network has no address for a new node.
+    #[error(
+        "add the node: all addresses of the ingress network {0} are in use; remove a node, or create this network \
+         again with a larger subnet"
+    )]
+    IngressFull(String),
 }

@@ -195,10 +195,27 @@ impl NetworkIndex {
         count().unwrap_or(0)
     }
 
-    /// Returns an unused node number for a new node, or 0 if all numbers are taken.
-    pub(super) fn free_number(&self) -> u16 {
-        let next = self.peers.last_key_value().map_or(Some(1), |(last, _)| last.checked_add(1));
-        next.or_else(|| (1..u16::MAX).find(|number| !self.peers.contains_key(number))).unwrap_or(0)
+    /// Returns the highest node number, or 0 if no node has a number.
+    pub(super) fn last_number(&self) -> u16 {
+        self.peers.last_key_value().map_or(0, |(last, _)| *last)
+    }
+
+    /// Returns an unused node number up to `max` for a new node, or 0 if all these numbers are
+    /// taken.
+    pub(super) fn free_number(&self, max: u16) -> u16 {
+        let next = self.last_number().checked_add(1).filter(|next| *next <= max);
+        next.or_else(|| (1..=max).find(|number| !self.peers.contains_key(number))).unwrap_or(0)
+    }
+
+    /// Returns one of the services that have ingress ports.
+    pub(super) fn ingress_user(&self) -> Option<ServiceId> {
+        self.ingress.keys().next().copied()
+    }
+
+    /// Records that the ingress network was created or removed. This concerns all nodes.
+    pub(super) fn record_ingress_network(&mut self) {
+        self.position += 1;
+        self.audience.is_everybody = true;
     }
 
     /// Returns the nodes that must be told about the changes since the last call.

@@ -14,6 +14,8 @@ pub(super) struct ObjectTable {
     names: BTreeMap<(ObjectKind, String), ObjectId>,
     /// Size of all objects in bytes.
     bytes: usize,
+    /// Id of the ingress network.
+    pub(super) ingress: Option<ObjectId>,
 }
 
 impl ObjectTable {
@@ -49,10 +51,14 @@ impl ObjectTable {
         if let Some(before) = &before {
             self.names.remove(&name_key(before));
             self.bytes -= before.bytes();
+            self.ingress = self.ingress.filter(|id| *id != before.id);
         }
         if let Some(after) = after {
             self.names.insert(name_key(&after), after.id);
             self.bytes += after.bytes();
+            if after.spec.content.network().is_some_and(|network| network.is_ingress) {
+                self.ingress = Some(after.id);
+            }
             self.objects.insert(key, after);
         }
         before

@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 use super::id::{NodeId, ObjectId};
 use super::subnet::{Subnet, overlap};
 
-/// Name of the built-in network that stands for the ingress ports.
+/// Name of the ingress network that a new swarm has.
 pub const INGRESS_NAME: &str = "ingress";
 /// VXLAN network identifier of the ingress traffic. All other networks have larger identifiers.
 pub const INGRESS_VNI: u32 = 4096;
@@ -33,7 +33,8 @@ pub struct NetworkContent {
     pub is_attachable: bool,
     /// Whether the network gives its containers no route to the outside.
     pub is_internal: bool,
-    /// Whether this is the built-in network for ingress ports. It has no subnets.
+    /// Whether this network carries the traffic of ingress ports. Each node has one address in its
+    /// subnet. Without a subnet, the nodes use a reserved range.
     pub is_ingress: bool,
     /// Whether tasks get an IPv6 address in addition to their IPv4 address.
     pub has_ipv6: bool,
@@ -70,10 +71,11 @@ impl NetworkContent {
     /// # Errors
     /// Returns the first problem of the name, the subnets or the options.
     pub fn check(&self, name: &str) -> Result<(), NetworkProblem> {
-        if self.is_ingress {
-            return Err(NetworkProblem::Ingress);
+        if let Some(flag) = self.unusable_for_ingress().filter(|_| self.is_ingress) {
+            return Err(NetworkProblem::Ingress { flag });
         }
-        if BUILT_IN_NAMES.iter().any(|built_in| built_in.eq_ignore_ascii_case(name)) {
+        let is_own_name = self.is_ingress && name == INGRESS_NAME;
+        if !is_own_name && BUILT_IN_NAMES.iter().any(|built_in| built_in.eq_ignore_ascii_case(name)) {
             return Err(NetworkProblem::BuiltInName);
         }
         let ipv6 = self.subnets.iter().filter(|subnet| subnet.cidr.addr().is_ipv6()).count();
@@ -85,6 +87,20 @@ impl NetworkContent {
         }
         self.subnets.iter().try_for_each(check_subnet)?;
         self.options.iter().try_for_each(|(name, value)| self.check_option(name, value))
+    }
+
+    /// Returns the first setting that an ingress network cannot have.
+    fn unusable_for_ingress(&self) -> Option<&'static str> {
+        Some(match () {
+            () if self.is_attachable => "--attachable",
+            () if self.is_internal => "--internal",
+            () if self.has_ipv6 || self.subnets.iter().any(|subnet| subnet.cidr.addr().is_ipv6()) => "IPv6 addresses",
+            () if self.is_encrypted() => "encryption",
+            () if self.subnets.iter().any(|subnet| subnet.range.is_some()) => "--ip-range",
+            () if self.subnets.iter().any(|subnet| !subnet.reserved.is_empty()) => "--aux-address",
+            () if self.subnets.iter().any(|subnet| subnet.cidr.prefix_len() > 30) => "a prefix length above 30",
+            () => return None,
+        })
     }
 
     fn check_option(&self, name: &str, value: &str) -> Result<(), NetworkProblem> {
@@ -131,9 +147,12 @@ fn check_subnet(subnet: &Subnet) -> Result<(), NetworkProblem> {
 /// The reason why a network is not valid. The text follows "failed to create network NAME: ".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkProblem {
-    /// The user wants to create an ingress network.
-    #[error("the swarm has a built-in ingress network, which needs no settings; omit --ingress")]
-    Ingress,
+    /// An ingress network has a setting that only other networks can have.
+    #[error("an ingress network cannot have {flag}; give only an IPv4 subnet, a gateway and an MTU")]
+    Ingress {
+        /// The setting.
+        flag: &'static str,
+    },
     /// The name belongs to a built-in network.
     #[error("a built-in network has this name; use another name")]
     BuiltInName,
@@ -291,11 +310,15 @@ mod tests {
             (problem(&["10.1.0.0/24"], |net| net.subnets[0].range = "10.1.0.0/16".parse().ok()), "IP range"),
             (option(OPTION_MTU, "100"), "from 576"),
             (option("color", "red"), "not supported"),
+            (problem(&[], |net| (net.is_ingress, net.is_attachable) = (true, true)), "cannot have --attachable"),
+            (problem(&["fd00::/64"], |net| net.is_ingress = true), "cannot have IPv6"),
         ];
         for (message, expected) in cases {
             assert!(message.contains(expected), "{message:?} lacks {expected:?}");
         }
         assert_eq!(problem(&["10.1.0.0/24", "fd00::/64"], |network| network.has_ipv6 = true), "");
         assert_eq!(NetworkContent::default().check("Host"), Err(NetworkProblem::BuiltInName));
+        assert_eq!(NetworkContent::default().check("ingress"), Err(NetworkProblem::BuiltInName));
+        assert_eq!(NetworkContent { is_ingress: true, ..NetworkContent::default() }.check("ingress"), Ok(()));
     }
 }

@@ -278,4 +278,15 @@ mod tests {
         table.keep_network("a", false);
         assert!(table.remove_unused() && table.bridges().is_empty());
     }
+
+    #[test]
+    fn container_cannot_be_on_overlapping_networks() {
+        let mut table = EndpointTable::default();
+        table.lease(&id(0), &on("a", "10.9.0.1/24"), &[]).unwrap();
+        for spec in [on("b", "10.9.0.1/16"), on("c", "10.9.0.129/25")] {
+            let error = table.lease(&id(0), &spec, &[]).unwrap_err().to_string();
+            assert!(error.contains("overlaps 10.9.0.0/24 of the container's network a"), "{error}");
+        }
+        table.lease(&id(1), &on("b", "10.9.0.1/16"), &[]).unwrap();
+    }
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use skep_runtime::Protocol;
-use skep_runtime::network::mesh::IngressPort;
+use skep_runtime::network::mesh::{IngressNetwork, IngressPort};
 
 use crate::examine;
 use crate::machines::{
@@ -151,4 +151,19 @@ fn deleted_parts_of_the_ingress_are_repaired() {
         machine.wait_until_idle();
     }
     assert!(examine(&one).repairs.iter().any(|repair| repair.part == "ingress routes"));
+}
+
+#[test]
+fn ingress_moves_to_another_subnet_and_mtu() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let a = one.start(11);
+    publish(&[&one, &two], &[&a], &IngressPort::default());
+    let (subnet, gateway) = ("10.11.0.0/24".parse().unwrap(), [10, 11, 0, 1].into());
+    for machine in [&one, &two] {
+        let local = machine.local(IngressNetwork { subnet, gateway, mtu: Some(1200) });
+        machine.change(|mesh| mesh.set_local(local));
+    }
+    wait_for("an answer", || ask(ipv4(2), 8080).is_ok_and(|answer| answer == "11 sees 10.92.0.99"));
+    two.namespace.run("ip addr show sk0-in | grep -q 'inet 10.11.0.3/24' && ip link show sk0-in | grep -q 'mtu 1200'");
+    two.namespace.run("! ip route show table main | grep -q 247.90");
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns, unshare};
-use skep_runtime::network::mesh::{DEFAULT_PORT, LocalPeer, Mesh, Overlay, OverlayEndpoint, Peer};
+use skep_runtime::network::mesh::{DEFAULT_PORT, IngressNetwork, LocalPeer, Mesh, Overlay, OverlayEndpoint, Peer};
 use skep_runtime::network::{EndpointSpec, Network, NetworkConfig, NetworkDriver, NetworkSpec, Subnet};
 use skep_runtime::{ContainerId, network::hardware_address};
 use tempfile::TempDir;
@@ -146,9 +146,13 @@ impl Machine {
         });
     }
 
-    pub(crate) fn set_peers(&self, mesh: &Mesh) {
+    pub(crate) fn local(&self, ingress: IngressNetwork) -> LocalPeer {
         let address = self.addresses[usize::from(self.number - 1)];
-        mesh.set_local(LocalPeer { number: self.number.into(), address, port: DEFAULT_PORT });
+        LocalPeer { number: self.number.into(), address, port: DEFAULT_PORT, ingress }
+    }
+
+    pub(crate) fn set_peers(&self, mesh: &Mesh) {
+        mesh.set_local(self.local(IngressNetwork::RESERVED));
         for (number, address) in (1..).zip(&self.addresses) {
             mesh.set_peer(number, Some(Peer { address: *address, public_key: None }));
         }

@@ -3,13 +3,14 @@
 use skep_proto::model::{DesiredState, PublishMode, TaskState};
 
 use super::*;
+use crate::fixture::network::create_ingress;
 use crate::fixture::{World, node_id, port};
 
 /// Returns a short description of each change in the node's next update.
 fn news(sent: &mut SentNetworks, node: u32, world: &World) -> Vec<String> {
     let changes = sent.update(node_id(node), &world.state).into_iter().flat_map(|page| page.changes);
     let text = |change| match change {
-        Change::DataPath(own) => format!("own {}", own.address),
+        Change::DataPath(own) => format!("own {} {}", own.address, own.ingress_subnet).trim_end().to_owned(),
         Change::Peer(peer) => format!("peer {}{}", peer.number, if peer.down { " down" } else { "" }),
         Change::AllPeers(_) => "forget peers".to_owned(),
         Change::Network(object) => format!("network {}", object.spec.unwrap().name),
@@ -88,4 +89,16 @@ fn whole_network_is_sent_again_if_a_session_missed_many_changes() {
     assert_eq!(pages.iter().map(|page| page.more).collect::<Vec<_>>(), [true, false]);
     assert!(matches!(pages[0].changes[0].change, Some(Change::Network(_))));
     assert_eq!(pages.iter().map(|page| page.changes.len()).sum::<usize>(), 3_002);
+}
+
+#[test]
+fn nodes_learn_the_subnet_of_a_new_ingress_network() {
+    let (mut world, mut sent) = (World::with_networks(1), SentNetworks::default());
+    let network = world.network("back", &[]);
+    let web = world.service_on("web", &[network]);
+    world.task_on(web, 1, 1);
+    news(&mut sent, 1, &world);
+    world.apply(vec![world.ingress_removal(), create_ingress("10.11.0.0/24")]);
+    assert!(world.changed.traffic.contains(&node_id(1)));
+    assert_eq!(news(&mut sent, 1, &world), ["own 192.0.2.1 10.11.0.0/24"]);
 }

@@ -8,8 +8,8 @@ use ipnet::IpNet;
 use skep_proto::model::network::{INGRESS_NAME, INGRESS_VNI, overlays};
 use skep_proto::model::subnet::{free_ipv6, overlap};
 use skep_proto::model::{
-    Cluster, EndpointMode, NetworkAddress, NetworkContent, Node, NodeId, Object, ObjectContent, ObjectId, ObjectKind,
-    ObjectSpec, Service, Subnet,
+    Cluster, EndpointMode, FeatureLevel, NetworkAddress, NetworkContent, Node, NodeId, Object, ObjectContent, ObjectId,
+    ObjectKind, ObjectSpec, Service, Subnet,
 };
 
 use super::super::apply::ApplyContext;
@@ -33,6 +33,12 @@ impl State {
     pub fn network(&self, id: ObjectId) -> Option<(&str, &NetworkContent)> {
         let spec = &self.object(ObjectKind::Network, id)?.spec;
         Some((&spec.name, spec.content.network()?))
+    }
+
+    /// Returns the name and the settings of the ingress network.
+    #[must_use]
+    pub fn ingress_network(&self) -> Option<(&str, &NetworkContent)> {
+        self.network(self.objects.ingress?)
     }
 
     /// Returns how many more tasks can get addresses on a network.
@@ -93,10 +99,39 @@ impl ApplyContext<'_> {
                 return Err(NetworkRefusal::Overlap { name: spec.name.clone(), subnet: subnet.cidr, other }.into());
             }
         }
+        if network.is_ingress {
+            network.vni = INGRESS_VNI;
+            return Ok(self.check_new_ingress(network)?);
+        }
         let taken: Vec<IpNet> = taken.into_iter().map(|(range, _)| range).collect();
         add_subnets(network, cluster, &taken).ok_or_else(|| NetworkRefusal::NoSubnet { name: spec.name.clone() })?;
         network.vni = self.free_vni();
         Ok(())
+    }
+
+    fn check_new_ingress(&self, network: &NetworkContent) -> Result<(), NetworkRefusal> {
+        if let Some((name, _)) = self.state.ingress_network() {
+            return Err(NetworkRefusal::IngressExists(name.to_owned()));
+        }
+        let needed = self.state.networks.last_number();
+        match network.subnets.first().filter(|_| needed > node_number_max(network)) {
+            Some(subnet) => Err(NetworkRefusal::IngressTooSmall { subnet: subnet.cidr, needed }),
+            None => self.check_ingress_is_unused(),
+        }
+    }
+
+    /// Refuses a change of the ingress network while it carries traffic. The nodes do not change
+    /// their addresses at the same moment, so connections would break.
+    fn check_ingress_is_unused(&self) -> Result<(), NetworkRefusal> {
+        let user = self.state.networks.ingress_user().and_then(|id| self.state.service(id));
+        user.map_or(Ok(()), |service| Err(NetworkRefusal::IngressInUse(service.spec.name.to_string())))
+    }
+
+    /// Refuses a new node if the ingress network has no address for it.
+    pub(super) fn check_room_for_node(&self, id: NodeId) -> Result<(), NetworkRefusal> {
+        let ingress = self.state.ingress_network().filter(|(_, network)| !network.subnets.is_empty());
+        let full = ingress.filter(|_| self.node_number(id) == 0);
+        full.map_or(Ok(()), |(name, _)| Err(NetworkRefusal::IngressFull(name.to_owned())))
     }
 
     /// Returns the address ranges that a new network must avoid. These are the subnets of all
@@ -124,7 +159,7 @@ impl ApplyContext<'_> {
     pub(super) fn check_network_is_unused(&self, object: &Object) -> Result<(), Refusal> {
         let Some(network) = object.spec.content.network() else { return Ok(()) };
         if network.is_ingress {
-            return Err(NetworkRefusal::BuiltIn.into());
+            return Ok(self.check_ingress_is_unused()?);
         }
         for node in self.state.nodes().filter(|node| node.has_contact()) {
             if let Some(found) = node.status.containers.iter().find(|container| container.network == object.id) {
@@ -200,16 +235,17 @@ impl ApplyContext<'_> {
     /// Returns the node number for a node that is being written. An existing node keeps its number.
     pub(super) fn node_number(&self, id: NodeId) -> u16 {
         let is_numbered = self.state.feature_level() >= feature::WORKLOADS;
-        let new = || if is_numbered { self.state.networks.free_number() } else { 0 };
+        let max = || self.state.ingress_network().map_or(u16::MAX, |(_, network)| node_number_max(network));
+        let new = || if is_numbered { self.state.networks.free_number(max()) } else { 0 };
         self.state.networks.number(id).unwrap_or_else(new)
     }
 
     /// If the cluster has just reached the feature level that supports networks, creates the
-    /// ingress network and gives each node a number.
-    pub(super) fn begin_networks(&mut self) {
+    /// ingress network and gives each node a number. `before` is the previous feature level.
+    pub(super) fn begin_networks(&mut self, before: Option<FeatureLevel>) {
         let Some(cluster) = self.state.cluster().filter(|it| it.feature_level >= feature::WORKLOADS) else { return };
         let id = ObjectId::new(!cluster.id.bits());
-        if self.state.object_by_name(ObjectKind::Network, INGRESS_NAME).is_some() {
+        if before.is_some_and(|level| level >= feature::WORKLOADS) || self.state.ingress_network().is_some() {
             return;
         }
         let network = NetworkContent { is_ingress: true, vni: INGRESS_VNI, ..NetworkContent::default() };
@@ -226,6 +262,12 @@ impl ApplyContext<'_> {
             self.write_node(node.id, Some(after));
         }
     }
+}
+
+/// Returns the highest node number that has an address on an ingress network. A node computes the
+/// addresses of all nodes from their numbers.
+fn node_number_max(ingress: &NetworkContent) -> u16 {
+    ingress.subnets.first().and_then(|subnet| u16::try_from(subnet.capacity()).ok()).unwrap_or(u16::MAX)
 }
 
 /// Adds the subnets that the user has not chosen. Returns `None` if a pool is exhausted.

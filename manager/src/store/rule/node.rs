@@ -29,8 +29,9 @@ impl ApplyContext<'_> {
             (Some(there), was) => check_version("cluster", &cluster.id, there.version, was)?,
         }
         let meta = self.new_meta(before.as_ref());
+        let old_level = self.state.cluster().map(|there| there.feature_level);
         self.write_cluster(Cluster { meta, ..cluster });
-        self.begin_networks();
+        self.begin_networks(old_level);
         Ok(())
     }
 
@@ -41,8 +42,9 @@ impl ApplyContext<'_> {
         }
         let meta = self.new_meta(Some(&cluster.meta));
         let after = Cluster { meta, feature_level: level, ..Cluster::clone(cluster) };
+        let old_level = cluster.feature_level;
         self.write_cluster(after);
-        self.begin_networks();
+        self.begin_networks(Some(old_level));
         Ok(())
     }
 
@@ -66,7 +68,7 @@ impl ApplyContext<'_> {
     pub(in super::super) fn put_node(&mut self, node: Node) -> Result<(), Refusal> {
         let before = self.state.node(node.id).cloned();
         match (&before, node.meta.version) {
-            (None, 0) => {}
+            (None, 0) => self.check_room_for_node(node.id)?,
             (None, _) => return Err(Refusal::NoNode(node.id)),
             (Some(_), 0) => return Err(Refusal::Exists(format!("node {}", node.id))),
             (Some(there), was) => check_version("node", &node.id, there.meta.version, was)?,

@@ -3,14 +3,14 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use skep_proto::model::{
-    AttachedContainer, DesiredState, EndpointMode, NetworkAddress, ObjectContent, ObjectId, ObjectKind, Slot, TaskId,
-    TaskState,
+    AttachedContainer, Cluster, DesiredState, EndpointMode, NetworkAddress, ObjectContent, ObjectId, ObjectKind,
+    PublishMode, Slot, TaskId, TaskState,
 };
 
 use super::super::fixture::transaction;
 use super::super::{Change, ChangedObjects, State, StateBuilder, Store};
-use crate::fixture::network::create_network;
-use crate::fixture::{World, node_id};
+use crate::fixture::network::{create_ingress, create_network};
+use crate::fixture::{World, node_id, nodes, port};
 
 /// Applies changes that must be refused, and returns the message.
 fn refusal(world: &mut World, changes: Vec<Change>) -> String {
@@ -60,9 +60,33 @@ fn network_can_be_removed_immediately_after_its_services() {
     assert!(refusal(&mut world, vec![remove.clone()]).contains("in use by service db"), "its old task still runs");
     world.set_desired(old, DesiredState::Shutdown);
     world.apply(vec![remove]);
+}
 
-    let ingress = removal(&world, world.state.object_by_name(ObjectKind::Network, "ingress").unwrap().id);
-    assert!(refusal(&mut world, vec![ingress]).contains("built in"));
+#[test]
+fn ingress_network_can_be_replaced_while_no_port_is_published() {
+    let mut world = World::with_networks(2);
+    let (web, remove) = (world.service_on("web", &[]), world.ingress_removal());
+    world.update(web, |spec| spec.ports = vec![port(80, 8080, PublishMode::Ingress)]);
+    assert!(refusal(&mut world, vec![remove.clone()]).contains("service web publishes a port"));
+    world.remove(web);
+    assert!(refusal(&mut world, vec![create_ingress("10.11.0.0/24")]).contains("already has one"));
+    world.apply(vec![remove]);
+    world.apply(vec![Change::PutCluster(Box::new(Cluster::clone(world.state.cluster().unwrap())))]);
+    assert_eq!(world.state.ingress_network(), None, "an update of the cluster does not bring it back");
+    assert!(refusal(&mut world, vec![create_ingress("10.11.0.0/30")]).contains("need 2 addresses"));
+    world.apply(vec![create_ingress("10.11.0.0/24")]);
+    assert_eq!(from_snapshot(&world.state).ingress_network().unwrap().0, "mesh");
+}
+
+#[test]
+fn node_numbers_stay_within_the_ingress_subnet() {
+    let mut world = World::with_networks(5);
+    world.apply(vec![world.ingress_removal(), create_ingress("10.11.0.0/29")]);
+    let sixth = nodes(6).pop().unwrap();
+    assert!(refusal(&mut world, vec![sixth.clone()]).contains("all addresses of the ingress network mesh"));
+    let if_version = world.state.node(node_id(2)).unwrap().meta.version;
+    world.apply(vec![Change::RemoveNode { node: node_id(2), if_version }, sixth]);
+    assert_eq!(world.state.networks().number(node_id(6)), Some(2));
 }
 
 #[test]

@@ -62,6 +62,8 @@ mod tables;
 mod wireguard;
 
 pub use error::MeshError;
-pub use model::{Balancer, DEFAULT_PORT, INGRESS_VNI, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
+pub use model::{
+    Balancer, DEFAULT_PORT, INGRESS_VNI, IngressNetwork, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer,
+};
 pub use report::{MeshPart, MeshRepair, MeshReport, PeerPath};
 pub use run::Mesh;

@@ -4,6 +4,8 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 use std::ops::Range;
 
+use ipnet::Ipv4Net;
+
 use crate::container::Protocol;
 use crate::network::NetworkConfig;
 
@@ -16,10 +18,6 @@ pub const INGRESS_VNI: u32 = 4096;
 /// Source ports of our VXLAN packets. Only root can bind these ports, so the receiver can recognize
 /// packets that an ordinary user of a peer has forged.
 pub(super) const SOURCE_PORTS: Range<u16> = 512..1024;
-
-/// The subnet of the ingress devices. The subnet is in the reserved range 240.0.0.0/4, so it does
-/// not overlap the networks of the operator. Linux routes this range like any other range.
-pub(super) const INGRESS_NETWORK: (Ipv4Addr, u8) = (Ipv4Addr::new(247, 90, 0, 0), 15);
 
 /// The IP address and the hardware address of the next hop for all answers to other peers. Both
 /// addresses are placeholders and belong to no peer. When an answer leaves the machine, a rule
@@ -51,6 +49,36 @@ pub struct LocalPeer {
     pub address: IpAddr,
     /// UDP port of VXLAN. All peers must use the same port. Encrypted packets use the next port.
     pub port: u16,
+    /// The network between the ingress devices. All peers must use the same values.
+    pub ingress: IngressNetwork,
+}
+
+/// The network over which peers forward the connections to ingress ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IngressNetwork {
+    /// The addresses of the peers. The subnet must have room for the highest peer number.
+    pub subnet: Ipv4Net,
+    /// An address that no peer gets.
+    pub gateway: Ipv4Addr,
+    /// Upper limit for the MTU in bytes. The MTU is lower if the network between the peers needs
+    /// that.
+    pub mtu: Option<u32>,
+}
+
+impl IngressNetwork {
+    /// The default. The subnet is in the reserved range 240.0.0.0/4, so it does not overlap the
+    /// networks of the operator. Linux routes this range like any other range.
+    pub const RESERVED: Self =
+        Self { subnet: Ipv4Net::new_assert(Ipv4Addr::new(247, 90, 0, 0), 15), gateway: ANSWER_HOP.0, mtu: None };
+
+    /// Returns the address of a peer on the ingress device. Peer N has the Nth address of the
+    /// subnet, not counting the gateway.
+    pub(super) fn address(self, peer: u16) -> Ipv4Addr {
+        let first = self.subnet.network().to_bits();
+        let plain = first.saturating_add(peer.into());
+        let is_after_gateway = first < self.gateway.to_bits() && self.gateway.to_bits() <= plain;
+        Ipv4Addr::from_bits(plain.saturating_add(is_after_gateway.into()))
+    }
 }
 
 impl LocalPeer {
@@ -121,11 +149,6 @@ pub struct IngressPort {
     /// The other peers that have backends. Each pair is (peer number, number of backends). These
     /// peers get connections only if this machine has no backend.
     pub peers: Vec<(u16, u32)>,
-}
-
-/// Returns the address of a peer on the ingress device.
-pub(super) fn ingress_address(peer: u16) -> Ipv4Addr {
-    Ipv4Addr::from(INGRESS_NETWORK.0.to_bits() | u32::from(peer))
 }
 
 /// Returns the hardware address of a peer's ingress device.
@@ -199,5 +222,18 @@ impl MeshNames {
 
     pub(super) fn table(&self, purpose: &str) -> String {
         format!("{}-{purpose}", self.table)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ingress_addresses_skip_the_gateway() {
+        let network =
+            IngressNetwork { subnet: "10.11.0.0/29".parse().unwrap(), gateway: [10, 11, 0, 2].into(), mtu: None };
+        assert_eq!([1, 2, 5].map(|peer| network.address(peer).octets()[3]), [1, 3, 6]);
+        assert_eq!(IngressNetwork::RESERVED.address(u16::MAX), Ipv4Addr::new(247, 90, 255, 255));
     }
 }

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use super::model::{ANSWER_HOP, ANSWER_MARK, INGRESS_NETWORK, address_from, ingress_address, octets};
+use super::model::{ANSWER_HOP, ANSWER_MARK, LocalPeer, address_from, octets};
 use crate::network::netlink::wire::{
     AF_INET, IFA_ADDRESS, IFA_LOCAL, NLM_F_CREATE, NLM_F_EXCL, RT_TABLE_MAIN, RTA_DST, RTA_GATEWAY, RTA_OIF,
     RTM_GETADDR, RTM_GETROUTE, RTM_NEWADDR, RTM_NEWROUTE, RTN_UNICAST, RTPROT_BOOT,
@@ -57,6 +57,12 @@ pub(super) fn parse_address(body: &[u8]) -> Option<(u32, IpAddr)> {
     Some((number(&head[4..])?, address_from(address)?))
 }
 
+/// Like [`parse_address`], but also returns the prefix length.
+pub(super) fn parse_address_with_prefix(body: &[u8]) -> Option<(u32, IpAddr, u8)> {
+    let (device, address) = parse_address(body)?;
+    Some((device, address, *body.get(1)?))
+}
+
 /// Returns the request that looks up the route to the Internet, in the same address family as
 /// `like`. The request uses a destination address that is reserved for documentation (RFC 5737, RFC
 /// 3849).
@@ -87,9 +93,9 @@ fn address_request((kind, flags): (u16, u16), device: u32, address: IpAddr, pref
 
 /// Returns the requests that add the missing address and routes of the ingress device. Each request
 /// comes with a description.
-pub(super) fn ingress_routes(device: u32, name: &str, local: u16) -> [(&'static str, Message); 5] {
-    let (network, prefix_len) = INGRESS_NETWORK;
-    let own = ingress_address(local);
+pub(super) fn ingress_routes(device: u32, name: &str, local: LocalPeer) -> [(&'static str, Message); 5] {
+    let (network, prefix_len) = (local.ingress.subnet.network(), local.ingress.subnet.prefix_len());
+    let own = local.ingress.address(local.number);
     let route = |prefix_len, scope, flags: u32, list: Attributes| {
         let head = [AF_INET, prefix_len, 0, 0, RT_TABLE_MAIN, RTPROT_BOOT, scope, RTN_UNICAST];
         Message::new(RTM_NEWROUTE, IF_MISSING, &[&head[..], &flags.to_ne_bytes()].concat(), &list.u32(RTA_OIF, device))

@@ -267,7 +267,8 @@ impl Network {
             // The earlier reservation of all addresses would prevent the reservation of one address.
             state.publish(id, None)?;
         }
-        let ports: Vec<_> = ports.iter().map(|port| PublishedPort { address: port.address.or(host), ..*port }).collect();
+        let ports: Vec<_> =
+            ports.iter().map(|port| PublishedPort { address: port.address.or(host), ..*port }).collect();
         if let Some(taken) = ports.iter().find(|port| state.ports.is_taken(port, own)) {
             let address = taken.address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
             return Err(NetworkError::PortInUse { address, port: taken.published, protocol: taken.protocol });

@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use super::super::device::{DeviceRole, DeviceSpec};
 use super::super::entry::{EntryKey, Remote};
-use super::super::model::{ANSWER_HOP, INGRESS_VNI, MeshNames, PortId, ingress_address, ingress_hardware};
+use super::super::model::{
+    ANSWER_HOP, INGRESS_VNI, IngressNetwork, LocalPeer, MeshNames, Peer, PortId, ingress_hardware,
+};
 use super::super::tables::content::TableContent;
 use super::super::tables::ingress;
 use super::super::tables::layout::TableFamily;
@@ -41,6 +43,8 @@ pub(super) struct Ingress {
     /// Whether any port was ever published. The tables stay after the last port is removed, because
     /// open connections to that port still need the tables.
     pub(super) is_used: bool,
+    /// The network for which the entries and the table elements of the peers were computed.
+    addresses: IngressNetwork,
     main: (KernelTable, TableContent),
     answers: (KernelTable, TableContent),
     /// The index of the device for which the routes were set up. The index 0 means that the routes
@@ -65,6 +69,7 @@ impl Ingress {
             ports,
             device,
             is_used: false,
+            addresses: IngressNetwork::RESERVED,
             main,
             answers,
             routed: None,
@@ -82,11 +87,22 @@ impl Ingress {
         (self.main.0, self.answers.0) = (old.main.0, old.answers.0);
     }
 
+    /// Moves this machine and all peers to the addresses of another ingress network.
+    pub(super) fn set_addresses(&mut self, addresses: IngressNetwork, peers: &BTreeMap<u16, Peer>) {
+        if self.addresses == addresses {
+            return;
+        }
+        peers.iter().for_each(|(number, peer)| self.set_peer(*number, peer.address, false));
+        (self.addresses, self.routed) = (addresses, None);
+        peers.iter().for_each(|(number, peer)| self.set_peer(*number, peer.address, true));
+    }
+
     /// Adds or removes the device entries and the table elements for a peer.
     pub(super) fn set_peer(&mut self, number: u16, address: IpAddr, is_peer: bool) {
-        ingress::set_peer([&mut self.main.1, &mut self.answers.1], number, address, is_peer);
+        let inner = self.addresses.address(number);
+        ingress::set_peer([&mut self.main.1, &mut self.answers.1], number, address, inner, is_peer);
         let remote = Remote { hardware: ingress_hardware(number), peer: Some(number) };
-        let keys = [EntryKey::Forward(remote.hardware), EntryKey::Neighbour(ingress_address(number).into())];
+        let keys = [EntryKey::Forward(remote.hardware), EntryKey::Neighbour(inner.into())];
         let entries: BTreeMap<_, _> = keys.into_iter().filter(|_| is_peer).map(|key| (key, remote)).collect();
         self.device.entries.set(&number.to_string(), entries);
     }
@@ -118,20 +134,21 @@ impl Ingress {
         access: &mut LinkAccess<'_>,
         pass: &mut Pass<'_>,
     ) {
-        let (name, local, mtu) = (self.device.name().to_owned(), underlay.local.number, underlay.clear_mtu());
-        let udp = self.ports.update(&mut self.main.1, |peer| (route.locate)(peer).is_some(), pass);
+        let (name, local, mtu) = (self.device.name().to_owned(), underlay.local, underlay.ingress_mtu());
+        let locate = |peer: u16| (route.locate)(peer).map(|_| local.ingress.address(peer));
+        let udp = self.ports.update(&mut self.main.1, locate, pass);
         self.is_used |= !self.ports.is_empty();
         let is_needed = self.is_used || route.transport != Ok(None);
         let changes = self.main.1.take_changes();
         let (contents, changes) = (&[&self.main.1], &[&changes]);
-        let layout = is_needed.then(|| ingress::layout(&name, local, mtu));
+        let layout = is_needed.then(|| ingress::layout(&name, local.ingress.address(local.number), mtu));
         self.main.0.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
 
         let transport = route.transport.and_then(|transport| match transport {
             Some(_) if !self.main.0.is_installed() => Err("the table for published ports"),
             transport => Ok(transport),
         });
-        let role = DeviceRole::Routed { hardware: ingress_hardware(local), mtu, group: GROUP };
+        let role = DeviceRole::Routed { hardware: ingress_hardware(local.number), mtu, group: GROUP };
         let spec = transport.map(|found| found.map(|transport| DeviceSpec { name, vni: INGRESS_VNI, transport, role }));
         let before = self.device.index();
         self.device.update(spec.map_err(|missing| MeshError::Dependency { missing }), route.locate, access, pass);
@@ -161,7 +178,7 @@ impl Ingress {
         table.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
     }
 
-    fn update_routes(&mut self, local: u16, access: &mut LinkAccess<'_>, pass: &mut Pass<'_>) {
+    fn update_routes(&mut self, local: LocalPeer, access: &mut LinkAccess<'_>, pass: &mut Pass<'_>) {
         let (index, name) = (self.device.index().unwrap_or(0), self.device.name().to_owned());
         let is_known = self.routed == Some(index);
         let is_suspect = pass.depth >= Depth::Devices || access.notices.has_routing || access.notices.has_link(&name);
@@ -201,7 +218,8 @@ impl Ingress {
 
 /// Adds the address, the routes, the routing rules and the settings of the device. Returns the
 /// number of these objects, and a description of each object that was missing.
-fn add_routes(socket: &mut Socket, index: u32, name: &str, local: u16) -> io::Result<(usize, Vec<&'static str>)> {
+fn add_routes(socket: &mut Socket, index: u32, name: &str, local: LocalPeer) -> io::Result<(usize, Vec<&'static str>)> {
+    remove_old_addresses(socket, index, local)?;
     let requests = routing::ingress_routes(index, name, local);
     let mut missing = Vec::new();
     for (description, request) in &requests {
@@ -218,6 +236,18 @@ fn add_routes(socket: &mut Socket, index: u32, name: &str, local: u16) -> io::Re
         }
     }
     Ok((requests.len() + SETTINGS.len(), missing))
+}
+
+/// Removes the addresses of an earlier ingress network from the device. Their routes disappear
+/// with them.
+fn remove_old_addresses(socket: &mut Socket, index: u32, local: LocalPeer) -> io::Result<()> {
+    let own = (IpAddr::V4(local.ingress.address(local.number)), local.ingress.subnet.prefix_len());
+    for (device, address, prefix_len) in socket.list(&routing::list_addresses(), routing::parse_address_with_prefix)? {
+        if device == index && address.is_ipv4() && (address, prefix_len) != own {
+            socket.request(&routing::delete_address(index, address, prefix_len))?;
+        }
+    }
+    Ok(())
 }
 
 /// Removes the routing rules. The return value has the same meaning as in [`add_routes`].

@@ -90,14 +90,14 @@ impl IngressPorts {
     pub(super) fn update(
         &mut self,
         content: &mut TableContent,
-        is_known: impl Fn(u16) -> bool,
+        locate: impl Fn(u16) -> Option<Ipv4Addr>,
         pass: &mut Pass<'_>,
     ) -> BTreeSet<u16> {
         let mut udp = BTreeSet::new();
         for id in std::mem::take(&mut self.changed) {
             let mut state = self.by_id.remove(&id).unwrap_or_default();
             let rules = state.wanted.clone().map(|port| {
-                let targets = ingress::targets(id.1, &port, &is_known);
+                let targets = ingress::targets(id.1, &port, &locate);
                 let reserved = state.reserve(id, port.address, &targets, &mut self.relay);
                 if reserved.is_err() {
                     self.changed.insert(id);

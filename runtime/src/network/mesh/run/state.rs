@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::super::device::Transport;
 use super::super::model::{
-    DEFAULT_PORT, INGRESS_VNI, LocalPeer, MeshNames, Overlay, Peer, TunnelPeer, ingress_address, tunnel_address,
+    DEFAULT_PORT, INGRESS_VNI, IngressNetwork, LocalPeer, MeshNames, Overlay, Peer, TunnelPeer, tunnel_address,
 };
 use super::super::tables::content::TableContent;
 use super::super::tables::guard;
@@ -27,7 +27,12 @@ use crate::network::sys::Family;
 
 /// Placeholder for this machine until the caller sets the real values. While the placeholder is
 /// used, no peer can be reached.
-const ALONE: LocalPeer = LocalPeer { number: 0, address: IpAddr::V4(Ipv4Addr::LOCALHOST), port: DEFAULT_PORT };
+const ALONE: LocalPeer = LocalPeer {
+    number: 0,
+    address: IpAddr::V4(Ipv4Addr::LOCALHOST),
+    port: DEFAULT_PORT,
+    ingress: IngressNetwork::RESERVED,
+};
 
 /// A failed part is tried again after this many periodic checks.
 const RETRY_CHECKS: u64 = 4;
@@ -87,6 +92,7 @@ impl MeshState {
 
     pub(super) fn set_local(&mut self, local: LocalPeer) {
         if std::mem::replace(&mut self.local, local) != local {
+            self.ingress.set_addresses(local.ingress, &self.peers);
             self.underlay = None;
             self.changed_peers.extend(self.peers.keys());
         }
@@ -286,10 +292,10 @@ impl MeshState {
         let (local, underlay, mut paths) = (self.local, self.underlay(), Vec::new());
         let peers = self.peers.range(local.number..).chain(self.peers.range(..local.number));
         for (&peer, &Peer { address, .. }) in peers.filter(|(_, peer)| peer.address != local.address) {
-            let wanted_size = underlay.clear_mtu();
+            let wanted_size = underlay.ingress_mtu();
             let path = PeerPath { peer, address, port: local.port, is_encrypted: false, wanted_size, passed_size: 0 };
             if has_ports || any.contains(&peer) {
-                paths.push((path.clone(), SocketAddr::from((ingress_address(peer), 0))));
+                paths.push((path.clone(), SocketAddr::from((local.ingress.address(peer), 0))));
             }
             if let Some(tunnel) = self.tunnel.index().filter(|_| encrypted.contains(&peer)) {
                 let (port, wanted_size) = (local.tunnel_port(), underlay.tunnel_mtu());

@@ -74,6 +74,11 @@ impl Underlay {
         self.tunnel_mtu().saturating_sub(vxlan_overhead(IpAddr::V6(Ipv6Addr::UNSPECIFIED)))
     }
 
+    /// Returns the MTU of the ingress device.
+    pub(super) fn ingress_mtu(&self) -> u32 {
+        self.clear_mtu().min(self.local.ingress.mtu.unwrap_or(u32::MAX))
+    }
+
     /// Returns the MTU for unencrypted devices.
     pub(super) const fn clear_mtu(&self) -> u32 {
         self.mtu.saturating_sub(vxlan_overhead(self.local.address))

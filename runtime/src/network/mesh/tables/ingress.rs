@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 
-use super::super::model::{ANSWER_MARK, IngressPort, PortId, ingress_address, ingress_hardware};
+use super::super::model::{ANSWER_MARK, IngressPort, PortId, ingress_hardware};
 use super::content::{Bytes, TableContent};
 use super::layout::{
     ChainHook, DSTNAT, FILTER, FORWARD, INPUT, IpVersion, MANGLE, MeshChain, OUTPUT, POSTROUTING, PREROUTING, RAW,
@@ -47,8 +47,8 @@ const HEADERS: u32 = 40;
 /// peers are scaled down.
 const SHARES_MAX: u32 = 8;
 
-/// Returns the layout of the main table. `local` is the number of this machine.
-pub(crate) fn layout(device: &str, local: u16, mtu: u32) -> TableLayout {
+/// Returns the layout of the main table. `own` is the ingress address of this machine.
+pub(crate) fn layout(device: &str, own: Ipv4Addr, mtu: u32) -> TableLayout {
     let from_peer = || rule().interface(INPUT_NAME, device);
     let to_peer = || rule().interface(OUTPUT_NAME, device);
     let mark = |rule: MeshRule| rule.load(&[PacketField::Zone]).map(Set::Marks).store(MARK);
@@ -65,7 +65,7 @@ pub(crate) fn layout(device: &str, local: u16, mtu: u32) -> TableLayout {
         rule().for_this_machine().load(&PORT).dispatch(Set::AnyAddress),
     ];
     let mut arriving = vec![
-        from_peer().sent_to(Compare::Equal, ingress_address(local).into()).load(&PORT).dispatch(Set::Served),
+        from_peer().sent_to(Compare::Equal, own.into()).load(&PORT).dispatch(Set::Served),
         from_peer().accept(),
         // Other machines must not reach a port that is published on 127.0.0.1.
         rule().loopback(DESTINATION).accept(),
@@ -121,29 +121,41 @@ pub(crate) fn answers_layout(device: &str) -> TableLayout {
     TableLayout { sets: [Set::Hardware].into(), chains: [("answers", chain)].into() }
 }
 
-/// Adds or removes the set elements for a peer in both tables.
-pub(crate) fn set_peer([main, answers]: [&mut TableContent; 2], number: u16, address: IpAddr, is_peer: bool) {
+/// Adds or removes the set elements for a peer in both tables. `inner` is the peer's ingress
+/// address.
+pub(crate) fn set_peer(
+    [main, answers]: [&mut TableContent; 2],
+    number: u16,
+    address: IpAddr,
+    inner: Ipv4Addr,
+    is_peer: bool,
+) {
     let hardware = ingress_hardware(number).to_vec();
     let (zone, mark) = (number.to_ne_bytes().to_vec(), (ANSWER_MARK.0 | u32::from(number)).to_ne_bytes().to_vec());
     main.put(Set::Zones, hardware.clone(), is_peer.then(|| zone.clone()));
     main.put(Set::Marks, zone, is_peer.then(|| mark.clone()));
     answers.put(Set::Hardware, mark, is_peer.then_some(hardware));
     if let IpAddr::V4(address) = address {
-        main.include(Set::Returning, [address.octets(), ingress_address(number).octets()].concat(), is_peer);
+        main.include(Set::Returning, [address.octets(), inner.octets()].concat(), is_peer);
     }
 }
 
 /// Returns the destinations for new connections to a port. A destination appears several times if
-/// it should get a larger share. Peers for which `is_known` returns false get no connections.
-pub(crate) fn targets(published: u16, port: &IngressPort, is_known: impl Fn(u16) -> bool) -> Vec<SocketAddrV4> {
+/// it should get a larger share. `locate` returns the ingress address of a peer. Peers without an
+/// address get no connections.
+pub(crate) fn targets(
+    published: u16,
+    port: &IngressPort,
+    locate: impl Fn(u16) -> Option<Ipv4Addr>,
+) -> Vec<SocketAddrV4> {
     if port.is_local_only || !port.backends.is_empty() {
         return port.backends.clone();
     }
-    let usable = port.peers.iter().filter(|(peer, count)| *count > 0 && is_known(*peer));
-    let counts: BTreeMap<u16, u32> = usable.copied().collect();
+    let usable = port.peers.iter().filter(|(_, count)| *count > 0);
+    let counts: BTreeMap<Ipv4Addr, u32> = usable.filter_map(|(peer, count)| Some((locate(*peer)?, *count))).collect();
     let unit = counts.values().max().map_or(1, |most| most.div_ceil(SHARES_MAX));
     let rounds = (0..SHARES_MAX).flat_map(|round| counts.iter().filter(move |(_, count)| count.div_ceil(unit) > round));
-    rounds.map(|(peer, _)| SocketAddrV4::new(ingress_address(*peer), published)).collect()
+    rounds.map(|(address, _)| SocketAddrV4::new(*address, published)).collect()
 }
 
 /// Describes the rules that are needed for one port.
@@ -202,7 +214,8 @@ mod tests {
     use super::*;
 
     fn shares(port: &IngressPort) -> Vec<u8> {
-        targets(80, port, |peer| peer != 9).iter().map(|target| target.ip().octets()[3]).collect()
+        let locate = |peer: u16| (peer != 9).then(|| Ipv4Addr::from_bits(peer.into()));
+        targets(80, port, locate).iter().map(|target| target.ip().octets()[3]).collect()
     }
 
     #[test]
