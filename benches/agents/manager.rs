@@ -155,7 +155,7 @@ impl Bench {
         let spec = ServiceSpec {
             name: ServiceName::new(format!("s{number}"))?,
             labels: std::collections::BTreeMap::new(),
-            task,
+            task: task.into(),
             mode: Mode::Replicated { replicas: u32::try_from(replicas)? },
             job: skep_proto::model::JobSettings::default(),
             ports: Vec::new(),

@@ -90,7 +90,7 @@ fn service(id: ServiceId) -> Change {
     let spec = ServiceSpec {
         name: ServiceName::new(format!("s{id}")).unwrap(),
         labels: BTreeMap::new(),
-        task: TaskSpec::default(),
+        task: TaskSpec::default().into(),
         mode: Mode::Replicated { replicas: PER_SERVICE },
         job: skep_proto::model::JobSettings::default(),
         ports: vec![],

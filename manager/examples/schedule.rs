@@ -194,7 +194,7 @@ fn service(id: ServiceId, scenario: &Scenario, number: u32) -> Change {
     let spec = ServiceSpec {
         name: ServiceName::new(format!("s{number}")).expect("it is a well-formed name"),
         labels: BTreeMap::new(),
-        task,
+        task: task.into(),
         mode: Mode::Replicated { replicas: TASKS / scenario.services },
         job: skep_proto::model::JobSettings::default(),
         ports: Vec::new(),

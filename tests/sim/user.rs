@@ -374,7 +374,7 @@ fn random_spec(rng: &mut SimRng, number: u64) -> ServiceSpec {
     ServiceSpec {
         name,
         labels,
-        task,
+        task: task.into(),
         mode,
         job: skep_proto::model::JobSettings::default(),
         ports,

@@ -146,7 +146,7 @@ mod tests {
         let attachment = |word: &&str| NetworkAttachment { network: (*word).to_owned(), ..Default::default() };
         spec.task.networks = networks.iter().map(attachment).collect();
         resolve(&world.state, &mut spec).map_err(|error| error.to_string())?;
-        Ok(spec.task.networks.into_iter().map(|attachment| attachment.network).collect())
+        Ok(spec.task.networks.iter().map(|attachment| attachment.network.clone()).collect())
     }
 
     #[test]

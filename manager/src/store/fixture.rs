@@ -51,7 +51,7 @@ pub(crate) fn spec(name: &str, mode: Mode) -> ServiceSpec {
     ServiceSpec {
         name,
         labels: BTreeMap::new(),
-        task,
+        task: task.into(),
         mode,
         job: skep_proto::model::JobSettings::default(),
         ports: vec![],

@@ -179,7 +179,7 @@ mod tests {
         let spec = ServiceSpec {
             name: ServiceName::new("web").unwrap(),
             labels: BTreeMap::from([("a".into(), "b".into())]),
-            task: task.clone(),
+            task: task.clone().into(),
             mode: Mode::Replicated { replicas: 3 },
             job: crate::model::JobSettings::default(),
             ports: vec![port],
@@ -199,7 +199,7 @@ mod tests {
             spec,
             spec_version: 2,
             ports: vec![port],
-            revisions: BTreeMap::from([(2, Arc::new(Revision { task, ports: vec![port] }))]),
+            revisions: BTreeMap::from([(2, Arc::new(Revision { task: task.into(), ports: vec![port] }))]),
             virtual_addresses: Vec::new(),
             removing: false,
             job_status: None,

@@ -10,7 +10,7 @@ use crate::model::disconnect::{STOP_AFTER_MAX, STOP_AFTER_MIN};
 use crate::model::rollout::RESTART_MAX_DELAY_DEFAULT;
 use crate::model::{
     JobSettings, MinAvailable, Mode, OnDisconnect, PortConfig, Protocol, PublishMode, Resources, RestartCondition,
-    RestartPolicy, ServiceName, ServiceSpec, TaskSpec, UpdateConfig,
+    RestartPolicy, ServiceName, ServiceSpec, SharedTaskSpec, TaskSpec, UpdateConfig,
 };
 use crate::pb;
 
@@ -131,6 +131,20 @@ impl TryFrom<pb::TaskSpec> for TaskSpec {
             force_update: spec.force_update,
             on_disconnect: on_disconnect(spec.stop_after_ms)?,
         })
+    }
+}
+
+impl TryFrom<pb::TaskSpec> for SharedTaskSpec {
+    type Error = ConvertError;
+
+    fn try_from(spec: pb::TaskSpec) -> Result<Self, ConvertError> {
+        TaskSpec::try_from(spec).map(Self::from)
+    }
+}
+
+impl From<&SharedTaskSpec> for pb::TaskSpec {
+    fn from(spec: &SharedTaskSpec) -> Self {
+        Self::from(&**spec)
     }
 }
 

@@ -84,7 +84,7 @@ pub use schedule::{Cron, MissedRuns, Schedule, ScheduleError, Zone};
 pub use service::{Freshness, Revision, Service, TaskFailure, UpdateState, UpdateStatus};
 pub use spec::{
     ContainerSpec, MinAvailable, Mode, PortConfig, Protocol, PublishMode, Resources, RestartCondition, RestartPolicy,
-    ServiceSpec, TaskSpec, UpdateConfig,
+    ServiceSpec, SharedTaskSpec, TaskSpec, UpdateConfig,
 };
 pub use subnet::{OverlaySettings, Subnet};
 pub use task::{DesiredState, Slot, Task, TaskState, TaskStatus};

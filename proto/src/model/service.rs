@@ -13,7 +13,7 @@ use super::network::NetworkAddress;
 use super::node::Node;
 use super::placement::PlacementStatus;
 use super::rollout::{Rollback, SpecHistory};
-use super::spec::{PortConfig, PublishMode, ServiceSpec, TaskSpec};
+use super::spec::{PortConfig, PublishMode, ServiceSpec, SharedTaskSpec};
 use super::task::{Slot, Task};
 
 /// A service with its revisions and the progress of its update.
@@ -58,7 +58,7 @@ pub struct Service {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Revision {
     /// The task spec.
-    pub task: TaskSpec,
+    pub task: SharedTaskSpec,
     /// The published ports.
     pub ports: Vec<PortConfig>,
 }
@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn service_detects_revisions_that_differ_only_in_placement() {
         let revision = |change: &dyn Fn(&mut Revision)| {
-            let mut revision = Revision { task: TaskSpec::default(), ports: Vec::new() };
+            let mut revision = Revision { task: SharedTaskSpec::default(), ports: Vec::new() };
             change(&mut revision);
             Arc::new(revision)
         };

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::autoscale::Autoscale;
@@ -22,7 +24,7 @@ pub struct ServiceSpec {
     /// Labels of the service, not of its containers.
     pub labels: BTreeMap<String, String>,
     /// Specification of the service's tasks.
-    pub task: TaskSpec,
+    pub task: SharedTaskSpec,
     /// The mode, which decides the number of tasks. An update can change the numbers in the mode,
     /// but not the kind of mode.
     pub mode: Mode,
@@ -134,6 +136,44 @@ impl TaskSpec {
     #[must_use]
     pub fn fence(&self) -> Option<Duration> {
         self.on_disconnect.fence(self.container.stop_grace)
+    }
+}
+
+/// A [`TaskSpec`] that is cheap to move and to clone. A task spec has more than a kilobyte, and the
+/// specs and revisions of a service often have the same one. Clones share their memory until one
+/// of them is changed.
+#[derive(Clone, Default)]
+pub struct SharedTaskSpec(Arc<TaskSpec>);
+
+impl From<TaskSpec> for SharedTaskSpec {
+    fn from(spec: TaskSpec) -> Self {
+        Self(Arc::new(spec))
+    }
+}
+
+impl Deref for SharedTaskSpec {
+    type Target = TaskSpec;
+
+    fn deref(&self) -> &TaskSpec {
+        &self.0
+    }
+}
+
+impl DerefMut for SharedTaskSpec {
+    fn deref_mut(&mut self) -> &mut TaskSpec {
+        Arc::make_mut(&mut self.0)
+    }
+}
+
+impl PartialEq for SharedTaskSpec {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
+    }
+}
+
+impl fmt::Debug for SharedTaskSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.0, f)
     }
 }
 
@@ -288,6 +328,17 @@ impl Default for UpdateConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn change_of_a_shared_task_spec_does_not_reach_its_clones() {
+        let first = SharedTaskSpec::default();
+        let mut second = first.clone();
+        assert!(std::ptr::eq(&*first, &*second));
+        second.force_update = 1;
+        assert_eq!((first.force_update, first == second), (0, false));
+        second.force_update = 0;
+        assert_eq!(first, second);
+    }
 
     #[test]
     fn minimum_percentage_of_running_tasks_is_rounded_up() {

@@ -128,7 +128,7 @@ mod tests {
         let mut spec = ServiceSpec {
             name: ServiceName::new("web").unwrap(),
             labels: BTreeMap::new(),
-            task: TaskSpec::default(),
+            task: TaskSpec::default().into(),
             mode: Mode::Replicated { replicas: 1 },
             job: skep_proto::model::JobSettings::default(),
             ports: Vec::new(),

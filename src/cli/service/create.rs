@@ -120,7 +120,7 @@ impl ServiceCreateFlags {
         let mut spec = ServiceSpec {
             name: ServiceName::new(name).map_err(|error| usage(format!("failed to {error}")))?,
             labels: labels(&self.label)?,
-            task: TaskSpec::default(),
+            task: TaskSpec::default().into(),
             mode: match self.mode {
                 ModeArg::Replicated => Mode::Replicated { replicas: 1 },
                 ModeArg::Global => Mode::Global,

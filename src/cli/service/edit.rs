@@ -181,7 +181,7 @@ mod tests {
         ServiceSpec {
             name: ServiceName::new("web").unwrap(),
             labels: [("a".to_owned(), "1".to_owned())].into(),
-            task,
+            task: task.into(),
             mode: Mode::Replicated { replicas: 2 },
             job: skep_proto::model::JobSettings::default(),
             ports: ports("8080:80").unwrap(),

@@ -145,7 +145,8 @@ impl ServiceSettings {
             spec.task.placement.max_replicas_per_node = (most != 0).then_some(most);
         }
         self.container.apply(&mut spec.task.container)?;
-        self.resources.apply(&mut spec.task.limits, &mut spec.task.reservations);
+        let task = &mut *spec.task;
+        self.resources.apply(&mut task.limits, &mut task.reservations);
         self.job.apply(spec)?;
         self.placement.apply(&mut spec.task.placement);
         self.restart.apply(&mut spec.task.restart);

@@ -11,7 +11,8 @@ fn spec() -> ServiceSpec {
         task: TaskSpec {
             container: ContainerSpec { image: "nginx:1.27".into(), ..ContainerSpec::default() },
             ..TaskSpec::default()
-        },
+        }
+        .into(),
         mode: Mode::Replicated { replicas: 3 },
         job: skep_proto::model::JobSettings::default(),
         ports: Vec::new(),

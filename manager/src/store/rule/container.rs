@@ -42,7 +42,7 @@ impl ApplyContext<'_> {
         for option in denied.iter().filter(|option| option.is_used_by(&spec.task)) {
             let is_same =
                 |task: &TaskSpec| option.is_used_by(task) && without_versions(task) == without_versions(&spec.task);
-            if !known().any(is_same) {
+            if !known().any(|task| is_same(task)) {
                 return Err(Refusal::Denied { name: spec.name.to_string(), option });
             }
         }

@@ -72,6 +72,10 @@ impl ApplyContext<'_> {
         let before = self.service(id, was)?;
         check_immutable_fields(&before.spec, &spec)?;
         self.admit_container(&mut spec, Some(&before))?;
+        // A service that was only scaled keeps one task spec in memory, not two.
+        if spec.task == before.spec.task {
+            spec.task = before.spec.task.clone();
+        }
         // A change of the affinities may unblock waiting tasks of other services, so wake the
         // scheduler.
         self.freed |= before.spec.task.placement.affinities != spec.task.placement.affinities;
@@ -93,8 +97,7 @@ impl ApplyContext<'_> {
             update_status,
             ..Service::clone(&before)
         };
-        // If the revision has not changed, share it. So a service that was only scaled has one task
-        // spec in memory, not two.
+        // If the revision has not changed, share it, so that a comparison needs only the pointers.
         let same = before.current();
         let revision = if **same == revision { Arc::clone(same) } else { Arc::new(revision) };
         after.revisions.insert(spec_version, revision);
