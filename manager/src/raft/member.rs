@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChange, Entry, EntryType, Message, SnapshotMetadata};
+use skep_proto::pb;
 use tokio::sync::oneshot;
 
 use super::error::RaftError;
 use super::log::Log;
 use super::machine::{MachineOutput, RaftMachine};
-use super::pending::{EntryBatch, PendingEntries, PendingReads, WaitingProposer, answer, answer_each, fail};
+use super::pending::{EntryBatch, PendingEntries, PendingReads, WaitingProposer, answer, answer_each, fail, take_messages};
 use super::record::LogRecord;
 use crate::feature::check_level;
 use crate::group::{ChangeError, Group, Leadership, MemberChange};
@@ -153,7 +154,7 @@ impl LocalMember {
             self.append_batch();
         }
         match self.pending.last_mut().filter(|_| awaits_writes) {
-            Some(waiting) => waiting.push(WaitingProposer { transactions: 0, reply }),
+            Some(waiting) => waiting.push(WaitingProposer { transactions: 0, messages: Vec::new(), reply }),
             None => self.reads.add(reply),
         }
     }
@@ -250,9 +251,9 @@ impl LocalMember {
     }
 
     fn apply(&mut self, entry: &Entry) -> Result<(), RaftError> {
-        let waiting = self.pending.take(entry.index, entry.term);
+        let mut waiting = self.pending.take(entry.index, entry.term);
         let outcomes = match entry.get_entry_type() {
-            EntryType::EntryNormal => self.apply_data(entry)?,
+            EntryType::EntryNormal => self.apply_data(entry, take_messages(&mut waiting))?,
             EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => self.apply_group_change(entry),
         };
         self.applied = (entry.index, entry.term);
@@ -262,9 +263,16 @@ impl LocalMember {
 
     /// Applies an entry that contains transactions. Every manager skips an entry that cannot be
     /// decoded. If the entry contains a kind of change that only a newer version of Skep knows,
-    /// this method returns an error and applies nothing.
-    fn apply_data(&mut self, entry: &Entry) -> Result<Vec<TransactionResult>, RaftError> {
-        let decoded = if entry.data.is_empty() { Ok(Vec::new()) } else { codec::decode(&entry.data) };
+    /// this method returns an error and applies nothing. If this member proposed the entry, `kept`
+    /// has the messages of the entry.
+    fn apply_data(&mut self, entry: &Entry, kept: Option<Vec<pb::Transaction>>) -> Result<Vec<TransactionResult>, RaftError> {
+        let decoded = match kept {
+            Some(messages) => {
+                debug_assert!(codec::has_messages(&entry.data, &messages), "followers would apply other changes");
+                Ok(codec::read_messages(messages))
+            }
+            None => codec::decode(&entry.data),
+        };
         let transactions = decoded.unwrap_or_else(|error| {
             self.unreadable = Some((entry.index, error.to_string()));
             vec![Err(Refusal::Unknown(error.to_string()))]

@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use skep_proto::pb;
 use tokio::sync::oneshot;
 
 use crate::store::{Proposal, ProposeError, Refusal, TransactionResult, codec};
@@ -34,13 +35,13 @@ impl EntryBatch {
     /// added. The error then contains the proposal and its size.
     pub(super) fn add(&mut self, proposal: Proposal, max: usize) -> Result<usize, (Proposal, usize)> {
         let before = self.data.len();
-        codec::append_encoded(&mut self.data, &proposal.transactions);
+        let messages = codec::append_encoded(&mut self.data, &proposal.transactions);
         let bytes = self.data.len() - before;
         if bytes > max {
             self.data.truncate(before);
             return Err((proposal, bytes));
         }
-        self.waiting.push(WaitingProposer { transactions: proposal.transactions.len(), reply: proposal.reply });
+        self.waiting.push(WaitingProposer { transactions: messages.len(), messages, reply: proposal.reply });
         Ok(bytes)
     }
 
@@ -64,6 +65,8 @@ pub(super) type Reply = oneshot::Sender<Result<Vec<TransactionResult>, ProposeEr
 #[derive(Debug)]
 pub(super) struct WaitingProposer {
     pub(super) transactions: usize,
+    /// The transactions as they were encoded. Empty after [`take_messages`].
+    pub(super) messages: Vec<pb::Transaction>,
     pub(super) reply: Reply,
 }
 
@@ -116,12 +119,20 @@ impl PendingEntries {
     }
 }
 
+/// Returns the messages from which an entry was encoded, or `None` if this member did not propose
+/// the entry.
+pub(super) fn take_messages(waiting: &mut [WaitingProposer]) -> Option<Vec<pb::Transaction>> {
+    let mut messages = Vec::with_capacity(waiting.iter().map(|proposer| proposer.transactions).sum());
+    waiting.iter_mut().for_each(|proposer| messages.append(&mut proposer.messages));
+    (!messages.is_empty()).then_some(messages)
+}
+
 /// Sends each proposer the results of its own transactions. If the entry could not be read, every
 /// transaction gets the same error.
 pub(super) fn answer_each(waiting: Vec<WaitingProposer>, outcomes: Vec<TransactionResult>) {
     let mut outcomes = outcomes.into_iter();
     let unread = || Err(Refusal::Unknown("the entry cannot be read".to_owned()));
-    for WaitingProposer { transactions, reply } in waiting {
+    for WaitingProposer { transactions, reply, .. } in waiting {
         answer(reply, Ok((0..transactions).map(|_| outcomes.next().unwrap_or_else(unread)).collect()));
     }
 }
@@ -196,10 +207,13 @@ impl PendingReads {
 
 #[cfg(test)]
 mod tests {
+    use skep_proto::model::{FeatureLevel, Moment};
+
     use super::*;
+    use crate::store::{Change, Transaction};
 
     fn one(reply: Reply, transactions: usize) -> Vec<WaitingProposer> {
-        vec![WaitingProposer { transactions, reply }]
+        vec![WaitingProposer { transactions, messages: Vec::new(), reply }]
     }
 
     #[test]
@@ -212,6 +226,24 @@ mod tests {
         assert!(pending.take(5, 2).is_empty(), "another leader wrote this entry");
         assert_eq!(taken.1.try_recv(), Ok(Err(ProposeError::NotLeader)));
         assert_eq!(pending.take(7, 2).len(), 1);
+    }
+
+    #[test]
+    fn kept_messages_have_the_same_transactions_as_the_entry() {
+        let proposal = |levels: &[u32]| {
+            let raise = |level: &u32| Change::RaiseFeatureLevel(FeatureLevel(*level));
+            let transactions = levels.iter().map(|level| Transaction { changes: vec![raise(level)], at: Moment(1) });
+            let (transactions, reply) = (transactions.collect(), oneshot::channel().0);
+            Proposal { transactions, awaits_writes: false, term: None, reply }
+        };
+        let mut batch = EntryBatch::default();
+        batch.add(proposal(&[1, 2]), usize::MAX).unwrap();
+        assert!(batch.add(proposal(&[3]), 1).is_err(), "this proposal is too large");
+        batch.add(proposal(&[4]), usize::MAX).unwrap();
+        let (data, mut waiting) = batch.take();
+        let kept = codec::read_messages(take_messages(&mut waiting).unwrap());
+        assert_eq!((kept.len(), kept), (3, codec::decode(&data).unwrap()));
+        assert_eq!(take_messages(&mut []), None);
     }
 
     #[test]

@@ -1,7 +1,9 @@
 //! Encodes and decodes the transactions in the Raft log.
 //!
-//! All managers apply the decoded transactions. Even the leader that encoded them decodes them
-//! again. So all managers get the same state, even if encoding and decoding changes a value.
+//! A transaction is first converted to a message, and the message is then written as bytes. Only
+//! the conversion can change a value. So even the leader applies transactions that it has converted
+//! back from their messages, and all managers get the same state. The leader keeps these messages
+//! and does not parse its own bytes.
 //!
 //! If a manager does not know the kind of a change, the change was written by a newer version of
 //! Skep. The manager must not skip the change, because its state would then differ from the state
@@ -25,11 +27,13 @@ pub fn encode(transactions: &[Transaction]) -> Vec<u8> {
 }
 
 /// Encodes transactions and appends them to the bytes of an encoded entry. The result can be
-/// decoded as one entry with all transactions in order.
-pub fn append_encoded(bytes: &mut Vec<u8>, transactions: &[Transaction]) {
+/// decoded as one entry with all transactions in order. Returns the encoded messages, for
+/// [`read_messages`].
+pub fn append_encoded(bytes: &mut Vec<u8>, transactions: &[Transaction]) -> Vec<pb::Transaction> {
     let entry = pb::Entry { transactions: transactions.iter().map(Into::into).collect() };
     bytes.reserve(entry.encoded_len());
     entry.encode_raw(bytes);
+    entry.transactions
 }
 
 /// Decodes the transactions of a log entry. If a transaction cannot be read, the list contains a
@@ -38,13 +42,25 @@ pub fn append_encoded(bytes: &mut Vec<u8>, transactions: &[Transaction]) {
 /// # Errors
 /// If the bytes are not a log entry.
 pub fn decode(bytes: &[u8]) -> Result<Vec<Result<Transaction, Refusal>>, prost::DecodeError> {
+    Ok(read_messages(pb::Entry::decode(bytes)?.transactions))
+}
+
+/// Returns whether the bytes of a log entry contain exactly these messages.
+#[must_use]
+pub fn has_messages(bytes: &[u8], messages: &[pb::Transaction]) -> bool {
+    pb::Entry::decode(bytes).is_ok_and(|entry| entry.transactions == messages)
+}
+
+/// Does the same as [`decode`] for the messages of an entry.
+#[must_use]
+pub fn read_messages(messages: Vec<pb::Transaction>) -> Vec<Result<Transaction, Refusal>> {
     let read = |transaction: pb::Transaction| {
         if transaction.changes.iter().any(|change| change.change.is_none()) {
             return Err(Refusal::UnknownKind);
         }
         Transaction::try_from(transaction).map_err(|error: ConvertError| Refusal::Unknown(error.to_string()))
     };
-    Ok(pb::Entry::decode(bytes)?.transactions.into_iter().map(read).collect())
+    messages.into_iter().map(read).collect()
 }
 
 impl From<&Transaction> for pb::Transaction {
