@@ -2,6 +2,7 @@
 //! this module. All other files get times and random numbers as arguments.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the clock")]
 
+use std::cell::RefCell;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use async_trait::async_trait;
@@ -11,6 +12,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::group::{ChangeError, Group, MemberChange};
+
+/// Number of ids that [`random_id`] gets from one system call.
+const IDS_PER_CALL: usize = 64;
 
 /// Returns the wall-clock time. This time is suitable for users and for comparisons with other
 /// machines, but it can jump.
@@ -29,6 +33,26 @@ pub fn random_bits() -> u128 {
     let drawn = ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut bytes);
     drawn.expect("the operating system gives random bytes");
     u128::from_be_bytes(bytes)
+}
+
+/// Returns 128 random bits for the id of an object. This is faster than [`random_bits`], because
+/// each thread requests many ids at once. The bits wait in memory, so they are not for secrets.
+///
+/// # Panics
+/// Like [`random_bits`].
+#[must_use]
+pub fn random_id() -> u128 {
+    thread_local! {
+        static UNUSED: RefCell<Vec<[u8; 16]>> = const { RefCell::new(Vec::new()) };
+    }
+    UNUSED.with_borrow_mut(|unused| {
+        if unused.is_empty() {
+            unused.resize(IDS_PER_CALL, [0; 16]);
+            let drawn = ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), unused.as_flattened_mut());
+            drawn.expect("the operating system gives random bytes");
+        }
+        u128::from_be_bytes(unused.pop().expect("the list was just filled"))
+    })
 }
 
 /// Returns 256 random bits from the operating system.
@@ -121,4 +145,15 @@ pub trait Consensus: Send + Sync + std::fmt::Debug {
 
     /// Adds an address at which a member can be reached.
     fn add_address(&self, id: u64, address: &str);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_from_several_system_calls_are_all_different() {
+        let ids: std::collections::BTreeSet<u128> = (0..3 * IDS_PER_CALL).map(|_| random_id()).collect();
+        assert_eq!(ids.len(), 3 * IDS_PER_CALL);
+    }
 }

@@ -33,7 +33,7 @@ pub fn to_text(mut number: u128) -> String {
             rest /= 36;
         }
     }
-    text.iter().map(|&b| char::from(b)).collect()
+    std::str::from_utf8(&text).unwrap_or_default().to_owned()
 }
 
 /// Parses the text form of an id.

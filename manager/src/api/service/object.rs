@@ -29,7 +29,7 @@ impl ControlService {
     pub(super) async fn new_object(&self, request: pb::CreateObjectRequest) -> Result<pb::ObjectReply, ApiError> {
         let spec = ObjectSpec::try_from(required(request.spec, "create request", "spec")?)?;
         spec.check()?;
-        let (id, kind) = (ObjectId::new(sys::random_bits()), spec.content.kind());
+        let (id, kind) = (ObjectId::new(sys::random_id()), spec.content.kind());
         self.propose(Change::CreateObject { id, spec: Box::new(spec) }).await?;
         self.object_reply(kind, id)
     }

@@ -33,7 +33,7 @@ impl ControlService {
     pub(super) async fn create(&self, request: pb::CreateServiceRequest) -> Result<pb::CreateServiceReply, ApiError> {
         let spec = Box::new(self.check_spec(request.spec.map(|spec| *spec), "create service request")?);
         let is_global = spec.mode.is_global();
-        let service = ServiceId::new(sys::random_bits());
+        let service = ServiceId::new(sys::random_id());
         let at = sys::now();
         let login = login_change(service, &spec, request.registry_login)?;
         let changes = [Change::CreateService { service, spec }].into_iter().chain(login).collect();
