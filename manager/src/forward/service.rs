@@ -168,17 +168,31 @@ impl Forwarder {
         let (caller, peer) = (Caller::of(request.extensions()), PeerAddress::of(request.extensions()));
         check_caller(caller, request.uri().path())?;
         let origin = RequestOrigin::of(caller, peer, request.headers_mut())?;
-        origin.write_to(request.extensions_mut());
+        // The extensions of any other request already describe its origin.
+        if origin.is_forwarded() {
+            origin.write_to(request.extensions_mut());
+        }
         if is_small(request.uri().path()) {
             let (head, body) = request.into_parts();
             request = Request::from_parts(head, self.collect(caller, body).await?);
         }
         if needs_leader(request.uri().path()) {
             let (head, body) = request.into_parts();
-            return LeaderCall { forwarder: self, origin, head, body: ReplayBody::new(body) }.run(services).await;
+            // Box the call, because each nested future would otherwise contain its own copy.
+            let call = Box::new(LeaderCall { forwarder: self, origin, head, body: ReplayBody::new(body) });
+            return call.run(services).await;
         }
-        origin.admit(&self.context.store.read())?;
+        self.admit(&origin)?;
         Ok(serve(services, request).await)
+    }
+
+    /// Checks that the sender of a forwarded request is still a manager. Other requests do not wait
+    /// for the lock of the state, which Raft may hold.
+    fn admit(&self, origin: &RequestOrigin) -> Result<(), ForwardError> {
+        if origin.is_forwarded() {
+            origin.admit(&self.context.store.read())?;
+        }
+        Ok(())
     }
 
     /// Reads the whole body of a small request. The request is passed on only after it is complete.
@@ -239,7 +253,7 @@ enum ForwardOutcome {
 }
 
 impl LeaderCall<'_> {
-    async fn run<S: RequestHandler>(self, services: S) -> Result<Response<Body>, ForwardError> {
+    async fn run<S: RequestHandler>(self: Box<Self>, services: S) -> Result<Response<Body>, ForwardError> {
         let mut losses = 0;
         let mut deadline = Instant::now() + LEADER_WAIT_MAX;
         loop {
@@ -293,6 +307,10 @@ impl LeaderCall<'_> {
     /// Waits until the leader is known, and returns what to do with the call.
     async fn route(&self, deadline: Instant) -> Result<CallRoute, ForwardError> {
         let ForwardContext { store, own, leader, .. } = &self.forwarder.context;
+        // The leader needs no address, so it does not wait for the lock of the state.
+        if *leader.borrow() == Some(*own) {
+            return Ok(CallRoute::Serve);
+        }
         let mut leader = leader.clone();
         loop {
             let known = *leader.borrow_and_update();
@@ -332,15 +350,15 @@ impl LeaderCall<'_> {
     }
 
     /// Passes the call to this manager's own services, even if this manager is not the leader.
-    async fn serve_locally<S: RequestHandler>(self, services: S) -> Result<Response<Body>, ForwardError> {
-        self.origin.admit(&self.forwarder.context.store.read())?;
+    async fn serve_locally<S: RequestHandler>(self: Box<Self>, services: S) -> Result<Response<Body>, ForwardError> {
+        self.forwarder.admit(&self.origin)?;
         let body = self.body.into_body().ok_or_else(|| stale_leader("this manager"))?;
         Ok(serve(services, Request::from_parts(self.head, body)).await)
     }
 
     /// Passes the call to this manager's own services. The answer ends when this manager loses
     /// leadership.
-    async fn serve_while_leading<S: RequestHandler>(self, services: S) -> Result<Response<Body>, ForwardError> {
+    async fn serve_while_leading<S: RequestHandler>(self: Box<Self>, services: S) -> Result<Response<Body>, ForwardError> {
         let (own, mut leader) = (self.forwarder.context.own, self.forwarder.context.leader.clone());
         let response = self.serve_locally(services).await?;
         let lost = async move {

@@ -87,7 +87,11 @@ impl ControlService {
     /// already sent the call to the leader, and has made sure that the leader's state is up to
     /// date.
     fn authorize<T>(&self, request: Request<T>) -> Result<T, ApiError> {
-        Caller::of(request.extensions()).require_manager(&self.store.read())?;
+        let caller = Caller::of(request.extensions());
+        // A local caller has all rights, so it does not wait for the lock of the state.
+        if caller != Caller::Local {
+            caller.require_manager(&self.store.read())?;
+        }
         Ok(request.into_inner())
     }
 
