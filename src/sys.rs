@@ -10,6 +10,7 @@
 #![expect(unsafe_code, reason = "an allocator is unsafe, and it must be chosen before `main`")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
+use std::ffi::c_void;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use mimalloc::MiMalloc;
@@ -35,6 +36,15 @@ static CHOOSE: unsafe extern "C" fn(std::ffi::c_int, *const *const std::ffi::c_c
     choose
 };
 
+/// Every block of mimalloc has at least this alignment.
+const BLOCK_ALIGN_MIN: usize = align_of::<usize>();
+
+// The crate `mimalloc` links this function, but always calls the variant with an alignment. That
+// variant is slower, and requests extra bytes for most blocks of more than a kilobyte.
+unsafe extern "C" {
+    fn mi_malloc(size: usize) -> *mut c_void;
+}
+
 /// Passes each call to the allocator of this process.
 pub(crate) struct Allocator;
 
@@ -57,6 +67,10 @@ macro_rules! forward {
 unsafe impl GlobalAlloc for Allocator {
     #[inline(never)]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        if layout.align() <= BLOCK_ALIGN_MIN && !USES_LIBC.load(Ordering::Relaxed) {
+            // SAFETY: any size is valid. The block is aligned, and mimalloc frees it like any other.
+            return unsafe { mi_malloc(layout.size()) }.cast();
+        }
         forward!(alloc(layout))
     }
 
