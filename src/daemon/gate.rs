@@ -5,17 +5,20 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock};
-use std::task::{Context, Poll};
 
 use skep_manager::LocalApi;
-use skep_proto::pb::authority_server;
-use skep_proto::pb::control_server::SERVICE_NAME;
+use skep_proto::pb::{authority_server, control_server, tunnels_server};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
-use tonic::server::NamedService;
 
 use super::service::status::{closed, not_a_manager};
+
+/// The gRPC services of a manager that are available on the local socket.
+const SERVICES: [&str; 3] = [control_server::SERVICE_NAME, authority_server::SERVICE_NAME, tunnels_server::SERVICE_NAME];
+
+/// The future that returns the response of a call.
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<http::Response<Body>, Infallible>> + Send>>;
 
 /// Forwards calls to the manager of this node. The manager may start and stop while the socket
 /// stays open. If only the leader can answer a call, the manager forwards the call to the leader.
@@ -62,69 +65,49 @@ impl Gate {
             GateState::Closed(refusal) => Err(refusal.clone()),
         }
     }
-}
 
-impl NamedService for Gate {
-    const NAME: &'static str = SERVICE_NAME;
-}
-
-/// Wraps the [`Gate`] for the gRPC service that manages the root certificate.
-#[derive(Clone, Debug)]
-pub(crate) struct AuthorityGate(pub Gate);
-
-impl NamedService for AuthorityGate {
-    const NAME: &'static str = authority_server::SERVICE_NAME;
-}
-
-impl Service<http::Request<Body>> for AuthorityGate {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.0.poll_ready(context)
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        self.0.call(request)
-    }
-}
-
-/// Wraps the [`Gate`] for the gRPC service that opens tunnels to tasks.
-#[derive(Clone, Debug)]
-pub(crate) struct TunnelGate(pub Gate);
-
-impl NamedService for TunnelGate {
-    const NAME: &'static str = skep_proto::pb::tunnels_server::SERVICE_NAME;
-}
-
-impl Service<http::Request<Body>> for TunnelGate {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.0.poll_ready(context)
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        self.0.call(request)
-    }
-}
-
-impl Service<http::Request<Body>> for Gate {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+    /// Passes a call to the manager, or refuses it.
+    pub(crate) fn call(&self, request: http::Request<Body>) -> ResponseFuture {
+        if !SERVICES.iter().any(|service| is_call_of(service, request.uri().path())) {
+            return refuse(Status::unimplemented("the local socket has no such service"));
+        }
         match self.manager() {
             Ok(mut manager) => manager.call(request),
-            Err(refusal) => Box::pin(std::future::ready(Ok(refusal.into_http()))),
+            Err(refusal) => refuse(refusal),
+        }
+    }
+}
+
+/// Returns whether the path of a request names a method of this gRPC service.
+pub(crate) fn is_call_of(service: &str, path: &str) -> bool {
+    path.strip_prefix('/').and_then(|path| path.strip_prefix(service)).is_some_and(|rest| rest.starts_with('/'))
+}
+
+fn refuse(status: Status) -> ResponseFuture {
+    Box::pin(std::future::ready(Ok(status.into_http())))
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn gate_passes_only_the_services_for_users() {
+        let cases = [
+            ("/skep.v1.Control/ListTasks", true),
+            ("/skep.v1.Authority/Get", true),
+            ("/skep.v1.Tunnels/Open", true),
+            ("/skep.v1.Raft/Step", false),
+            ("/skep.v1.ControlX/ListTasks", false),
+            ("/", false),
+        ];
+        for (path, is_passed) in cases {
+            let request = http::Request::post(path).body(Body::empty()).unwrap();
+            let response = Gate::closed("the test has no manager").call(request).await.unwrap();
+            let code = Status::from_header_map(response.headers()).unwrap().code();
+            assert_eq!(code != Code::Unimplemented, is_passed, "{path}");
         }
     }
 }

@@ -9,6 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use ipnet::Ipv4Net;
 use skep_agent::executor::units::NodeUnits;
 use skep_agent::executor::{TaskSettings, remove_task_files};
@@ -19,20 +23,18 @@ use skep_engine::event::Events;
 use skep_engine::image::{DiskWatermarks, Images};
 use skep_engine::registry::Registries;
 use skep_engine::volume::Volumes;
-use skep_proto::pb::local_server::LocalServer;
+use skep_proto::pb::local_server::{self, LocalServer};
 use skep_proto::sys::essential;
 use skep_runtime::{Runtime, RuntimeConfig};
-use tokio::net::UnixListener;
+use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio_stream::StreamExt as _;
-use tokio_stream::wrappers::UnixListenerStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::transport::Server;
+use tonic::body::Body;
 
 use super::address::{self, AddressCandidate};
 use super::docker::{SwarmInfo, guest_api};
-use super::gate::{AuthorityGate, Gate, TunnelGate};
+use super::gate::{Gate, is_call_of};
 use super::membership::{Membership, MembershipConfig, STOP_TIME_MAX};
 use super::options::DaemonOptions;
 use super::service::local::LocalService;
@@ -325,15 +327,41 @@ pub(super) async fn delay_after_error<T>(accepted: std::io::Result<T>) -> std::i
     accepted
 }
 
+/// Serves the local socket until `stop` is cancelled. The server of tonic is not used, because its
+/// general router and its other layers take longer than the checks of a typical call.
 async fn serve(socket: UnixListener, local: LocalService, gate: Gate, stop: CancellationToken) {
-    let authority = AuthorityGate(gate.clone());
-    let tunnels = TunnelGate(gate.clone());
     let local = LocalServer::new(local).max_decoding_message_size(MESSAGE_LEN_MAX);
-    let server = Server::builder().add_service(local).add_service(gate).add_service(authority).add_service(tunnels);
-    let connections = UnixListenerStream::new(socket).then(delay_after_error);
-    let stopped = server.serve_with_incoming_shutdown(connections, stop.cancelled()).await;
-    if let Err(error) = stopped {
-        tracing::error!(error = %skep_proto::chain::chain(&error), "the local socket is closed");
+    while let Some(accepted) = stop.run_until_cancelled(socket.accept()).await {
+        if let Ok((stream, _)) = delay_after_error(accepted).await {
+            tokio::spawn(serve_connection(stream, local.clone(), gate.clone(), stop.clone()));
+        }
+    }
+}
+
+/// Answers the calls of one client. After `stop`, only the calls in progress continue.
+async fn serve_connection(stream: UnixStream, local: LocalServer<LocalService>, gate: Gate, stop: CancellationToken) {
+    let service = service_fn(move |request: hyper::Request<Incoming>| {
+        let request = request.map(Body::new);
+        if is_call_of(local_server::SERVICE_NAME, request.uri().path()) {
+            tower::Service::call(&mut local.clone(), request)
+        } else {
+            gate.call(request)
+        }
+    });
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    // Only root can connect, and the Docker API shares one connection among all its clients. So
+    // the streams need no limits.
+    builder.max_concurrent_streams(None).max_local_error_reset_streams(None).auto_date_header(false);
+    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
+    let result = tokio::select! {
+        result = connection.as_mut() => result,
+        () = stop.cancelled() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = result {
+        tracing::debug!(%error, "a connection to the local socket has failed");
     }
 }
 
