@@ -1,11 +1,13 @@
 //! Publishes the changes of services, nodes, configs, secrets and networks as events, for
 //! `skep events` and `docker events`.
 //!
-//! Each manager compares its own copy of the state with a summary of the previous state. So an
+//! Each manager compares its own copy of the state with the objects that it saw before. So an
 //! election does not interrupt the events. But several quick changes of one object can be merged
 //! into one event.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use skep_docker::json::node::{availability_word, role_word, state_word};
 use skep_docker::json::service::update_word;
@@ -34,6 +36,25 @@ pub(crate) struct SwarmEvents {
     task: parking_lot::Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
+/// An object as this manager last saw it.
+#[derive(Debug)]
+enum SeenObject {
+    /// A service, shared with the state. Most notifications concern only the tasks of a service, and
+    /// a comparison of the pointers detects this.
+    Service(Arc<Service>),
+    /// Only a summary of other objects is kept, because they can contain keys.
+    Other(Box<ObjectSummary>),
+}
+
+impl SeenObject {
+    fn name(&self) -> &str {
+        match self {
+            Self::Service(service) => service.spec.name.as_str(),
+            Self::Other(summary) => &summary.name,
+        }
+    }
+}
+
 /// The properties of an object that appear in its events.
 #[derive(Debug, PartialEq)]
 struct ObjectSummary {
@@ -57,7 +78,7 @@ impl SwarmEvents {
             let subscription =
                 store.subscribe_to(Topics { services: true, nodes: true, objects: true, ..Topics::NONE });
             let state = store.read();
-            let seen = all_keys(&state).into_iter().filter_map(|key| Some((key, summary(&state, key)?))).collect();
+            let seen = all_keys(&state).into_iter().filter_map(|key| Some((key, find(&state, key)?))).collect();
             AbortOnDropHandle::new(tokio::spawn(publish(store.clone(), subscription, seen, self.events.clone())))
         });
     }
@@ -66,7 +87,7 @@ impl SwarmEvents {
 async fn publish(
     store: Store,
     mut subscription: Subscription,
-    mut seen: HashMap<ObjectKey, ObjectSummary>,
+    mut seen: HashMap<ObjectKey, SeenObject>,
     events: Events,
 ) {
     loop {
@@ -76,11 +97,17 @@ async fn publish(
             keys.extend(all_keys(&store.read()).iter().chain(seen.keys()));
         }
         for key in keys {
-            let new = summary(&store.read(), key);
-            if let Some((action, attributes)) = event(seen.remove(&key).as_ref(), new.as_ref()) {
+            let new = find(&store.read(), key);
+            let entry = seen.entry(key);
+            let old = if let Entry::Occupied(old) = &entry { Some(old.get()) } else { None };
+            if let Some((action, attributes)) = event(old, new.as_ref()) {
                 events.publish(key.0, action, to_text(key.1), attributes);
             }
-            seen.extend(new.map(|new| (key, new)));
+            match (entry, new) {
+                (entry, Some(new)) => _ = entry.insert_entry(new),
+                (Entry::Occupied(old), None) => _ = old.remove(),
+                (Entry::Vacant(_), None) => {}
+            }
         }
     }
 }
@@ -105,16 +132,19 @@ fn all_keys(state: &State) -> Vec<ObjectKey> {
     keys
 }
 
-/// Returns the summary of an object, or `None` if users no longer see the object.
-fn summary(state: &State, (kind, id): ObjectKey) -> Option<ObjectSummary> {
-    match kind {
-        EventKind::Service => state.service(ServiceId::new(id)).filter(|it| !it.removing).map(|it| service_summary(it)),
-        EventKind::Node => state.node(NodeId::new(id)).map(|node| node_summary(node)),
+/// Returns an object, or `None` if users no longer see the object.
+fn find(state: &State, (kind, id): ObjectKey) -> Option<SeenObject> {
+    let summary = match kind {
+        EventKind::Service => {
+            return state.service(ServiceId::new(id)).filter(|it| !it.removing).cloned().map(SeenObject::Service);
+        }
+        EventKind::Node => node_summary(state.node(NodeId::new(id))?),
         _ => {
             let (wire, _) = OBJECT_KINDS.into_iter().find(|(_, event_kind)| *event_kind == kind)?;
-            state.object(object_kind(wire.into()).ok()?, ObjectId::new(id)).map(|object| object_summary(object))
+            object_summary(state.object(object_kind(wire.into()).ok()?, ObjectId::new(id))?)
         }
-    }
+    };
+    Some(SeenObject::Other(Box::new(summary)))
 }
 
 fn service_summary(service: &Service) -> ObjectSummary {
@@ -143,32 +173,39 @@ fn object_summary(object: &Object) -> ObjectSummary {
     ObjectSummary { name: object.spec.name.to_string(), version: object.meta.version, values: Vec::new() }
 }
 
-/// Compares the old and the new summary of an object. Returns the action and the attributes of the
+/// Compares the old and the new state of an object. Returns the action and the attributes of the
 /// resulting event, or `None` if nothing changed.
-fn event(old: Option<&ObjectSummary>, new: Option<&ObjectSummary>) -> Option<(&'static str, BTreeMap<String, String>)> {
-    let mut attributes = BTreeMap::from([("name".to_owned(), new.or(old)?.name.clone())]);
-    let action = match (old, new) {
-        _ if old == new => return None,
-        (None, _) => "create",
-        (_, None) => "remove",
-        (Some(old), Some(new)) => {
-            for ((name, old), (_, new)) in old.values.iter().zip(&new.values).filter(|(old, new)| old != new) {
-                let texts = [("old", old), ("new", new)].into_iter().filter(|(_, text)| !text.is_empty());
-                attributes.extend(texts.map(|(age, text)| (format!("{name}.{age}"), text.clone())));
-            }
-            "update"
+fn event(old: Option<&SeenObject>, new: Option<&SeenObject>) -> Option<(&'static str, BTreeMap<String, String>)> {
+    let (action, mut attributes) = match (old, new) {
+        (Some(SeenObject::Service(old)), Some(SeenObject::Service(new))) if Arc::ptr_eq(old, new) => return None,
+        (Some(SeenObject::Service(old)), Some(SeenObject::Service(new))) => {
+            ("update", changed_values(&service_summary(old), &service_summary(new))?)
         }
+        (Some(SeenObject::Other(old)), Some(SeenObject::Other(new))) => ("update", changed_values(old, new)?),
+        (_, Some(_)) => ("create", BTreeMap::new()),
+        (_, None) => ("remove", BTreeMap::new()),
     };
+    attributes.insert("name".to_owned(), new.or(old)?.name().to_owned());
     Some((action, attributes))
+}
+
+/// Returns the old and the new text of each changed value, or `None` if the summaries are equal.
+fn changed_values(old: &ObjectSummary, new: &ObjectSummary) -> Option<BTreeMap<String, String>> {
+    let mut attributes = BTreeMap::new();
+    for ((name, old), (_, new)) in old.values.iter().zip(&new.values).filter(|(old, new)| old != new) {
+        let texts = [("old", old), ("new", new)].into_iter().filter(|(_, text)| !text.is_empty());
+        attributes.extend(texts.map(|(age, text)| (format!("{name}.{age}"), text.clone())));
+    }
+    (old != new).then_some(attributes)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn web(version: u64, replicas: &str) -> ObjectSummary {
+    fn web(version: u64, replicas: &str) -> SeenObject {
         let values = vec![("image", "web".to_owned()), ("replicas", replicas.to_owned())];
-        ObjectSummary { name: "web".to_owned(), version, values }
+        SeenObject::Other(Box::new(ObjectSummary { name: "web".to_owned(), version, values }))
     }
 
     #[test]
