@@ -15,7 +15,8 @@ use tonic::codegen::{Service, http};
 use super::service::status::{closed, not_a_manager};
 
 /// The gRPC services of a manager that are available on the local socket.
-const SERVICES: [&str; 3] = [control_server::SERVICE_NAME, authority_server::SERVICE_NAME, tunnels_server::SERVICE_NAME];
+const SERVICES: [&str; 3] =
+    [control_server::SERVICE_NAME, authority_server::SERVICE_NAME, tunnels_server::SERVICE_NAME];
 
 /// The future that returns the response of a call.
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<http::Response<Body>, Infallible>> + Send>>;

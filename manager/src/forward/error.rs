@@ -100,3 +100,8 @@ pub enum ForwardError {
     #[error("answer the call: this manager is stopping; try another manager")]
     Stopping,
 }
+
+/// Returns the error for a call to a manager that is no longer the leader.
+pub(super) fn stale_leader(asked: &str) -> ForwardError {
+    ForwardError::StaleLeader { asked: asked.to_owned() }
+}

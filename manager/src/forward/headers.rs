@@ -1,9 +1,11 @@
 //! The headers that managers send each other. One header identifies the original caller of a
 //! request. The other header says that the called manager is not the leader.
 
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use skep_proto::certificate::{role_of_ou, role_ou};
 use skep_proto::model::NodeRole;
+use tonic::Status;
+use tonic::body::Body;
 
 use super::error::ForwardError;
 use crate::caller::{Caller, CallerError, CertifiedNode, ForwardedBy, PeerAddress};
@@ -119,6 +121,18 @@ fn parse_identity(words: &[&str]) -> Option<CertifiedNode> {
         cluster: cluster.parse().ok()?,
         key: key.parse().ok()?,
     })
+}
+
+/// Converts an error into a response. If the forwarding manager may retry the call, a header in the
+/// response says so.
+pub(super) fn refusal(error: ForwardError) -> Response<Body> {
+    let elsewhere = match &error {
+        ForwardError::NotLeading { leader } => Some(HeaderValue::from(*leader)),
+        _ => None,
+    };
+    let mut response = Status::from(error).into_http();
+    elsewhere.map(|leader| response.headers_mut().insert(NOT_LEADING, leader));
+    response
 }
 
 /// Reads the [`NOT_LEADING`] header of an answer. Returns the Raft id of the leader, or 0 if the

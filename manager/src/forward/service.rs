@@ -10,21 +10,20 @@ use std::time::Duration;
 
 use http::header::HOST;
 use http::request::Parts;
-use http::{HeaderValue, Request, Response, Uri, Version};
+use http::{Request, Response, Uri, Version};
 use http_body_util::{BodyExt, Collected, Full, LengthLimitError, Limited};
 use skep_proto::model::NodeRole;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::Status;
 use tonic::body::Body;
 use tower::{Service, ServiceExt};
 
 use super::body::{AttemptBody, ReplayBody, ResponseRelay, WhileLeading};
 use super::client::{LeaderConnections, SendOutcome};
-use super::error::ForwardError;
-use super::headers::{CALLER, NOT_LEADING, RequestOrigin, declined};
+use super::error::{ForwardError, stale_leader};
+use super::headers::{CALLER, RequestOrigin, declined, refusal};
 use super::policy::{
     CallRoute, LeaderTarget, allows_stale_read, check_caller, is_read_only, is_small, needs_leader,
     needs_linearizable_read, route,
@@ -141,18 +140,6 @@ impl<S: RequestHandler> Service<Request<Body>> for LocalCalls<S> {
         request.extensions_mut().remove::<PeerAddress>();
         self.0.call(request)
     }
-}
-
-/// Converts an error into a response. If the forwarding manager may retry the call, a header in the
-/// response says so.
-fn refusal(error: ForwardError) -> Response<Body> {
-    let elsewhere = match &error {
-        ForwardError::NotLeading { leader } => Some(HeaderValue::from(*leader)),
-        _ => None,
-    };
-    let mut response = Status::from(error).into_http();
-    elsewhere.map(|leader| response.headers_mut().insert(NOT_LEADING, leader));
-    response
 }
 
 async fn serve<S: RequestHandler>(services: S, request: Request<Body>) -> Response<Body> {
@@ -358,7 +345,10 @@ impl LeaderCall<'_> {
 
     /// Passes the call to this manager's own services. The answer ends when this manager loses
     /// leadership.
-    async fn serve_while_leading<S: RequestHandler>(self: Box<Self>, services: S) -> Result<Response<Body>, ForwardError> {
+    async fn serve_while_leading<S: RequestHandler>(
+        self: Box<Self>,
+        services: S,
+    ) -> Result<Response<Body>, ForwardError> {
         let (own, mut leader) = (self.forwarder.context.own, self.forwarder.context.leader.clone());
         let response = self.serve_locally(services).await?;
         let lost = async move {
@@ -408,8 +398,4 @@ impl LeaderCall<'_> {
         request.headers_mut().insert(CALLER, self.origin.header());
         request
     }
-}
-
-fn stale_leader(asked: &str) -> ForwardError {
-    ForwardError::StaleLeader { asked: asked.to_owned() }
 }

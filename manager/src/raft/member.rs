@@ -12,7 +12,9 @@ use tokio::sync::oneshot;
 use super::error::RaftError;
 use super::log::Log;
 use super::machine::{MachineOutput, RaftMachine};
-use super::pending::{EntryBatch, PendingEntries, PendingReads, WaitingProposer, answer, answer_each, fail, take_messages};
+use super::pending::{
+    EntryBatch, PendingEntries, PendingReads, WaitingProposer, answer, answer_each, fail, take_messages,
+};
 use super::record::LogRecord;
 use crate::feature::check_level;
 use crate::group::{ChangeError, Group, Leadership, MemberChange};
@@ -265,7 +267,11 @@ impl LocalMember {
     /// decoded. If the entry contains a kind of change that only a newer version of Skep knows,
     /// this method returns an error and applies nothing. If this member proposed the entry, `kept`
     /// has the messages of the entry.
-    fn apply_data(&mut self, entry: &Entry, kept: Option<Vec<pb::Transaction>>) -> Result<Vec<TransactionResult>, RaftError> {
+    fn apply_data(
+        &mut self,
+        entry: &Entry,
+        kept: Option<Vec<pb::Transaction>>,
+    ) -> Result<Vec<TransactionResult>, RaftError> {
         let decoded = match kept {
             Some(messages) => {
                 debug_assert!(codec::has_messages(&entry.data, &messages), "followers would apply other changes");
