@@ -2,6 +2,8 @@
 //! values are omitted from the message. So a spec without new options has the same encoding as in
 //! older versions of Skep.
 
+use std::sync::LazyLock;
+
 use super::error::ConvertError;
 use super::fields::{each, in_range, span, span_ms};
 use crate::model::ContainerSpec;
@@ -60,48 +62,53 @@ impl TryFrom<pb::ContainerSpec> for ContainerSpec {
 
 impl From<&ContainerSpec> for pb::ContainerSpec {
     fn from(spec: &ContainerSpec) -> Self {
-        let spec = spec.clone();
+        static DEFAULT: LazyLock<ContainerSpec> = LazyLock::new(ContainerSpec::default);
         let ulimit = |Ulimit { name, soft, hard }| pb::Ulimit { name, soft, hard };
-        let LogDriver { name, options } = spec.log_driver;
+        let LogDriver { name, options } = spec.log_driver.clone();
         Self {
             stop_grace_ms: span_ms(spec.stop_grace),
-            image: spec.image,
-            image_digest: spec.image_digest,
-            command: spec.command,
-            args: spec.args,
-            env: spec.env,
-            labels: spec.labels,
-            dir: spec.dir,
-            user: spec.user,
-            hostname: spec.hostname,
+            image: spec.image.clone(),
+            image_digest: spec.image_digest.clone(),
+            command: spec.command.clone(),
+            args: spec.args.clone(),
+            env: spec.env.clone(),
+            labels: spec.labels.clone(),
+            dir: spec.dir.clone(),
+            user: spec.user.clone(),
+            hostname: spec.hostname.clone(),
             read_only: spec.read_only,
-            stop_signal: spec.stop_signal,
-            cap_add: spec.cap_add,
-            cap_drop: spec.cap_drop,
-            hosts: spec.hosts,
-            dns: spec.dns,
-            mounts: spec.mounts.into_iter().map(Into::into).collect(),
-            secrets: spec.secrets.into_iter().map(Into::into).collect(),
-            configs: spec.configs.into_iter().map(Into::into).collect(),
-            health: unless_default(spec.health.into()),
-            groups: spec.groups,
+            stop_signal: spec.stop_signal.clone(),
+            cap_add: spec.cap_add.clone(),
+            cap_drop: spec.cap_drop.clone(),
+            hosts: spec.hosts.clone(),
+            dns: spec.dns.clone(),
+            mounts: spec.mounts.iter().cloned().map(Into::into).collect(),
+            secrets: spec.secrets.iter().cloned().map(Into::into).collect(),
+            configs: spec.configs.iter().cloned().map(Into::into).collect(),
+            health: optional_part(&spec.health, &DEFAULT.health),
+            groups: spec.groups.clone(),
             tty: spec.tty,
             open_stdin: spec.open_stdin,
             init: spec.init,
-            dns_search: spec.dns_search,
-            dns_options: spec.dns_options,
-            sysctls: spec.sysctls,
-            ulimits: spec.ulimits.into_iter().map(ulimit).collect(),
+            dns_search: spec.dns_search.clone(),
+            dns_options: spec.dns_options.clone(),
+            sysctls: spec.sysctls.clone(),
+            ulimits: spec.ulimits.iter().cloned().map(ulimit).collect(),
             oom_score_adj: spec.oom_score_adj,
-            privileges: unless_default(spec.privileges.into()),
+            privileges: optional_part(&spec.privileges, &DEFAULT.privileges),
             shm_bytes: spec.shm_bytes,
-            domainname: spec.domainname,
-            cgroup: unless_default(spec.cgroup.into()),
+            domainname: spec.domainname.clone(),
+            cgroup: optional_part(&spec.cgroup, &DEFAULT.cgroup),
             log_driver: unless_default(pb::LogDriver { name, options }),
-            post_start: spec.post_start.into_iter().map(Into::into).collect(),
-            pre_stop: spec.pre_stop.into_iter().map(Into::into).collect(),
+            post_start: spec.post_start.iter().cloned().map(Into::into).collect(),
+            pre_stop: spec.pre_stop.iter().cloned().map(Into::into).collect(),
         }
     }
+}
+
+/// Converts a part of a spec. Most parts have their default value, and then need no copy.
+fn optional_part<T: Clone + PartialEq, M: From<T> + Default + PartialEq>(part: &T, default: &T) -> Option<M> {
+    if part == default { None } else { unless_default(M::from(part.clone())) }
 }
 
 /// Returns `None` for a message in which no field is set.

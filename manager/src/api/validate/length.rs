@@ -75,6 +75,9 @@ fn within(field: &'static str, text: &str, length: usize, max: usize) -> Result<
 /// Returns the maximum length in bytes that `text` can have after its placeholders are expanded.
 /// `hostname_len` is the length of the node's hostname.
 fn longest(text: &str, spec: &ServiceSpec, hostname_len: usize) -> Result<usize, Invalid> {
+    if !text.contains("{{") {
+        return Ok(text.len());
+    }
     let slot = match spec.mode {
         Mode::Replicated { replicas } | Mode::ReplicatedJob { total_completions: replicas, .. } => {
             replicas.to_string().len()
