@@ -173,13 +173,9 @@ impl Forwarder {
         Ok(serve(services, request).await)
     }
 
-    /// Checks that the sender of a forwarded request is still a manager. Other requests do not wait
-    /// for the lock of the state, which Raft may hold.
+    /// Checks that the sender of a forwarded request is still a manager. Other requests need no lock.
     fn admit(&self, origin: &RequestOrigin) -> Result<(), ForwardError> {
-        if origin.is_forwarded() {
-            origin.admit(&self.context.store.read())?;
-        }
-        Ok(())
+        if origin.is_forwarded() { Ok(origin.admit(&self.context.store.read())?) } else { Ok(()) }
     }
 
     /// Reads the whole body of a small request. The request is passed on only after it is complete.
