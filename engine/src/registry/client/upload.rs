@@ -117,6 +117,9 @@ impl RegistrySession {
 
     async fn send_content(&self, source: &UploadSource<'_>, begun: Option<Upload>) -> Result<(), RegistryError> {
         let (mut next, mut backoff, mut part_bytes) = (begun, Backoff::default(), u64::MAX);
+        // Only bytes beyond this offset count as progress. Otherwise the loop would never end if the
+        // registry always loses the upload at the same place.
+        let mut furthest = 0;
         loop {
             let mut upload = match next {
                 Some(upload) => upload,
@@ -142,8 +145,13 @@ impl RegistrySession {
                 _ => return Err(error),
             };
             let offset = next.as_ref().map_or(0, |upload| upload.offset);
-            if offset >= before + PROGRESS_BYTES_MIN {
+            if offset >= furthest + PROGRESS_BYTES_MIN {
+                furthest = offset;
                 backoff.reset();
+            } else if matches!(error, RegistryError::Interrupted { .. }) {
+                // A proxy that refuses a large request can reset the connection before its answer
+                // 413 arrives. So try smaller parts.
+                part_bytes = self.http.part_bytes;
             }
             let Some(delay) = backoff.next(error.retry_after(), chance()) else { return Err(error) };
             tracing::debug!(blob = %source.digest, %error, offset, "an upload was interrupted; continuing");

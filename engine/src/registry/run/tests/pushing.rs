@@ -109,6 +109,19 @@ async fn large_upload_is_split_if_the_registry_requires_chunks() {
 }
 
 #[tokio::test]
+async fn large_upload_is_split_if_its_connection_breaks_without_progress() {
+    let registry = FakeRegistry::start().await;
+    let node = Node::with(RegistrySettings::default().with_part_bytes(1_000_000));
+    let name = format!("{}/web", registry.address);
+    node.import(&name, &tar(1, 2_500_000));
+    registry.fail("/uploads/2", Fault::Break(0));
+    node.push(&name).await.0.unwrap();
+    let parts = registry.seen("/uploads/").into_iter().filter(|request| request.method == Method::PATCH);
+    let ranges: Vec<_> = parts.map(|request| request.range.unwrap_or_default()).collect();
+    assert_eq!((ranges.len(), &ranges[..3]), (4, &["", "0-999999", "1000000-1999999"].map(str::to_owned)[..]));
+}
+
+#[tokio::test]
 async fn small_uploads_are_repeated_after_a_failure() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let name = format!("{}/web", registry.address);
