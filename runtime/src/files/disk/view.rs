@@ -30,7 +30,19 @@ pub(crate) enum RootView {
     ReadOnly(MountedRoot),
     /// The writable root filesystem of a stopped container. The container cannot start while the
     /// lock is held.
-    Locked { mounted: MountedRoot, _lock: File },
+    Locked { mounted: MountedRoot, _lock: HomeLock },
+}
+
+/// The lock on the home directory of a container.
+#[derive(Debug)]
+pub(crate) struct HomeLock(File);
+
+impl Drop for HomeLock {
+    fn drop(&mut self) {
+        // Closing the file is not sufficient. A child process that another thread has just forked
+        // has a copy of the descriptor, and this copy would keep the lock.
+        let _ = flock(&self.0, FlockOperation::Unlock);
+    }
 }
 
 impl RootView {
@@ -105,14 +117,14 @@ fn lower_layers(files: &ContainerFiles) -> Vec<PathBuf> {
 
 /// Locks the home directory of a container. The shim takes the same lock, because two mounts must
 /// never write to the same layer.
-fn lock_home(home: &Path) -> Result<File, FilesError> {
+fn lock_home(home: &Path) -> Result<HomeLock, FilesError> {
     let step = "lock the home directory";
     let dir = fs::create_dir_all(home).and_then(|()| File::open(home)).map_err(failed(step))?;
     match flock(&dir, FlockOperation::NonBlockingLockExclusive) {
         Err(Errno::WOULDBLOCK) => Err(failed(step)(io::Error::other(
             "the container has just started, or another client writes files to it; try again",
         ))),
-        locked => locked.map(|()| dir).map_err(failed(step)),
+        locked => locked.map(|()| HomeLock(dir)).map_err(failed(step)),
     }
 }
 
@@ -133,5 +145,21 @@ fn prepare_home(upper: &Path, work: &Path) -> io::Result<bool> {
         // The last mount of the layer was volatile (not synced to disk). No data was lost, because
         // the machine has not restarted since then.
         removed => removed.map(|()| false),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copy_of_the_descriptor_does_not_keep_the_home_directory_locked() {
+        let home = tempfile::tempdir().unwrap();
+        let lock = lock_home(home.path()).unwrap();
+        // A forked process has such a copy.
+        let _copy = lock.0.try_clone().unwrap();
+        assert!(lock_home(home.path()).is_err());
+        drop(lock);
+        lock_home(home.path()).unwrap();
     }
 }
