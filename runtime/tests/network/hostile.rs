@@ -142,6 +142,23 @@ fn container_cannot_use_the_address_of_another_container() {
     network.remove_all().unwrap();
 }
 
+/// The kernel deletes the interface pair of a container that ends. A reconcile can notice this
+/// before the container is released.
+#[test]
+fn addresses_of_a_deleted_interface_are_removed_from_the_table() {
+    if !enter_test_machine() {
+        return;
+    }
+    let network = network();
+    let (a, _b) = (Container::start(&network, "a"), Container::start(&network, "b"));
+    network.reconcile().unwrap();
+    a.netns.inside(|| run("ip link del eth0"));
+    network.reconcile().unwrap();
+    network.release(&a.id).unwrap();
+    assert_eq!(run("nft list set bridge sktest own").matches("10.99.0.").count(), 1);
+    network.remove_all().unwrap();
+}
+
 #[test]
 fn machine_does_not_forward_packets_between_its_neighbours() {
     if !enter_test_machine() {

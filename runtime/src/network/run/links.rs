@@ -19,6 +19,7 @@ pub(super) struct Links {
     kernel: MachineLinks,
     /// The interface index of the host end of each veth pair, by container id and bridge name.
     attached: BTreeMap<(ContainerId, String), u32>,
+    has_lost_port: bool,
     remover: LinkRemover,
 }
 
@@ -26,7 +27,7 @@ impl Links {
     /// Finds the host ends of the containers' veth pairs in `links`. Reconnects each host end that
     /// was disconnected from its bridge.
     pub(super) fn repair(&mut self, links: &[Link], bridges: &Bridges) -> Result<(), NetworkError> {
-        self.attached.clear();
+        let before = std::mem::take(&mut self.attached);
         let mut result = Ok(());
         for link in links.iter().filter(|link| link.group != veth::REMOVAL_GROUP) {
             let Some((name, id)) = veth::owner(link) else { continue };
@@ -42,7 +43,14 @@ impl Links {
                 }
             }
         }
+        self.has_lost_port |= before.iter().any(|(key, index)| self.attached.get(key) != Some(index));
         result
+    }
+
+    /// Returns whether a host end has disappeared without a release since the last call. The kernel
+    /// deletes an interface pair when its container ends, which can happen before the release.
+    pub(super) fn take_lost_port(&mut self) -> bool {
+        std::mem::take(&mut self.has_lost_port)
     }
 
     /// Creates the interface pair of an endpoint and returns the index of the host end. The host

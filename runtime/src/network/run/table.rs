@@ -82,6 +82,12 @@ impl Table {
         }
     }
 
+    /// Makes the next repair compare the tables with the desired state, even if no table has
+    /// changed.
+    pub(super) fn request_repair(&mut self) {
+        self.is_repaired = false;
+    }
+
     fn update_chains(&mut self) {
         (self.base_chains, self.is_repaired) = (ruleset::base(&self.bridges, self.foreign.as_ref()), false);
     }
