@@ -19,6 +19,9 @@ use crate::container::{ContainerError, ContainerState, ExecDetails};
 /// Exit code of an exec program that was killed, for example because the container ended.
 const KILLED: i32 = 137;
 
+/// Exit code of an exec program that could not be started, for example because its user is unknown.
+const NOT_STARTED: i32 = 126;
+
 /// A program that a client runs in a container in addition to the container's own program.
 #[derive(Debug)]
 pub(super) struct Exec {
@@ -86,7 +89,7 @@ impl Engine {
         let RunningExec { pid, streams, terminal, exit } = match running {
             Ok(running) => running,
             Err(error) => {
-                let code = if let RuntimeError::Execute { code, .. } = &error { *code } else { KILLED };
+                let code = if let RuntimeError::Execute { code, .. } = &error { *code } else { NOT_STARTED };
                 self.record_exec_end(&id, &exec, code);
                 return Err(error.into());
             }
