@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::thread::available_parallelism;
 
 use http::StatusCode;
-use skep_engine::container::{ContainerConfig, NewContainer};
+use skep_engine::container::{ContainerConfig, ContainerError, NewContainer};
 use skep_runtime::ContainerId;
 use skep_runtime::image::Image;
 use skep_runtime::network::NetworkDriver;
@@ -32,9 +32,18 @@ async fn create(mut call: Call) -> Answer {
     let config = blocking(move || translate(&api, body, &platform)).await?;
     let name = name.trim_start_matches('/').to_owned();
     let request = NewContainer { name, config, ..NewContainer::default() };
-    let container = call.api.config.containers.create(request).await?;
+    let container = call.api.config.containers.create(request).await.map_err(|error| match error {
+        ContainerError::Image(_) => ApiError::from(error),
+        error => missing_is_invalid(error.into()),
+    })?;
     let warnings = port_warning(&call.api.config, &container.config).into_iter().collect();
     Ok(Reply::json_with(StatusCode::CREATED, &ContainerCreated { id: container.id, warnings }))
+}
+
+/// Changes the status 404 to 400. `docker run` takes each status 404 for a missing image: it hides
+/// the message and pulls the image of the container.
+fn missing_is_invalid(error: ApiError) -> ApiError {
+    if error.status == StatusCode::NOT_FOUND { ApiError::invalid(error.message) } else { error }
 }
 
 /// Returns a warning if the container publishes ports, but none of its networks supports that. This
@@ -71,7 +80,7 @@ fn translate(api: &ApiConfig, mut body: ContainerBody, platform: &str) -> Result
         image_layers: &|name| Ok(api.images.get(name)?.image.layers),
         path_exists: &|path| path.exists(),
     };
-    let mut config = container_config(&body, &context)?;
+    let mut config = container_config(&body, &context).map_err(missing_is_invalid)?;
     config.api_data = StoredRequest::new(body, &config, &image.config).text();
     Ok(config)
 }

@@ -187,4 +187,15 @@ fn container_errors_have_the_same_text_as_in_docker(env: &TestEnv) {
         let message = env.fail(args);
         assert!(message.contains(expected), "docker {args:?}: {message}");
     }
+    // After a status 404, the client would pull the image instead of showing the message.
+    for settings in [
+        r#"{"PidMode":"container:none"}"#,
+        r#"{"VolumesFrom":["none"]}"#,
+        r#"{"Binds":["data:/data"],"VolumeDriver":"none"}"#,
+        r#"{"Mounts":[{"Type":"image","Source":"none","Target":"/x"}]}"#,
+    ] {
+        let body = format!(r#"{{"Image":"{IMAGE}","Cmd":["true"],"HostConfig":{settings}}}"#);
+        let answer = env.post("/containers/create", &body);
+        assert!(answer.contains(" 400 Bad Request") && answer.contains("none"), "{settings}: {answer}");
+    }
 }
