@@ -68,6 +68,16 @@ impl HealthCheck {
     }
 }
 
+impl HealthState {
+    /// Sets the status to `Starting` if no check has run since `started_ns`. The stored state of a
+    /// container has the status of the previous run until the first change of the status.
+    pub(super) fn forget_runs_before(&mut self, started_ns: u64) {
+        if self.log.last().is_none_or(|result| result.start_ns < started_ns) {
+            (self.status, self.failing_streak) = (HealthStatus::Starting, 0);
+        }
+    }
+}
+
 /// Returns the health check of a container. Fields that the container does not set come from the
 /// image.
 pub(super) fn merged(own: Option<HealthCheck>, image: Option<&ImageHealthCheck>) -> Option<HealthCheck> {

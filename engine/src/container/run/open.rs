@@ -83,8 +83,10 @@ impl Engine {
             state.lifecycle = transient_lifecycle(run.as_ref(), record.config.auto_remove);
         }
         let next = state.lifecycle.recover(run.as_ref(), is_first, record.config.restart, self.now_ns());
-        if let Some(health) = state.health.as_mut().filter(|_| next != NextStep::AwaitExit) {
-            health.status = HealthStatus::Unhealthy;
+        match &mut state.health {
+            Some(health) if next == NextStep::AwaitExit => health.forget_runs_before(state.lifecycle.started_ns),
+            Some(health) => health.status = HealthStatus::Unhealthy,
+            None => {}
         }
         self.reserve_again(&id, &mut record, next == NextStep::AwaitExit).await;
         for endpoint in run.iter().filter(|_| next == NextStep::AwaitExit).flat_map(|run| &run.endpoints) {

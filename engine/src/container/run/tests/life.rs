@@ -328,6 +328,22 @@ async fn slow_health_checks_make_a_container_unhealthy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn health_of_an_earlier_run_does_not_return_after_a_restart_of_the_daemon() {
+    let bed = TestBed::new(1);
+    let containers = bed.open().await;
+    let check = HealthCheck { test: HealthTest::Shell("true".to_owned()), ..HealthCheck::default() };
+    bed.world.state.lock().exec_codes = vec![0];
+    run(&containers, "c1", ContainerConfig { health: Some(check), ..config("sleep") }).await;
+    tokio::time::sleep(Duration::from_secs(40)).await;
+    containers.stop("c1", StopRequest::default()).await.unwrap();
+    containers.start("c1").await.unwrap();
+    bed.world.crash_daemon();
+    let containers = bed.open().await;
+    let health = containers.get("c1").unwrap().health.unwrap();
+    assert_eq!((health.status, health.log.len()), (HealthStatus::Starting, 1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn container_cannot_start_while_its_files_are_in_use() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
