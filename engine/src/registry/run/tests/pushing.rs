@@ -122,6 +122,23 @@ async fn large_upload_is_split_if_its_connection_breaks_without_progress() {
 }
 
 #[tokio::test]
+async fn bytes_that_are_uploaded_again_do_not_count_as_progress() {
+    let registry = FakeRegistry::start().await;
+    let node = Node::with(RegistrySettings::default().with_part_bytes(1_000_000));
+    let name = format!("{}/web", registry.address);
+    node.import(&name, &tar(1, 2_500_000));
+    // The registry reports 1,200,000 stored bytes, but then refuses the rest.
+    for fault in [Fault::Break(1_200_000), Fault::IgnoreRange, Fault::Status(416, Vec::new())] {
+        registry.fail("/uploads/2", fault);
+    }
+    registry.fail("/uploads/7", Fault::Break(1_200_000));
+    node.push(&name).await.0.unwrap();
+    let parts = registry.seen("/uploads/7").into_iter().filter(|request| request.method == Method::PATCH);
+    let ranges: Vec<_> = parts.map(|request| request.range.unwrap_or_default()).collect();
+    assert_eq!(ranges[..2], ["", "1200000-2199999"]);
+}
+
+#[tokio::test]
 async fn small_uploads_are_repeated_after_a_failure() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let name = format!("{}/web", registry.address);
