@@ -169,11 +169,8 @@ impl NetworkState {
             let ipv6 = self.bridges.restricts_ipv6().then(|| self.bridges.foreign_bridges());
             self.table.restrict_forwarding(self.bridges.foreign_traffic()?, ipv6);
         }
-        if self.links.take_lost_port() {
-            // The anti-spoofing table still contains the addresses of this port.
-            self.table.request_repair();
-        }
-        self.table.repair(&self.ports, || port_addresses(&self.links, &self.endpoints))?;
+        let has_lost_port = self.links.take_lost_port();
+        self.table.repair(&self.ports, has_lost_port, || port_addresses(&self.links, &self.endpoints))?;
         if !self.is_settled {
             self.bridges.enable_forwarding()?;
             self.is_settled = true;

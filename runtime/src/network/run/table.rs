@@ -82,12 +82,6 @@ impl Table {
         }
     }
 
-    /// Makes the next repair compare the tables with the desired state, even if no table has
-    /// changed.
-    pub(super) fn request_repair(&mut self) {
-        self.is_repaired = false;
-    }
-
     fn update_chains(&mut self) {
         (self.base_chains, self.is_repaired) = (ruleset::base(&self.bridges, self.foreign.as_ref()), false);
     }
@@ -98,13 +92,14 @@ impl Table {
     }
 
     /// Repairs the tables. If no table has changed since the last call, this needs only one
-    /// request.
+    /// request. `has_lost_port` means that the anti-spoofing table may contain a deleted port.
     pub(super) fn repair(
         &mut self,
         ports: &Ports,
+        has_lost_port: bool,
         port_addresses: impl FnOnce() -> BTreeSet<PortAddress>,
     ) -> Result<(), NetworkError> {
-        if !self.is_repaired || self.snapshot.is_none() || self.read_generation()? != self.generation {
+        if has_lost_port || !self.is_repaired || self.snapshot.is_none() || self.read_generation()? != self.generation {
             self.is_repaired = false;
             self.rebuild(ports)?;
             self.repair_port_addresses(&port_addresses())?;
