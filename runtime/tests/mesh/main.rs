@@ -58,6 +58,14 @@ fn overlay_works_over_both_ip_versions() {
 }
 
 #[test]
+fn overlay_has_ipv6_on_a_machine_that_disables_ipv6() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    one.namespace.run("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6");
+    let (a, _b) = pair(&one, &two);
+    wait_for("an answer over IPv6", || a.namespace.ask(overlay_addresses(12)[1], 80).is_ok());
+}
+
+#[test]
 fn single_machine_needs_no_vxlan_device_for_load_balancing() {
     let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
     let (a, _b) = pair(&alone, &alone);

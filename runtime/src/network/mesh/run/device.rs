@@ -12,6 +12,7 @@ use super::super::tables::listing::Tally;
 use super::super::{MeshError, MeshPart};
 use super::notices::Notices;
 use super::pass::{Depth, PartStatus, Pass};
+use crate::network::disk::enable_ipv6;
 use crate::network::link::{self, Link};
 use crate::network::net::{Socket, is_missing};
 
@@ -161,6 +162,11 @@ impl VxlanDevice {
         if (link.mtu, link.master) != (mtu, bridge) {
             socket.request(&device::place(link.index, mtu, bridge))?;
             damage = damage.or(Some("the device had another bridge or MTU"));
+        }
+        if bridge != 0 {
+            // Some machines disable IPv6 for all interfaces, and the kernel then refuses the entries
+            // of IPv6 addresses. Ignore errors, because an overlay without IPv6 does not need this.
+            let _ = enable_ipv6(&self.name);
         }
         if bridge != 0 && (damage.is_some() || !link.up) {
             socket.request(&device::without_learning(link.index))?;

@@ -187,10 +187,10 @@ impl Tunnel {
         if !is_ready {
             socket.request(&device::place(link.index, spec.mtu, 0))?;
             socket.request(&device::without_automatic_address(link.index))?;
-            // Some machines disable IPv6 for all new interfaces.
-            std::fs::write(Path::new("/proc/sys/net/ipv6/conf").join(&self.name).join("disable_ipv6"), "0")?;
             socket.request(&link::switch_on(link.index))?;
         }
+        // Some machines disable IPv6 for all interfaces, at any time.
+        std::fs::write(Path::new("/proc/sys/net/ipv6/conf").join(&self.name).join("disable_ipv6"), "0")?;
         match socket.request(&routing::add_address(link.index, tunnel_address(spec.number).into(), 64)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             _ if !is_ready => Ok(Some("the device was switched off or had another MTU")),
