@@ -219,20 +219,28 @@ fn network() -> Network {
 /// Gives each node its namespace and its address on the bridge.
 fn make_network(plan: &UpPlan) -> anyhow::Result<()> {
     let network = network();
-    for node in &plan.nodes {
-        if let Some(node_network) = &node.network {
-            connect(&network, node, node_network).with_context(|| format!("connect {} to the others", node.name))?;
-        }
+    let nodes: Vec<_> = plan.nodes.iter().filter_map(|node| Some((node, node.network.as_ref()?))).collect();
+    // Register all nodes before the reconcile. It removes the addresses of unknown nodes from the
+    // firewall, which would disconnect the nodes of a running swarm.
+    for (node, node_network) in &nodes {
+        let (id, lease) = lease_of(node, node_network);
+        network.restore(&id, lease);
+    }
+    network.reconcile().context("create the nodes' network")?;
+    for (node, node_network) in nodes {
+        connect(&network, node, node_network).with_context(|| format!("connect {} to the others", node.name))?;
     }
     Ok(())
 }
 
-fn connect(network: &Network, node: &UpNode, node_network: &NodeNetwork) -> anyhow::Result<()> {
+fn lease_of(node: &UpNode, node_network: &NodeNetwork) -> (ContainerId, Lease) {
     let (_, bridge) = BRIDGE;
-    let lease = Lease { address: node_network.address, prefix: bridge.prefix_len(), gateway: bridge.addr() };
     let id = ContainerId::new(node.name.clone()).expect("node names are made of letters, digits and '-'");
-    network.restore(&id, lease);
-    network.reconcile()?;
+    (id, Lease { address: node_network.address, prefix: bridge.prefix_len(), gateway: bridge.addr() })
+}
+
+fn connect(network: &Network, node: &UpNode, node_network: &NodeNetwork) -> anyhow::Result<()> {
+    let (id, lease) = lease_of(node, node_network);
     namespace::ensure(&node_network.namespace)?;
     let connected =
         namespace::run_inside(&node_network.namespace, || Ok(Path::new("/sys/class/net").exists() && has_address()))?;
@@ -373,5 +381,48 @@ fn remove_dir(dir: &Path) -> anyhow::Result<()> {
             Err(error).with_context(|| format!("remove {}", dir.display()))
         }
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::*;
+
+    /// Creates the network twice, then connects from the last node to the first one.
+    fn connect_after_two_runs(plan: &UpPlan) -> anyhow::Result<()> {
+        unshare(CloneFlags::CLONE_NEWNET)?;
+        make_network(plan)?;
+        make_network(plan)?;
+        let [first, last] = [0, 2].map(|index| plan.nodes[index].network.clone().unwrap());
+        let address = first.address;
+        let listener = namespace::run_inside(&first.namespace, move || Ok(TcpListener::bind((address, 0))?))?;
+        let target = listener.local_addr()?;
+        let connect = move || Ok(TcpStream::connect_timeout(&target, std::time::Duration::from_secs(60))?);
+        namespace::run_inside(&last.namespace, connect).map(drop)
+    }
+
+    #[test]
+    fn second_run_keeps_the_nodes_connected() {
+        if !nix::unistd::geteuid().is_root() {
+            assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs root");
+            println!("SKIP: this test needs root");
+            return;
+        }
+        let mut plan = plan::make_plan(3, Path::new("/data"), Path::new("/run"), "skep").unwrap();
+        let mut names = Vec::new();
+        for node_network in plan.nodes.iter_mut().filter_map(|node| node.network.as_mut()) {
+            node_network.namespace = format!("{}-test-{}", node_network.namespace, std::process::id());
+            names.push(node_network.namespace.clone());
+        }
+        // The new thread has its own network namespace, so the network of the machine stays as it is.
+        let result = std::thread::spawn(move || connect_after_two_runs(&plan)).join();
+        for name in &names {
+            namespace::remove(name).unwrap();
+        }
+        result.unwrap().unwrap();
     }
 }
