@@ -113,7 +113,7 @@ fn acknowledged_changes_survive_a_rolling_upgrade() {
     }
     let old = |machine: &mut Machine| machine.options = OLD_VERSION.map(str::to_owned).to_vec();
     let mut swarm = Swarm::with(3, 2, old);
-    // A stopped node counts as down after three seconds. Fill all nodes, so that no task can move
+    // A stopped node counts as down after a few seconds. Fill all nodes, so that no task can move
     // to another node.
     let full = ["--replicas", "5", "--replicas-max-per-node", "1", "skep/hello"];
     swarm.machines[0].skep(&[&["service", "create", "--name", "web"], &full[..]].concat()).ok();

@@ -18,10 +18,10 @@ use super::settings::{SessionSettings, read_settings};
 use crate::group::Predecessor;
 use crate::store::{ChangedObjects, State};
 
-/// Maximum time that an agent may be away after it has sent a `Goodbye` message. After this time,
-/// the node is marked down, and its tasks are replaced on other nodes. A restart for an upgrade
-/// takes less time.
-const GOODBYE_GRACE: Duration = Duration::from_secs(3);
+/// An agent that has sent a `Goodbye` message may be away as long as a silent node, but at least
+/// for this time. Then the node is marked down, and its tasks are replaced on other nodes. A restart
+/// for an upgrade takes less time.
+const GOODBYE_GRACE_MIN: Duration = Duration::from_secs(3);
 
 /// Status message of a node whose agent has stopped.
 const STOPPED: &str = "the node was stopped";
@@ -177,7 +177,7 @@ impl NodeMonitor {
                 Vec::new()
             }
             SessionEnd::Goodbye => {
-                self.deadlines.set(node, now + GOODBYE_GRACE);
+                self.deadlines.set(node, now + self.heartbeat.grace(now).max(GOODBYE_GRACE_MIN));
                 self.mark_disconnected(state, node).into_iter().collect()
             }
             SessionEnd::Leaving => {
@@ -428,6 +428,19 @@ mod tests {
         assert_eq!(written(&effects), [(node_id(2), NodeState::Down)]);
         assert_eq!(closed_sessions(&effects), [node_id(2)]);
         assert_eq!(messages(&effects), [STOPPED]);
+    }
+
+    #[test]
+    fn grace_period_of_a_stopped_node_grows_with_the_heartbeat_period() {
+        let (mut world, mut monitor) = two_nodes();
+        monitor.heartbeat = HeartbeatSettings::new(SECOND * 10);
+        let stopped = SessionEvent::Ended { node: node_id(2), end: SessionEnd::Goodbye, heard: world.now };
+        monitor.handle_event(&world.state, world.now, stopped);
+        for (seconds, expected) in [(28, vec![]), (2, vec![(node_id(2), NodeState::Down)])] {
+            world.wait(SECOND * seconds);
+            let heard = |node| (node == node_id(1)).then_some(world.now);
+            assert_eq!(written(&monitor.check_deadlines(&world.state, ClockLag::none(world.now), heard)), expected);
+        }
     }
 
     #[test]

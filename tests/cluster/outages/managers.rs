@@ -140,7 +140,7 @@ fn whole_swarm_can_restart_in_any_order() {
         return;
     }
     let mut swarm = Swarm::new(3, 2);
-    // A stopped node counts as down after three seconds. Fill all nodes, so that no task can move
+    // A stopped node counts as down after a few seconds. Fill all nodes, so that no task can move
     // to another node.
     let full = ["--replicas", "10", "--replicas-max-per-node", "2", "skep/hello"];
     swarm.machines[0].skep(&[&["service", "create", "--name", "web"], &full[..]].concat()).ok();

@@ -140,7 +140,6 @@ async fn node_is_marked_as_down_immediately_after_leaving() {
     leaving.send(FromAgent::Goodbye(pb::Goodbye { leaving: true })).await;
     world.wait_for_node(leaver.id, NodeState::Down).await;
     world.wait_for_node(stopper.id, NodeState::Disconnected).await;
-    world.wait_for_node(stopper.id, NodeState::Down).await;
     assert_eq!(world.store.read().node(stopper.id).unwrap().status.message, "the node was stopped");
     drop(world.open_session(&stopper).await);
     world.wait_for_node(stopper.id, NodeState::Ready).await;
