@@ -36,6 +36,9 @@ pub(crate) struct SwarmFile {
     /// Address for the traffic of containers between nodes. `None`: the advertised address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_path: Option<IpAddr>,
+    /// Election timeout of the swarm. A manager records it here before it archives its state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub election_ms: Option<u64>,
 }
 
 impl SwarmFile {
@@ -49,6 +52,7 @@ impl SwarmFile {
             managers: vec![advertise.clone()],
             advertise,
             data_path: None,
+            election_ms: None,
         }
     }
 }

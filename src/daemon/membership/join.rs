@@ -78,6 +78,7 @@ impl Membership {
             },
             managers: vec![options.address.clone()],
             data_path: addresses.data_path,
+            election_ms: None,
         };
         disk::write_swarm(&self.config.data_dir, &swarm)?;
         self.forget_join()?;

@@ -186,13 +186,14 @@ impl Membership {
                  backup with `skep restore`"
             );
         }
+        let election = Duration::from_millis(active.swarm.election_ms.unwrap_or(0));
         let serves = active.agent.view().borrow().manager.clone();
         Ok(match serves {
             Some(manager) => QuorumCheck::Available(anyhow!(
                 "force a new cluster: the swarm has a leader, and the manager at {manager} is connected to it; this \
                  node joins the managers again by itself"
             )),
-            None if since < LEADER_LOSS_TIME => QuorumCheck::Unclear,
+            None if since < leader_loss_time(election) => QuorumCheck::Unclear,
             None => QuorumCheck::Lost,
         })
     }
@@ -210,6 +211,8 @@ impl Membership {
             RetiredReason::Removed => JOINING_AFTER_REMOVAL,
         });
         let has_state = manager.store().epoch().is_some();
+        let election_ms = manager.summary().map(|summary| skep_proto::model::moment::millis(summary.raft.election));
+        active.swarm.election_ms = election_ms.or(active.swarm.election_ms);
         manager.shutdown().await;
         // Until the node has rejoined the managers, it runs as a worker, even after a restart.
         active.swarm = worker_settings(&active.swarm);
@@ -294,6 +297,11 @@ enum QuorumCheck {
     Unclear,
 }
 
+/// Returns how long a swarm with this election timeout needs to notice the loss of its leader.
+fn leader_loss_time(election: Duration) -> Duration {
+    LEADER_LOSS_TIME.max(election.saturating_mul(LEADER_LOSS_TIMEOUTS))
+}
+
 fn check_quorum(group: &Group, election: Duration, since: Duration) -> QuorumCheck {
     let (voters, reachable) = (group.voters().count(), group.voters().filter(|voter| voter.is_reachable).count());
     let is_led = group.leadership.leader.is_some();
@@ -302,7 +310,7 @@ fn check_quorum(group: &Group, election: Duration, since: Duration) -> QuorumChe
             "force a new cluster: this node is the only manager of its swarm already; use `skep daemon --advertise-addr` to change its address"
         ));
     }
-    if is_led && since >= LEADER_LOSS_TIME.max(election * LEADER_LOSS_TIMEOUTS) {
+    if is_led && since >= leader_loss_time(election) {
         return QuorumCheck::Available(anyhow!(
             "force a new cluster: the swarm has a leader, and enough of its {voters} managers answer; demote and remove the \
              lost ones with `skep node demote` and `skep node rm`"
@@ -347,5 +355,16 @@ impl Membership {
         };
         let (listen, managers) = (listen.to_string(), vec![advertise.clone()]);
         Ok(SwarmFile { manager: true, listen, managers, advertise, ..swarm.clone() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wait_for_the_loss_of_a_leader_grows_with_the_election_timeout() {
+        let waits = [0, 1, 4, 20].map(|seconds| leader_loss_time(Duration::from_secs(seconds)).as_secs());
+        assert_eq!(waits, [5, 5, 12, 60]);
     }
 }
