@@ -31,7 +31,7 @@ pub(crate) struct ConvergenceTarget {
     spec_version: u64,
     global: bool,
     /// How long a new task must run before it counts as updated.
-    monitor: Duration,
+    pub(crate) monitor: Duration,
 }
 
 impl ConvergenceTarget {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use skep_proto::model::{DesiredState, Moment, Service, Task, TaskState, UpdateState, UpdateStatus};
+use skep_proto::model::{DesiredState, Mode, Moment, Service, ServiceSpec, Task, TaskState, UpdateState, UpdateStatus};
 use skep_proto::pb;
 
 use crate::store::{Change, State};
@@ -74,6 +74,25 @@ pub fn resume(service: &Service, now: Moment) -> Result<Change, RolloutError> {
         service,
         UpdateStatus { message: "resumed on request".to_owned(), rollback: paused.rollback.clone(), ..begun },
     ))
+}
+
+/// Returns the change that scales a service without a new spec version. Returns `None` unless a
+/// failure has paused the update and `spec` changes only the number of replicas.
+///
+/// A new version would start the failed update again. It would stop one more running task, and give
+/// the failed spec to the new slots.
+#[must_use]
+pub fn scale_in_pause(state: &State, service: &Service, if_version: u64, spec: &ServiceSpec) -> Option<Change> {
+    let Mode::Replicated { replicas } = spec.mode else { return None };
+    let status = service.update_status.as_ref()?;
+    let applies = status.state == UpdateState::Paused
+        && status.failure.is_some()
+        && service.meta.version == if_version
+        && state.feature_level() >= crate::feature::WORKLOADS
+        && spec.mode != service.spec.mode
+        && *spec == ServiceSpec { mode: spec.mode, ..service.spec.clone() };
+    let reason = "a user has scaled it while its update was paused";
+    applies.then(|| Change::ScaleService { service: service.id, if_version, replicas, reason: reason.to_owned() })
 }
 
 /// Returns the change that aborts an unfinished update and restores the last spec that worked.

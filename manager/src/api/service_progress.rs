@@ -2,6 +2,7 @@
 //! tasks do not run.
 
 mod job;
+mod paused;
 
 use skep_proto::model::{
     DesiredState, Freshness, Mode, Node, NodeState, Service, ServiceId, Slot, Task, TaskFailure, TaskState, UpdateState,
@@ -76,6 +77,7 @@ pub fn service_progress(state: &State, leader_state: &LeaderState, id: ServiceId
             progress.update = pb::UpdateState::from(update).into();
             progress.update_message.clone_from(&update.message);
             progress.stopped_first = update.stopped_first;
+            progress.paused = paused::progress(&builder, service);
         }
     }
     progress

@@ -43,12 +43,14 @@ impl Change {
             | Self::PutNode(_)
             | Self::CreateService { .. }
             | Self::SetServicePorts { .. }
-            | Self::ScaleService { .. }
             | Self::CreateObject { .. }
             | Self::SetObjectLabels { .. } => false,
             Self::UpdateService { service, spec, .. } => {
                 state.service(*service).is_some_and(|service| is_scaled_down(&service.spec, spec))
             }
+            Self::ScaleService { service, replicas, .. } => state
+                .service(*service)
+                .is_some_and(|it| matches!(it.spec.mode, Mode::Replicated { replicas: had } if *replicas < had)),
             Self::SetNodeSpec { node, spec, .. } => state.node(*node).is_some_and(|node| is_given_up(&node.spec, spec)),
             // Allow automatic rollbacks. Otherwise the slots of a failed update would stay down
             // until an operator frees disk space.

@@ -22,6 +22,7 @@ pub(crate) mod logs;
 mod network;
 mod option_lists;
 mod options;
+mod paused_scale;
 mod placement;
 pub(crate) mod prefix;
 pub(crate) mod pretty;

@@ -4,6 +4,7 @@ use clap::Args;
 use skep_proto::model::ServiceSpec;
 use skep_proto::pb;
 
+use super::paused_scale;
 use super::settings::set_replicas;
 use super::update::change;
 use crate::cli::connect::Daemon;
@@ -39,7 +40,12 @@ pub(super) async fn run(daemon: &Daemon, flags: &ScaleFlags) -> anyhow::Result<E
     let (scaled, mut errors) = split_results(results);
     if !flags.wait.detach {
         for service in &scaled {
-            match converge_until(daemon, service, &flags.wait, deadline).await {
+            let result = if paused_scale::is_paused(service) {
+                paused_scale::wait(daemon, service, &flags.wait, deadline).await
+            } else {
+                converge_until(daemon, service, &flags.wait, deadline).await
+            };
+            match result {
                 Ok(Exit::Done) => {}
                 Ok(other) => return Ok(other),
                 Err(error) => errors.push(error),

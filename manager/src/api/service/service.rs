@@ -47,10 +47,10 @@ impl ControlService {
 
     pub(super) async fn update(&self, request: pb::UpdateServiceRequest) -> Result<pb::ServiceReply, ApiError> {
         let spec = self.check_spec(request.spec, "update service request")?;
-        let (service, name) = {
+        let (service, name, scale) = {
             let state = self.store.read();
             let service = lookup::service(&state, &request.r#ref)?;
-            (service.id, service.spec.name.clone())
+            (service.id, service.spec.name.clone(), rollout::scale_in_pause(&state, service, request.version, &spec))
         };
         if name != spec.name {
             return Err(ApiError::Rename { from: name.to_string(), to: spec.name.to_string() });
@@ -59,7 +59,8 @@ impl ControlService {
             return Err(ApiError::NoVersion { what: format!("service {name}") });
         }
         let login = login_change(service, &spec, request.registry_login)?;
-        let change = Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
+        let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
+        let change = scale.unwrap_or_else(update);
         self.store
             .propose(Transaction { changes: [change].into_iter().chain(login).collect(), at: sys::now() })
             .await?;

@@ -231,3 +231,42 @@ fn starting_task_shows_the_error_of_the_previous_task() {
     world.task(service, Slot::Replica(1));
     assert_eq!(progress_of(&world, service).slots[0].error, "", "errors of an older revision are not shown");
 }
+
+/// Changes the image of a service, and stores that a failure has paused this update.
+fn pause_after_failure(world: &mut World, service: ServiceId, task: TaskId) {
+    world.update(service, |spec| spec.task.container.image = "bad".to_owned());
+    let failure = Some(TaskFailure { task, slot: Slot::Replica(1), node: None, reason: "crash".into() });
+    let status = UpdateStatus { state: UpdateState::Paused, failure, ..UpdateStatus::begun(true, 2, world.now) };
+    let if_version = world.service(service).meta.version;
+    world.apply(vec![Change::SetUpdateStatus { service, if_version, status: Some(status) }]);
+}
+
+#[test]
+fn progress_of_a_paused_update_counts_the_tasks_of_all_versions() {
+    let mut world = World::new(1);
+    let (service, tasks) = running(&mut world, 2);
+    let paused = |world: &World| service_progress(&world.state, &LeaderState::default(), service).paused;
+    assert_eq!(paused(&world), None);
+    pause_after_failure(&mut world, service, tasks[0]);
+    assert_eq!(paused(&world), Some(pb::PausedProgress { serving: 2, stopping: 0, failure: None }));
+    world.desire(tasks[1], DesiredState::Shutdown);
+    assert_eq!(paused(&world), Some(pb::PausedProgress { serving: 1, stopping: 1, failure: None }));
+    world.report(tasks[1], TaskState::Failed);
+    assert_eq!(paused(&world).unwrap().failure.map(|failure| failure.slot), Some(2));
+}
+
+#[test]
+fn only_a_change_of_replicas_keeps_the_pause_after_a_failure() {
+    let mut world = World::new(1);
+    let (service, tasks) = running(&mut world, 2);
+    let keeps_pause = |world: &World, replicas, force_update| {
+        let before = world.service(service);
+        let mut spec = before.spec.clone();
+        (spec.mode, spec.task.force_update) = (Mode::Replicated { replicas }, force_update);
+        crate::api::rollout::scale_in_pause(&world.state, &before, before.meta.version, &spec).is_some()
+    };
+    assert!(!keeps_pause(&world, 3, 0), "the update is not paused");
+    pause_after_failure(&mut world, service, tasks[0]);
+    let cases = [(3, 0), (1, 0), (2, 0), (3, 1)];
+    assert_eq!(cases.map(|(replicas, force)| keeps_pause(&world, replicas, force)), [true, true, false, false]);
+}
