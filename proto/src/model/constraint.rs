@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use ipnet::IpNet;
 
-use super::node::{Node, NodeRole};
+use super::node::{Node, NodeRole, Platform};
 
 /// A condition for one property of a node. Comparisons of values ignore case.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,6 +108,25 @@ impl Constraint {
             (Operand::Exists, _) => false,
             _ => self.values().iter().all(|value| is_listed(value) != other.equal),
         }
+    }
+
+    /// Returns whether a node with this role can satisfy the constraint.
+    #[must_use]
+    pub fn admits_role(&self, role: NodeRole) -> bool {
+        let is_listed = self.values().iter().any(|value| value.eq_ignore_ascii_case(role_name(role)));
+        attribute(&self.key) != Some(Attribute::Role) || is_listed == self.equal
+    }
+
+    /// Returns whether a node with this platform can satisfy the constraint. An empty field of the
+    /// platform stands for any value.
+    #[must_use]
+    pub fn admits_platform(&self, platform: &Platform) -> bool {
+        let own = match attribute(&self.key) {
+            Some(Attribute::Os) => platform.os.as_str(),
+            Some(Attribute::Arch) => architecture(&platform.architecture),
+            _ => return true,
+        };
+        own.is_empty() || self.values().iter().any(|value| architecture(value).eq_ignore_ascii_case(own)) == self.equal
     }
 
     /// Returns whether the node satisfies the constraint. In a comparison, a missing label counts

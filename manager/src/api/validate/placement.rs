@@ -1,7 +1,7 @@
 //! Checks the placement rules, the generic resources and the job settings of a spec.
 
 use skep_proto::model::{
-    ConcurrencyPolicy, Constraint, GenericResource, JobSettings, MinAvailable, Mode, Placement, ServiceName,
+    ConcurrencyPolicy, Constraint, GenericResource, JobSettings, MinAvailable, Mode, NodeRole, Placement, ServiceName,
     ServiceSpec, Strategy,
 };
 
@@ -29,7 +29,27 @@ fn rules(part: &Placement) -> Result<(), Invalid> {
             return Err(Invalid::Constraint { text: later.to_string(), rule });
         }
     }
+    can_match(part)?;
     part.spread.iter().try_for_each(|key| spread(key))
+}
+
+/// Checks that the constraints together admit at least one role and one of the platforms.
+fn can_match(part: &Placement) -> Result<(), Invalid> {
+    let mut roles = vec![NodeRole::Worker, NodeRole::Manager];
+    let mut platforms: Vec<_> = part.platforms.iter().collect();
+    for constraint in &part.constraints {
+        roles.retain(|role| constraint.admits_role(*role));
+        platforms.retain(|platform| constraint.admits_platform(platform));
+        let rule = match () {
+            () if roles.is_empty() => "the constraints exclude both workers and managers; allow one of these roles",
+            () if platforms.is_empty() && !part.platforms.is_empty() => {
+                "the constraints exclude every platform of the service; change the constraint, the platforms or the image"
+            }
+            () => continue,
+        };
+        return Err(Invalid::Constraint { text: constraint.to_string(), rule });
+    }
+    Ok(())
 }
 
 fn constraint(part: &Constraint) -> Result<(), Invalid> {
@@ -103,7 +123,7 @@ fn contradiction(spec: &ServiceSpec) -> Option<(&'static str, &'static str)> {
         (
             rules.iter().any(|rule| ServiceName::new(rule.service.as_str()).is_err()),
             "the affinity",
-            "it must contain the name of a service",
+            "write the name of a service, as in db or db:soft",
         ),
         (names_itself, "an affinity to the service itself", "limit its replicas per node, or use the strategy binpack"),
         ((0..rules.len()).any(is_repeated), "two affinities to the same service", "keep one of them"),
@@ -160,6 +180,27 @@ mod tests {
             let constraints = texts.map(|text| text.parse().unwrap()).to_vec();
             let text = refusal(replicated(1), |spec| spec.task.placement.constraints = constraints);
             assert_eq!(text.contains("contradicts another constraint"), is_refused, "{texts:?}: {text}");
+        }
+    }
+
+    #[test]
+    fn constraints_that_exclude_every_role_or_platform_are_refused() {
+        let table: [(&[&str], &[&str], &str); 8] = [
+            (&["node.role not in (Manager, worker)"], &[], "both workers and managers"),
+            (&["node.role!=manager", "node.role!=worker"], &[], "both workers and managers"),
+            (&["node.role!=manager", "node.labels.a!=worker"], &[], ""),
+            (&["node.platform.os==windows"], &["linux/amd64"], "every platform"),
+            (&["node.platform.arch!=x86_64"], &["linux/amd64"], "every platform"),
+            (&["node.platform.arch==aarch64"], &["linux/amd64", "linux/arm64"], ""),
+            (&["node.platform.arch==arm64"], &["linux"], ""),
+            (&["node.platform.os==windows"], &[], ""),
+        ];
+        for (constraints, platforms, words) in table {
+            let text = refusal(replicated(1), |spec| {
+                spec.task.placement.constraints = constraints.iter().map(|text| text.parse().unwrap()).collect();
+                spec.task.placement.platforms = platforms.iter().map(|text| text.parse().unwrap()).collect();
+            });
+            assert!(text.contains(words) && text.is_empty() == words.is_empty(), "{constraints:?}: {text}");
         }
     }
 
