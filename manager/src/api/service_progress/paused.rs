@@ -43,10 +43,12 @@ fn final_task<'a>(tasks: &[&'a Task]) -> Option<&'a Task> {
 }
 
 /// Returns a task of the slot that has ended since the last change of the service, or that is not
-/// restarted.
+/// restarted. The failure that has paused the update is earlier than that change.
 fn failed_task<'a>(service: &Service, tasks: &[&'a Task]) -> Option<&'a Task> {
+    let cause = service.update_status.as_ref().and_then(|status| status.failure.as_ref()).map(|failure| failure.task);
     let is_recent = |task: &&Task| {
-        task.meta.version > service.meta.version && !task.desired.is_live() && task.status.state.has_ended_by_itself()
+        let has_ended = !task.desired.is_live() && task.status.state.has_ended_by_itself();
+        has_ended && task.meta.version > service.meta.version && cause != Some(task.id)
     };
     let (rejected, ended): (Vec<&Task>, Vec<&Task>) =
         tasks.iter().copied().filter(is_recent).partition(|task| task.status.state == TaskState::Rejected);

@@ -249,7 +249,7 @@ fn progress_of_a_paused_update_counts_the_tasks_of_all_versions() {
     assert_eq!(paused(&world), None);
     pause_after_failure(&mut world, service, tasks[0]);
     assert_eq!(paused(&world), Some(pb::PausedProgress { serving: 2, stopping: 0, failure: None }));
-    world.desire(tasks[1], DesiredState::Shutdown);
+    world.set_desired(tasks[1], DesiredState::Shutdown);
     assert_eq!(paused(&world), Some(pb::PausedProgress { serving: 1, stopping: 1, failure: None }));
     world.report(tasks[1], TaskState::Failed);
     assert_eq!(paused(&world).unwrap().failure.map(|failure| failure.slot), Some(2));
@@ -259,11 +259,12 @@ fn progress_of_a_paused_update_counts_the_tasks_of_all_versions() {
 fn only_a_change_of_replicas_keeps_the_pause_after_a_failure() {
     let mut world = World::new(1);
     let (service, tasks) = running(&mut world, 2);
+    world.create_cluster(5);
     let keeps_pause = |world: &World, replicas, force_update| {
         let before = world.service(service);
         let mut spec = before.spec.clone();
         (spec.mode, spec.task.force_update) = (Mode::Replicated { replicas }, force_update);
-        crate::api::rollout::scale_in_pause(&world.state, &before, before.meta.version, &spec).is_some()
+        crate::api::rollout::scale_in_pause(&world.state, before, before.meta.version, &spec).is_some()
     };
     assert!(!keeps_pause(&world, 3, 0), "the update is not paused");
     pause_after_failure(&mut world, service, tasks[0]);

@@ -85,11 +85,11 @@ fn is_signed_by(leaf: &str, root: &str) -> bool {
     verifier.verify_client_cert(&read(leaf), &[], rustls_pki_types::UnixTime::now()).is_ok()
 }
 
-/// Lets a node join and stops its agent. Waits until the node is down.
-async fn stopped_node(world: &World) -> NodeCredentials {
+/// Lets a node join and leave. Such a node is down at once, even with a long heartbeat period.
+async fn down_node(world: &World) -> NodeCredentials {
     let node = world.join().await;
     let agent = world.open_session(&node).await;
-    agent.send(FromAgent::Goodbye(pb::Goodbye { leaving: false })).await;
+    agent.send(FromAgent::Goodbye(pb::Goodbye { leaving: true })).await;
     world.wait_for_node(node.id, NodeState::Down).await;
     node
 }
@@ -147,7 +147,7 @@ async fn nodes_trust_the_new_root_before_renewing_certificates() {
 #[tokio::test]
 async fn root_rotation_waits_until_a_down_node_is_abandoned() {
     let world = World::new(LONG_HEARTBEAT).await;
-    let absent = stopped_node(&world).await;
+    let absent = down_node(&world).await;
     let mut first_manager = TestAgent::new(&world, world.first_manager()).await;
     let abandon_absent = pb::AbandonRequest { nodes: vec![absent.id.to_bytes()] };
     let refused = authority(&world).await.abandon(abandon_absent.clone()).await.unwrap_err();
@@ -220,7 +220,7 @@ async fn invalid_root_certificate_is_rejected() {
 #[tokio::test]
 async fn abandoned_nodes_stay_abandoned_in_the_next_root_rotation() {
     let world = World::new(LONG_HEARTBEAT).await;
-    let absent = stopped_node(&world).await;
+    let absent = down_node(&world).await;
     let mut authority = authority(&world).await;
     authority.rotate_root(pb::RotateRootRequest::default()).await.unwrap();
     authority.abandon(pb::AbandonRequest { nodes: vec![absent.id.to_bytes()] }).await.unwrap();
