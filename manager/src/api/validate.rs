@@ -24,7 +24,7 @@ pub use length::hostnames;
 use container::container;
 use resources::{resources, within};
 
-use crate::limits::{NODE_LABELS_BYTES_MAX, RESTART_ATTEMPTS_MAX, SERVICE_PORTS_MAX, SERVICE_TEXT_BYTES_MAX};
+use crate::limits::{NAME_BYTES_MAX, NODE_LABELS_BYTES_MAX, RESTART_ATTEMPTS_MAX, SERVICE_PORTS_MAX, SERVICE_TEXT_BYTES_MAX};
 
 /// Checks a service spec.
 ///
@@ -53,6 +53,11 @@ pub fn service(spec: &ServiceSpec) -> Result<(), Invalid> {
 /// If the spec is invalid. The error describes the first problem.
 pub fn node(spec: &NodeSpec) -> Result<(), Invalid> {
     labels(spec.labels.keys())?;
+    at_most("bytes in the name of a node", spec.name.len(), NAME_BYTES_MAX)?;
+    if spec.name.contains(char::is_control) {
+        let rule = "it must not contain control characters";
+        return Err(Invalid::Text { field: "the name of a node", text: spec.name.clone(), rule });
+    }
     at_most("bytes of labels on one node", bytes(&spec.labels), NODE_LABELS_BYTES_MAX)
 }
 

@@ -198,7 +198,7 @@ fn manager_node(
     Node {
         id: identity.node,
         meta: Meta::default(),
-        spec: NodeSpec { labels: std::collections::BTreeMap::new(), availability, role },
+        spec: NodeSpec { name: String::new(), labels: std::collections::BTreeMap::new(), availability, role },
         description,
         status: NodeStatus::new(NodeState::Unknown, message, ""),
         role,

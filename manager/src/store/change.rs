@@ -92,7 +92,7 @@ fn is_scaled_down(before: &ServiceSpec, after: &ServiceSpec) -> bool {
 /// Returns whether the new spec only reduces the duties of the node, by removing the manager role
 /// or by allowing fewer tasks.
 fn is_given_up(before: &NodeSpec, after: &NodeSpec) -> bool {
-    after.labels == before.labels && after.role <= before.role && after.availability >= before.availability
+    (&after.name, &after.labels) == (&before.name, &before.labels) && after.role <= before.role && after.availability >= before.availability
 }
 
 /// One change. `if_version` is the version that the object had when the change was computed. The
@@ -387,7 +387,7 @@ mod tests {
 
     fn node_spec(edit: impl FnOnce(&mut NodeSpec)) -> Change {
         let (labels, availability, role) = (BTreeMap::new(), Availability::Pause, NodeRole::Manager);
-        let mut spec = NodeSpec { labels, availability, role };
+        let mut spec = NodeSpec { name: String::new(), labels, availability, role };
         edit(&mut spec);
         Change::SetNodeSpec { node: node_id(1), if_version: 1, spec }
     }

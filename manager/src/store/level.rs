@@ -32,6 +32,7 @@ impl Change {
                 let spec = pb::ClusterSpec::from(&cluster.spec);
                 spec != older_cluster(&spec)
             }
+            Self::SetNodeSpec { spec, .. } => !spec.name.is_empty(),
             Self::CreateObject { spec, .. } => !matches!(spec.content.kind(), ObjectKind::Config | ObjectKind::Secret),
             _ => false,
         }
@@ -129,7 +130,7 @@ fn older_container(container: pb::ContainerSpec) -> pb::ContainerSpec {
 
 #[cfg(test)]
 mod tests {
-    use skep_proto::model::ServiceId;
+    use skep_proto::model::{NodeId, ServiceId};
 
     use super::*;
 
@@ -164,6 +165,15 @@ mod tests {
         for change in edits.map(creation) {
             assert_eq!(change.missing_level(feature::OBJECTS), Some(feature::WORKLOADS), "{change:?}");
             assert_eq!(change.missing_level(feature::WORKLOADS), None);
+        }
+    }
+
+    #[test]
+    fn name_of_a_node_needs_the_new_feature_level() {
+        for (name, level) in [("", None), ("first", Some(feature::WORKLOADS))] {
+            let spec = pb::NodeSpec { name: name.to_owned(), availability: 1, role: 1, ..Default::default() };
+            let change = Change::SetNodeSpec { node: NodeId::new(1), if_version: 1, spec: spec.try_into().unwrap() };
+            assert_eq!(change.missing_level(feature::OBJECTS), level);
         }
     }
 }

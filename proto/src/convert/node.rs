@@ -49,13 +49,15 @@ impl TryFrom<pb::NodeSpec> for NodeSpec {
     type Error = ConvertError;
 
     fn try_from(spec: pb::NodeSpec) -> Result<Self, ConvertError> {
-        Ok(Self { availability: spec.availability().try_into()?, role: spec.role().try_into()?, labels: spec.labels })
+        let (availability, role) = (spec.availability().try_into()?, spec.role().try_into()?);
+        Ok(Self { name: spec.name, labels: spec.labels, availability, role })
     }
 }
 
 impl From<&NodeSpec> for pb::NodeSpec {
     fn from(spec: &NodeSpec) -> Self {
         Self {
+            name: spec.name.clone(),
             labels: spec.labels.clone(),
             availability: pb::Availability::from(spec.availability).into(),
             role: pb::NodeRole::from(spec.role).into(),
@@ -195,7 +197,7 @@ mod tests {
         let node = Node {
             id: NodeId::new(4),
             meta: crate::model::Meta::default(),
-            spec: NodeSpec {
+            spec: NodeSpec { name: "first".to_owned(),
                 labels: BTreeMap::from([("zone".into(), "a".into())]),
                 availability: Availability::Pause,
                 role: NodeRole::Worker,

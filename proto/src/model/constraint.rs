@@ -273,7 +273,7 @@ mod tests {
         Node {
             id: NodeId::new(7),
             meta: Meta::default(),
-            spec: NodeSpec {
+            spec: NodeSpec { name: String::new(),
                 labels: labels("zone", "East"),
                 availability: Availability::Active,
                 role: NodeRole::Worker,

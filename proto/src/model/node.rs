@@ -87,6 +87,9 @@ impl FromStr for KeyFingerprint {
 /// The settings of a node that a user can change.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodeSpec {
+    /// A name that a user has chosen, or an empty string. As in Docker, lookups and constraints use
+    /// the hostname instead.
+    pub name: String,
     /// Labels for placement constraints.
     pub labels: BTreeMap<String, String>,
     /// Whether tasks may run on the node.

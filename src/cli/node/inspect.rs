@@ -58,6 +58,7 @@ pub(crate) async fn node_id(daemon: &Daemon, word: &str) -> anyhow::Result<Vec<u
 fn pretty(node: &Value) -> String {
     let description = &node["Description"];
     let mut lines = vec![format!("ID:\t\t\t{}", word(&node["ID"]))];
+    lines.extend(node["Spec"]["Name"].as_str().map(|name| format!("Name:\t\t\t{name}")));
     labels(&mut lines, &node["Spec"]["Labels"]);
     lines.push(format!("Hostname:              \t{}", word(&description["Hostname"])));
     lines.push(format!("Joined at:             \t{}", word(&node["CreatedAt"])));

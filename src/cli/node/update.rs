@@ -187,14 +187,14 @@ mod tests {
     fn edited(line: &str) -> anyhow::Result<pb::NodeSpec> {
         let words = ["update"].into_iter().chain(line.split_whitespace()).chain(["one"]);
         let labels = [("a".to_owned(), "1".to_owned())].into();
-        let spec = pb::NodeSpec { labels, availability: 1, role: 1 };
+        let spec = pb::NodeSpec { name: String::new(), labels, availability: 1, role: 1 };
         TestCommand::try_parse_from(words).unwrap().flags.edit(spec)
     }
 
     #[test]
     fn node_update_keeps_settings_that_are_not_given() {
         let spec = edited("--availability drain --label-rm a --label-add b=2").unwrap();
-        assert_eq!(spec, pb::NodeSpec { labels: [("b".to_owned(), "2".to_owned())].into(), availability: 3, role: 1 });
+        assert_eq!(spec, pb::NodeSpec { name: String::new(), labels: [("b".to_owned(), "2".to_owned())].into(), availability: 3, role: 1 });
         assert_eq!(edited("--role manager").unwrap().role, 2);
     }
 

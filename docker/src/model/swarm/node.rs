@@ -14,6 +14,7 @@ pub fn node(entry: &pb::NodeEntry) -> Value {
     let about = node.description.clone().unwrap_or_default();
     let fields = json!({
         "Spec": {
+            "Name": text_or_null(&spec.name),
             "Labels": spec.labels,
             "Role": role_word(spec.role),
             "Availability": availability_word(spec.availability),
@@ -111,7 +112,7 @@ mod tests {
     #[test]
     fn node_json_has_the_same_fields_as_in_docker() {
         let inner = pb::Node {
-            spec: Some(pb::NodeSpec { availability: 1, role: 2, ..Default::default() }),
+            spec: Some(pb::NodeSpec { name: "first".into(), availability: 1, role: 2, ..Default::default() }),
             description: Some(pb::NodeDescription {
                 hostname: "vm".into(),
                 resources: Some(pb::Resources { nano_cpus: 2_000_000_000, memory_bytes: 9, pids: 0 }),
@@ -129,6 +130,7 @@ mod tests {
             ..Default::default()
         });
         let cases = [
+            ("/Spec/Name", json!("first")),
             ("/Spec/Role", json!("manager")),
             ("/Spec/Availability", json!("active")),
             ("/Description/Hostname", json!("vm")),

@@ -141,10 +141,18 @@ fn spec_with_too_much_text_is_refused() {
 }
 
 #[test]
+fn invalid_node_names_are_refused() {
+    for (name, is_valid) in [("db 1".to_owned(), true), ("a\nb".to_owned(), false), ("x".repeat(5_000), false)] {
+        let spec = NodeSpec { name, labels: BTreeMap::new(), availability: Availability::Active, role: NodeRole::Worker };
+        assert_eq!(node(&spec).is_ok(), is_valid);
+    }
+}
+
+#[test]
 fn node_labels_with_too_much_text_are_refused() {
     let node_with = |bytes| {
         let labels = BTreeMap::from([("a".to_owned(), "x".repeat(bytes))]);
-        node(&NodeSpec { labels, availability: Availability::Active, role: NodeRole::Worker })
+        node(&NodeSpec { name: String::new(), labels, availability: Availability::Active, role: NodeRole::Worker })
     };
     assert_eq!(node_with(NODE_LABELS_BYTES_MAX - 2), Ok(()));
     let message = node_with(NODE_LABELS_BYTES_MAX).unwrap_err().to_string();

@@ -136,7 +136,7 @@ fn joining_node(cluster: &Cluster, request: &pb::JoinRequest, id: NodeId, role: 
     Ok(Node {
         id,
         meta: Meta::default(),
-        spec: NodeSpec { labels: BTreeMap::new(), availability, role },
+        spec: NodeSpec { name: String::new(), labels: BTreeMap::new(), availability, role },
         description: request.description.clone().unwrap_or_default().into(),
         status: NodeStatus::new(NodeState::Unknown, "joined", ""),
         role,

@@ -226,12 +226,11 @@ impl NodeSpecBody {
     /// # Errors
     /// If the role or the availability is missing or unknown, or if the body has a name.
     pub(crate) fn into_spec(self) -> Result<pb::NodeSpec, ApiError> {
-        refuse_if(!self.name.is_empty(), "Name", "the name of a node is its hostname")?;
         if self.role.is_empty() || self.availability.is_empty() {
             return Err(ApiError::invalid("the spec of a node needs a Role and an Availability"));
         }
         let role = choice("Role", &self.role, &[("worker", pb::NodeRole::Worker), ("manager", pb::NodeRole::Manager)])?;
         let availability = availability(&self.availability)?;
-        Ok(pb::NodeSpec { labels: self.labels, availability: availability.into(), role: role.into() })
+        Ok(pb::NodeSpec { name: self.name, labels: self.labels, availability: availability.into(), role: role.into() })
     }
 }

@@ -170,6 +170,12 @@ fn unsupported_fields_are_refused() {
 }
 
 #[test]
+fn node_spec_keeps_its_name() {
+    let body = parse::<NodeSpecBody>(&json!({"Name": "first", "Role": "worker", "Availability": "active"}));
+    assert_eq!(body.into_spec().unwrap().name, "first");
+}
+
+#[test]
 fn omitted_swarm_settings_keep_their_values() {
     let mut spec = pb::ClusterSpec { autolock: true, heartbeat_ms: 7, task_history_limit: 5, ..Default::default() };
     let body = json!({"Orchestration": {"TaskHistoryRetentionLimit": 0}, "Raft": {"SnapshotInterval": 10_000}});
