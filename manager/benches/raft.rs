@@ -14,7 +14,12 @@ use skep_proto::model::{
 };
 
 fn create_node(id: NodeId) -> Transaction {
-    let spec = NodeSpec { name: String::new(), labels: BTreeMap::new(), availability: Availability::Active, role: NodeRole::Worker };
+    let spec = NodeSpec {
+        name: String::new(),
+        labels: BTreeMap::new(),
+        availability: Availability::Active,
+        role: NodeRole::Worker,
+    };
     let status = NodeStatus::new(NodeState::Ready, "", "");
     let (description, role) = (NodeDescription::default(), NodeRole::Worker);
     // This makes an entry about as large as the entries in etcd's benchmark.

@@ -69,7 +69,12 @@ impl Bench {
 }
 
 fn node(id: NodeId) -> Node {
-    let spec = NodeSpec { name: String::new(), labels: BTreeMap::new(), availability: Availability::Active, role: NodeRole::Worker };
+    let spec = NodeSpec {
+        name: String::new(),
+        labels: BTreeMap::new(),
+        availability: Availability::Active,
+        role: NodeRole::Worker,
+    };
     let status = NodeStatus::new(NodeState::Ready, "", "");
     let description = NodeDescription::default();
     let role = NodeRole::Worker;

@@ -166,7 +166,12 @@ fn node(number: u32) -> Change {
     Change::PutNode(Box::new(Node {
         id: NodeId::new(Seed::new(u128::from(number)).draw()),
         meta: Meta::default(),
-        spec: NodeSpec { name: String::new(), labels: BTreeMap::from(labels), availability: Availability::Active, role: NodeRole::Worker },
+        spec: NodeSpec {
+            name: String::new(),
+            labels: BTreeMap::from(labels),
+            availability: Availability::Active,
+            role: NodeRole::Worker,
+        },
         description: NodeDescription {
             hostname: format!("node-{number}"),
             resources: Resources { nano_cpus: 64_000_000_000, memory_bytes: 256 << 30, pids: 0 },

@@ -119,7 +119,15 @@ mod tests {
         let (listen, advertise, managers) = (address.clone(), address, Vec::new());
         write_swarm(
             data,
-            &SwarmFile { format: SWARM_FORMAT, manager: true, listen, advertise, managers, data_path: None, election_ms: None },
+            &SwarmFile {
+                format: SWARM_FORMAT,
+                manager: true,
+                listen,
+                advertise,
+                managers,
+                data_path: None,
+                election_ms: None,
+            },
         )
         .unwrap();
         assert!(ExistingNode::find(data, 1).unwrap_err().to_string().contains("a manager of one already"));

@@ -293,7 +293,12 @@ pub(crate) fn new_node(id: NodeId) -> Node {
     Node {
         id,
         meta: Meta::default(),
-        spec: NodeSpec { name: String::new(), labels: BTreeMap::new(), availability: Availability::Active, role: NodeRole::Worker },
+        spec: NodeSpec {
+            name: String::new(),
+            labels: BTreeMap::new(),
+            availability: Availability::Active,
+            role: NodeRole::Worker,
+        },
         description: NodeDescription::default(),
         status: NodeStatus {
             state: NodeState::Unknown,

@@ -24,7 +24,9 @@ pub use length::hostnames;
 use container::container;
 use resources::{resources, within};
 
-use crate::limits::{NAME_BYTES_MAX, NODE_LABELS_BYTES_MAX, RESTART_ATTEMPTS_MAX, SERVICE_PORTS_MAX, SERVICE_TEXT_BYTES_MAX};
+use crate::limits::{
+    NAME_BYTES_MAX, NODE_LABELS_BYTES_MAX, RESTART_ATTEMPTS_MAX, SERVICE_PORTS_MAX, SERVICE_TEXT_BYTES_MAX,
+};
 
 /// Checks a service spec.
 ///

@@ -92,7 +92,9 @@ fn is_scaled_down(before: &ServiceSpec, after: &ServiceSpec) -> bool {
 /// Returns whether the new spec only reduces the duties of the node, by removing the manager role
 /// or by allowing fewer tasks.
 fn is_given_up(before: &NodeSpec, after: &NodeSpec) -> bool {
-    (&after.name, &after.labels) == (&before.name, &before.labels) && after.role <= before.role && after.availability >= before.availability
+    (&after.name, &after.labels) == (&before.name, &before.labels)
+        && after.role <= before.role
+        && after.availability >= before.availability
 }
 
 /// One change. `if_version` is the version that the object had when the change was computed. The

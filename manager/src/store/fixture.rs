@@ -26,7 +26,12 @@ pub(crate) fn task_id(number: u128) -> TaskId {
 
 /// Returns a worker that is ready and active.
 pub(crate) fn node(number: u128) -> Node {
-    let spec = NodeSpec { name: String::new(), labels: BTreeMap::new(), availability: Availability::Active, role: NodeRole::Worker };
+    let spec = NodeSpec {
+        name: String::new(),
+        labels: BTreeMap::new(),
+        availability: Availability::Active,
+        role: NodeRole::Worker,
+    };
     Node {
         id: node_id(number),
         meta: Meta::default(),

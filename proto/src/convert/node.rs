@@ -197,7 +197,8 @@ mod tests {
         let node = Node {
             id: NodeId::new(4),
             meta: crate::model::Meta::default(),
-            spec: NodeSpec { name: "first".to_owned(),
+            spec: NodeSpec {
+                name: "first".to_owned(),
                 labels: BTreeMap::from([("zone".into(), "a".into())]),
                 availability: Availability::Pause,
                 role: NodeRole::Worker,

@@ -273,7 +273,8 @@ mod tests {
         Node {
             id: NodeId::new(7),
             meta: Meta::default(),
-            spec: NodeSpec { name: String::new(),
+            spec: NodeSpec {
+                name: String::new(),
                 labels: labels("zone", "East"),
                 availability: Availability::Active,
                 role: NodeRole::Worker,

@@ -115,7 +115,8 @@ mod tests {
         let role = if manager { pb::NodeRole::Manager } else { pb::NodeRole::Worker };
         let node = pb::Node {
             meta: Some(pb::Meta { id: number.to_be_bytes().to_vec(), ..Default::default() }),
-            spec: Some(pb::NodeSpec { name: String::new(),
+            spec: Some(pb::NodeSpec {
+                name: String::new(),
                 availability: pb::Availability::Active.into(),
                 role: role.into(),
                 labels: [("zone".to_owned(), "a".to_owned())].into(),

@@ -194,7 +194,15 @@ mod tests {
     #[test]
     fn node_update_keeps_settings_that_are_not_given() {
         let spec = edited("--availability drain --label-rm a --label-add b=2").unwrap();
-        assert_eq!(spec, pb::NodeSpec { name: String::new(), labels: [("b".to_owned(), "2".to_owned())].into(), availability: 3, role: 1 });
+        assert_eq!(
+            spec,
+            pb::NodeSpec {
+                name: String::new(),
+                labels: [("b".to_owned(), "2".to_owned())].into(),
+                availability: 3,
+                role: 1
+            }
+        );
         assert_eq!(edited("--role manager").unwrap().role, 2);
     }
 

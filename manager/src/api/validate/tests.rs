@@ -143,7 +143,8 @@ fn spec_with_too_much_text_is_refused() {
 #[test]
 fn invalid_node_names_are_refused() {
     for (name, is_valid) in [("db 1".to_owned(), true), ("a\nb".to_owned(), false), ("x".repeat(5_000), false)] {
-        let spec = NodeSpec { name, labels: BTreeMap::new(), availability: Availability::Active, role: NodeRole::Worker };
+        let spec =
+            NodeSpec { name, labels: BTreeMap::new(), availability: Availability::Active, role: NodeRole::Worker };
         assert_eq!(node(&spec).is_ok(), is_valid);
     }
 }

@@ -81,7 +81,12 @@ impl TestCluster {
         let new = Node {
             id: node,
             meta: Meta::default(),
-            spec: NodeSpec { name: String::new(), labels: std::collections::BTreeMap::new(), availability: Availability::Active, role },
+            spec: NodeSpec {
+                name: String::new(),
+                labels: std::collections::BTreeMap::new(),
+                availability: Availability::Active,
+                role,
+            },
             description: description(&format!("m{number}")),
             status: NodeStatus::new(NodeState::Unknown, "", ""),
             role,
