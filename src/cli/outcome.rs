@@ -29,6 +29,23 @@ pub(crate) fn failed_task(name: &str, failure: &pb::SlotProgress) -> String {
     format!("task {task}{at}{} did not keep running: {}", failure.node_name, failure.error)
 }
 
+/// Adds the scheduler's reason to the failure of a task that has found no node. The managers delete
+/// such a task, so `service ps` cannot show the reason later. `reason` keeps the reason from one
+/// progress message to the next.
+pub(crate) fn explain_missing_node(progress: &mut pb::ServiceProgress, reason: &mut Option<String>) {
+    let is_pending = |slot: &&pb::SlotProgress| slot.state() == pb::TaskState::Pending && !slot.error.is_empty();
+    let has_failed = progress.failure.is_some() || progress.rollback_cause.is_some();
+    if let Some(slot) = progress.slots.iter().find(is_pending).filter(|_| !has_failed) {
+        *reason = Some(slot.error.clone());
+    }
+    let Some(reason) = reason else { return };
+    for failure in progress.failure.iter_mut().chain(&mut progress.rollback_cause) {
+        if failure.node.is_empty() {
+            failure.error = format!("{}: {reason}", failure.error);
+        }
+    }
+}
+
 /// Returns an error if waiting for this service version is pointless. This is the case if the
 /// service was removed, or if the update was rolled back, was paused, or ended with failures.
 pub(crate) fn error(progress: &pb::ServiceProgress, asked: &pb::Service) -> Option<anyhow::Error> {
@@ -144,5 +161,19 @@ mod tests {
             assert!(exit == Exit::Failed && text.contains(words), "{text}");
         }
         assert_eq!(ending(&plain(pb::UpdateState::Paused), 5), None, "the progress is of an older version");
+    }
+
+    #[test]
+    fn failure_of_a_task_without_a_node_gets_the_reason_of_the_scheduler() {
+        let state = pb::TaskState::Pending.into();
+        let slots = vec![pb::SlotProgress { state, error: "n1 is full".into(), ..Default::default() }];
+        let mut reason = None;
+        explain_missing_node(&mut pb::ServiceProgress { slots, ..Default::default() }, &mut reason);
+        for (node, expected) in [(vec![], "too late: n1 is full"), (vec![1], "too late")] {
+            let failure = Some(pb::SlotProgress { node, error: "too late".into(), ..Default::default() });
+            let mut progress = pb::ServiceProgress { failure, ..Default::default() };
+            explain_missing_node(&mut progress, &mut reason);
+            assert_eq!(progress.failure.unwrap().error, expected);
+        }
     }
 }

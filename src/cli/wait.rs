@@ -148,6 +148,8 @@ struct ServiceWait {
     /// The version of the service that this command has stored.
     asked: pb::Service,
     last: Option<pb::ServiceProgress>,
+    /// The latest reason why a task had no node.
+    pending_reason: Option<String>,
     /// Whether to wait until the tasks have run for the monitor time.
     watches: bool,
 }
@@ -155,11 +157,12 @@ struct ServiceWait {
 impl ServiceWait {
     fn new(service: &pb::Service, quiet: bool) -> Self {
         let (screen, target) = (Screen::new(progress_output()), ConvergenceTarget::new(service));
-        Self { quiet, screen, target, asked: service.clone(), last: None, watches: true }
+        Self { quiet, screen, target, asked: service.clone(), last: None, pending_reason: None, watches: true }
     }
 
     /// Handles a progress message. Returns whether the wait is over.
-    fn update(&mut self, progress: pb::ServiceProgress) -> anyhow::Result<bool> {
+    fn update(&mut self, mut progress: pb::ServiceProgress) -> anyhow::Result<bool> {
+        outcome::explain_missing_node(&mut progress, &mut self.pending_reason);
         let done = self.target.is_met(&progress) || (!self.watches && convergence::all_run(&progress, &self.target));
         let is_stuck = convergence::cannot_converge(&progress, &self.target);
         let phase = if self.watches { convergence::phase(&progress, &self.target) } else { WaitPhase::Working };
