@@ -47,6 +47,8 @@ fn services_are_reachable_from_other_nodes() {
     let [first, second, third] = &swarm.machines[..] else { panic!("three machines") };
     first.skep(&["network", "create", "--driver", "overlay", "--subnet", "10.1.0.0/24", "back"]).ok();
     first.skep(&["network", "create", "--driver", "overlay", "other"]).ok();
+    first.skep(&["network", "rm", "ingress"]).ok();
+    first.skep(&["network", "create", "--driver", "overlay", "--ingress", "--subnet", "10.11.0.0/24", "mesh"]).ok();
     let web = "--name web --network name=back,alias=www -p 8080:80 --mode global --constraint node.hostname!=m3";
     create(first, web, SERVER);
     create(first, "--name client --network back --constraint node.hostname==m3", "exec sleep 1000");
@@ -74,6 +76,8 @@ fn services_are_reachable_from_other_nodes() {
     };
     (0..3).for_each(|index| expect_port(&swarm, index));
     assert!(first.skep(&["network", "rm", "back"]).refused(1).contains("client, web"));
+    assert!(first.skep(&["network", "rm", "mesh"]).refused(1).contains("service web publishes a port"));
+    assert!(String::from_utf8_lossy(&third.run(&["ip", "address"]).stdout).contains("inet 10.11.0."));
 
     wait_for("reports without faults from all nodes", SOON, || {
         let doctor = first.skep(&["network", "doctor", "--all", "--format", "{{.Node}} {{.Complete}}"]);
