@@ -401,7 +401,7 @@ mod tests {
         let address = first.address;
         let listener = namespace::run_inside(&first.namespace, move || Ok(TcpListener::bind((address, 0))?))?;
         let target = listener.local_addr()?;
-        let connect = move || Ok(TcpStream::connect_timeout(&target, std::time::Duration::from_secs(60))?);
+        let connect = move || Ok(TcpStream::connect_timeout(&target, Duration::from_secs(60))?);
         namespace::run_inside(&last.namespace, connect).map(drop)
     }
 
