@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use skep_proto::model::object::{CONFIG_BYTES_MAX, SECRET_BYTES_MAX};
+use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb;
 use skep_proto::pb::object_spec::Content;
 
@@ -57,7 +58,8 @@ impl Converter<'_> {
         let index = (section.to_owned(), key.to_owned());
         if (section, key) == ("networks", "default") && !self.declared.objects.contains_key(&index) {
             let content = Some(Content::Network(pb::NetworkContent::default()));
-            let spec = pb::ObjectSpec { name: self.scoped(key), labels: self.labels(user)?, content };
+            let labels = [(NAMESPACE_LABEL.to_owned(), self.project.name.clone())].into();
+            let spec = pb::ObjectSpec { name: self.scoped(key), labels, content };
             let declaration =
                 Declaration { spec, place: user.place.clone(), remarks: Remarks::default(), is_used: true };
             self.declared.objects.insert(index.clone(), declaration);

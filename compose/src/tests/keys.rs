@@ -104,3 +104,10 @@ fn compose_extension_sets_skep_specific_options() {
     assert_eq!(placement.affinities, [pb::Affinity { service: "shop_web".to_owned(), anti: true, soft: true }]);
     assert_eq!(placement.volume_move_after_ms, Some(1_000));
 }
+
+#[test]
+fn service_can_have_settings_on_the_undeclared_default_network() {
+    let stack = stack(&web("networks: {default: {aliases: [www], priority: 1}}"));
+    assert_eq!(stack.task("web").networks[0].aliases, ["web", "www"]);
+    assert_eq!(stack.spec.objects[0].labels.keys().collect::<Vec<_>>(), [NAMESPACE_LABEL]);
+}
