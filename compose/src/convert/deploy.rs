@@ -91,7 +91,15 @@ fn restart(field: Field<'_>) -> Result<pb::RestartPolicy> {
         return Ok(policy);
     }
     let fields = field.fields()?;
-    let conditions = [("any", Any), ("on-failure", OnFailure), ("none", Never)];
+    // `docker compose` also accepts the words of `restart` here.
+    let conditions = [
+        ("any", Any),
+        ("on-failure", OnFailure),
+        ("none", Never),
+        ("always", Any),
+        ("unless-stopped", Any),
+        ("no", Never),
+    ];
     policy.set_condition(fields.get("condition").choice(&conditions)?.unwrap_or(Any));
     policy.delay_ms = fields.get("delay").duration_ms()?.unwrap_or(policy.delay_ms);
     policy.max_attempts = fields.get("max_attempts").number()?.unwrap_or(0);

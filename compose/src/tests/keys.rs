@@ -111,3 +111,11 @@ fn service_can_have_settings_on_the_undeclared_default_network() {
     assert_eq!(stack.task("web").networks[0].aliases, ["web", "www"]);
     assert_eq!(stack.spec.objects[0].labels.keys().collect::<Vec<_>>(), [NAMESPACE_LABEL]);
 }
+
+#[test]
+fn restart_policy_accepts_the_words_of_restart() {
+    for (word, wanted) in [("unless-stopped", pb::RestartCondition::Any), ("no", pb::RestartCondition::None)] {
+        let stack = stack(&web(&format!("deploy: {{restart_policy: {{condition: {word}}}}}")));
+        assert_eq!(stack.task("web").restart.as_ref().unwrap().condition(), wanted);
+    }
+}
