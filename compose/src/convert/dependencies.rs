@@ -65,6 +65,25 @@ impl Converter<'_> {
     }
 }
 
+/// Refuses the condition `service_healthy` for a service whose health check is disabled.
+pub(super) fn check_health_conditions(fields: &[Fields<'_>], services: &[pb::StackService]) -> Result<()> {
+    let is_disabled = |service: &&pb::StackService| {
+        let check = service.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref()?.health.as_ref());
+        check.is_some_and(|check| check.test.first().is_some_and(|kind| kind == "NONE"))
+    };
+    let unchecked: BTreeSet<&str> = services.iter().filter(is_disabled).map(pb::StackService::name).collect();
+    for (service, fields) in services.iter().zip(fields) {
+        let mut awaited = service.dependencies.iter().filter(|other| other.condition() == Healthy);
+        if let Some(other) = awaited.find(|other| unchecked.contains(other.service.as_str())) {
+            return Err(fields.get("depends_on").error(format!(
+                "waits until {} is healthy, but its health check is disabled; enable the check, or write service_started",
+                other.service
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Refuses cyclic dependencies between services.
 pub(super) fn check_cycles(fields: &[Fields<'_>], services: &[pb::StackService]) -> Result<()> {
     let Some(cycle) = find_cycle(services) else { return Ok(()) };

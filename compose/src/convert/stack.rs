@@ -82,6 +82,7 @@ impl<'a> Converter<'a> {
             fields.iter().map(|service| self.service(service)).collect::<Result<_>>()?;
         self.add_link_aliases(&fields, &mut services)?;
         dependencies::check_cycles(&fields, &services)?;
+        dependencies::check_health_conditions(&fields, &services)?;
         self.end_awaited_services(&fields, &mut services)?;
         for (service, fields) in services.iter().zip(&fields) {
             let checked = service.spec.clone().map(ServiceSpec::try_from).transpose();

@@ -70,3 +70,11 @@ fn secret_that_is_too_large_is_refused() {
     let error = refusal(&[("compose.yaml", &text), ("key", &"x".repeat(512_000))]);
     assert!(error.starts_with("read compose.yaml:7: \"file\" has 512000 bytes"), "{error}");
 }
+
+#[test]
+fn waiting_for_a_disabled_health_check_is_refused() {
+    let text =
+        web("depends_on: {db: {condition: service_healthy}}") + "  db: {image: d, healthcheck: {disable: true}}\n";
+    let error = refusal(&[("compose.yaml", &text)]);
+    assert!(error.starts_with("read compose.yaml:4: \"depends_on\" waits until shop_db is healthy"), "{error}");
+}
