@@ -121,10 +121,19 @@ impl Converter<'_> {
             };
             fields.finish()?;
             let name = self.use_object(field.key, &source.required_text()?, item)?;
-            references.push(pb::FileReference { name, ..reference });
+            let (name, version) = split_version(&name).ok_or_else(|| {
+                item.place.error(format!("{name:?} has no valid version; write NAME@NUMBER with a number from 1"))
+            })?;
+            references.push(pb::FileReference { name: name.to_owned(), version, ..reference });
         }
         Ok(references)
     }
+}
+
+/// Splits `NAME[@VERSION]`. The version 0 stands for the newest version.
+fn split_version(text: &str) -> Option<(&str, u32)> {
+    let Some((name, version)) = text.split_once('@') else { return Some((text, 0)) };
+    Some((name, version.parse().ok().filter(|version| *version > 0)?))
 }
 
 fn target(path: &str, item: Field<'_>) -> Result<String> {

@@ -119,3 +119,12 @@ fn restart_policy_accepts_the_words_of_restart() {
         assert_eq!(stack.task("web").restart.as_ref().unwrap().condition(), wanted);
     }
 }
+
+#[test]
+fn external_secret_can_have_a_fixed_version() {
+    let text = |name: &str| web("secrets: [key]") + &format!("secrets: {{key: {{external: true, name: {name}}}}}");
+    let pinned = stack(&text("pw@3"));
+    let file = &pinned.container("web").secrets[0];
+    assert_eq!((file.name.as_str(), file.version, file.target.as_str()), ("pw", 3, "key"));
+    assert!(try_stack(&[("compose.yaml", &text("pw@0"))]).is_err());
+}
