@@ -1,8 +1,10 @@
 //! Describes the planned changes and the applied changes of a stack.
 
+use std::net::SocketAddr;
+
 use serde_json::Value;
 use skep_compose::Stack;
-use skep_proto::model::{Mode, ServiceSpec};
+use skep_proto::model::{Mode, PortConfig, PublishMode, ServiceSpec};
 use skep_proto::pb::{self, StackAction};
 
 use crate::cli::service::conflict::changes;
@@ -74,12 +76,23 @@ fn details(step: &pb::StackStep) -> Vec<String> {
                 format!("mode {}", new.mode.name())
             };
             let mut facts = vec![format!("image {}", without_digest(&new.task.container.image)), count];
-            let published = new.ports.iter().filter(|port| port.published != 0);
-            facts.extend(published.map(|port| format!("port {}:{}/{}", port.published, port.target, port.protocol)));
+            facts.extend(new.ports.iter().map(port_text));
             vec![facts.join(", ")]
         }
         (_, None) => Vec::new(),
     }
+}
+
+/// Describes a published port. `*` stands for a port number that Skep chooses.
+fn port_text(port: &PortConfig) -> String {
+    let published = match (port.bind_address, port.published) {
+        (None, 0) => "*".to_owned(),
+        (None, number) => number.to_string(),
+        (Some(address), 0) => format!("{address}:*"),
+        (Some(address), number) => SocketAddr::new(address, number).to_string(),
+    };
+    let mode = if port.mode == PublishMode::Host { " in host mode" } else { "" };
+    format!("port {published}:{}/{}{mode}", port.target, port.protocol)
 }
 
 /// Returns the old and the new values of the changed fields. The old values of a field come first.
@@ -127,7 +140,19 @@ pub(super) fn problem_text(stack: &Stack, problem: &pb::StackProblem) -> String 
 
 #[cfg(test)]
 mod tests {
+    use skep_proto::model::Protocol;
+
     use super::*;
+
+    #[test]
+    fn plan_shows_where_each_port_is_open() {
+        let port = |published, mode| PortConfig::new(Protocol::Tcp, 80, published, mode);
+        let local = PortConfig { bind_address: "::1".parse().ok(), ..port(81, PublishMode::Ingress) };
+        assert_eq!(
+            [port(0, PublishMode::Ingress), port(81, PublishMode::Host), local].each_ref().map(port_text),
+            ["port *:80/tcp", "port 81:80/tcp in host mode", "port [::1]:81:80/tcp"]
+        );
+    }
 
     #[test]
     fn plan_shows_the_old_and_new_values_of_changed_fields() {
