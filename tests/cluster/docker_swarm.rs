@@ -117,7 +117,7 @@ fn docker_client_can_deploy_a_stack() {
     docker_update(&machine, "service rollback -d shop_web").ok();
     assert_eq!(docker(&machine, "service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Env}} shop_web").ok(), "[]");
 
-    docker(&machine, "stack rm shop").ok();
+    docker(&machine, "stack rm --detach=false shop").ok();
     for list in ["service ls -q", "secret ls -q", "config ls -q", "network ls -q --filter name=shop"] {
         assert_eq!(docker(&machine, list).ok(), "", "{list}");
     }

@@ -15,7 +15,7 @@ use crate::store::{LeaderState, State};
 impl ControlService {
     pub(super) fn tasks(&self, request: &pb::ListTasksRequest) -> Result<ReplyStream<pb::TaskEntry>, ApiError> {
         let ids = requested_tasks(&self.store.read(), request)?;
-        let convert = if request.with_spec { entry_with_spec } else { entry };
+        let convert = if request.with_spec { listed_entry_with_spec } else { entry };
         Ok(stream_entries(self.store.clone(), &ids, PAGE_MAX, convert))
     }
 
@@ -89,6 +89,15 @@ fn has_labels(service: &Service, wanted: &[String]) -> bool {
     })
 }
 
+/// Returns `None` for an ended task of a removed service. `docker stack rm --detach=false` counts
+/// the lists that contain an ended task, and waits forever if this count exceeds the number of
+/// remaining tasks.
+fn listed_entry_with_spec(state: &State, leader_state: &LeaderState, id: TaskId) -> Option<pb::TaskEntry> {
+    let task = state.task(id)?;
+    let is_removed = state.service(task.service).is_none_or(|service| service.removing);
+    if is_removed && task.status.state.is_terminal() { None } else { entry_with_spec(state, leader_state, id) }
+}
+
 fn entry_with_spec(state: &State, leader_state: &LeaderState, id: TaskId) -> Option<pb::TaskEntry> {
     let task = state.task(id)?;
     let revision = state.service(task.service).and_then(|service| service.revision_of(task));
@@ -133,4 +142,27 @@ fn with_newest_status(state: &State, task: &Task, leader_state: &LeaderState) ->
         status.error = wait_reason(state, task).unwrap_or_default();
     }
     pb::Task { status: Some(status), ..pb::Task::from(task) }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::model::Slot;
+
+    use super::*;
+    use crate::fixture::{World, replicated};
+
+    #[test]
+    fn ended_tasks_of_a_removed_service_are_not_listed_for_docker() {
+        let mut world = World::new(1);
+        let service = world.create(replicated(2));
+        let tasks = [1, 2].map(|slot| world.task(service, Slot::Replica(slot)));
+        world.place();
+        world.run_agents();
+        world.report(tasks[0], TaskState::Failed);
+        let listed =
+            |world: &World| tasks.map(|id| listed_entry_with_spec(&world.state, &LeaderState::default(), id).is_some());
+        assert_eq!(listed(&world), [true, true]);
+        world.remove(service);
+        assert_eq!(listed(&world), [false, true]);
+    }
 }
