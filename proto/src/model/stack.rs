@@ -26,6 +26,16 @@ pub fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(NAMESPACE_LABEL).map(String::as_str)
 }
 
+/// Returns whether the image name `written` in a Compose file has led to the name `stored` in a
+/// service with these labels. The `docker` command adds the default tag and a digest to the name.
+#[must_use]
+pub fn is_same_image_name(labels: &BTreeMap<String, String>, stored: &str, written: &str) -> bool {
+    // Without the label, the digest can come from an earlier version of the file.
+    let was_written = labels.get(IMAGE_LABEL).is_some_and(|label| label == written);
+    let name = stored.split_once('@').filter(|_| was_written).map_or(stored, |(name, _)| name);
+    stored == written || name == written || name.strip_suffix(":latest") == Some(written)
+}
+
 /// The history of a stack, and the state of its newest deploy. The specs in the history stay
 /// encoded, because only a rollback reads them.
 #[derive(Clone, Debug, Default, PartialEq)]

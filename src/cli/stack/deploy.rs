@@ -6,6 +6,7 @@ use anyhow::anyhow;
 use clap::{Args, ValueEnum};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use skep_compose::Stack;
+use skep_proto::model::stack::is_same_image_name;
 use skep_proto::pb;
 
 use super::files::{FileFlags, refuse_missing};
@@ -150,8 +151,10 @@ async fn resolve_images(
 ) -> anyhow::Result<()> {
     let Some(stack) = &mut request.spec else { return Ok(()) };
     let live = if when == ResolveImage::Always { Vec::new() } else { list::specs_of(daemon, &stack.name).await? };
-    let is_unchanged =
-        |spec: &pb::ServiceSpec| live.iter().any(|old| old.name == spec.name && image(Some(old)) == image(Some(spec)));
+    let is_unchanged = |spec: &pb::ServiceSpec| {
+        let old = live.iter().find(|old| old.name == spec.name);
+        old.is_some_and(|old| is_same_image_name(&old.labels, image(Some(old)), image(Some(spec))))
+    };
     let specs =
         stack.services.iter_mut().filter_map(|service| service.spec.as_mut()).filter(|spec| !is_unchanged(spec));
     let containers: Vec<&mut pb::ContainerSpec> =

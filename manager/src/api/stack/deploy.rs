@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use skep_proto::convert::required;
-use skep_proto::model::stack::{NAMESPACE_LABEL, find_cycle};
+use skep_proto::model::stack::{NAMESPACE_LABEL, find_cycle, is_same_image_name};
 use skep_proto::model::{Moment, Seed, ServiceId, ServiceName, ServiceSpec};
 use skep_proto::pb;
 
@@ -101,10 +101,17 @@ impl StackDraft<'_> {
 fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
     spec.task.force_update = live.task.force_update;
     let (before, container) = (&live.task.container, &mut spec.task.container);
-    // The `docker` command adds the default tag to the image. This difference alone must not cause
-    // a replacement of the tasks.
-    if before.image.strip_suffix(":latest") == Some(container.image.as_str()) {
-        container.image.clone_from(&before.image);
+    // The `docker` command adds the default tag and the digest to the name of the image. These
+    // differences alone must not cause a replacement of the tasks.
+    if is_same_image_name(&live.labels, &before.image, &container.image) {
+        match before.image.split_once('@') {
+            None => container.image.clone_from(&before.image),
+            Some((_, digest)) if container.image_digest.is_empty() || container.image_digest == digest => {
+                container.image.clone_from(&before.image);
+                container.image_digest.clear();
+            }
+            Some(_) => {}
+        }
     }
     if container.image_digest.is_empty() && container.image == before.image {
         container.image_digest.clone_from(&before.image_digest);

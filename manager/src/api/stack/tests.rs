@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use prost::Message;
-use skep_proto::model::stack::{NAMESPACE_LABEL, REVISIONS_MAX};
+use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL, REVISIONS_MAX};
 use skep_proto::model::{DesiredState, ObjectId, ObjectKind, Protocol, PublishMode, Service, ServiceName, TaskState};
 use skep_proto::pb::object_spec::Content;
 use skep_proto::pb::{self, StackState};
@@ -158,6 +158,25 @@ fn image_without_a_tag_equals_the_image_with_the_default_tag() {
     let mut world = world();
     world.deploy(&request(vec![service("web", "web:latest")]));
     assert_eq!(world.stack_plan(&request(vec![service("web", "web")])).changes, []);
+}
+
+#[test]
+fn digest_that_docker_has_added_to_an_image_is_no_change() {
+    let [old, new] = ["a", "b"].map(|digit| format!("sha256:{}", digit.repeat(64)));
+    let web = |written: &str, image: &str, digest: &str| {
+        request(vec![edited(service("web", image), |spec| {
+            spec.labels.insert(IMAGE_LABEL.to_owned(), written.to_owned());
+            digest.clone_into(&mut spec.task.as_mut().unwrap().container.as_mut().unwrap().image_digest);
+        })])
+    };
+    let (mut world, pinned) = (world(), format!("web:latest@{old}"));
+    world.deploy(&web("web", &pinned, ""));
+    for (digest, changes) in [("", false), (old.as_str(), false), (new.as_str(), true)] {
+        assert_eq!(world.stack_plan(&web("web", "web", digest)).plan.changes, changes, "{digest}");
+    }
+    world.deploy(&web(&pinned, &pinned, ""));
+    let after = world.stack_plan(&web("web", "web", "")).plan.steps.remove(0).after.unwrap();
+    assert_eq!(after.task.unwrap().container.unwrap().image, "web");
 }
 
 #[test]
