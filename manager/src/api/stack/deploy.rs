@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use skep_proto::convert::required;
-use skep_proto::model::stack::{NAMESPACE_LABEL, find_cycle, is_same_image_name};
+use skep_proto::model::stack::{NAMESPACE_LABEL, find_cycle, is_same_image_name, stack_of};
 use skep_proto::model::{Moment, Seed, ServiceId, ServiceName, ServiceSpec};
 use skep_proto::pb;
 
@@ -26,8 +26,9 @@ pub fn deploy(
     seed: Seed,
 ) -> Result<StackTransaction, ApiError> {
     let spec = required(request.spec.as_ref(), "deploy request", "spec")?;
-    check(spec).map_err(|problem| ApiError::Stack { action: "deploy", name: spec.name.clone(), problem })?;
     let mut draft = StackDraft::new(state, &spec.name, seed);
+    let checked = check(spec).and_then(|()| draft.check_spelling());
+    checked.map_err(|problem| ApiError::Stack { action: "deploy", name: spec.name.clone(), problem })?;
     draft.rollout.rolls_back = !request.no_rollback;
     let names = draft.put_objects(&spec.objects);
     for service in &spec.services {
@@ -62,6 +63,19 @@ fn check(spec: &pb::StackSpec) -> Result<(), String> {
 }
 
 impl StackDraft<'_> {
+    /// Refuses a name that differs only in upper and lower case from the name of an existing stack.
+    /// The names of volumes are case-sensitive, so such a deploy would give the services empty
+    /// volumes.
+    fn check_spelling(&self) -> Result<(), String> {
+        let names: BTreeSet<&str> = self.live.values().filter_map(|service| stack_of(&service.spec.labels)).collect();
+        match names.first().filter(|_| !names.contains(self.name)) {
+            Some(other) => Err(format!(
+                "its name differs from the stack {other} only in upper and lower case; write {other}, or choose another name"
+            )),
+            None => Ok(()),
+        }
+    }
+
     fn put_requested(
         &mut self,
         service: &pb::StackService,

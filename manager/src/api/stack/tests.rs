@@ -180,6 +180,16 @@ fn digest_that_docker_has_added_to_an_image_is_no_change() {
 }
 
 #[test]
+fn deploy_with_another_spelling_of_the_stack_name_is_refused() {
+    let (mut world, mut request) = (world(), request(vec![service("web", "v1")]));
+    world.deploy(&request);
+    request.spec.as_mut().unwrap().name = "Shop".to_owned();
+    let seed = world.seed();
+    let error = deploy(&world.state, &request, world.now, seed).unwrap_err().to_string();
+    assert!(error.contains("write shop"), "{error}");
+}
+
+#[test]
 fn each_problem_in_a_plan_contains_the_service_name() {
     let mut world = world();
     let mut other = replicated(1);
