@@ -16,6 +16,7 @@ use super::api::ApiState;
 use super::client::{ClientConnection, ClientStream, hang_up};
 use super::dispatch::dispatch;
 use super::guest::Guest;
+use super::raw_quotes::QuoteEncoder;
 use super::reply::{Reply, ReplyBody, Takeover};
 
 /// Maximum time to wait for the head of the next request. As in Docker, an idle connection is
@@ -36,7 +37,7 @@ pub(super) async fn serve(api: Arc<ApiState>, stream: impl ClientStream, guest: 
         .half_close(true)
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIME_MAX)
-        .serve_connection(TokioIo::new(stream), service);
+        .serve_connection(TokioIo::new(QuoteEncoder::new(stream)), service);
     let takeover = tokio::select! {
         result = &mut connection => return log_end(result),
         Some(takeover) = taken.recv() => takeover,

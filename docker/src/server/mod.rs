@@ -36,6 +36,7 @@ mod connection;
 mod dispatch;
 mod guest;
 mod machine;
+mod raw_quotes;
 mod reply;
 mod request_body;
 mod stream;
