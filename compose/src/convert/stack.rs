@@ -148,8 +148,10 @@ impl<'a> Converter<'a> {
             return Ok(self.service_name(key));
         }
         let keys: Vec<&str> = self.service_keys.iter().copied().collect();
-        let advice = text::similar(key, &keys)
-            .map_or_else(|| "add it, or activate its profile".to_owned(), |meant| format!("write {meant:?}"));
+        let advice = text::similar(key, &keys).map_or_else(
+            || "add it, or activate its profile".to_owned(),
+            |meant| format!("write {meant:?}, or activate its profile"),
+        );
         Err(field.place.error(format!("the stack has no service {key:?}; {advice}")))
     }
 

@@ -25,7 +25,7 @@ fn error_for_a_wrong_service_key_contains_the_line_number() {
         ("volumes: ['$DATA:/data']", 4, "(the variable DATA is not set, so it is empty)"),
         ("networks: [back]", 4, "add it to the top-level \"networks\""),
         ("network_mode: service:vpn", 4, "cannot name another container"),
-        ("depends_on: [wep]", 4, "the stack has no service \"wep\"; write \"web\""),
+        ("depends_on: [wep]", 4, "the stack has no service \"wep\"; write \"web\", or activate its profile"),
         ("healthcheck: {interval: 30}", 4, "must be a duration"),
         ("pre_start: [{command: x}]", 4, "replicated-job"),
         ("provider: {type: x}", 4, "is not possible in a stack"),
