@@ -6,15 +6,17 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use skep_proto::model::{ClusterEpoch, NodeRole};
+use skep_proto::model::{ClusterEpoch, NodeDescription, NodeRole};
 use skep_proto::sys::essential;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use super::driver::Driver;
+use super::renew::Renewal;
 use crate::client::{Connect, TlsConnect};
 use crate::error::AgentError;
 use crate::identity::Identity;
+use crate::node::NodeMachine;
 use crate::sys::Executor;
 use crate::vault::Vault;
 
@@ -48,6 +50,32 @@ pub struct AgentConfig {
     pub labels: BTreeMap<String, String>,
     /// Version of the daemon.
     pub version: String,
+}
+
+impl AgentConfig {
+    /// Adds the settings of the daemon to the description. These settings override the values of
+    /// the machine.
+    pub(super) fn override_description(&self, mut description: NodeDescription) -> NodeDescription {
+        if let Some(hostname) = &self.hostname {
+            description.hostname.clone_from(hostname);
+        }
+        description.engine_version.clone_from(&self.version);
+        description.engine_labels.clone_from(&self.labels);
+        description.data_path_address = self.data_path_address;
+        description
+    }
+
+    /// Returns the addresses of the managers in the order in which they are tried: addresses from an
+    /// operator, then stored addresses, then addresses from the configuration.
+    pub(super) fn managers_to_try(&self, remembered: Vec<String>) -> Vec<String> {
+        let mut managers: Vec<String> = Vec::new();
+        for manager in self.named.iter().cloned().chain(remembered).chain(self.managers.iter().cloned()) {
+            if !managers.contains(&manager) {
+                managers.push(manager);
+            }
+        }
+        managers
+    }
 }
 
 /// The current state of the agent, for the daemon.
@@ -84,11 +112,37 @@ impl AgentView {
         let (removed, trust_mismatch, epoch) = (false, false, ClusterEpoch::default());
         Self { manager: None, managers, removed, epoch, trust_mismatch, identity, role: None, tasks: 0, trouble }
     }
+
+    /// Copies the current state of the agent into this view. Returns whether the view has changed.
+    pub(super) fn update(&mut self, machine: &NodeMachine, renewal: &Renewal, trust_mismatch: bool) -> bool {
+        let (session, tasks) = (machine.session(), machine.worker().len());
+        let manager = Some(session.manager()).filter(|_| session.is_open());
+        let identity = renewal.identity();
+        let same = self.manager.as_deref() == manager
+            && self.tasks == tasks
+            && self.trouble == machine.description().trouble
+            && self.managers == session.managers()
+            && self.epoch == session.epoch()
+            && self.trust_mismatch == trust_mismatch
+            && self.role == renewal.role()
+            && Arc::ptr_eq(&self.identity, identity);
+        if !same {
+            self.manager = manager.map(str::to_owned);
+            self.managers = session.managers().to_vec();
+            self.identity = Arc::clone(identity);
+            self.epoch = session.epoch();
+            self.trust_mismatch = trust_mismatch;
+            self.role = renewal.role();
+            self.tasks = tasks;
+            self.trouble.clone_from(&machine.description().trouble);
+        }
+        !same
+    }
 }
 
 /// A command from the daemon.
 #[derive(Debug)]
-pub(crate) enum Command {
+pub(crate) enum AgentCommand {
     /// Stop the agent. Containers continue to run.
     Stop(oneshot::Sender<Result<(), AgentError>>),
     /// Leave the cluster, and remove all containers and the agent's files.
@@ -107,7 +161,7 @@ pub(crate) enum Command {
 /// crash.
 #[derive(Debug)]
 pub struct Agent {
-    commands: mpsc::Sender<Command>,
+    commands: mpsc::Sender<AgentCommand>,
     view: watch::Receiver<AgentView>,
     driver: JoinHandle<()>,
 }
@@ -148,14 +202,14 @@ impl Agent {
     pub async fn refresh(&self) {
         // Sending fails only if the agent has ended. The daemon detects that through the agent's
         // view.
-        let _ = self.commands.send(Command::Refresh).await;
+        let _ = self.commands.send(AgentCommand::Refresh).await;
     }
 
     /// Requests a new certificate as soon as possible, for example to apply a new role.
     pub async fn renew(&self) {
         // Sending fails only if the agent has ended. The daemon detects that through the agent's
         // view.
-        let _ = self.commands.send(Command::Renew).await;
+        let _ = self.commands.send(AgentCommand::Renew).await;
     }
 
     /// Adds a manager (HOST:PORT). The agent tries this manager next, and again whenever all other
@@ -163,7 +217,7 @@ impl Agent {
     pub async fn add_manager(&self, manager: String) {
         // Sending fails only if the agent has ended. The daemon detects that through the agent's
         // view.
-        let _ = self.commands.send(Command::AddManager(manager)).await;
+        let _ = self.commands.send(AgentCommand::AddManager(manager)).await;
     }
 
     /// Switches to a certificate that the manager on this machine has issued. This is used if no
@@ -171,7 +225,7 @@ impl Agent {
     pub async fn use_identity(&self, identity: Identity) {
         // Sending fails only if the agent has ended. The daemon detects that through the agent's
         // view.
-        let _ = self.commands.send(Command::UseIdentity(Box::new(identity))).await;
+        let _ = self.commands.send(AgentCommand::UseIdentity(Box::new(identity))).await;
     }
 
     /// Sends a goodbye message, finishes the current steps, and ends. Containers continue to run.
@@ -180,7 +234,7 @@ impl Agent {
     /// # Errors
     /// If the task list could not be written.
     pub async fn shutdown(self, leaving: bool) -> Result<(), AgentError> {
-        if leaving { self.leave().await } else { self.end(Command::Stop).await }
+        if leaving { self.leave().await } else { self.end(AgentCommand::Stop).await }
     }
 
     /// Leaves the cluster: kills and removes every container, sends a goodbye message, and removes
@@ -189,12 +243,12 @@ impl Agent {
     /// # Errors
     /// If a container or a file could not be removed.
     pub async fn leave(self) -> Result<(), AgentError> {
-        self.end(Command::Leave).await
+        self.end(AgentCommand::Leave).await
     }
 
     async fn end(
         self,
-        command: impl FnOnce(oneshot::Sender<Result<(), AgentError>>) -> Command,
+        command: impl FnOnce(oneshot::Sender<Result<(), AgentError>>) -> AgentCommand,
     ) -> Result<(), AgentError> {
         let (answer, answered) = oneshot::channel();
         self.commands.send(command(answer)).await.map_err(|_| AgentError::Ended)?;

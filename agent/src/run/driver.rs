@@ -1,44 +1,45 @@
 //! Runs the loop of the agent. The loop waits for an event, passes the event to the state machine,
-//! and executes the resulting actions.
+//! and executes the resulting actions. The functions that handle an event never block or await.
+#![expect(clippy::disallowed_methods, reason = "driver: describes the machine outside the loop")]
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use skep_proto::model::{Moment, NodeDescription, TaskId};
 use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as ToManager;
+use skep_proto::trust_mismatch::TrustMismatch;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use super::agent::{AgentConfig, AgentView, Command};
+use super::agent::{AgentCommand, AgentConfig, AgentView};
 use super::clock::{AgentClock, seed, uptime};
-use super::link::{LinkEvent, SessionLink};
+use super::link::{LinkEvent, SessionLink, without_unproven_claims};
 use super::renew::Renewal;
 use super::steps::Steps;
+use super::storage::{AgentStorage, Written, ended};
 use crate::client::Connect;
 use crate::disk::Files;
 use crate::error::AgentError;
 use crate::identity::{Identity, IdentityError};
-use crate::node::NodeMachine;
+use crate::node::{NodeEffect, NodeMachine};
 use crate::sys::{ExecError, Executor};
 use crate::task::TaskInput;
 
+/// Maximum number of messages to read before the agent checks whether the manager is silent. Even a
+/// busy agent has only a few queued messages.
+const CATCH_UP_MAX: usize = 64;
+
 /// Interval at which the agent reads the description of the machine again. The memory and the
 /// labels of a machine change rarely, so a delay of one minute is acceptable.
-pub(super) const DESCRIBE_EVERY: Duration = Duration::from_secs(60);
-
-/// The result of writing the task list, and whether the disk has enough space for new tasks.
-pub(crate) struct Written {
-    pub(crate) result: Result<(), AgentError>,
-    pub(crate) room: Result<(), AgentError>,
-    pub(crate) is_almost_full: bool,
-}
+const DESCRIBE_EVERY: Duration = Duration::from_secs(60);
 
 /// An event of the loop.
 pub(crate) enum DriverEvent {
     /// A command from the daemon. `None`: the daemon has dropped the agent.
-    Command(Option<Command>),
+    Command(Option<AgentCommand>),
     /// Result of a step, or the end of a program.
     Task(TaskId, TaskInput),
     /// An event of the stream.
@@ -53,35 +54,30 @@ pub(crate) enum DriverEvent {
     Tick,
 }
 
-/// The channel through which the agent sends its final result to the daemon.
-pub(super) type Answer = oneshot::Sender<Result<(), AgentError>>;
-
 /// The loop of the agent with its state.
 pub(crate) struct Driver {
-    pub(super) config: AgentConfig,
-    pub(super) executor: Arc<dyn Executor>,
-    pub(super) connector: Arc<dyn Connect>,
-    pub(super) clock: AgentClock,
-    pub(super) machine: NodeMachine,
-    pub(super) link: SessionLink,
-    pub(super) steps: Steps,
-    pub(super) renewal: Renewal,
-    pub(super) files: Files,
-    pub(super) write: Option<JoinHandle<Written>>,
-    /// The last call of [`Executor::free_disk_space`].
-    pub(super) freeing: Option<JoinHandle<()>>,
-    pub(super) describing: Option<JoinHandle<Result<NodeDescription, ExecError>>>,
-    pub(super) describe_at: Moment,
-    pub(super) inbox: mpsc::Receiver<Command>,
-    pub(super) view: watch::Sender<AgentView>,
-    pub(super) answer: Option<Answer>,
+    config: AgentConfig,
+    executor: Arc<dyn Executor>,
+    connector: Arc<dyn Connect>,
+    clock: AgentClock,
+    machine: NodeMachine,
+    link: SessionLink,
+    steps: Steps,
+    renewal: Renewal,
+    storage: AgentStorage,
+    describing: Option<JoinHandle<Result<NodeDescription, ExecError>>>,
+    describe_at: Moment,
+    inbox: mpsc::Receiver<AgentCommand>,
+    view: watch::Sender<AgentView>,
+    /// The channel through which the agent sends its final result to the daemon.
+    answer: Option<oneshot::Sender<Result<(), AgentError>>>,
     /// Whether the certificate had expired at the last check.
-    pub(super) is_expired: bool,
+    is_expired: bool,
     /// The credentials that were sent in this session.
-    pub(super) sent_credentials: pb::Credentials,
+    sent_credentials: pb::Credentials,
     /// HOST:PORT of each manager with which the last TLS handshake failed because of an untrusted
     /// certificate.
-    pub(super) trust_mismatch: BTreeSet<String>,
+    trust_mismatch: BTreeSet<String>,
 }
 
 impl Driver {
@@ -90,16 +86,16 @@ impl Driver {
         config: AgentConfig,
         executor: Arc<dyn Executor>,
         connector: Arc<dyn Connect>,
-        inbox: mpsc::Receiver<Command>,
+        inbox: mpsc::Receiver<AgentCommand>,
     ) -> Result<(Self, watch::Receiver<AgentView>), AgentError> {
         let files = Files::open(&config.vault, config.identity.role)?;
         let list = files.read_list()?;
         let found = executor.recover().await.map_err(AgentError::Recover)?;
         let description = executor.describe().await.map_err(AgentError::Describe)?;
+        let (description, epoch) = (config.override_description(description), files.read_epoch());
         let mut driver = Self::new(config, executor, connector, inbox, files);
-        let description = driver.with_config(description);
         let now = driver.clock.now();
-        driver.machine.restore_epoch(driver.files.read_epoch());
+        driver.machine.restore_epoch(epoch);
         driver.machine.restore_contact(driver.executor.last_contact(), uptime());
         let mut effects = driver.machine.set_description(description);
         effects.extend(driver.machine.restore(now, list, found));
@@ -112,12 +108,12 @@ impl Driver {
         config: AgentConfig,
         executor: Arc<dyn Executor>,
         connector: Arc<dyn Connect>,
-        inbox: mpsc::Receiver<Command>,
+        inbox: mpsc::Receiver<AgentCommand>,
         files: Files,
     ) -> Self {
         let mut clock = AgentClock::new();
         let now = clock.now();
-        let managers = managers_to_try(&config, files.read_managers());
+        let managers = config.managers_to_try(files.read_managers());
         let identity = Arc::clone(&config.identity);
         let view = AgentView::new(managers.clone(), identity);
         Self {
@@ -126,9 +122,7 @@ impl Driver {
             link: SessionLink::new(Arc::clone(&connector)),
             steps: Steps::new(Arc::clone(&executor)),
             renewal: Renewal::new(config.vault.clone(), Arc::clone(&config.identity)),
-            files,
-            write: None,
-            freeing: None,
+            storage: AgentStorage::new(files, Arc::clone(&executor)),
             describing: None,
             describe_at: now + DESCRIBE_EVERY,
             inbox,
@@ -148,8 +142,13 @@ impl Driver {
         loop {
             let now = self.advance_time();
             self.follow_up(now);
-            if self.has_ended(now) {
-                return self.finish().await;
+            if self.machine.has_ended(now, self.steps.is_idle() && self.link.is_idle()) {
+                let (list, count) = (self.machine.worker().list(), self.machine.worker().len());
+                let result = self.storage.finish(list, count, self.machine.ending() == Some(true)).await;
+                if let Some(answer) = self.answer.take() {
+                    let _ = answer.send(result);
+                }
+                return;
             }
             let event = self.next(now).await;
             if let DriverEvent::Command(None) = event {
@@ -176,7 +175,7 @@ impl Driver {
             command = self.inbox.recv() => DriverEvent::Command(command),
             (task, input) = self.steps.next() => DriverEvent::Task(task, input),
             event = self.link.next() => DriverEvent::Link(event),
-            written = ended(&mut self.write) => DriverEvent::Written(written),
+            written = self.storage.next() => DriverEvent::Written(written),
             description = ended(&mut self.describing) => DriverEvent::Described(description),
             renewed = self.renewal.next() => DriverEvent::Renewed(renewed),
             () = tokio::time::sleep(sleep) => DriverEvent::Tick,
@@ -214,13 +213,7 @@ impl Driver {
     /// renews the certificate, and updates the view.
     fn follow_up(&mut self, now: Moment) {
         if let Some(list) = self.machine.begin_write(now) {
-            let files = self.files.clone();
-            let write = move || Written {
-                result: files.write_list(&list),
-                room: files.check_room(),
-                is_almost_full: files.is_almost_full(),
-            };
-            self.write = Some(tokio::task::spawn_blocking(write));
+            self.storage.begin_write(list);
         }
         while let Some(report) = self.link.has_room().then(|| self.machine.next_report()).flatten() {
             self.link.send(ToManager::Report(report));
@@ -241,101 +234,165 @@ impl Driver {
             let managers = self.machine.session().managers().to_vec();
             self.renewal.begin_with_any(now, managers, Arc::clone(&self.connector));
         }
-        self.update_view();
+        self.view.send_if_modified(|view| view.update(&self.machine, &self.renewal, !self.trust_mismatch.is_empty()));
     }
 
-    fn update_view(&self) {
-        let (session, tasks) = (self.machine.session(), self.machine.worker().len());
-        let manager = Some(session.manager()).filter(|_| session.is_open());
-        let identity = self.renewal.identity();
-        self.view.send_if_modified(|view| {
-            let same = view.manager.as_deref() == manager
-                && view.tasks == tasks
-                && view.trouble == self.machine.description().trouble
-                && view.managers == session.managers()
-                && view.epoch == session.epoch()
-                && view.trust_mismatch != self.trust_mismatch.is_empty()
-                && view.role == self.renewal.role()
-                && Arc::ptr_eq(&view.identity, identity);
-            if !same {
-                view.manager = manager.map(str::to_owned);
-                view.managers = session.managers().to_vec();
-                view.identity = Arc::clone(identity);
-                view.epoch = session.epoch();
-                view.trust_mismatch = !self.trust_mismatch.is_empty();
-                view.role = self.renewal.role();
-                view.tasks = tasks;
-                view.trouble.clone_from(&self.machine.description().trouble);
+    fn command(&mut self, now: Moment, command: AgentCommand) {
+        match command {
+            // Nothing to do here: the loop checks for changes after every event.
+            AgentCommand::Refresh => {}
+            AgentCommand::Renew => self.renewal.renew_now(now),
+            AgentCommand::AddManager(address) => {
+                let effects = self.machine.add_manager(now, address);
+                self.apply(now, effects);
             }
-            !same
-        });
-    }
-
-    /// Adds the settings of the daemon to the description. These settings override the values of
-    /// the machine.
-    pub(super) fn with_config(&self, mut description: NodeDescription) -> NodeDescription {
-        if let Some(hostname) = &self.config.hostname {
-            description.hostname.clone_from(hostname);
-        }
-        description.engine_version.clone_from(&self.config.version);
-        description.engine_labels.clone_from(&self.config.labels);
-        description.data_path_address = self.config.data_path_address;
-        description
-    }
-
-    fn has_ended(&self, now: Moment) -> bool {
-        self.machine.has_ended(now, self.steps.is_idle() && self.link.is_idle())
-    }
-
-    /// Waits for the last write and sends the result to the daemon. If the node has left the
-    /// cluster, the agent removes its files instead of writing the task list.
-    async fn finish(mut self) {
-        let write = self.write.take();
-        if let Some(write) = write {
-            // Ignore the result, because the code below writes or removes the same file.
-            let _ = write.await;
-        }
-        let left = self.machine.ending() == Some(true);
-        let result = if left { self.remove_files() } else { self.files.write_list(&self.machine.worker().list()) };
-        if let Some(answer) = self.answer.take() {
-            let _ = answer.send(result);
+            AgentCommand::UseIdentity(identity) => self.renewal.use_identity(now, *identity, &*self.connector),
+            AgentCommand::Stop(answer) => {
+                self.steps.cancel_all_steps();
+                let effects = self.machine.stop(now);
+                self.answer = Some(answer);
+                self.apply(now, effects);
+            }
+            AgentCommand::Leave(answer) => {
+                let effects = self.machine.leave(now);
+                self.answer = Some(answer);
+                self.apply(now, effects);
+            }
         }
     }
 
-    fn remove_files(&self) -> Result<(), AgentError> {
-        let count = self.machine.worker().len();
-        if count > 0 {
-            // Some containers are left. Keep the task list, so that the next daemon removes them.
-            return self
-                .files
-                .write_list(&self.machine.worker().list())
-                .and(Err(AgentError::LeaveIncomplete { count }));
+    /// Does all work that is due now. Reads queued messages first, so that a slow agent does not
+    /// wrongly conclude that the manager is silent.
+    fn tick(&mut self, now: Moment) {
+        for _ in 0..CATCH_UP_MAX {
+            let Some(event) = self.link.next().now_or_never() else { break };
+            self.handle_link(now, event);
         }
-        self.files.remove()
-    }
-}
-
-/// Waits for the end of a tokio task and clears the handle. Waits forever if there is no task.
-async fn ended<T>(handle: &mut Option<JoinHandle<T>>) -> T {
-    let Some(running) = handle else { return std::future::pending().await };
-    let result = running.await;
-    *handle = None;
-    match result {
-        Ok(result) => result,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The tokio runtime is shutting down and will end this loop, too.
-        Err(_) => std::future::pending().await,
-    }
-}
-
-/// Returns the addresses of the managers in the order in which they are tried: addresses from an
-/// operator, then stored addresses, then addresses from the configuration.
-fn managers_to_try(config: &AgentConfig, remembered: Vec<String>) -> Vec<String> {
-    let mut managers: Vec<String> = Vec::new();
-    for manager in config.named.iter().cloned().chain(remembered).chain(config.managers.iter().cloned()) {
-        if !managers.contains(&manager) {
-            managers.push(manager);
+        let was_open = self.machine.session().is_open();
+        let effects = self.machine.tick(now);
+        if was_open && !self.machine.session().is_open() {
+            self.log_loss("it does not answer heartbeats");
+        }
+        self.apply(now, effects);
+        if self.describe_at <= now && self.describing.is_none() {
+            let executor = Arc::clone(&self.executor);
+            self.describing = Some(tokio::spawn(async move { executor.describe().await }));
         }
     }
-    managers
+
+    fn handle_link(&mut self, now: Moment, event: LinkEvent) {
+        let effects = match event {
+            LinkEvent::Message(message) => {
+                let message = without_unproven_claims(message, self.machine.session(), self.renewal.identity());
+                self.link.inspect(&message, self.machine.session().manager(), &self.executor);
+                self.machine.receive(now, message)
+            }
+            LinkEvent::Connected => self.machine.connected(now),
+            LinkEvent::Lost(reason) => self.lost(now, &reason),
+            LinkEvent::TrustMismatch => {
+                self.trust_mismatch.insert(self.machine.session().manager().to_owned());
+                self.lost(now, &TrustMismatch::Root.to_string())
+            }
+            LinkEvent::Unreachable(reason) => {
+                self.trust_mismatch.remove(self.machine.session().manager());
+                self.lost(now, &reason)
+            }
+        };
+        self.apply(now, effects);
+    }
+
+    fn lost(&mut self, now: Moment, reason: &str) -> Vec<NodeEffect> {
+        self.log_loss(reason);
+        self.machine.lost(now)
+    }
+
+    fn log_loss(&self, reason: &str) {
+        if self.machine.ending().is_some() {
+            tracing::debug!(reason, "session closed");
+        } else {
+            let manager = self.machine.session().manager();
+            tracing::info!(manager, reason, "no session with the manager; will try again");
+        }
+    }
+
+    /// Executes the actions of the state machine.
+    fn apply(&mut self, now: Moment, effects: Vec<NodeEffect>) {
+        for effect in effects {
+            match effect {
+                NodeEffect::Connect(address, mut hello) => {
+                    self.sent_credentials = self.renewal.credentials();
+                    hello.credentials = Some(self.sent_credentials.clone());
+                    self.link.connect(address, *hello);
+                }
+                NodeEffect::Send(message) => self.link.send(self.link.with_time(message)),
+                NodeEffect::StoreContact(contact) => self.storage.store_contact(contact),
+                NodeEffect::SessionOpened => self.serve_logs(),
+                NodeEffect::StoreEpoch(epoch) => self.storage.store_epoch(epoch),
+                NodeEffect::StoreManagers(managers) => self.storage.store_managers(&managers),
+                NodeEffect::Disconnect => self.link.disconnect(),
+                NodeEffect::FinishStream => self.link.finish(),
+                NodeEffect::Removed => self.view.send_modify(|view| view.removed = true),
+                NodeEffect::ApplyPolicy(policy) => self.renewal.apply_policy(now, policy),
+                NodeEffect::ReportRefused(reason) => {
+                    let manager = self.machine.session().manager();
+                    tracing::warn!(manager, reason, "the manager refused a report");
+                }
+                NodeEffect::InvalidAssignments(error) => {
+                    let error = skep_proto::chain::chain(&error).to_string();
+                    tracing::error!(%error, "received an invalid assignment; requesting a complete new set");
+                }
+                NodeEffect::UpdateNetworks(page) => self.executor.update_networks(page),
+                NodeEffect::Prepare(order) => self.steps.prepare(order),
+                NodeEffect::CancelStep(task) => self.steps.cancel_step(task),
+                NodeEffect::Start(task) => self.steps.start(task),
+                NodeEffect::Wait(task) => self.steps.wait(task),
+                NodeEffect::Stop(task, grace) => self.steps.stop(task, grace),
+                NodeEffect::Remove(task) => self.steps.remove(task),
+            }
+        }
+    }
+
+    fn serve_logs(&mut self) {
+        self.trust_mismatch.clear();
+        tracing::info!(manager = self.machine.session().manager(), "session opened");
+        self.link.serve_logs(self.config.identity.node, Arc::clone(&self.executor));
+    }
+
+    fn written(&mut self, now: Moment, written: Written) {
+        self.report_trouble(now, written.trouble());
+        let mut effects = if written.room.is_err() { self.machine.disk_full(now) } else { Vec::new() };
+        effects.extend(self.machine.written(now, written.result.is_ok()));
+        self.apply(now, effects);
+    }
+
+    /// Tells the managers about a problem with the task list. Writes a log line only when the
+    /// problem begins and when it ends.
+    fn report_trouble(&mut self, now: Moment, what: String) {
+        if self.machine.description().trouble == what {
+            return;
+        }
+        match what.as_str() {
+            "" => tracing::info!("the task list can be written again"),
+            error => {
+                tracing::error!(
+                    error,
+                    "the task list cannot be written, so no new task can start; will try again every second"
+                )
+            }
+        }
+        let effects = self.machine.set_trouble(what);
+        self.apply(now, effects);
+    }
+
+    fn described(&mut self, result: Result<NodeDescription, ExecError>) {
+        let now = self.clock.now();
+        self.describe_at = now + DESCRIBE_EVERY;
+        match result.map(|description| self.config.override_description(description)) {
+            Ok(description) => {
+                let effects = self.machine.set_description(description);
+                self.apply(now, effects);
+            }
+            Err(error) => tracing::warn!(error = %skep_proto::chain::chain(&error), "failed to describe this machine"),
+        }
+    }
 }

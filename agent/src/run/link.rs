@@ -9,11 +9,14 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt};
-use skep_proto::model::{Moment, NodeId};
+use skep_proto::model::moment::millis;
+use skep_proto::model::time::{ClockOffset, clock_offset};
+use skep_proto::model::{ClusterEpoch, Moment, NodeId};
 use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as ToManager;
 use skep_proto::pb::dispatcher_client::DispatcherClient;
 use skep_proto::pb::manager_message::Message as FromManager;
+use skep_proto::proof::{epoch_name, proves, removed_name};
 use skep_proto::trust_mismatch::is_trust_mismatch;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -24,7 +27,9 @@ use tonic::{Status, Streaming};
 
 use super::clock::wall;
 use crate::client::{Connect, ConnectError};
+use crate::identity::Identity;
 use crate::logs;
+use crate::session::Session;
 use crate::sys::Executor;
 
 /// Maximum number of queued outgoing messages. Only a few reports can be unacknowledged at a time,
@@ -34,6 +39,10 @@ const OUTBOUND_MAX: usize = 32;
 
 /// Maximum number of tasks that are measured at the same time. The other tasks wait.
 const MEASUREMENTS_MAX: usize = 32;
+
+/// The agent logs a warning if its clock differs from the manager's clock by this many
+/// milliseconds. With such a difference, the logs of two machines are hard to compare.
+const CLOCK_OFF_MS: u64 = 1_000;
 
 /// An event of the stream.
 pub(crate) enum LinkEvent {
@@ -136,9 +145,21 @@ impl SessionLink {
         }
     }
 
+    /// Handles the parts of a message from `manager` that need no decision of the state machine.
+    pub(crate) fn inspect(&mut self, message: &FromManager, manager: &str, executor: &Arc<dyn Executor>) {
+        match message {
+            FromManager::EndSession(pb::EndSession { reason, removed, leader, .. }) => {
+                tracing::info!(manager, reason, removed, leader, "the manager ended the session");
+            }
+            FromManager::Welcome(welcome) => self.compare_clocks(welcome, manager),
+            FromManager::UsageRequest(request) => self.measure(request.clone(), Arc::clone(executor)),
+            _ => {}
+        }
+    }
+
     /// Measures tasks in the background and sends the result. Ignores the request if the previous
     /// measurement is still running. Drops the result if the send queue is too full.
-    pub(crate) fn measure(&mut self, request: pb::UsageRequest, executor: Arc<dyn Executor>) {
+    fn measure(&mut self, request: pb::UsageRequest, executor: Arc<dyn Executor>) {
         let State::Open(stream) = &mut self.state else { return };
         if stream.measurement.as_ref().is_some_and(|last| !last.is_finished()) {
             return;
@@ -159,9 +180,31 @@ impl SessionLink {
         })));
     }
 
+    /// Measures the delay of the connection, and warns if the manager's clock shows another time.
+    fn compare_clocks(&mut self, welcome: &pb::Welcome, manager: &str) {
+        let Some((sent, round)) = self.hello_sent() else { return };
+        let (received, answered) = (Moment(welcome.hello_ms), Moment(welcome.clock_ms));
+        let Some(ClockOffset { ahead_ms, delay }) = clock_offset(sent, round, received, answered) else { return };
+        self.measured(delay);
+        if ahead_ms.unsigned_abs() >= CLOCK_OFF_MS {
+            tracing::warn!(manager, ahead_ms, "this machine's clock differs from the manager's by more than a second");
+        }
+    }
+
+    /// Adds the wall-clock time to a heartbeat. The clock of the state machine never goes back, so
+    /// it may differ from the wall clock.
+    pub(crate) fn with_time(&self, message: ToManager) -> ToManager {
+        match message {
+            ToManager::Heartbeat(pb::Heartbeat { seq, .. }) => {
+                ToManager::Heartbeat(pb::Heartbeat { clock_ms: wall().0, delay_ms: millis(self.delay()), seq })
+            }
+            other => other,
+        }
+    }
+
     /// Returns the wall-clock time at which the hello message was sent, and the time that has
     /// passed since then.
-    pub(crate) fn hello_sent(&self) -> Option<(Moment, Duration)> {
+    fn hello_sent(&self) -> Option<(Moment, Duration)> {
         match &self.state {
             State::Open(stream) => Some((stream.hello_sent.0, stream.hello_sent.1.elapsed())),
             _ => None,
@@ -169,7 +212,7 @@ impl SessionLink {
     }
 
     /// Returns how long a message takes to reach the manager, or zero if this is not known yet.
-    pub(crate) fn delay(&self) -> Duration {
+    fn delay(&self) -> Duration {
         match &self.state {
             State::Open(stream) => stream.delay.unwrap_or_default(),
             _ => Duration::ZERO,
@@ -178,7 +221,7 @@ impl SessionLink {
 
     /// Records a measured delay of the connection. Only the minimum is kept, because longer delays
     /// can include queueing time on either machine.
-    pub(crate) fn measured(&mut self, delay: Duration) {
+    fn measured(&mut self, delay: Duration) {
         if let State::Open(stream) = &mut self.state {
             stream.delay = Some(stream.delay.map_or(delay, |known| known.min(delay)));
         }
@@ -241,6 +284,33 @@ impl SessionLink {
                 }
             }
         }
+    }
+}
+
+/// Filters out false claims. A message may announce a later epoch or the removal of this node.
+/// Such a message is ignored unless it contains a valid proof.
+///
+/// A removed manager still has its certificate, but only current managers can create proofs.
+/// Without this check, a removed manager could make this node ignore all other managers or
+/// leave the cluster.
+pub(super) fn without_unproven_claims(message: FromManager, session: &Session, identity: &Identity) -> FromManager {
+    let (known, manager) = (session.epoch(), session.manager());
+    let is_proven = |proof: &str, name: String| proves(proof, &identity.root, &name, wall());
+    match message {
+        FromManager::Welcome(welcome)
+            if ClusterEpoch(welcome.epoch) > known
+                && !is_proven(&welcome.proof, epoch_name(identity.cluster, ClusterEpoch(welcome.epoch))) =>
+        {
+            tracing::warn!(manager, epoch = welcome.epoch, "ignored the manager's epoch: it has no valid proof");
+            FromManager::Welcome(pb::Welcome { epoch: known.0, ..welcome })
+        }
+        FromManager::EndSession(words)
+            if words.removed && !is_proven(&words.proof, removed_name(identity.cluster, identity.node)) =>
+        {
+            tracing::warn!(manager, "ignored a manager's message that this node was removed: it has no valid proof");
+            FromManager::EndSession(pb::EndSession { removed: false, ..words })
+        }
+        other => other,
     }
 }
 

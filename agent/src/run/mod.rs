@@ -22,17 +22,17 @@
 //! each running task. It wakes up only to send heartbeats, and once a minute to check whether the
 //! machine's description has changed.
 //!
-//! [`agent`] is the handle for the daemon. [`driver`] contains the loop, and [`handle`] the
-//! handling of each event. [`steps`] executes steps, [`link`] holds the stream, [`renew`] renews
-//! the certificate, and [`clock`] reads the time.
+//! [`agent`] is the handle for the daemon. [`driver`] contains the loop. [`steps`] executes steps,
+//! [`link`] holds the stream, [`renew`] renews the certificate, [`storage`] writes the files, and
+//! [`clock`] reads the time.
 
 pub mod agent;
 pub(crate) mod clock;
 pub mod driver;
-pub(crate) mod handle;
 pub(crate) mod link;
 pub(crate) mod renew;
 pub(crate) mod steps;
+pub(crate) mod storage;
 #[cfg(test)]
 #[cfg(feature = "trials")]
 mod tests;

@@ -38,7 +38,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use self::watchdog::{stepwise, text, watched};
 use super::AgentConfig;
-use super::agent::Command;
+use super::agent::AgentCommand;
 use super::driver::Driver;
 use crate::client::{Connect, ConnectError};
 use crate::identity::{Identity, IdentityError};
@@ -294,7 +294,7 @@ fn wanted() -> ToAgent {
 
 /// A running agent loop, and the channel for its commands.
 struct Life {
-    commands: mpsc::Sender<Command>,
+    commands: mpsc::Sender<AgentCommand>,
     task: JoinHandle<()>,
 }
 
@@ -339,7 +339,7 @@ impl Life {
     /// Stops the loop in the same way as the daemon, and waits for its end.
     async fn stop(self) {
         let (answer, answered) = oneshot::channel();
-        self.commands.send(Command::Stop(answer)).await.unwrap();
+        self.commands.send(AgentCommand::Stop(answer)).await.unwrap();
         let stopped = timeout(STOP_TIME_MAX, async { (answered.await, self.task.await) }).await;
         let (answered, ended) = stopped.unwrap_or_else(|_| panic!("the agent did not stop within {STOP_TIME_MAX:?}"));
         answered.unwrap().unwrap();
