@@ -10,6 +10,9 @@
 //! capacity that other callers need. Second, a request above a limit changes nothing, and the error
 //! says which limit was exceeded.
 //!
+//! The limits of the store's rules are part of what `apply` does: [`ATTACHMENTS_MAX`],
+//! [`NETWORKS_MAX`] and [`OBJECTS_BYTES_MAX`]. Another value needs a new feature level.
+//!
 //! The valid range of a single value is not a limit in this sense. Such ranges, for example for a
 //! signal number or an amount of memory, are defined beside their checks in `api::validate`.
 
@@ -67,6 +70,15 @@ pub const FILES_RESERVED: usize = 1_024;
 /// its session and one for log requests. The agent also has one call for each user who is reading
 /// logs, and a few other calls.
 pub const STREAMS_MAX: u32 = 1_024;
+
+/// Maximum number of forwarded calls on one connection to the leader. At the limit, the manager
+/// opens another connection. [`STREAMS_MAX`] is twice as high, so a forwarded call never has to
+/// wait until another call ends.
+pub const FORWARDED_CALLS_MAX: usize = 512;
+
+/// Maximum number of connections to the leader. If all of them are full, further calls are refused.
+/// Normal use needs far fewer connections.
+pub const FORWARD_CONNECTIONS_MAX: usize = 8;
 
 /// Maximum number of bytes that a node may send in one call before the manager reads them.
 pub const CALL_WINDOW: u32 = 1 << 20;
@@ -151,6 +163,10 @@ pub const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// P-256 key, and 1,700 bytes with a 4096-bit RSA key.
 pub const SIGNING_REQUEST_BYTES_MAX: usize = 8 << 10;
 
+/// Maximum size in bytes of the PEM text of a root certificate or its key. A root certificate with
+/// a 4096-bit RSA key has 2,000 bytes.
+pub const PEM_LEN_MAX: usize = 64 * 1024;
+
 // Limits on messages from agents. The limits on the strings in these messages are defined in the
 // model, because the agents need these limits too. Each agent shortens long strings before it sends
 // them.
@@ -167,6 +183,10 @@ pub const MANAGERS_NAMED_MAX: usize = 64;
 pub const LOG_MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 // Limits on calls about tasks and networks.
+
+/// Maximum number of attachments on one node. Further attachments are refused, because each change
+/// copies the whole list.
+pub const ATTACHMENTS_MAX: usize = 1_024;
 
 /// Maximum number of DNS names of a container on one network. Each node on the network stores the
 /// names. A container usually has fewer than five.
@@ -211,13 +231,22 @@ pub const LOG_READERS_MAX: usize = 256;
 /// queue would not help.
 pub const LOG_SUBSCRIPTIONS_MAX: usize = 64;
 
-/// Maximum size in bytes of a Raft message from another manager: the largest entry, which has 32
-/// MiB, plus some overhead.
+/// Maximum size in bytes of a proposal, which becomes one Raft log entry. This size is enough for
+/// about 500,000 task placements. A larger proposal is refused, and must be split.
+pub const ENTRY_BYTES_MAX: usize = 32 << 20;
+
+/// Maximum size in bytes of a Raft message from another manager: [`ENTRY_BYTES_MAX`] plus some
+/// overhead.
 pub const RAFT_MESSAGE_BYTES_MAX: usize = 40 << 20;
 
 /// Maximum number of snapshots that are received at the same time. Only the leader sends snapshots.
 /// But after a leader change, the transfers from the old and the new leader can overlap.
 pub const RECEIVED_SNAPSHOTS_MAX: usize = 2;
+
+/// Maximum number of managers that are asked when a node claims that the cluster has a later epoch.
+/// This limit, and a pause after each claim, prevent a node from causing much work with false
+/// claims.
+pub const CLAIM_MANAGERS_MAX: usize = 16;
 
 // Rate limits on the work that one node can cause for the leader. Each message has a cost, which is
 // a duration. The leader adds the cost to the node's counter, and the counter decreases as time
@@ -259,6 +288,14 @@ pub const IMAGE_REQUEST_PRICE: Duration = Duration::from_millis(100);
 
 // Limits on the objects that users create. A list of objects is a stream with one message for each
 // object, and gRPC limits a message to 4 MiB.
+
+/// Maximum number of networks. Further networks are refused, because all networks must be checked
+/// when a subnet is chosen.
+pub const NETWORKS_MAX: usize = 10_000;
+
+/// Maximum size of all named objects together in bytes. Each manager keeps them in memory, and a
+/// new manager receives all of them. The limit allows about 500 secrets of the largest size.
+pub const OBJECTS_BYTES_MAX: usize = 256 << 20;
 
 /// Maximum number of published ports of one service. Each port adds a firewall rule on every node.
 pub const SERVICE_PORTS_MAX: usize = 1_024;
@@ -323,3 +360,22 @@ pub const TOKEN_LIFE_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// Highest usage limit that a join token can have: one million. No cluster has that many nodes.
 pub const TOKEN_USES_MAX: u32 = 1_000_000;
+
+// Limits on the streams that users read.
+
+/// Maximum number of simultaneous backups. Further backups are refused, because each backup keeps a
+/// copy of all objects that change while it runs.
+pub const BACKUPS_MAX: usize = 2;
+
+/// Time after which an unfinished backup is cancelled. A manager can send a million tasks (110 to
+/// 200 MB) in a few seconds. To finish in time, a client must read only a third of a megabyte per
+/// second.
+///
+/// A running backup keeps a copy of each object that changes. In the worst case, these copies need
+/// as much memory as the state itself. So a client that has stopped reading must not keep a backup
+/// running forever.
+pub const BACKUP_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// Maximum number of unfinished nodes that are listed in the progress of a root rotation. Further
+/// nodes are only counted, because most terminals cannot show more lines.
+pub const WAITING_NODES_SHOWN_MAX: usize = 64;

@@ -8,13 +8,11 @@ use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::error::CaError;
+use crate::limits::PEM_LEN_MAX;
 
 /// Minimum time for which a new root certificate must still be valid, in seconds. Docker uses the
 /// same limit. A root that expires soon would have to be replaced again soon.
 const LIFE_SECONDS_MIN: i64 = 365 * 24 * 3600;
-
-/// Maximum size of a PEM text in bytes. A root certificate with a 4096-bit RSA key has 2,000 bytes.
-const PEM_LEN_MAX: usize = 64 * 1024;
 
 /// Checks a new root certificate and its key.
 ///

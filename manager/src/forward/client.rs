@@ -16,14 +16,9 @@ use tokio_util::task::TaskTracker;
 use super::body::AttemptBody;
 use super::error::ForwardError;
 use super::policy::LeaderTarget;
+use crate::limits::{FORWARD_CONNECTIONS_MAX, FORWARDED_CALLS_MAX};
 use crate::net::{DialError, Dialer};
 
-/// Maximum number of calls on one connection. The leader's own limit is twice as high. Above the
-/// leader's limit, a call would have to wait until another call ends.
-const CALLS_MAX: usize = 512;
-/// Maximum number of connections to the leader. If all of them are full, further calls are refused.
-/// Normal use needs far fewer connections.
-const CONNECTIONS_MAX: usize = 8;
 /// If a caller does not read its answer, this manager buffers at most this many bytes of the
 /// answer.
 const CALL_WINDOW: u32 = 128 << 10;
@@ -107,8 +102,8 @@ impl LeaderConnections {
         if let Some(connection) = pool.free() {
             return Ok(connection);
         }
-        if pool.connections.len() >= CONNECTIONS_MAX {
-            return Err(ForwardError::TooManyCalls { max: CONNECTIONS_MAX * CALLS_MAX });
+        if pool.connections.len() >= FORWARD_CONNECTIONS_MAX {
+            return Err(ForwardError::TooManyCalls { max: FORWARD_CONNECTIONS_MAX * FORWARDED_CALLS_MAX });
         }
         if let Some((_, source)) = pool.failed.clone().filter(|(at, _)| *at >= since) {
             return Err(ForwardError::Unreachable { leader: target.name.clone(), source });
@@ -156,7 +151,7 @@ impl Pool {
     }
 
     fn free(&self) -> Option<LeaderConnection> {
-        self.connections.iter().find(|connection| Arc::strong_count(&connection.load) <= CALLS_MAX).cloned()
+        self.connections.iter().find(|connection| Arc::strong_count(&connection.load) <= FORWARDED_CALLS_MAX).cloned()
     }
 }
 

@@ -18,13 +18,10 @@ use super::pending::{
 use super::record::LogRecord;
 use crate::feature::check_level;
 use crate::group::{ChangeError, Group, Leadership, MemberChange};
+use crate::limits::ENTRY_BYTES_MAX;
 use crate::store::{
     Change, ChangedObjects, Proposal, ProposeError, Refusal, State, Store, Transaction, TransactionResult, codec,
 };
-
-/// Maximum size of a proposal in bytes. This size is enough for about 500,000 task placements.
-/// Larger changes must be split.
-const ENTRY_BYTES_MAX: usize = 32 << 20;
 
 /// Disk and network of a member.
 pub(super) trait MemberIo {

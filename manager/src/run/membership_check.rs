@@ -16,6 +16,7 @@ use tonic::Status;
 use super::manager::Manager;
 use super::manager_client::ManagerClient;
 use crate::group::Group;
+use crate::limits::CLAIM_MANAGERS_MAX;
 use crate::store::EpochClaim;
 use crate::sys::Consensus as _;
 
@@ -28,10 +29,6 @@ const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(24);
 /// Time limit for one manager to answer. That manager may first have to wait for a leader.
 const ASK_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum number of managers that are asked when a node claims that the cluster has a later epoch.
-/// This limit, and a pause after each claim, prevent a node from causing much work with false
-/// claims.
-const CLAIM_MANAGERS_MAX: usize = 16;
 const CLAIM_PAUSE: Duration = Duration::from_secs(1);
 
 impl Manager {

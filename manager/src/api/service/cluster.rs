@@ -1,7 +1,6 @@
 //! The RPCs for the whole cluster: its settings, its join tokens, autolock and backups.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use skep_proto::convert::required;
 use skep_proto::model::{Autolock, Cluster, ClusterSpec, Moment, Node, NodeState, TokenSecret, UnlockKey};
@@ -16,25 +15,13 @@ use tonic::Status;
 use super::control::{ControlService, ReplyStream};
 use crate::api::ApiError;
 use crate::api::tokens::{self, TokenOptions};
+use crate::limits::BACKUP_TIME_MAX;
 use crate::store::{Change, LeaderState, State, Store};
 use crate::sys;
-
-/// Maximum number of simultaneous backups. Each backup keeps a copy of all objects that change
-/// while it runs.
-pub(super) const BACKUPS_MAX: usize = 2;
 
 /// Maximum number of parts that wait to be sent to the client. Each part has a few hundred
 /// kilobytes.
 const BACKUP_PARTS_MAX: usize = 4;
-
-/// Time after which an unfinished backup is cancelled. A manager can send a million tasks (110 to
-/// 200 MB) in a few seconds. To finish in time, a client must read only a third of a megabyte per
-/// second.
-///
-/// A running backup keeps a copy of each object that changes. In the worst case, these copies need
-/// as much memory as the state itself. So a client that has stopped reading must not keep a backup
-/// running forever.
-const BACKUP_TIME_MAX: Duration = Duration::from_secs(600);
 
 type BackupSender = mpsc::Sender<Result<pb::BackupPart, Status>>;
 

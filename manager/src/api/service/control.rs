@@ -10,10 +10,10 @@ use skep_proto::pb::control_server::Control;
 use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
 
-use super::cluster::BACKUPS_MAX;
 use crate::api::ApiError;
 use crate::caller::{Caller, ForwardedBy};
 use crate::group::{Group, Reachability};
+use crate::limits::BACKUPS_MAX;
 use crate::store::{Change, LeaderState, ProposeError, Refusal, State, Store, Transaction};
 use crate::sys;
 

@@ -22,13 +22,10 @@ use super::super::root;
 use super::super::run::generate_root;
 use super::CaService;
 use crate::caller::validity;
+use crate::limits::WAITING_NODES_SHOWN_MAX;
 use crate::net::{leads_to, leads_to_as};
 use crate::store::{Change, RotationProgress, State};
 use crate::sys;
-
-/// Maximum number of unfinished nodes that are listed in a progress message. Further nodes are only
-/// counted.
-const WAITING_MAX: usize = 64;
 
 /// Maximum time between two progress messages to a caller that watches the rotation.
 const REFRESH: Duration = Duration::from_secs(1);
@@ -165,7 +162,7 @@ fn progress_reply(state: &State, cluster: &Cluster, known: &RotationProgress) ->
         nodes: count(known.nodes),
         trusting: count(known.trusting),
         certified: count(known.certified),
-        waiting: known.waiting.iter().take(WAITING_MAX).map(wait).collect(),
+        waiting: known.waiting.iter().take(WAITING_NODES_SHOWN_MAX).map(wait).collect(),
         abandoned: count(cluster.rotation.as_ref().map_or(0, |rotation| rotation.abandoned.len())),
         certificate: cluster.rotation.as_ref().map_or(&cluster.root_certificate, |next| &next.certificate).clone(),
     }

@@ -6,10 +6,7 @@ use skep_proto::model::{AttachedContainer, NetworkAddress, Node, NodeId};
 
 use super::super::apply::ApplyContext;
 use super::super::error::{NetworkRefusal, Refusal};
-
-/// Maximum number of attachments on one node. Further attachments are refused, because each change
-/// copies the whole list.
-const ATTACHMENTS_MAX: usize = 1_024;
+use crate::limits::ATTACHMENTS_MAX;
 
 impl ApplyContext<'_> {
     /// Stores the attachment that connects a container to a network, and removes the old

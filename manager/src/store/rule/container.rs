@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 use super::super::apply::ApplyContext;
 use super::super::error::Refusal;
 use super::super::files::FileError;
-use super::object::OBJECTS_BYTES_MAX;
+use crate::limits::OBJECTS_BYTES_MAX;
 
 /// Maximum number of services that are listed in an error message.
 const USERS_SHOWN: usize = 10;

@@ -18,12 +18,10 @@ use super::super::network_index::NetworkMember;
 use super::super::state::State;
 use super::super::task_table::Handle;
 use crate::feature;
+use crate::limits::NETWORKS_MAX;
 
 /// A VXLAN network identifier has 24 bits.
 const VNI_END: u32 = 1 << 24;
-/// Maximum number of networks. Further networks are refused, because all networks must be checked
-/// when a subnet is chosen.
-const NETWORKS_MAX: usize = 10_000;
 /// Maximum number of services that are listed in an error message.
 const NAMED_MAX: usize = 10;
 

@@ -8,10 +8,7 @@ use skep_proto::model::{Object, ObjectId, ObjectKind, ObjectSpec};
 use super::super::apply::ApplyContext;
 use super::super::error::Refusal;
 use super::check_version;
-
-/// Maximum size of all named objects together in bytes. Each manager keeps them in memory, and a
-/// new manager receives all of them. The limit allows about 500 secrets of the largest size.
-pub(super) const OBJECTS_BYTES_MAX: usize = 256 << 20;
+use crate::limits::OBJECTS_BYTES_MAX;
 
 impl ApplyContext<'_> {
     pub(in super::super) fn create_object(&mut self, id: ObjectId, mut spec: ObjectSpec) -> Result<(), Refusal> {
