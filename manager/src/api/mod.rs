@@ -17,10 +17,11 @@
 //! by name. [`service_progress`] and [`node_progress`] report whether a service or a node has
 //! reached its requested state. [`single_writer`] has the rules for services that must never have
 //! two running tasks in one slot. [`service`] implements the RPCs.
-//! [`stack`] changes groups of services together.
+//! [`stack`] changes groups of services together. [`changes`] builds the changes for registry
+//! logins and for new versions of secrets and configs.
 
+pub mod changes;
 pub mod error;
-pub mod login;
 pub mod lookup;
 pub mod network;
 pub mod node_progress;
@@ -31,8 +32,6 @@ pub mod single_writer;
 pub mod stack;
 pub mod tokens;
 pub mod validate;
-pub mod version;
-pub mod waiting;
 
 pub use error::ApiError;
 pub use service::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};

@@ -7,7 +7,7 @@ use skep_proto::model::{Availability, Mode, Node, NodeId, NodeState, Service, Sl
 use skep_proto::pb;
 
 use super::service_progress::count_tasks;
-use super::waiting::placement_reason;
+use super::service_progress::placement_reason;
 use crate::store::{LeaderState, State};
 
 /// Maximum number of tasks that are listed in a progress report. Most terminals cannot show more

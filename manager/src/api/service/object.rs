@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::control::{ControlService, ReplyStream, TRIES_MAX, stream_entries};
 use super::service::with_producer;
-use crate::api::version::plan_version;
+use crate::api::changes::plan_version;
 use crate::api::{ApiError, lookup};
 use crate::store::{Change, ProposeError, Refusal, State, Store, Topics, Transaction};
 use crate::sys;

@@ -11,7 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::control::{ControlService, ReplyStream, stream_entries};
-use crate::api::login::login_change;
+use crate::api::changes::login_change;
 use crate::api::rollout::{self, RolloutError};
 use crate::api::service_progress::{JobCount, count_tasks, service_progress, warnings};
 use crate::api::{ApiError, lookup, network, validate};

@@ -7,8 +7,8 @@ use skep_proto::pb;
 use tonic::Status;
 
 use super::control::{ControlService, LogSelection, PAGE_MAX, ReplyStream, stream_entries};
+use crate::api::service_progress::placement_reason;
 use crate::api::single_writer::wait_reason;
-use crate::api::waiting::placement_reason;
 use crate::api::{ApiError, lookup, rollout};
 use crate::store::{LeaderState, State};
 

@@ -9,7 +9,7 @@ use skep_proto::pb;
 
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas, removal};
 use super::objects::{KINDS, ObjectNames};
-use crate::api::login::login_change;
+use crate::api::changes::login_change;
 use crate::api::{ApiError, validate};
 use crate::limits::STACK_PARTS_MAX;
 use crate::store::{Change, State};

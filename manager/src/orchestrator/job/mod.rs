@@ -2,9 +2,8 @@
 //!
 //! **Runs.** Each execution of a job is a run. A run has a number, which is stored in each of its
 //! tasks. The service object stores the newest runs. A run is started by a change of the spec, by
-//! the schedule ([`schedule`]), or by a user. [`runs`] creates the tasks of a run and decides when
-//! the run ends. Several runs use the same slots, and [`run_slot`] reconciles the tasks of one run
-//! in one slot.
+//! the schedule, or by a user. [`runs`] creates the tasks of a run and decides when the run ends.
+//! Several runs use the same slots, and [`run_slot`] reconciles the tasks of one run in one slot.
 //!
 //! **Invariants.**
 //! - A slot that has succeeded in a run gets no further task in this run. The successful task is
@@ -34,7 +33,6 @@
 mod history;
 mod run_slot;
 mod runs;
-mod schedule;
 
 pub(super) use runs::plan;
 #[cfg(test)]

@@ -1,13 +1,18 @@
-//! Plans each run of a job: creates the tasks, counts the failures, and decides when the run ends.
+//! Plans each run of a job: starts it on schedule, creates the tasks, counts the failures, and
+//! decides when the run ends.
 
-use skep_proto::model::{JobRun, JobStatus, Mode, NodeState, RunState, Slot, Task};
+use std::time::Duration;
+
+use skep_proto::model::{
+    JobRun, JobStatus, MissedRuns, Mode, Moment, NodeState, RunCause, RunState, Schedule, Slot, Task,
+};
 
 use super::super::global::{Eligibility, eligibility};
 use super::super::plan::PlanDraft;
 use super::super::slot;
 use super::super::view::{PlannerView, SlotTasks};
+use super::history;
 use super::run_slot::{RunSlot, RunSlotState, in_run};
-use super::{history, schedule};
 use crate::store::{Change, JobIndex};
 
 /// Maximum number of failures that are counted in one plan. These failures are written in one
@@ -17,10 +22,19 @@ const FAILURES_MAX: usize = 128;
 /// A job run with at most this many slots is small. For small runs, each plan reads all slots.
 const SMALL_RUN_MAX: u32 = 64;
 
+/// A scheduled start counts as missed if no leader has handled it within this time. An election
+/// takes much less time.
+const MISSED_AFTER: Duration = Duration::from_secs(60);
+
+/// Largest expected difference between the clocks of two leaders. If a new leader has a slow clock,
+/// the stored time of the next run seems too late. The leader recomputes that time only if the
+/// error exceeds this limit, so that no run is repeated.
+const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3600);
+
 /// Plans a job.
 pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: &mut PlanDraft) {
     let mut status = stored.clone();
-    schedule::advance(view, &mut status);
+    advance_schedule(view, &mut status);
     if status != *stored {
         return draft.add_atomic(vec![set_status(view, status)], || "the schedule has advanced".to_owned());
     }
@@ -297,4 +311,34 @@ impl<'a> RunPlanner<'a> {
 
 fn to_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+/// Starts or skips the run that is due, and sets the time of the next run.
+fn advance_schedule(view: &PlannerView<'_>, status: &mut JobStatus) {
+    let (spec, now) = (&view.service.spec, view.now);
+    let Some(schedule) = &spec.job.schedule else { return };
+    match status.next_run_at {
+        Some(due) if due <= now => {
+            let is_skipped = schedule.missed == MissedRuns::Skip && is_missed(schedule, due, now);
+            let missed = is_skipped.then(|| "the cluster had no leader at that time".to_owned());
+            match missed.or_else(|| status.obstacle(spec.job.concurrency)) {
+                Some(reason) => (status.skipped, status.last_skip) = (status.skipped + 1, Some((due, reason))),
+                None => status.begin_run((spec, view.service.spec_version), RunCause::Schedule, now),
+            }
+        }
+        Some(due) if !is_too_far(schedule, due, now) => return,
+        Some(_) | None => {}
+    }
+    status.next_run_at = schedule.next_after(now);
+}
+
+/// Returns whether every scheduled time between `due` and now was missed.
+fn is_missed(schedule: &Schedule, due: Moment, now: Moment) -> bool {
+    let earliest = now - MISSED_AFTER;
+    due <= earliest && schedule.next_after(earliest).is_none_or(|latest| latest > now)
+}
+
+fn is_too_far(schedule: &Schedule, due: Moment, now: Moment) -> bool {
+    let latest_now = now + CLOCK_ERROR_MAX;
+    due > latest_now && schedule.next_after(latest_now).is_some_and(|next| next < due)
 }

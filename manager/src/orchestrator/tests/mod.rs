@@ -13,7 +13,6 @@ mod rebalance;
 mod replicated;
 mod restart;
 mod rollback;
-mod run;
 mod single;
 mod trial;
 mod update;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skep_proto::model::{Availability, Mode, Mount, NodeId, NodeState, ServiceId, Slot, TaskState};
 
-use crate::api::waiting::placement_reason;
+use crate::api::service_progress::placement_reason;
 use crate::fixture::{World, replicated};
 use crate::scheduler::Scheduler;
 

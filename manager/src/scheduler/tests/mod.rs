@@ -3,7 +3,6 @@
 mod filter;
 mod property;
 mod rules;
-mod run;
 mod spread;
 
 use std::collections::BTreeMap;

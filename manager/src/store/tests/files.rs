@@ -9,8 +9,7 @@ use skep_proto::pb;
 use super::super::fixture::spec;
 use super::super::{Change, FileError, Refusal, State, StateBuilder, Store};
 use super::objects::{apply, create, state};
-use crate::api::login::login_change;
-use crate::api::version::plan_version;
+use crate::api::changes::{login_change, plan_version};
 
 const KEY: ObjectId = ObjectId::new(1);
 
