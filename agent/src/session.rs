@@ -62,7 +62,7 @@ const SILENCE_MIN: Duration = Duration::from_millis(2_900);
 const HEARTBEAT_MIN: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum SessionPhase {
     Waiting { until: Moment },
     Connecting { until: Moment },
     Open { next_heartbeat: Moment, unanswered: u32, last_message: Moment },
@@ -75,7 +75,7 @@ pub struct Session {
     managers: Vec<String>,
     /// Addresses from the configuration or from an operator.
     initial: Vec<String>,
-    phase: Phase,
+    phase: SessionPhase,
     current: String,
     /// Managers that were tried in this round of connection attempts.
     tried: BTreeSet<String>,
@@ -103,7 +103,7 @@ impl Session {
         Self {
             initial: managers.clone(),
             managers,
-            phase: Phase::Waiting { until: now },
+            phase: SessionPhase::Waiting { until: now },
             current: String::new(),
             tried: BTreeSet::new(),
             is_leaderless: false,
@@ -133,7 +133,7 @@ impl Session {
     /// Returns whether a session is open.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        matches!(self.phase, Phase::Open { .. })
+        matches!(self.phase, SessionPhase::Open { .. })
     }
 
     /// Returns the manager that was tried last.
@@ -155,14 +155,14 @@ impl Session {
             return;
         }
         let soon = now + self.heartbeat_delay();
-        if let Phase::Open { next_heartbeat, .. } = &mut self.phase {
+        if let SessionPhase::Open { next_heartbeat, .. } = &mut self.phase {
             *next_heartbeat = soon.min(*next_heartbeat);
         }
     }
 
     /// Records that a message of any kind has arrived from the manager.
     pub fn message_received(&mut self, now: Moment) {
-        if let Phase::Open { unanswered, last_message, .. } = &mut self.phase {
+        if let SessionPhase::Open { unanswered, last_message, .. } = &mut self.phase {
             (*unanswered, *last_message) = (0, now);
         }
     }
@@ -171,28 +171,28 @@ impl Session {
     #[must_use]
     pub fn wake_at(&self) -> Option<Moment> {
         match self.phase {
-            Phase::Waiting { until } | Phase::Connecting { until } => Some(until),
-            Phase::Open { next_heartbeat, .. } => Some(next_heartbeat),
-            Phase::Removed => None,
+            SessionPhase::Waiting { until } | SessionPhase::Connecting { until } => Some(until),
+            SessionPhase::Open { next_heartbeat, .. } => Some(next_heartbeat),
+            SessionPhase::Removed => None,
         }
     }
 
     /// Handles one input and returns the resulting actions.
     pub fn step(&mut self, now: Moment, input: AgentSessionInput) -> Vec<AgentSessionEffect> {
         match (self.phase, input) {
-            (Phase::Removed, _) => Vec::new(),
+            (SessionPhase::Removed, _) => Vec::new(),
             (_, AgentSessionInput::Tick) => self.tick(now),
             (_, AgentSessionInput::AddManager(address)) => self.add_manager(now, address),
-            (Phase::Waiting { .. }, _) | (_, AgentSessionInput::Connected) => Vec::new(),
+            (SessionPhase::Waiting { .. }, _) | (_, AgentSessionInput::Connected) => Vec::new(),
             (_, AgentSessionInput::Lost) => self.lost(now),
             (_, AgentSessionInput::Welcome { heartbeat, managers }) => self.welcome(now, heartbeat, managers),
             (_, AgentSessionInput::Heartbeat(period)) => self.set_heartbeat(now, period),
-            (Phase::Open { .. }, AgentSessionInput::Managers(managers)) => {
+            (SessionPhase::Open { .. }, AgentSessionInput::Managers(managers)) => {
                 self.update_managers(managers).into_iter().collect()
             }
             (_, AgentSessionInput::Managers(_)) => Vec::new(),
             (_, AgentSessionInput::EndSession { removed: true, .. }) => {
-                self.phase = Phase::Removed;
+                self.phase = SessionPhase::Removed;
                 vec![AgentSessionEffect::Disconnect, AgentSessionEffect::Removed]
             }
             (_, AgentSessionInput::EndSession { leader, .. }) => self.redirect(now, leader),
@@ -202,12 +202,12 @@ impl Session {
 
     fn tick(&mut self, now: Moment) -> Vec<AgentSessionEffect> {
         match self.phase {
-            Phase::Waiting { until } if until <= now => {
+            SessionPhase::Waiting { until } if until <= now => {
                 let address = self.choose();
                 self.connect(now, address)
             }
-            Phase::Connecting { until } if until <= now => self.lost(now),
-            Phase::Open { next_heartbeat, unanswered, last_message } if next_heartbeat <= now => {
+            SessionPhase::Connecting { until } if until <= now => self.lost(now),
+            SessionPhase::Open { next_heartbeat, unanswered, last_message } if next_heartbeat <= now => {
                 self.send_heartbeat(now, unanswered, last_message)
             }
             _ => Vec::new(),
@@ -221,19 +221,22 @@ impl Session {
         if unanswered >= UNANSWERED_MAX && now.since(last_message) >= SILENCE_MIN {
             return self.lost(now);
         }
-        self.phase =
-            Phase::Open { next_heartbeat: now + self.heartbeat_delay(), unanswered: unanswered + 1, last_message };
+        self.phase = SessionPhase::Open {
+            next_heartbeat: now + self.heartbeat_delay(),
+            unanswered: unanswered + 1,
+            last_message,
+        };
         vec![AgentSessionEffect::Heartbeat]
     }
 
     fn connect(&mut self, now: Moment, address: Option<String>) -> Vec<AgentSessionEffect> {
         let Some(address) = address else {
-            self.phase = Phase::Waiting { until: now + BACKOFF_MAX };
+            self.phase = SessionPhase::Waiting { until: now + BACKOFF_MAX };
             return Vec::new();
         };
         self.current.clone_from(&address);
         self.tried.insert(address.clone());
-        self.phase = Phase::Connecting { until: now + WELCOME_TIMEOUT };
+        self.phase = SessionPhase::Connecting { until: now + WELCOME_TIMEOUT };
         vec![AgentSessionEffect::Connect(address)]
     }
 
@@ -247,7 +250,7 @@ impl Session {
             return Vec::new();
         }
         self.leader = Some(address);
-        self.phase = Phase::Waiting { until: now };
+        self.phase = SessionPhase::Waiting { until: now };
         vec![AgentSessionEffect::Disconnect]
     }
 
@@ -290,7 +293,7 @@ impl Session {
         } else {
             self.random_delay(Duration::ZERO, NEXT_DELAY_MAX)
         };
-        self.phase = Phase::Waiting { until: now + delay };
+        self.phase = SessionPhase::Waiting { until: now + delay };
         vec![AgentSessionEffect::Disconnect]
     }
 
@@ -311,7 +314,7 @@ impl Session {
         self.leader = Some(leader);
         // The manager sends this message to all its agents at the same moment. A random delay
         // prevents them from all reconnecting at once.
-        self.phase = Phase::Waiting { until: now + self.random_delay(Duration::ZERO, NEXT_DELAY_MAX) };
+        self.phase = SessionPhase::Waiting { until: now + self.random_delay(Duration::ZERO, NEXT_DELAY_MAX) };
         vec![AgentSessionEffect::Disconnect]
     }
 
@@ -319,7 +322,8 @@ impl Session {
         (self.rounds, self.redirects, self.is_leaderless) = (0, 0, false);
         self.tried.clear();
         self.period = period.max(HEARTBEAT_MIN);
-        self.phase = Phase::Open { next_heartbeat: now + self.heartbeat_delay(), unanswered: 0, last_message: now };
+        self.phase =
+            SessionPhase::Open { next_heartbeat: now + self.heartbeat_delay(), unanswered: 0, last_message: now };
         let mut effects = vec![AgentSessionEffect::Opened];
         effects.extend(self.update_managers(managers));
         effects
@@ -345,7 +349,7 @@ impl Session {
     fn set_heartbeat(&mut self, now: Moment, period: Duration) -> Vec<AgentSessionEffect> {
         self.period = period.max(HEARTBEAT_MIN);
         let soon = now + self.heartbeat_delay();
-        if let Phase::Open { next_heartbeat, .. } = &mut self.phase {
+        if let SessionPhase::Open { next_heartbeat, .. } = &mut self.phase {
             *next_heartbeat = soon;
         }
         Vec::new()

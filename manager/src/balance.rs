@@ -181,10 +181,14 @@ fn room(state: &State, service: &Service, node: &Node, neighbors: &[Neighbor<'_>
 }
 
 /// A branch of the node tree: the number of tasks, the index of the first node, and the nodes.
-type Branch<'s, 'a> = (u64, usize, &'s [Share<'a>]);
+type BalanceBranch<'s, 'a> = (u64, usize, &'s [Share<'a>]);
 
 /// Divides nodes into the branches of one level. `first` is the index of the first node.
-fn branches<'s, 'a>(shares: &'s [Share<'a>], mut first: usize, level: usize) -> impl Iterator<Item = Branch<'s, 'a>> {
+fn branches<'s, 'a>(
+    shares: &'s [Share<'a>],
+    mut first: usize,
+    level: usize,
+) -> impl Iterator<Item = BalanceBranch<'s, 'a>> {
     shares.chunk_by(move |a, b| level < a.path.len() && a.path[level] == b.path[level]).map(move |nodes| {
         first += nodes.len();
         (nodes.iter().map(|share| share.tasks).sum(), first - nodes.len(), nodes)

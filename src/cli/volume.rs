@@ -150,13 +150,13 @@ pub(crate) async fn run(client: &DockerClient, command: VolumeCommand) -> anyhow
 async fn create(client: &DockerClient, flags: &VolumeCreateFlags) -> anyhow::Result<Exit> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Created {
+    struct CreatedVolume {
         name: String,
     }
     if flags.name.is_some() && flags.flag_name.is_some() {
         return Err(usage("failed to create the volume: the name is given twice"));
     }
-    let created: Created = client.json(ApiRequest::post("/volumes/create", "").json(&body(flags)?)).await?;
+    let created: CreatedVolume = client.json(ApiRequest::post("/volumes/create", "").json(&body(flags)?)).await?;
     print(&format!("{}\n", created.name))?;
     Ok(Exit::Done)
 }
@@ -185,11 +185,12 @@ pub(crate) async fn inspect(client: &DockerClient, name: &str) -> anyhow::Result
 pub(crate) async fn list(client: &DockerClient, filters: &str) -> anyhow::Result<Vec<Volume>> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Volumes {
+    struct VolumesReply {
         #[serde(deserialize_with = "null_as_default")]
         volumes: Vec<Volume>,
     }
-    let Volumes { mut volumes } = client.json(ApiRequest::get("/volumes", "").with_some("filters", filters)).await?;
+    let VolumesReply { mut volumes } =
+        client.json(ApiRequest::get("/volumes", "").with_some("filters", filters)).await?;
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(volumes)
 }

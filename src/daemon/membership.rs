@@ -107,14 +107,14 @@ pub(crate) struct MembershipConfig {
 pub(crate) struct Membership {
     config: MembershipConfig,
     vault: Vault,
-    state: Mutex<State>,
+    state: Mutex<MembershipState>,
     /// This lock is held while the node becomes a manager in the background, and while the node
     /// leaves the swarm. Take this lock before the lock of `state`.
     role_lock: Mutex<()>,
 }
 
 #[derive(Debug)]
-enum State {
+enum MembershipState {
     Inactive,
     Active(Box<Active>),
     /// The machine is a manager that waits for the unlock key.
@@ -149,7 +149,7 @@ impl Membership {
         let membership = Arc::new(Self {
             vault: Vault::at(&config.data_dir),
             config,
-            state: Mutex::new(State::Inactive),
+            state: Mutex::new(MembershipState::Inactive),
             role_lock: Mutex::default(),
         });
         let mut state = membership.state.lock().await;
@@ -162,13 +162,13 @@ impl Membership {
 
     /// Tries to start the node with the settings in `swarm.json`. Returns true if the start failed.
     /// `state` then contains the error message.
-    async fn try_start(self: &Arc<Self>, state: &mut State) -> bool {
+    async fn try_start(self: &Arc<Self>, state: &mut MembershipState) -> bool {
         *state = self.start_node().await.unwrap_or_else(|error| {
             tracing::error!(error = %format!("{error:#}"), "this node could not start in its swarm");
-            State::Failed(format!("failed to start in its swarm: {error:#}"))
+            MembershipState::Failed(format!("failed to start in its swarm: {error:#}"))
         });
         self.apply_state(state);
-        matches!(state, State::Failed(_))
+        matches!(state, MembershipState::Failed(_))
     }
 
     /// Retries the start in the background. The cause of the failure may disappear, for example a
@@ -183,7 +183,7 @@ impl Membership {
                 let mut state = membership.state.lock().await;
                 // End the retries if the node has started, if the user has left the swarm
                 // meanwhile, or if the daemon stops.
-                if !matches!(*state, State::Failed(_)) || !membership.try_start(&mut state).await {
+                if !matches!(*state, MembershipState::Failed(_)) || !membership.try_start(&mut state).await {
                     return;
                 }
                 delay = (delay * 2).min(RETRY_MAX);
@@ -191,11 +191,11 @@ impl Membership {
         }));
     }
 
-    async fn start_node(&self) -> anyhow::Result<State> {
+    async fn start_node(&self) -> anyhow::Result<MembershipState> {
         let Some(swarm) = disk::read_swarm(&self.config.data_dir)? else { return self.finish_interrupted_join().await };
         self.forget_join()?;
         if let Some(locked) = self.find_locked(&swarm)? {
-            return Ok(State::Locked(Box::new(locked)));
+            return Ok(MembershipState::Locked(Box::new(locked)));
         }
         let identity = identity::disk::load(&self.vault)?;
         let identity = identity.with_context(|| {
@@ -216,7 +216,7 @@ impl Membership {
     /// Stops the agent and the manager. The containers continue to run.
     pub(crate) async fn stop(&self) {
         let mut state = self.state.lock().await;
-        if let State::Active(active) = std::mem::replace(&mut *state, State::Inactive) {
+        if let MembershipState::Active(active) = std::mem::replace(&mut *state, MembershipState::Inactive) {
             if let Err(error) = active.agent.shutdown(false).await {
                 tracing::error!(error = %skep_proto::chain::chain(&error), "the agent did not stop cleanly");
             }
@@ -252,7 +252,12 @@ impl Membership {
         RuntimeExecutor::new(containers.clone(), registries.clone(), Some(hostname.clone()), self.config.tasks.clone())
     }
 
-    async fn activate(&self, swarm: SwarmFile, identity: Identity, manager: Option<Manager>) -> anyhow::Result<State> {
+    async fn activate(
+        &self,
+        swarm: SwarmFile,
+        identity: Identity,
+        manager: Option<Manager>,
+    ) -> anyhow::Result<MembershipState> {
         let own = manager.as_ref().and_then(|_| swarm.listen.parse().ok()).map(address::local_agent_address);
         let config = AgentConfig {
             named: self.config.managers.clone(),
@@ -274,7 +279,7 @@ impl Membership {
             }
         };
         let (known_epoch, has_new_managers, cancel_join) = (ClusterEpoch::default(), false, CancellationToken::new());
-        Ok(State::Active(Box::new(Active {
+        Ok(MembershipState::Active(Box::new(Active {
             swarm,
             identity,
             agent,
@@ -291,35 +296,37 @@ impl Membership {
     }
 
     /// Opens or closes the cluster API, and starts the background tasks that the new state needs.
-    fn apply_state(self: &Arc<Self>, state: &mut State) {
+    fn apply_state(self: &Arc<Self>, state: &mut MembershipState) {
         self.update_gate(state);
         self.watch_agent(state);
         self.start_autolock_task(state);
     }
 
     /// Connects the cluster API and the swarm events to the running manager, if there is one.
-    fn update_gate(&self, state: &State) {
-        let manager = if let State::Active(active) = state { active.manager.as_ref() } else { None };
+    fn update_gate(&self, state: &MembershipState) {
+        let manager = if let MembershipState::Active(active) = state { active.manager.as_ref() } else { None };
         self.config.events.follow(manager.map(Manager::store));
         match state {
-            State::Inactive => self.config.gate.close_without_manager(NOT_IN_A_SWARM),
-            State::Failed(why) => self.config.gate.close(why),
-            State::Locked(locked) => self.config.gate.close(&locked.refusal()),
-            State::Active(active) => match &active.manager {
+            MembershipState::Inactive => self.config.gate.close_without_manager(NOT_IN_A_SWARM),
+            MembershipState::Failed(why) => self.config.gate.close(why),
+            MembershipState::Locked(locked) => self.config.gate.close(&locked.refusal()),
+            MembershipState::Active(active) => match &active.manager {
                 Some(manager) => self.config.gate.open(manager.control()),
                 None => self.config.gate.close_without_manager(NOT_A_MANAGER),
             },
         }
     }
 
-    fn require_inactive(&self, state: &State) -> anyhow::Result<()> {
+    fn require_inactive(&self, state: &MembershipState) -> anyhow::Result<()> {
         match state {
-            State::Inactive => Ok(()),
-            State::Active(_) => Err(AlreadyAMember.into()),
-            State::Locked(locked) => {
+            MembershipState::Inactive => Ok(()),
+            MembershipState::Active(_) => Err(AlreadyAMember.into()),
+            MembershipState::Locked(locked) => {
                 Err(anyhow!("become part of a swarm: {}, or leave with --force first", locked.refusal()))
             }
-            State::Failed(why) => Err(anyhow!("become part of a swarm: {why}; use `skep swarm leave --force` first")),
+            MembershipState::Failed(why) => {
+                Err(anyhow!("become part of a swarm: {why}; use `skep swarm leave --force` first"))
+            }
         }
     }
 }

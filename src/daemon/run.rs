@@ -127,7 +127,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
     let runtime =
         Runtime::open(runtime_config(&options.data_dir, &options.run_dir, &options.checked_cgroup_parent()?)?).await?;
     let registries = Registries::new(runtime.images().clone(), registry_settings);
-    let engine = Engine::open(options, &runtime, registries.clone()).await?;
+    let engine = LocalResources::open(options, &runtime, registries.clone()).await?;
     let docker = options.docker.listen(&options.run_dir).await?;
     let gate = Gate::closed("this daemon is starting");
     let (publish_api, api) = guest_api(runtime.mesh().clone());
@@ -188,7 +188,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
 }
 
 /// The containers, images and volumes of users on this machine.
-struct Engine {
+struct LocalResources {
     containers: Containers,
     images: Images,
     volumes: Volumes,
@@ -196,7 +196,7 @@ struct Engine {
     _garbage_collection: AbortOnDropHandle<()>,
 }
 
-impl Engine {
+impl LocalResources {
     /// Opens the engine. The containers that the previous daemon started continue to run.
     async fn open(options: &DaemonOptions, runtime: &Arc<Runtime>, registries: Registries) -> anyhow::Result<Self> {
         let events = Events::default();

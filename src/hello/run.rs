@@ -64,7 +64,7 @@ async fn serve() -> std::io::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let listener = listen(PORT).await?;
-    let (server, permits) = (Server::default(), Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)));
+    let (server, permits) = (HelloServer::default(), Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)));
     println!("serving on port {PORT} as {}", values(0).task);
     loop {
         let permit = Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
@@ -105,12 +105,12 @@ async fn waiting(listener: &TcpListener) -> Option<TcpStream> {
 
 /// State that all connections share.
 #[derive(Clone, Debug, Default)]
-struct Server {
+struct HelloServer {
     requests: Arc<AtomicU64>,
     stop: CancellationToken,
 }
 
-impl Server {
+impl HelloServer {
     /// Serves a connection in a separate tokio task. The connection keeps its permit until it ends.
     fn take(&self, stream: TcpStream, permit: OwnedSemaphorePermit) {
         let server = self.clone();
@@ -204,7 +204,7 @@ mod tests {
         while !stream.ready(tokio::io::Interest::READABLE).await.unwrap().is_read_closed() {
             tokio::task::yield_now().await;
         }
-        Server::default().answer(stream).await;
+        HelloServer::default().answer(stream).await;
         assert!(client.await.unwrap().starts_with("HTTP/1.0 200 OK"));
     }
 
@@ -220,7 +220,7 @@ mod tests {
     async fn server_answers_all_connected_clients_before_stopping() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (mut silent, server) = (TcpStream::connect(address).await.unwrap(), Server::default());
+        let (mut silent, server) = (TcpStream::connect(address).await.unwrap(), HelloServer::default());
         let serving = tokio::spawn(server.clone().answer(listener.accept().await.unwrap().0));
         assert!(first(&mut silent).await.starts_with("HTTP/1.1 200 OK"));
         let late = tokio::spawn(ask(address));
@@ -237,7 +237,7 @@ mod tests {
     async fn keep_alive_client_is_told_to_reconnect_during_shutdown() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let (mut client, server) =
-            (TcpStream::connect(listener.local_addr().unwrap()).await.unwrap(), Server::default());
+            (TcpStream::connect(listener.local_addr().unwrap()).await.unwrap(), HelloServer::default());
         let serving = tokio::spawn(server.clone().answer(listener.accept().await.unwrap().0));
         assert!(!first(&mut client).await.contains("connection: close"));
         server.stop.cancel();

@@ -54,21 +54,21 @@ async fn listen(channel: &Channel, node: NodeId, executor: &Arc<dyn Executor>) -
         } else if !readers.contains_key(&subscription.id) {
             let id = subscription.id.clone();
             let is_full = readers.len() >= SUBSCRIPTIONS_MAX;
-            let reader = Reader { channel: channel.clone(), node, executor: Arc::clone(executor), subscription };
+            let reader = TaskLogReader { channel: channel.clone(), node, executor: Arc::clone(executor), subscription };
             readers.insert(id, AbortOnDropHandle::new(tokio::spawn(reader.run(is_full))));
         }
     }
     Ok(())
 }
 
-struct Reader {
+struct TaskLogReader {
     channel: Channel,
     node: NodeId,
     executor: Arc<dyn Executor>,
     subscription: pb::LogSubscription,
 }
 
-impl Reader {
+impl TaskLogReader {
     /// Sends log lines to the manager until all logs have ended. One future reads the lines, and
     /// another future sends them. Both futures run in the same tokio task, so both end when the
     /// tokio task is dropped.
@@ -167,7 +167,7 @@ impl TaskLog {
 
 /// The unsent lines of all logs, merged in order of time.
 struct OutgoingLines<'a> {
-    reader: &'a Reader,
+    reader: &'a TaskLogReader,
     merge: Merge<TaskId, LogLine>,
     /// The logs that have unsent lines in `merge`. The agent continues to read a log as soon as
     /// these lines have been sent.

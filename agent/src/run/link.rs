@@ -60,7 +60,7 @@ pub(crate) enum LinkEvent {
 }
 
 /// An open stream.
-struct Stream {
+struct LinkStream {
     outbound: Option<mpsc::Sender<pb::AgentMessage>>,
     inbound: Streaming<pb::ManagerMessage>,
     channel: Channel,
@@ -75,35 +75,35 @@ struct Stream {
     measurement: Option<AbortOnDropHandle<()>>,
 }
 
-enum State {
+enum LinkState {
     Idle,
-    Connecting(BoxFuture<'static, Result<Stream, ConnectError>>),
-    Open(Box<Stream>),
+    Connecting(BoxFuture<'static, Result<LinkStream, ConnectError>>),
+    Open(Box<LinkStream>),
 }
 
 /// The connection to a manager: one open stream, one connection attempt, or neither.
 pub(crate) struct SessionLink {
     connector: Arc<dyn Connect>,
-    state: State,
+    state: LinkState,
 }
 
 impl SessionLink {
     pub(crate) fn new(connector: Arc<dyn Connect>) -> Self {
-        Self { connector, state: State::Idle }
+        Self { connector, state: LinkState::Idle }
     }
 
     /// Begins to connect. Drops an existing stream.
     pub(crate) fn connect(&mut self, address: String, hello: pb::Hello) {
         let connector = Arc::clone(&self.connector);
-        self.state = State::Connecting(open(connector, address, hello).boxed());
+        self.state = LinkState::Connecting(open(connector, address, hello).boxed());
     }
 
     pub(crate) fn disconnect(&mut self) {
-        self.state = State::Idle;
+        self.state = LinkState::Idle;
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        matches!(self.state, State::Idle)
+        matches!(self.state, LinkState::Idle)
     }
 
     /// Returns whether the queue can accept another report.
@@ -114,7 +114,7 @@ impl SessionLink {
     /// Sends a message if there is a stream and the queue is not full. Callers must check
     /// [`SessionLink::has_room`] first if the message must not be lost.
     pub(crate) fn send(&mut self, message: ToManager) {
-        if let (State::Open(stream), ToManager::Heartbeat(_)) = (&mut self.state, &message) {
+        if let (LinkState::Open(stream), ToManager::Heartbeat(_)) = (&mut self.state, &message) {
             stream.beat = Some(Instant::now());
         }
         if let Some(out) = self.outbound() {
@@ -127,15 +127,15 @@ impl SessionLink {
     /// Closes this side of the stream after the last message. The manager closes the other side.
     pub(crate) fn finish(&mut self) {
         match &mut self.state {
-            State::Open(stream) => stream.outbound = None,
-            _ => self.state = State::Idle,
+            LinkState::Open(stream) => stream.outbound = None,
+            _ => self.state = LinkState::Idle,
         }
     }
 
     /// Starts to serve log subscriptions on the connection of the session. Also gives this
     /// connection to the executor.
     pub(crate) fn serve_logs(&mut self, node: NodeId, executor: Arc<dyn Executor>) {
-        if let State::Open(stream) = &mut self.state {
+        if let LinkState::Open(stream) = &mut self.state {
             let channel = stream.channel.clone();
             let logs = logs::run::serve(channel.clone(), node, Arc::clone(&executor));
             let listener = tokio::spawn(async move {
@@ -160,7 +160,7 @@ impl SessionLink {
     /// Measures tasks in the background and sends the result. Ignores the request if the previous
     /// measurement is still running. Drops the result if the send queue is too full.
     fn measure(&mut self, request: pb::UsageRequest, executor: Arc<dyn Executor>) {
-        let State::Open(stream) = &mut self.state else { return };
+        let LinkState::Open(stream) = &mut self.state else { return };
         if stream.measurement.as_ref().is_some_and(|last| !last.is_finished()) {
             return;
         }
@@ -206,7 +206,7 @@ impl SessionLink {
     /// passed since then.
     fn hello_sent(&self) -> Option<(Moment, Duration)> {
         match &self.state {
-            State::Open(stream) => Some((stream.hello_sent.0, stream.hello_sent.1.elapsed())),
+            LinkState::Open(stream) => Some((stream.hello_sent.0, stream.hello_sent.1.elapsed())),
             _ => None,
         }
     }
@@ -214,7 +214,7 @@ impl SessionLink {
     /// Returns how long a message takes to reach the manager, or zero if this is not known yet.
     fn delay(&self) -> Duration {
         match &self.state {
-            State::Open(stream) => stream.delay.unwrap_or_default(),
+            LinkState::Open(stream) => stream.delay.unwrap_or_default(),
             _ => Duration::ZERO,
         }
     }
@@ -222,13 +222,13 @@ impl SessionLink {
     /// Records a measured delay of the connection. Only the minimum is kept, because longer delays
     /// can include queueing time on either machine.
     fn measured(&mut self, delay: Duration) {
-        if let State::Open(stream) = &mut self.state {
+        if let LinkState::Open(stream) = &mut self.state {
             stream.delay = Some(stream.delay.map_or(delay, |known| known.min(delay)));
         }
     }
 
     fn receive(&mut self, message: FromManager) -> LinkEvent {
-        if let (State::Open(stream), FromManager::HeartbeatAck(_)) = (&mut self.state, &message)
+        if let (LinkState::Open(stream), FromManager::HeartbeatAck(_)) = (&mut self.state, &message)
             && let Some(beat) = stream.beat.take()
         {
             self.measured(beat.elapsed() / 2);
@@ -239,14 +239,14 @@ impl SessionLink {
     /// Returns the connection of the open stream, for other calls to the same manager.
     pub(crate) fn channel(&self) -> Option<Channel> {
         match &self.state {
-            State::Open(stream) => Some(stream.channel.clone()),
+            LinkState::Open(stream) => Some(stream.channel.clone()),
             _ => None,
         }
     }
 
     fn outbound(&self) -> Option<&mpsc::Sender<pb::AgentMessage>> {
         match &self.state {
-            State::Open(stream) => stream.outbound.as_ref(),
+            LinkState::Open(stream) => stream.outbound.as_ref(),
             _ => None,
         }
     }
@@ -254,12 +254,12 @@ impl SessionLink {
     /// Waits for the next event. This method is cancel-safe.
     pub(crate) async fn next(&mut self) -> LinkEvent {
         match &mut self.state {
-            State::Idle => std::future::pending().await,
-            State::Connecting(attempt) => {
+            LinkState::Idle => std::future::pending().await,
+            LinkState::Connecting(attempt) => {
                 let result = attempt.await;
                 self.opened(result)
             }
-            State::Open(stream) => match stream.inbound.message().await {
+            LinkState::Open(stream) => match stream.inbound.message().await {
                 Ok(Some(pb::ManagerMessage { message: Some(message) })) => self.receive(message),
                 Ok(Some(_)) => LinkEvent::Lost("the manager sent a message that this version does not know".into()),
                 Ok(None) => LinkEvent::Lost("the manager closed the session".into()),
@@ -268,14 +268,14 @@ impl SessionLink {
         }
     }
 
-    fn opened(&mut self, result: Result<Stream, ConnectError>) -> LinkEvent {
+    fn opened(&mut self, result: Result<LinkStream, ConnectError>) -> LinkEvent {
         match result {
             Ok(stream) => {
-                self.state = State::Open(Box::new(stream));
+                self.state = LinkState::Open(Box::new(stream));
                 LinkEvent::Connected
             }
             Err(error) => {
-                self.state = State::Idle;
+                self.state = LinkState::Idle;
                 let reason = skep_proto::chain::chain(&*error).to_string();
                 match error.downcast_ref::<Status>() {
                     _ if is_trust_mismatch(&*error) => LinkEvent::TrustMismatch,
@@ -316,7 +316,7 @@ pub(super) fn without_unproven_claims(message: FromManager, session: &Session, i
 
 /// Opens a stream. The hello message is queued before the gRPC call, because a manager might not
 /// answer the call until it has received this message.
-async fn open(connector: Arc<dyn Connect>, address: String, mut hello: pb::Hello) -> Result<Stream, ConnectError> {
+async fn open(connector: Arc<dyn Connect>, address: String, mut hello: pb::Hello) -> Result<LinkStream, ConnectError> {
     let channel = connector.connect(&address).await?;
     let hello_sent = (wall(), Instant::now());
     hello.clock_ms = hello_sent.0.0;
@@ -325,7 +325,7 @@ async fn open(connector: Arc<dyn Connect>, address: String, mut hello: pb::Hello
     outbound.try_send(hello).expect("the channel is new and has room");
     let mut client = DispatcherClient::new(channel.clone()).max_decoding_message_size(MESSAGE_LEN_MAX);
     let inbound = client.session(ReceiverStream::new(messages)).await?.into_inner();
-    Ok(Stream {
+    Ok(LinkStream {
         outbound: Some(outbound),
         inbound,
         channel,

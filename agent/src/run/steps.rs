@@ -24,13 +24,13 @@ use crate::task::TaskInput;
 const PREPARES_MAX: usize = 8;
 
 /// Result of a step.
-type Outcome = (TaskId, TaskInput);
+type StepEnd = (TaskId, TaskInput);
 
 /// The steps in progress, and the running programs.
 pub(crate) struct Steps {
     executor: Arc<dyn Executor>,
-    running: JoinSet<Outcome>,
-    waits: FuturesUnordered<BoxFuture<'static, Outcome>>,
+    running: JoinSet<StepEnd>,
+    waits: FuturesUnordered<BoxFuture<'static, StepEnd>>,
     prepares: Arc<Semaphore>,
     /// A cancellation token for each task that is being prepared or started. The token interrupts
     /// the wait for a download, a hook or the health check.
@@ -126,7 +126,7 @@ impl Steps {
     ///
     /// # Panics
     /// Never: steps catch their panics, and no step is aborted during this call.
-    pub(crate) async fn next(&mut self) -> Outcome {
+    pub(crate) async fn next(&mut self) -> StepEnd {
         tokio::select! {
             Some(done) = self.running.join_next() => {
                 let (task, input) = done.expect("steps catch their panics and are not aborted");

@@ -25,7 +25,7 @@ pub const STOP_RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// The steps of a task. At most one step is in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum TaskStep {
     Prepare,
     Start,
     Stop,
@@ -42,7 +42,7 @@ pub struct TaskMachine {
     error: Box<str>,
     exit_code: Option<i32>,
     run: Option<Box<Started>>,
-    step: Option<Step>,
+    step: Option<TaskStep>,
     tries: u32,
     retry_at: Option<Moment>,
     /// Set when the task must be removed. If the value is `true`, the program is killed
@@ -138,7 +138,8 @@ impl TaskMachine {
     pub fn step(&mut self, now: Moment, input: TaskInput) -> Vec<TaskEffect> {
         let (state, desired, was_wanted) = (self.state, self.desired, !self.should_stop());
         let mut effects = self.take(now, input);
-        let is_cancelled = was_wanted && self.should_stop() && matches!(self.step, Some(Step::Prepare | Step::Start));
+        let is_cancelled =
+            was_wanted && self.should_stop() && matches!(self.step, Some(TaskStep::Prepare | TaskStep::Start));
         effects.extend(is_cancelled.then_some(TaskEffect::CancelStep));
         self.choose_step(now, &mut effects);
         assert!(self.state >= state, "the state of a task went back from {state:?} to {:?}", self.state);
@@ -197,7 +198,7 @@ impl TaskMachine {
         let hurried = self.forget == Some(true);
         self.forget = Some(hurry || hurried);
         self.retry_at = None;
-        let again = hurry && !hurried && self.step == Some(Step::Stop);
+        let again = hurry && !hurried && self.step == Some(TaskStep::Stop);
         if again { vec![TaskEffect::Stop(true)] } else { Vec::new() }
     }
 
@@ -208,7 +209,7 @@ impl TaskMachine {
     }
 
     fn prepared(&mut self, now: Moment, result: Result<(), Fault>) -> Vec<TaskEffect> {
-        if !self.finish(Step::Prepare) {
+        if !self.finish(TaskStep::Prepare) {
             return Vec::new();
         }
         match result {
@@ -253,7 +254,7 @@ impl TaskMachine {
     }
 
     fn stopped(&mut self, now: Moment, result: Result<Option<Exited>, Fault>) -> Vec<TaskEffect> {
-        if !self.finish(Step::Stop) {
+        if !self.finish(TaskStep::Stop) {
             return Vec::new();
         }
         match result {
@@ -269,7 +270,7 @@ impl TaskMachine {
     /// Handles the result of an attempt to remove the container. After too many failures, the agent
     /// gives up. The container is then removed at the next start of the daemon.
     fn removed(&mut self, now: Moment, result: Result<(), Fault>) -> Vec<TaskEffect> {
-        if self.step != Some(Step::Remove) {
+        if self.step != Some(TaskStep::Remove) {
             return Vec::new();
         }
         if result.is_err() && self.tries < TRIES_MAX {
@@ -297,20 +298,20 @@ impl TaskMachine {
         match self.state {
             TaskState::Accepted | TaskState::Preparing => {
                 self.set_state(now, TaskState::Preparing);
-                self.begin(Step::Prepare, TaskEffect::Prepare, effects);
+                self.begin(TaskStep::Prepare, TaskEffect::Prepare, effects);
             }
             TaskState::Ready if self.desired >= DesiredState::Running && self.start_allowed => {
                 self.set_state(now, TaskState::Starting);
-                self.begin(Step::Start, TaskEffect::Start, effects);
+                self.begin(TaskStep::Start, TaskEffect::Start, effects);
             }
-            TaskState::Starting if self.start_allowed => self.begin(Step::Start, TaskEffect::Start, effects),
+            TaskState::Starting if self.start_allowed => self.begin(TaskStep::Start, TaskEffect::Start, effects),
             _ => {}
         }
     }
 
     fn wind_down(&mut self, now: Moment, effects: &mut Vec<TaskEffect>) {
         if self.state > TaskState::Accepted {
-            self.begin(Step::Stop, TaskEffect::Stop(self.forget == Some(true)), effects);
+            self.begin(TaskStep::Stop, TaskEffect::Stop(self.forget == Some(true)), effects);
         } else {
             self.end(now, TaskState::Shutdown, String::new());
             self.clean_up(effects);
@@ -319,9 +320,9 @@ impl TaskMachine {
 
     fn clean_up(&mut self, effects: &mut Vec<TaskEffect>) {
         if self.may_still_run {
-            self.begin(Step::Stop, TaskEffect::Stop(true), effects);
+            self.begin(TaskStep::Stop, TaskEffect::Stop(true), effects);
         } else if self.forget.is_some() {
-            self.begin(Step::Remove, TaskEffect::Remove, effects);
+            self.begin(TaskStep::Remove, TaskEffect::Remove, effects);
         }
     }
 
@@ -329,13 +330,13 @@ impl TaskMachine {
         self.forget.is_some() || !self.desired.is_live() || self.disconnected.is_some()
     }
 
-    fn begin(&mut self, step: Step, effect: TaskEffect, effects: &mut Vec<TaskEffect>) {
+    fn begin(&mut self, step: TaskStep, effect: TaskEffect, effects: &mut Vec<TaskEffect>) {
         self.step = Some(step);
         effects.push(effect);
     }
 
     /// Records the end of a step. Returns `false` if this step was not in progress.
-    fn finish(&mut self, step: Step) -> bool {
+    fn finish(&mut self, step: TaskStep) -> bool {
         let expected = self.step == Some(step);
         if expected {
             self.step = None;

@@ -23,11 +23,11 @@ use crate::disk::read_bounded;
 #[derive(Clone, Debug)]
 pub struct Vault {
     data_dir: PathBuf,
-    inner: Arc<Mutex<Inner>>,
+    inner: Arc<Mutex<VaultInner>>,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
+struct VaultInner {
     file: LockFile,
     node_key: Option<NodeKey>,
     /// Version of the last autolock change that was applied to all encrypted files.
@@ -36,7 +36,7 @@ struct Inner {
 
 /// Exclusive access to the vault and to the files that are encrypted with it.
 #[derive(Debug)]
-pub(crate) struct VaultGuard<'a>(MutexGuard<'a, Inner>);
+pub(crate) struct VaultGuard<'a>(MutexGuard<'a, VaultInner>);
 
 impl Vault {
     /// Creates the vault of a data directory. The vault is empty until [`Vault::read`] reads its
@@ -167,7 +167,7 @@ impl Vault {
         let path = self.path();
         match fs::remove_file(&path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => return Err(VaultError::Write { path, source }),
-            _ => *inner = Inner::default(),
+            _ => *inner = VaultInner::default(),
         }
         Ok(())
     }

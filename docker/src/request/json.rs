@@ -96,8 +96,8 @@ impl<'de> Deserializer<'de> for Lenient {
             Value::Null => visitor.visit_unit(),
             Value::Bool(value) => visitor.visit_bool(value),
             Value::String(text) => visitor.visit_string(text),
-            Value::Array(items) => visitor.visit_seq(Items { items: items.into_iter(), index: 0 }),
-            Value::Object(fields) => visitor.visit_map(Fields::new(fields.into_iter().collect())),
+            Value::Array(items) => visitor.visit_seq(ItemsVisitor { items: items.into_iter(), index: 0 }),
+            Value::Object(fields) => visitor.visit_map(FieldsVisitor::new(fields.into_iter().collect())),
             Value::Number(number) => match (number.as_u64(), number.as_i64()) {
                 (Some(number), _) => visitor.visit_u64(number),
                 (None, Some(number)) => visitor.visit_i64(number),
@@ -113,8 +113,8 @@ impl<'de> Deserializer<'de> for Lenient {
         visitor: V,
     ) -> Result<V::Value, WrongValue> {
         match self.0 {
-            Value::Object(fields) => visitor.visit_map(Fields::new(known_fields(fields, names))),
-            Value::Null => visitor.visit_map(Fields::new(BTreeMap::new())),
+            Value::Object(fields) => visitor.visit_map(FieldsVisitor::new(known_fields(fields, names))),
+            Value::Null => visitor.visit_map(FieldsVisitor::new(BTreeMap::new())),
             // Without this error, serde would use the items of the list as the values of the
             // fields.
             Value::Array(_) => Err(de::Error::invalid_type(de::Unexpected::Seq, &visitor)),
@@ -160,8 +160,8 @@ impl<'de> Deserializer<'de> for Lenient {
         deserialize_f64 => visit_f64(0.0),
         deserialize_str => visit_str(""),
         deserialize_string => visit_str(""),
-        deserialize_seq => visit_seq(Items { items: Vec::new().into_iter(), index: 0 }),
-        deserialize_map => visit_map(Fields::new(BTreeMap::new())),
+        deserialize_seq => visit_seq(ItemsVisitor { items: Vec::new().into_iter(), index: 0 }),
+        deserialize_map => visit_map(FieldsVisitor::new(BTreeMap::new())),
     }
 
     serde::forward_to_deserialize_any! {
@@ -193,18 +193,18 @@ fn known_fields(fields: serde_json::Map<String, Value>, names: &[&str]) -> BTree
 
 /// Reads the fields of an object. If the value of a field is wrong, adds the name of the field to
 /// the error.
-struct Fields {
+struct FieldsVisitor {
     fields: std::collections::btree_map::IntoIter<String, Value>,
     next: Option<(String, Value)>,
 }
 
-impl Fields {
+impl FieldsVisitor {
     fn new(fields: BTreeMap<String, Value>) -> Self {
         Self { fields: fields.into_iter(), next: None }
     }
 }
 
-impl<'de> MapAccess<'de> for Fields {
+impl<'de> MapAccess<'de> for FieldsVisitor {
     type Error = WrongValue;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, WrongValue> {
@@ -221,12 +221,12 @@ impl<'de> MapAccess<'de> for Fields {
 }
 
 /// Reads the items of a list. If an item is wrong, adds its index to the error.
-struct Items {
+struct ItemsVisitor {
     items: std::vec::IntoIter<Value>,
     index: usize,
 }
 
-impl<'de> SeqAccess<'de> for Items {
+impl<'de> SeqAccess<'de> for ItemsVisitor {
     type Error = WrongValue;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, WrongValue> {

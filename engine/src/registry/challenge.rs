@@ -20,18 +20,18 @@ pub(super) enum Challenge {
 ///
 /// *Source*: RFC 9110, section 11.6.1.
 pub(super) fn parse<'a>(headers: impl Iterator<Item = &'a str>) -> Vec<Challenge> {
-    let mut found: Vec<Challenge> = headers.flat_map(|header| Parser { rest: header }.challenges()).collect();
+    let mut found: Vec<Challenge> = headers.flat_map(|header| ChallengeParser { rest: header }.challenges()).collect();
     found.sort_by_key(|challenge| *challenge == Challenge::Basic);
     found
 }
 
 /// Reads one header from left to right. Each call consumes text or ends the loop, so the time is
 /// proportional to the length of the header.
-struct Parser<'a> {
+struct ChallengeParser<'a> {
     rest: &'a str,
 }
 
-impl Parser<'_> {
+impl ChallengeParser<'_> {
     fn challenges(mut self) -> Vec<Challenge> {
         let mut found = Vec::new();
         loop {

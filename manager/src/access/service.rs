@@ -74,13 +74,13 @@ impl fmt::Debug for OfferedTunnel {
 }
 
 /// The offers for one node. The node's entry in the table is removed when this value is dropped.
-struct Listener {
+struct OfferListener {
     table: Arc<Mutex<TunnelTable>>,
     node: NodeId,
     offers: mpsc::Receiver<pb::TunnelOffer>,
 }
 
-impl Listener {
+impl OfferListener {
     /// Adds the node to the table. If the node already has a stream of offers, that older stream
     /// ends.
     fn new(table: &Arc<Mutex<TunnelTable>>, node: NodeId) -> Self {
@@ -100,7 +100,7 @@ impl Listener {
     }
 }
 
-impl Drop for Listener {
+impl Drop for OfferListener {
     fn drop(&mut self) {
         self.offers.close();
         let mut table = self.table.lock();
@@ -304,7 +304,7 @@ impl TaskAccess for AccessService {
         request: Request<pb::Empty>,
     ) -> Result<Response<Self::ListenForTunnelsStream>, Status> {
         let node = self.calling_node(&request)?;
-        let listening = (Listener::new(&self.tunnels, node), self.store.clone());
+        let listening = (OfferListener::new(&self.tunnels, node), self.store.clone());
         Ok(self.until_stopped(stream::unfold(listening, move |(mut listener, store)| async move {
             let offer = listener.next_offer(|| store.read().node(node).is_some()).await?;
             Some((offer, (listener, store)))
@@ -392,7 +392,7 @@ mod tests {
     #[tokio::test]
     async fn node_stays_registered_until_its_newest_stream_is_closed() {
         let (table, node) = (Arc::<Mutex<TunnelTable>>::default(), NodeId::new(1));
-        let (mut old, mut new) = (Listener::new(&table, node), Listener::new(&table, node));
+        let (mut old, mut new) = (OfferListener::new(&table, node), OfferListener::new(&table, node));
         assert_eq!(old.next_offer(|| true).await, None);
         drop(old);
         assert_eq!(table.lock().listeners.len(), 1);

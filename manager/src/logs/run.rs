@@ -131,7 +131,7 @@ impl Reader {
     }
 
     async fn read(&mut self) -> Result<(), ReaderGone> {
-        let mut changes = Changes::new(self);
+        let mut changes = SelectionWatch::new(self);
         let mut check = tokio::time::interval(CHECK_INTERVAL);
         self.subscribe().await?;
         let follow = self.progress.follows();
@@ -377,12 +377,12 @@ impl Reader {
 
 /// Wakes the reader when the selected services may have new tasks. If the reader selected exactly
 /// one service, only changes of this service wake the reader. Otherwise every change does.
-enum Changes {
+enum SelectionWatch {
     One(Watch),
     Any(Subscription),
 }
 
-impl Changes {
+impl SelectionWatch {
     fn new(reader: &Reader) -> Self {
         let store = &reader.broker.store;
         match (reader.progress.services.as_slice(), reader.progress.tasks.as_slice()) {

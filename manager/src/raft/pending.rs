@@ -58,7 +58,7 @@ impl EntryBatch {
 }
 
 /// Channel for the answer to a proposer.
-pub(super) type Reply = oneshot::Sender<Result<Vec<TransactionResult>, ProposeError>>;
+pub(super) type ProposalReply = oneshot::Sender<Result<Vec<TransactionResult>, ProposeError>>;
 
 /// A caller that waits for the results of its transactions in a log entry. The waiting callers are
 /// listed in the same order as their transactions in the entry.
@@ -67,7 +67,7 @@ pub(super) struct WaitingProposer {
     pub(super) transactions: usize,
     /// The transactions as they were encoded. Empty after [`take_messages`].
     pub(super) messages: Vec<pb::Transaction>,
-    pub(super) reply: Reply,
+    pub(super) reply: ProposalReply,
 }
 
 #[derive(Debug)]
@@ -143,7 +143,7 @@ pub(super) fn fail(waiting: Vec<WaitingProposer>, error: &ProposeError) {
 }
 
 /// Answers one proposer, if the proposer is still waiting.
-pub(super) fn answer(reply: Reply, result: Result<Vec<TransactionResult>, ProposeError>) {
+pub(super) fn answer(reply: ProposalReply, result: Result<Vec<TransactionResult>, ProposeError>) {
     drop(reply.send(result));
 }
 
@@ -153,18 +153,18 @@ pub(super) fn answer(reply: Reply, result: Result<Vec<TransactionResult>, Propos
 #[derive(Debug, Default)]
 pub(super) struct PendingReads {
     /// New read requests, for which no round was started yet.
-    new: Vec<Reply>,
+    new: Vec<ProposalReply>,
     /// Read requests whose round is not confirmed yet. The key is the number of the round.
-    unconfirmed: BTreeMap<u64, Vec<Reply>>,
+    unconfirmed: BTreeMap<u64, Vec<ProposalReply>>,
     /// Read requests whose round is confirmed. Each group has the log index that must be applied
     /// before these requests are answered.
-    confirmed: Vec<(u64, Vec<Reply>)>,
+    confirmed: Vec<(u64, Vec<ProposalReply>)>,
     rounds: u64,
 }
 
 impl PendingReads {
     /// Adds a read.
-    pub(super) fn add(&mut self, reply: Reply) {
+    pub(super) fn add(&mut self, reply: ProposalReply) {
         self.new.push(reply);
     }
 
@@ -192,7 +192,7 @@ impl PendingReads {
         let (ready, waiting) =
             std::mem::take(&mut self.confirmed).into_iter().partition(|(index, _)| *index <= applied);
         self.confirmed = waiting;
-        let ready: Vec<(u64, Vec<Reply>)> = ready;
+        let ready: Vec<(u64, Vec<ProposalReply>)> = ready;
         ready.into_iter().flat_map(|(_, replies)| replies).for_each(|reply| answer(reply, Ok(Vec::new())));
     }
 
@@ -212,7 +212,7 @@ mod tests {
     use super::*;
     use crate::store::{Change, Transaction};
 
-    fn one(reply: Reply, transactions: usize) -> Vec<WaitingProposer> {
+    fn one(reply: ProposalReply, transactions: usize) -> Vec<WaitingProposer> {
         vec![WaitingProposer { transactions, messages: Vec::new(), reply }]
     }
 

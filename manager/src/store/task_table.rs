@@ -32,7 +32,7 @@ impl Handle {
 }
 
 #[derive(Clone, Debug)]
-struct Record {
+struct TaskRow {
     task: Task,
     /// The next younger task of the same slot.
     younger: Handle,
@@ -41,7 +41,7 @@ struct Record {
 /// The table of all tasks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TaskTable {
-    records: Vec<Option<Record>>,
+    records: Vec<Option<TaskRow>>,
     /// Free records that can be used again.
     free: Vec<Handle>,
     ids: BTreeMap<TaskId, Handle>,
@@ -109,7 +109,7 @@ impl TaskTable {
     pub(super) fn insert(&mut self, task: Task) -> Handle {
         let handle = self.next_handle();
         self.ids.insert(task.id, handle);
-        let record = Some(Record { task, younger: Handle::NONE });
+        let record = Some(TaskRow { task, younger: Handle::NONE });
         match self.free.pop() {
             Some(_) => self.records[handle.position()] = record,
             None => self.records.push(record),
@@ -125,11 +125,11 @@ impl TaskTable {
         record.task
     }
 
-    fn record(&self, handle: Handle) -> &Record {
+    fn record(&self, handle: Handle) -> &TaskRow {
         self.records[handle.position()].as_ref().expect("a handle in an index refers to a task")
     }
 
-    fn record_mut(&mut self, handle: Handle) -> &mut Record {
+    fn record_mut(&mut self, handle: Handle) -> &mut TaskRow {
         self.records[handle.position()].as_mut().expect("a handle in an index refers to a task")
     }
 }

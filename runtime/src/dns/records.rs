@@ -29,12 +29,12 @@ pub struct DnsNetwork {
 /// The records of all networks, by network id.
 #[derive(Debug, Default)]
 pub(super) struct Records {
-    zones: BTreeMap<String, Zone>,
+    zones: BTreeMap<String, NetworkRecords>,
 }
 
 /// The records of one network.
 #[derive(Debug, Default)]
-struct Zone {
+struct NetworkRecords {
     by_owner: BTreeMap<String, Vec<NameRecord>>,
     /// Pairs of a name and one of its owners.
     names: BTreeSet<(String, String)>,
@@ -82,12 +82,15 @@ impl Records {
         })
     }
 
-    fn zones_of<'a>(&'a self, networks: &'a [DnsNetwork]) -> impl Iterator<Item = (&'a DnsNetwork, &'a Zone)> {
+    fn zones_of<'a>(
+        &'a self,
+        networks: &'a [DnsNetwork],
+    ) -> impl Iterator<Item = (&'a DnsNetwork, &'a NetworkRecords)> {
         networks.iter().filter_map(|network| Some((network, self.zones.get(&network.id)?)))
     }
 }
 
-impl Zone {
+impl NetworkRecords {
     fn insert(&mut self, owner: &str, mut records: Vec<NameRecord>) {
         records.sort_by(|a, b| a.name.cmp(&b.name));
         self.names.extend(records.iter().map(|record| (record.name.clone(), owner.to_owned())));

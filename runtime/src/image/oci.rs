@@ -65,7 +65,7 @@ impl OciManifest {
 pub(crate) fn new_manifest<'a>(config: &Document, layers: impl Iterator<Item = (&'a Digest, u64)>) -> Document {
     #[derive(Serialize)]
     #[serde(rename_all = "camelCase")]
-    struct Entry<'a> {
+    struct IndexEntry<'a> {
         media_type: &'static str,
         size: u64,
         digest: &'a Digest,
@@ -75,14 +75,14 @@ pub(crate) fn new_manifest<'a>(config: &Document, layers: impl Iterator<Item = (
     struct Manifest<'a> {
         schema_version: u32,
         media_type: &'static str,
-        config: Entry<'a>,
-        layers: Vec<Entry<'a>>,
+        config: IndexEntry<'a>,
+        layers: Vec<IndexEntry<'a>>,
     }
     let manifest = Manifest {
         schema_version: 2,
         media_type: DOCKER_MANIFEST,
-        config: Entry { media_type: DOCKER_CONFIG, size: config.bytes.len() as u64, digest: &config.digest },
-        layers: layers.map(|(digest, size)| Entry { media_type: DOCKER_LAYER, size, digest }).collect(),
+        config: IndexEntry { media_type: DOCKER_CONFIG, size: config.bytes.len() as u64, digest: &config.digest },
+        layers: layers.map(|(digest, size)| IndexEntry { media_type: DOCKER_LAYER, size, digest }).collect(),
     };
     let bytes = serde_json::to_vec(&manifest).expect("text and numbers can be written as JSON");
     Document { digest: Digest::of(&bytes), bytes }

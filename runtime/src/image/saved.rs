@@ -33,24 +33,24 @@ pub(crate) struct SavedLayout {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Manifest<'a> {
+struct SavedManifest<'a> {
     schema_version: u32,
     media_type: &'static str,
-    config: Entry<'a>,
-    layers: Vec<Entry<'a>>,
+    config: SavedEntry<'a>,
+    layers: Vec<SavedEntry<'a>>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Index<'a> {
+struct SavedIndex<'a> {
     schema_version: u32,
     media_type: &'static str,
-    manifests: Vec<Entry<'a>>,
+    manifests: Vec<SavedEntry<'a>>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Entry<'a> {
+struct SavedEntry<'a> {
     media_type: &'static str,
     digest: &'a Digest,
     size: u64,
@@ -96,7 +96,7 @@ impl SavedLayout {
             let diff_ids: Vec<&Digest> = catalogue.diff_ids(id).collect();
             let size = |layer: &Digest| layers.get(layer).copied().unwrap_or_default();
             let layer = |digest| entry(LAYER_TYPE, digest, size(digest));
-            let manifest = to_json(&Manifest {
+            let manifest = to_json(&SavedManifest {
                 schema_version: 2,
                 media_type: MANIFEST_TYPES[0],
                 config: entry(CONFIG_TYPES[0], id, config.len() as u64),
@@ -128,7 +128,7 @@ impl SavedLayout {
 }
 
 /// Returns `index.json`. An image with several names has one entry for each name.
-fn index<'a>(manifests: &'a [(Digest, u64, &BTreeSet<String>)]) -> Result<Index<'a>, ImageError> {
+fn index<'a>(manifests: &'a [(Digest, u64, &BTreeSet<String>)]) -> Result<SavedIndex<'a>, ImageError> {
     let mut entries = Vec::new();
     for (digest, size, names) in manifests {
         let unnamed = || entry(MANIFEST_TYPES[0], digest, *size);
@@ -136,15 +136,15 @@ fn index<'a>(manifests: &'a [(Digest, u64, &BTreeSet<String>)]) -> Result<Index<
             let name = parse_reference(name)?;
             let full = format!("{}/{}:{}", name.registry(), name.path(), name.tag());
             let annotations = BTreeMap::from([(NAME_ANNOTATION, full), (REF_NAME_ANNOTATION, name.tag().to_owned())]);
-            entries.push(Entry { annotations, ..unnamed() });
+            entries.push(SavedEntry { annotations, ..unnamed() });
         }
         entries.extend(names.is_empty().then(unnamed));
     }
-    Ok(Index { schema_version: 2, media_type: INDEX_TYPES[0], manifests: entries })
+    Ok(SavedIndex { schema_version: 2, media_type: INDEX_TYPES[0], manifests: entries })
 }
 
-fn entry<'a>(media_type: &'static str, digest: &'a Digest, size: u64) -> Entry<'a> {
-    Entry { media_type, digest, size, annotations: BTreeMap::new() }
+fn entry<'a>(media_type: &'static str, digest: &'a Digest, size: u64) -> SavedEntry<'a> {
+    SavedEntry { media_type, digest, size, annotations: BTreeMap::new() }
 }
 
 fn blob_path(digest: &Digest) -> String {

@@ -11,7 +11,7 @@ use crate::container::ContainerId;
 
 /// A network that exists on this node.
 #[derive(Debug)]
-struct KnownNetwork {
+struct NodeNetworkEntry {
     spec: NetworkSpec,
     ipv4: AddressPool,
     ipv6: Option<AddressPool>,
@@ -24,7 +24,7 @@ struct KnownNetwork {
 /// All networks and endpoints of this node.
 #[derive(Debug, Default)]
 pub(crate) struct EndpointTable {
-    networks: BTreeMap<String, KnownNetwork>,
+    networks: BTreeMap<String, NodeNetworkEntry>,
     containers: BTreeMap<ContainerId, Vec<Endpoint>>,
 }
 
@@ -143,8 +143,8 @@ impl EndpointTable {
     }
 
     /// Returns the network for `spec`. An unknown network is added to the table.
-    fn network(&mut self, spec: &NetworkSpec) -> &mut KnownNetwork {
-        self.networks.entry(spec.id.clone()).or_insert_with(|| KnownNetwork {
+    fn network(&mut self, spec: &NetworkSpec) -> &mut NodeNetworkEntry {
+        self.networks.entry(spec.id.clone()).or_insert_with(|| NodeNetworkEntry {
             spec: spec.clone(),
             ipv4: AddressPool::new(&spec.ipv4),
             ipv6: spec.ipv6.as_ref().map(AddressPool::new),
@@ -167,7 +167,7 @@ impl EndpointTable {
     }
 }
 
-impl KnownNetwork {
+impl NodeNetworkEntry {
     /// Leases the IPv6 address and the hardware address of an endpoint.
     fn complete(&mut self, endpoint: &mut Endpoint) -> Result<(), NetworkError> {
         if let Some(pool) = &mut self.ipv6 {

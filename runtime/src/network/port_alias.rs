@@ -30,10 +30,10 @@ const CHAIN: &str = "output";
 const LAST: u32 = 500;
 
 /// A field of a packet: the header (1 for IP, 2 for TCP and UDP) and the offset in bytes.
-type PacketField = (u32, u32);
-const PROTOCOL: PacketField = (1, 9);
-const SOURCE: (PacketField, PacketField) = ((1, 12), (2, 0));
-const DESTINATION: (PacketField, PacketField) = ((1, 16), (2, 2));
+type HeaderField = (u32, u32);
+const PROTOCOL: HeaderField = (1, 9);
+const SOURCE: (HeaderField, HeaderField) = ((1, 12), (2, 0));
+const DESTINATION: (HeaderField, HeaderField) = ((1, 16), (2, 2));
 
 /// Returns the messages that create the table. The kernel refuses the messages if the table already
 /// exists.
@@ -54,7 +54,7 @@ pub(super) fn messages(address: Ipv4Addr, alias: u16, port: u16) -> Vec<Message>
 /// `linux/netfilter/nf_tables.h`.
 fn rule(
     protocol: u8,
-    (address_field, port_field): (PacketField, PacketField),
+    (address_field, port_field): (HeaderField, HeaderField),
     address: Ipv4Addr,
     (old, new): (u16, u16),
 ) -> Message {
@@ -63,7 +63,7 @@ fn rule(
         list.nest(NFTA_LIST_ELEM, &Attributes::new().text(1, name).nest(2, &data))
     };
     let place =
-        |(header, offset): PacketField, length| Attributes::new().be32(2, header).be32(3, offset).be32(4, length);
+        |(header, offset): HeaderField, length| Attributes::new().be32(2, header).be32(3, offset).be32(4, length);
     let require = |list, field, length, bytes: &[u8]| {
         let loaded = add(list, "payload", place(field, length).be32(1, REGISTER));
         add(loaded, "cmp", Attributes::new().be32(1, REGISTER).be32(2, 0).nest(3, &value(bytes)))

@@ -41,7 +41,7 @@ enum Target {
 }
 
 /// An instruction whose jump distances are not known yet.
-enum Step {
+enum PendingInstruction {
     Plain(u16, u32),
     Jump(u16, u32, Target, Target),
 }
@@ -49,7 +49,7 @@ enum Step {
 /// Returns instructions that return `result` if all conditions are met. Otherwise, the program
 /// continues after these instructions.
 pub(super) fn case_code(conditions: &[ArgumentCondition], result: u32) -> Vec<FilterInstruction> {
-    let blocks: Vec<Vec<Step>> = conditions.iter().map(steps).collect();
+    let blocks: Vec<Vec<PendingInstruction>> = conditions.iter().map(steps).collect();
     let length = blocks.iter().map(Vec::len).sum::<usize>() + 1;
     let mut program = Vec::with_capacity(length);
     for (condition, block) in conditions.iter().zip(blocks) {
@@ -66,8 +66,8 @@ pub(super) fn case_code(conditions: &[ArgumentCondition], result: u32) -> Vec<Fi
                 u8::try_from(skipped).expect("six conditions have fewer than 50 instructions")
             };
             program.push(match step {
-                Step::Plain(code, operand) => instruction(code, operand),
-                Step::Jump(code, operand, yes, no) => branch(code, operand, distance(yes), distance(no)),
+                PendingInstruction::Plain(code, operand) => instruction(code, operand),
+                PendingInstruction::Jump(code, operand, yes, no) => branch(code, operand, distance(yes), distance(no)),
             });
         }
     }
@@ -77,27 +77,27 @@ pub(super) fn case_code(conditions: &[ArgumentCondition], result: u32) -> Vec<Fi
 
 /// Returns the instructions for one condition. The upper and the lower half of the argument are
 /// compared separately, because the filter's registers have only 32 bits.
-fn steps(condition: &ArgumentCondition) -> Vec<Step> {
+fn steps(condition: &ArgumentCondition) -> Vec<PendingInstruction> {
     let low = AT_ARGUMENT + 8 * u32::from(condition.index);
     let high = low + 4;
     match condition.comparison {
         Comparison::Equal { mask, value } => vec![
-            Step::Plain(LOAD, high),
-            Step::Plain(AND, upper(mask)),
-            Step::Jump(JUMP_EQUAL, upper(value), Target::Next, Target::False),
-            Step::Plain(LOAD, low),
-            Step::Plain(AND, lower(mask)),
-            Step::Jump(JUMP_EQUAL, lower(value), Target::True, Target::False),
+            PendingInstruction::Plain(LOAD, high),
+            PendingInstruction::Plain(AND, upper(mask)),
+            PendingInstruction::Jump(JUMP_EQUAL, upper(value), Target::Next, Target::False),
+            PendingInstruction::Plain(LOAD, low),
+            PendingInstruction::Plain(AND, lower(mask)),
+            PendingInstruction::Jump(JUMP_EQUAL, lower(value), Target::True, Target::False),
         ],
         Comparison::AtLeast(value) => {
-            let mut steps = vec![Step::Plain(LOAD, high)];
+            let mut steps = vec![PendingInstruction::Plain(LOAD, high)];
             if let Some(greater) = upper(value).checked_add(1) {
-                steps.push(Step::Jump(JUMP_AT_LEAST, greater, Target::True, Target::Next));
+                steps.push(PendingInstruction::Jump(JUMP_AT_LEAST, greater, Target::True, Target::Next));
             }
             steps.extend([
-                Step::Jump(JUMP_EQUAL, upper(value), Target::Next, Target::False),
-                Step::Plain(LOAD, low),
-                Step::Jump(JUMP_AT_LEAST, lower(value), Target::True, Target::False),
+                PendingInstruction::Jump(JUMP_EQUAL, upper(value), Target::Next, Target::False),
+                PendingInstruction::Plain(LOAD, low),
+                PendingInstruction::Jump(JUMP_AT_LEAST, lower(value), Target::True, Target::False),
             ]);
             steps
         }

@@ -53,18 +53,22 @@ pub(crate) struct CopyFlags {
 impl CopyFlags {
     /// Returns the argument that should contain a container name.
     pub(super) fn container_argument(&mut self) -> &mut String {
-        if matches!(Place::read(&self.source), Place::Container(..)) { &mut self.source } else { &mut self.destination }
+        if matches!(CopyEnd::read(&self.source), CopyEnd::Container(..)) {
+            &mut self.source
+        } else {
+            &mut self.destination
+        }
     }
 }
 
 /// The source or the destination of the copied files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Place<'a> {
+enum CopyEnd<'a> {
     Local(&'a str),
     Container(&'a str, &'a str),
 }
 
-impl<'a> Place<'a> {
+impl<'a> CopyEnd<'a> {
     /// Parses an argument. An argument that begins with a slash or a dot is a local path, even if
     /// it contains a colon.
     fn read(text: &'a str) -> Self {
@@ -97,14 +101,14 @@ impl PathStat {
 /// If a file cannot be read or written. Also if both arguments are local paths, or if both are
 /// paths in containers.
 pub(super) async fn run(client: &DockerClient, flags: &CopyFlags) -> anyhow::Result<Exit> {
-    let (bytes, destination) = match (Place::read(&flags.source), Place::read(&flags.destination)) {
-        (Place::Container(container, path), Place::Local(local)) => {
+    let (bytes, destination) = match (CopyEnd::read(&flags.source), CopyEnd::read(&flags.destination)) {
+        (CopyEnd::Container(container, path), CopyEnd::Local(local)) => {
             (copy_out(client, flags, (container, path), local).await?, local.to_owned())
         }
-        (Place::Local(local), Place::Container(container, path)) => {
+        (CopyEnd::Local(local), CopyEnd::Container(container, path)) => {
             (copy_in(client, flags, local, (container, path)).await?, format!("{container}:{path}"))
         }
-        (Place::Local(_), Place::Local(_)) => {
+        (CopyEnd::Local(_), CopyEnd::Local(_)) => {
             return Err(usage("failed to copy: one of the arguments must name a container, as in web:/etc/hosts"));
         }
         _ => {
@@ -314,15 +318,15 @@ mod tests {
     #[test]
     fn copy_argument_with_a_colon_refers_to_a_container() {
         let cases = [
-            ("web:/x", Place::Container("web", "/x")),
-            ("web:", Place::Container("web", "/")),
-            ("./a:b", Place::Local("./a:b")),
-            ("/a:b", Place::Local("/a:b")),
-            ("a", Place::Local("a")),
-            ("-", Place::Local("-")),
+            ("web:/x", CopyEnd::Container("web", "/x")),
+            ("web:", CopyEnd::Container("web", "/")),
+            ("./a:b", CopyEnd::Local("./a:b")),
+            ("/a:b", CopyEnd::Local("/a:b")),
+            ("a", CopyEnd::Local("a")),
+            ("-", CopyEnd::Local("-")),
         ];
         for (text, wanted) in cases {
-            assert_eq!(Place::read(text), wanted);
+            assert_eq!(CopyEnd::read(text), wanted);
         }
     }
 

@@ -97,7 +97,7 @@ impl ExecFlags {
 pub(super) async fn run(client: &DockerClient, flags: &ExecFlags) -> anyhow::Result<Exit> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Created {
+    struct CreatedExec {
         id: String,
     }
     if flags.tty && flags.interactive && !flags.detach {
@@ -105,7 +105,7 @@ pub(super) async fn run(client: &DockerClient, flags: &ExecFlags) -> anyhow::Res
     }
     let env = with_context(|context| environment(&flags.env_file, &flags.env, context))?;
     let request = ApiRequest::post("/containers/{}/exec", &flags.container).json(&flags.body(env));
-    let Created { id } = client.json(request).await?;
+    let CreatedExec { id } = client.json(request).await?;
     let (height, width) = terminal_size().filter(|_| flags.tty).unwrap_or_default();
     let start = ExecStart { detach: flags.detach, tty: flags.tty, console_size: [height, width] };
     let start = ApiRequest::post("/exec/{}/start", &id).json(&start);
@@ -133,12 +133,12 @@ pub(super) async fn run(client: &DockerClient, flags: &ExecFlags) -> anyhow::Res
 async fn exit_code(client: &DockerClient, id: &str, has_terminal: bool) -> anyhow::Result<Exit> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Ended {
+    struct EndedExec {
         exit_code: Option<i64>,
         #[serde(default)]
         running: bool,
     }
-    let ended: Ended = client.json(ApiRequest::get("/exec/{}/json", id)).await?;
+    let ended: EndedExec = client.json(ApiRequest::get("/exec/{}/json", id)).await?;
     if ended.running && !has_terminal {
         anyhow::bail!("wait for the program: the connection ended while it was running, so its output is incomplete");
     }

@@ -56,7 +56,7 @@ pub(crate) struct CommitFlags {
 /// A changed file of a container.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Change {
+struct ChangedFile {
     path: String,
     kind: u8,
 }
@@ -67,9 +67,9 @@ struct Change {
 /// If the container does not exist.
 pub(super) async fn diff(client: &DockerClient, flags: &DiffFlags) -> anyhow::Result<Exit> {
     #[derive(Deserialize)]
-    struct Changes(#[serde(deserialize_with = "null_as_default")] Vec<Change>);
-    let Changes(changes) = client.json(ApiRequest::get("/containers/{}/changes", &flags.container)).await?;
-    let line = |change: &Change| {
+    struct ChangedFileList(#[serde(deserialize_with = "null_as_default")] Vec<ChangedFile>);
+    let ChangedFileList(changes) = client.json(ApiRequest::get("/containers/{}/changes", &flags.container)).await?;
+    let line = |change: &ChangedFile| {
         let letter = ["C", "A", "D"].get(usize::from(change.kind)).unwrap_or(&"?");
         format!("{letter} {}\n", change.path)
     };
@@ -95,7 +95,7 @@ pub(super) async fn export(client: &DockerClient, flags: &ExportFlags) -> anyhow
 pub(super) async fn commit(client: &DockerClient, flags: &CommitFlags) -> anyhow::Result<Exit> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Committed {
+    struct CommitReply {
         id: String,
     }
     let mut request = ApiRequest::post("/commit", "").with("container", &flags.container);
@@ -108,7 +108,7 @@ pub(super) async fn commit(client: &DockerClient, flags: &CommitFlags) -> anyhow
     }
     request = request.with_some("author", &flags.author).with_some("comment", &flags.message);
     request = if flags.pause { request } else { request.with("pause", "0") };
-    let committed: Committed = client.json(request).await?;
+    let committed: CommitReply = client.json(request).await?;
     print(&format!("{}\n", committed.id))?;
     Ok(Exit::Done)
 }

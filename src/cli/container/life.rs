@@ -152,10 +152,11 @@ pub(super) async fn rename(client: &DockerClient, flags: &RenameFlags) -> anyhow
 pub(super) async fn wait(client: &DockerClient, names: &ContainerArguments) -> anyhow::Result<Exit> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Ended {
+    struct WaitReply {
         status_code: i64,
     }
-    let calls = names.containers.iter().map(|name| client.json::<Ended>(ApiRequest::post("/containers/{}/wait", name)));
+    let calls =
+        names.containers.iter().map(|name| client.json::<WaitReply>(ApiRequest::post("/containers/{}/wait", name)));
     let (mut results, mut errors) = (stream::iter(calls).buffered(PARALLEL_MAX), Vec::new());
     while let Some(result) = results.next().await {
         match result {

@@ -80,15 +80,15 @@ pub(crate) struct StartFlags {
 /// The fields of a container that the commands `attach` and `start` need.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Container {
+struct AttachTarget {
     id: String,
-    state: State,
+    state: TargetState,
     config: Config,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct State {
+struct TargetState {
     running: bool,
     paused: bool,
     restarting: bool,
@@ -102,7 +102,7 @@ struct Config {
 }
 
 /// Settings of the connection between the terminal and the program in a container.
-struct Session<'a> {
+struct TerminalSession<'a> {
     client: &'a DockerClient,
     id: &'a str,
     flags: &'a SessionFlags,
@@ -111,7 +111,7 @@ struct Session<'a> {
     streams: [bool; 3],
 }
 
-impl<'a> Session<'a> {
+impl<'a> TerminalSession<'a> {
     /// Returns the settings for an existing container. Standard output and standard error are
     /// always connected. Standard input is connected only if the user asks for it and the container
     /// accepts input.
@@ -120,7 +120,7 @@ impl<'a> Session<'a> {
     /// If input goes to a container with a TTY, but the user's standard input is not a terminal.
     fn with_output(
         client: &'a DockerClient,
-        container: &'a Container,
+        container: &'a AttachTarget,
         flags: &'a SessionFlags,
         wants_input: bool,
     ) -> anyhow::Result<Self> {
@@ -161,7 +161,7 @@ async fn run_container(client: &DockerClient, flags: &RunFlags) -> anyhow::Resul
         return Ok(Exit::Done);
     }
     let streams = [StreamName::Stdin, StreamName::Stdout, StreamName::Stderr].map(|stream| attach.has(stream));
-    let session = Session { client, id: &id, flags: &flags.session, has_terminal: attach.tty, streams };
+    let session = TerminalSession { client, id: &id, flags: &flags.session, has_terminal: attach.tty, streams };
     session.start(if create_flags.rm { "removed" } else { "next-exit" }).await
 }
 
@@ -186,7 +186,7 @@ pub(super) fn check_terminal() -> anyhow::Result<()> {
     Err(anyhow!("standard input is no terminal; leave out --tty (-t)")).context("connect the terminal")
 }
 
-impl Session<'_> {
+impl TerminalSession<'_> {
     /// Attaches to the container, starts it, and waits for its exit code. `condition` is the event
     /// to wait for, as named in the Docker API: `next-exit` or `removed`.
     async fn start(&self, condition: &str) -> anyhow::Result<Exit> {
@@ -232,7 +232,7 @@ impl Session<'_> {
 async fn exit_of(mut ended: JsonLines) -> anyhow::Result<Exit> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Ended {
+    struct RunResult {
         status_code: i64,
         error: Option<Problem>,
     }
@@ -241,7 +241,7 @@ async fn exit_of(mut ended: JsonLines) -> anyhow::Result<Exit> {
     struct Problem {
         message: String,
     }
-    let ended: Ended = ended.next().await?.context("wait for the container: the daemon stopped answering")?;
+    let ended: RunResult = ended.next().await?.context("wait for the container: the daemon stopped answering")?;
     if let Some(problem) = ended.error.filter(|problem| !problem.message.is_empty()) {
         return Err(DockerError::new(hyper::StatusCode::INTERNAL_SERVER_ERROR, problem.message.as_bytes()).into());
     }
@@ -251,7 +251,7 @@ async fn exit_of(mut ended: JsonLines) -> anyhow::Result<Exit> {
     })
 }
 
-async fn inspect(client: &DockerClient, name: &str) -> anyhow::Result<Container> {
+async fn inspect(client: &DockerClient, name: &str) -> anyhow::Result<AttachTarget> {
     client.json(ApiRequest::get("/containers/{}/json", name)).await
 }
 
@@ -262,7 +262,7 @@ async fn inspect(client: &DockerClient, name: &str) -> anyhow::Result<Container>
 pub(super) async fn attach(client: &DockerClient, flags: &AttachCommandFlags) -> anyhow::Result<Exit> {
     let name = &flags.container;
     let container = inspect(client, name).await?;
-    let State { running, paused, restarting } = container.state;
+    let TargetState { running, paused, restarting } = container.state;
     let problem = match (running, paused, restarting) {
         (false, ..) => "it does not run; start it first, or use `skep start --attach`",
         (_, true, _) => "it is paused; use `skep unpause` first",
@@ -276,7 +276,7 @@ pub(super) async fn attach(client: &DockerClient, flags: &AttachCommandFlags) ->
         }
         .into());
     }
-    let session = Session::with_output(client, &container, &flags.session, !flags.no_stdin)?;
+    let session = TerminalSession::with_output(client, &container, &flags.session, !flags.no_stdin)?;
     let mut signals = Signals::register()?;
     let ended = client.lines(ApiRequest::post("/containers/{}/wait", &container.id)).await?;
     let stream = client.attach(session.attach_request()).await?;
@@ -302,7 +302,7 @@ pub(super) async fn start(client: &DockerClient, flags: &StartFlags) -> anyhow::
         ));
     };
     let container = inspect(client, name).await?;
-    let session = Session::with_output(client, &container, &flags.session, flags.interactive)?;
+    let session = TerminalSession::with_output(client, &container, &flags.session, flags.interactive)?;
     session.start("next-exit").await
 }
 

@@ -51,7 +51,7 @@ pub(crate) struct ContainerLogsFlags {
 
 /// The published ports of a container. The key is the port in the container. The value is the list
 /// of host addresses and host ports that are forwarded to it.
-type PortMap = BTreeMap<String, Option<Vec<Binding>>>;
+type InspectedPorts = BTreeMap<String, Option<Vec<Binding>>>;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -68,13 +68,13 @@ pub(super) async fn port(client: &DockerClient, flags: &PortFlags) -> anyhow::Re
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Container {
-        network_settings: Networks,
+        network_settings: AttachedNetworks,
     }
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Networks {
+    struct AttachedNetworks {
         #[serde(deserialize_with = "null_as_default")]
-        ports: PortMap,
+        ports: InspectedPorts,
     }
     let name = &flags.container;
     let container: Container = client.json(ApiRequest::get("/containers/{}/json", name)).await?;
@@ -90,7 +90,7 @@ pub(super) async fn port(client: &DockerClient, flags: &PortFlags) -> anyhow::Re
     }
 }
 
-fn port_lines(ports: &PortMap, wanted: Option<&str>) -> String {
+fn port_lines(ports: &InspectedPorts, wanted: Option<&str>) -> String {
     let wanted = wanted.map(|port| if port.contains('/') { port.to_owned() } else { format!("{port}/tcp") });
     let mut lines = String::new();
     for (port, bindings) in ports.iter().filter(|(port, _)| wanted.as_ref().is_none_or(|wanted| wanted == *port)) {
@@ -110,13 +110,13 @@ fn port_lines(ports: &PortMap, wanted: Option<&str>) -> String {
 pub(super) async fn top(client: &DockerClient, flags: &TopFlags) -> anyhow::Result<Exit> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Table {
+    struct TopReply {
         titles: Vec<String>,
         #[serde(deserialize_with = "null_as_default")]
         processes: Vec<Vec<String>>,
     }
     let request = ApiRequest::get("/containers/{}/top", &flags.container);
-    let table: Table = client.json(request.with_some("ps_args", &flags.options.join(" "))).await?;
+    let table: TopReply = client.json(request.with_some("ps_args", &flags.options.join(" "))).await?;
     let lines: Vec<Vec<String>> = [table.titles].into_iter().chain(table.processes).collect();
     print(&align_wide(&lines))?;
     Ok(Exit::Done)
@@ -150,7 +150,7 @@ mod tests {
     fn published_ports_look_the_same_as_in_docker() {
         let ports =
             r#"{"80/tcp":[{"HostIp":"0.0.0.0","HostPort":"18080"},{"HostIp":"::","HostPort":"18080"}],"81/tcp":null}"#;
-        let ports: PortMap = serde_json::from_str(ports).unwrap();
+        let ports: InspectedPorts = serde_json::from_str(ports).unwrap();
         assert_eq!(port_lines(&ports, None), "80/tcp -> 0.0.0.0:18080\n80/tcp -> [::]:18080\n");
         assert_eq!(port_lines(&ports, Some("80")), "0.0.0.0:18080\n[::]:18080\n");
         assert_eq!(port_lines(&ports, Some("80/udp")), "");

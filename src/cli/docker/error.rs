@@ -18,10 +18,10 @@ impl DockerError {
     /// Creates the error from the status and the body of the daemon's answer.
     pub(crate) fn new(status: StatusCode, body: &[u8]) -> Self {
         #[derive(Deserialize)]
-        struct Message {
+        struct ErrorBody {
             message: String,
         }
-        let text = serde_json::from_slice::<Message>(body).map(|body| body.message);
+        let text = serde_json::from_slice::<ErrorBody>(body).map(|body| body.message);
         let text = text.unwrap_or_else(|_| String::from_utf8_lossy(body).into_owned());
         let message = if text.trim().is_empty() {
             format!("the daemon refused the request with status {status}")

@@ -12,7 +12,7 @@ use skep_proto::sys::essential;
 use tokio_util::sync::CancellationToken;
 
 use super::manager::{listen_address, node_identity, renew_if_expiring};
-use super::{Membership, NOT_A_MANAGER, State};
+use super::{Membership, MembershipState, NOT_A_MANAGER};
 use crate::daemon::address::{self, NodeAddresses};
 use crate::daemon::disk::{self, SwarmFile};
 
@@ -27,8 +27,8 @@ const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Membership {
     /// Starts a task that watches the agent.
-    pub(super) fn watch_agent(self: &Arc<Self>, state: &State) {
-        let State::Active(active) = state else { return };
+    pub(super) fn watch_agent(self: &Arc<Self>, state: &MembershipState) {
+        let MembershipState::Active(active) = state else { return };
         let mut view = active.agent.view();
         let membership = Arc::downgrade(self);
         tokio::spawn(essential("the watcher of the agent", async move {
@@ -76,7 +76,7 @@ impl Membership {
     /// certificate itself, because it may be unable to reach the other managers.
     async fn renew_expiring_certificate(&self) {
         let state = self.state.lock().await;
-        let State::Active(active) = &*state else { return };
+        let MembershipState::Active(active) = &*state else { return };
         let Some(manager) = &active.manager else { return };
         match renew_if_expiring(&self.vault, manager, active.identity.clone()) {
             Ok(identity) if identity != active.identity => active.agent.use_identity(identity).await,
@@ -90,7 +90,7 @@ impl Membership {
     /// Uses the new certificate for all further connections to the manager's port.
     async fn use_new_certificate(&self, identity: &Identity) {
         let mut state = self.state.lock().await;
-        let State::Active(active) = &mut *state else { return };
+        let MembershipState::Active(active) = &mut *state else { return };
         if active.identity == *identity {
             return;
         }
@@ -104,7 +104,7 @@ impl Membership {
     /// Switches this node to the role in its certificate. Returns `false` if the caller must retry.
     async fn apply_role(self: &Arc<Self>, identity: &Identity) -> bool {
         let (is_manager, swarm) = match &*self.state.lock().await {
-            State::Active(active) => (active.manager.is_some(), active.swarm.clone()),
+            MembershipState::Active(active) => (active.manager.is_some(), active.swarm.clone()),
             _ => return true,
         };
         let taken = match (identity.role, is_manager) {
@@ -132,7 +132,7 @@ impl Membership {
         };
         let mut state = self.state.lock().await;
         match &mut *state {
-            State::Active(active) if active.manager.is_none() && active.identity.node == identity.node => {
+            MembershipState::Active(active) if active.manager.is_none() && active.identity.node == identity.node => {
                 (active.manager, active.swarm) = (Some(manager), swarm);
                 tracing::info!("this node is a manager now");
             }
@@ -152,7 +152,7 @@ impl Membership {
         node: NodeId,
     ) -> anyhow::Result<(SwarmFile, ClusterEpoch, CancellationToken)> {
         let (mut known, epoch, cancel_join) = match &*self.state.lock().await {
-            State::Active(active) if active.identity.node == node => {
+            MembershipState::Active(active) if active.identity.node == node => {
                 let view = active.agent.view().borrow().clone();
                 let has_met = view.epoch >= active.known_epoch;
                 if !has_met && !active.has_new_managers {
@@ -179,7 +179,7 @@ impl Membership {
     /// removed this node from the Raft voters.
     async fn become_worker(&self) -> anyhow::Result<()> {
         let mut state = self.state.lock().await;
-        let State::Active(active) = &mut *state else { return Ok(()) };
+        let MembershipState::Active(active) = &mut *state else { return Ok(()) };
         let Some(manager) = active.manager.take() else { return Ok(()) };
         active.autolock_task = None;
         self.config().gate.close_without_manager(NOT_A_MANAGER);

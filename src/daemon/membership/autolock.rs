@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::agent_watch::worker_settings;
-use super::{Membership, State};
+use super::{Membership, MembershipState};
 use crate::daemon::disk::{self, SwarmFile};
 
 /// Pause before the next attempt if the keys could not be changed on disk.
@@ -123,15 +123,15 @@ impl Membership {
     pub(crate) async fn unlock(self: &Arc<Self>, key: &UnlockKey) -> anyhow::Result<()> {
         let mut state = self.state.lock().await;
         match &*state {
-            State::Locked(_) => self.vault.unlock(key)?,
-            State::Failed(why) => bail!("unlock this manager: it is not locked, but {why}"),
+            MembershipState::Locked(_) => self.vault.unlock(key)?,
+            MembershipState::Failed(why) => bail!("unlock this manager: it is not locked, but {why}"),
             _ => bail!("unlock this node: it is not locked"),
         }
         if self.try_start(&mut state).await {
             self.retry_start();
         }
         match &*state {
-            State::Failed(why) => {
+            MembershipState::Failed(why) => {
                 bail!("start after the manager was unlocked: {why}; the daemon tries again, see `skep info`")
             }
             _ => Ok(()),
@@ -140,8 +140,8 @@ impl Membership {
 
     /// Starts a background task that applies the cluster's autolock setting to the keys. The task
     /// runs while this node is a manager.
-    pub(super) fn start_autolock_task(self: &Arc<Self>, state: &mut State) {
-        let State::Active(active) = state else { return };
+    pub(super) fn start_autolock_task(self: &Arc<Self>, state: &mut MembershipState) {
+        let MembershipState::Active(active) = state else { return };
         let Some(manager) = &active.manager else { return };
         let (membership, store) = (Arc::downgrade(self), manager.store().clone());
         let mut subscription = store.subscribe_to(Topics { cluster: true, ..Topics::NONE });
@@ -161,7 +161,7 @@ impl Membership {
     /// until the next check.
     async fn update_keys(&self, store: &Store) -> Duration {
         let state = self.state.lock().await;
-        let State::Active(active) = &*state else { return CHECK_INTERVAL };
+        let MembershipState::Active(active) = &*state else { return CHECK_INTERVAL };
         let lock = store.read().cluster().map(|cluster| cluster.lock.clone());
         let Some(lock) = lock.filter(|_| active.manager.is_some()) else { return CHECK_INTERVAL };
         let before = self.vault.unlock_key_id();

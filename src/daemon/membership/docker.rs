@@ -5,7 +5,7 @@ use skep_manager::run::Manager;
 use skep_proto::model::Cluster;
 use skep_proto::pb;
 
-use super::{Active, Membership, State};
+use super::{Active, Membership, MembershipState};
 
 impl Membership {
     /// Returns the swarm state of this machine. Returns `None` while the state is being changed,
@@ -13,12 +13,12 @@ impl Membership {
     pub(crate) fn docker_status(&self) -> Option<SwarmStatus> {
         let state = self.state.try_lock().ok()?;
         Some(match &*state {
-            State::Inactive => SwarmStatus::default(),
-            State::Failed(why) => {
+            MembershipState::Inactive => SwarmStatus::default(),
+            MembershipState::Failed(why) => {
                 SwarmStatus { state: SwarmState::Error, error: why.clone(), ..SwarmStatus::default() }
             }
-            State::Locked(_) => SwarmStatus { state: SwarmState::Locked, ..SwarmStatus::default() },
-            State::Active(active) => active_status(active),
+            MembershipState::Locked(_) => SwarmStatus { state: SwarmState::Locked, ..SwarmStatus::default() },
+            MembershipState::Active(active) => active_status(active),
         })
     }
 }

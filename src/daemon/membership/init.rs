@@ -8,7 +8,7 @@ use skep_agent::vault::new_unlock_key;
 use skep_manager::run::{Manager, NewCluster};
 use skep_proto::model::{Autolock, Availability, ClusterSpec};
 
-use super::{Membership, State};
+use super::{Membership, MembershipState};
 use crate::daemon::disk::{self, SwarmFile};
 
 /// Options of `swarm init`, with resolved addresses.
@@ -44,14 +44,14 @@ impl Membership {
         }
         *state = made?;
         self.apply_state(&mut state);
-        let State::Active(active) = &*state else { return Ok(()) };
+        let MembershipState::Active(active) = &*state else { return Ok(()) };
         let node = active.identity.node;
         drop(state);
         self.wait_until_ready(node).await;
         Ok(())
     }
 
-    async fn create(&self, options: &InitOptions, swarm: &SwarmFile) -> anyhow::Result<State> {
+    async fn create(&self, options: &InitOptions, swarm: &SwarmFile) -> anyhow::Result<MembershipState> {
         let lock = match options.spec.autolock {
             true => Autolock::default().with_key(Some(new_unlock_key())),
             false => Autolock::default(),

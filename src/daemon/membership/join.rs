@@ -13,7 +13,7 @@ use skep_proto::model::{NodeId, NodeRole, NodeState};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::{Membership, State};
+use super::{Membership, MembershipState};
 use crate::daemon::address::NodeAddresses;
 use crate::daemon::disk::{self, SWARM_FORMAT, SwarmFile};
 
@@ -48,7 +48,7 @@ impl Membership {
         let (identity, active) = joined?;
         *state = active;
         self.apply_state(&mut state);
-        let State::Active(active) = &*state else { return Ok(identity) };
+        let MembershipState::Active(active) = &*state else { return Ok(identity) };
         let view = active.agent.view();
         drop(state);
         self.wait_for_session(view).await?;
@@ -61,7 +61,7 @@ impl Membership {
         &self,
         addresses: &NodeAddresses,
         options: &JoinOptions,
-    ) -> anyhow::Result<(Identity, State)> {
+    ) -> anyhow::Result<(Identity, MembershipState)> {
         self.store_join(addresses, options)?;
         let IssuedIdentity { identity, lock } = identity::client::join(options).await?;
         self.vault.apply_lock(&lock)?;
@@ -127,7 +127,7 @@ impl Membership {
     pub(crate) async fn reconnect(&self, options: &JoinOptions) -> Option<anyhow::Result<Identity>> {
         let (identity, mut view) = {
             let state = self.state.lock().await;
-            let State::Active(active) = &*state else { return None };
+            let MembershipState::Active(active) = &*state else { return None };
             let view = active.agent.view();
             if view.borrow().manager.is_some() || !is_token_for(options.digest, &active.identity) {
                 return None;
@@ -162,7 +162,7 @@ impl Membership {
 
     async fn is_ready(&self, node: NodeId) -> bool {
         let state = self.state.lock().await;
-        let State::Active(active) = &*state else { return true };
+        let MembershipState::Active(active) = &*state else { return true };
         let Some(manager) = &active.manager else { return true };
         let seen = manager.store().read();
         seen.node(node).is_some_and(|node| node.status.state == NodeState::Ready)

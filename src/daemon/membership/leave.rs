@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::manager::{QUORUM_LOST_WARNING, Vote};
-use super::{Active, Membership, MembershipConfig, NOT_IN_A_SWARM, State, manager};
+use super::{Active, Membership, MembershipConfig, MembershipState, NOT_IN_A_SWARM, manager};
 use crate::daemon::disk;
 
 /// Time limit for a demoted manager to become a worker. The node needs a new certificate, and the
@@ -43,42 +43,42 @@ impl Membership {
         let must_leave = !force && self.wait_for_demotion().await;
         let _no_join = self.cancel_manager_join().await;
         let mut state = self.state.lock().await;
-        match std::mem::replace(&mut *state, State::Inactive) {
-            State::Inactive => bail!("leave the swarm: this node is not part of a swarm"),
-            State::Active(mut active) => {
+        match std::mem::replace(&mut *state, MembershipState::Inactive) {
+            MembershipState::Inactive => bail!("leave the swarm: this node is not part of a swarm"),
+            MembershipState::Active(mut active) => {
                 if let Some(manager) = active.manager.as_ref().filter(|_| !force) {
                     let refusal =
                         if must_leave { demotion_pending() } else { manager::leave_refusal(&manager.group()) };
                     active.cancel_join = CancellationToken::new();
-                    *state = State::Active(active);
+                    *state = MembershipState::Active(active);
                     return Err(refusal);
                 }
                 match self.leave_swarm(*active).await {
                     Ok(vote) => warning = (vote == Vote::Kept).then_some(QUORUM_LOST_WARNING),
                     Err(error) => {
-                        *state = State::Failed(format!("failed to leave the swarm: {error:#}"));
+                        *state = MembershipState::Failed(format!("failed to leave the swarm: {error:#}"));
                         return Err(error);
                     }
                 }
             }
-            State::Locked(locked) if !force => {
+            MembershipState::Locked(locked) if !force => {
                 let refusal = anyhow!(
                     "leave the swarm: {}, or use --force to leave anyway, which erases this node's copy of the swarm's state",
                     locked.refusal()
                 );
-                *state = State::Locked(locked);
+                *state = MembershipState::Locked(locked);
                 return Err(refusal);
             }
-            State::Failed(why) if !force => {
+            MembershipState::Failed(why) if !force => {
                 let refusal = anyhow!(
                     "leave the swarm: this would erase this node's files of the swarm, which may still be repaired ({why}); \
                      use --force to leave anyway"
                 );
-                *state = State::Failed(why);
+                *state = MembershipState::Failed(why);
                 return Err(refusal);
             }
-            State::Failed(_) => drop(self.withdraw_unfinished_join().await),
-            State::Locked(_) => {}
+            MembershipState::Failed(_) => drop(self.withdraw_unfinished_join().await),
+            MembershipState::Locked(_) => {}
         }
         self.update_gate(&state);
         self.remove_all().await?;
@@ -89,7 +89,7 @@ impl Membership {
     /// drops the returned lock. Without this lock, a stale attempt could bind the port and write
     /// files after the node has joined another swarm.
     pub(super) async fn cancel_manager_join(&self) -> MutexGuard<'_, ()> {
-        if let State::Active(active) = &*self.state.lock().await
+        if let MembershipState::Active(active) = &*self.state.lock().await
             && active.manager.is_none()
         {
             active.cancel_join.cancel();
@@ -102,7 +102,7 @@ impl Membership {
     /// demoted.
     async fn wait_for_demotion(&self) -> bool {
         let asking = match &*self.state.lock().await {
-            State::Active(active) => active.manager.as_ref().map(Manager::must_leave),
+            MembershipState::Active(active) => active.manager.as_ref().map(Manager::must_leave),
             _ => None,
         };
         let must_leave = match asking {
@@ -117,7 +117,7 @@ impl Membership {
     }
 
     async fn has_manager(&self) -> bool {
-        matches!(&*self.state.lock().await, State::Active(active) if active.manager.is_some())
+        matches!(&*self.state.lock().await, MembershipState::Active(active) if active.manager.is_some())
     }
 
     /// Leaves the swarm in three steps. First, the other managers remove this manager from the

@@ -24,7 +24,7 @@ use skep_proto::disk::{replace, wipe};
 use skep_proto::model::{Availability, JoinAttempt};
 use tokio::time::timeout;
 
-use super::{Membership, State};
+use super::{Membership, MembershipState};
 use crate::daemon::address::NodeAddresses;
 
 /// Time limit for withdrawing a failed join. The limit is short, because the user waits for the
@@ -148,8 +148,8 @@ impl Membership {
 
     /// Finishes a join that was interrupted because the daemon ended. If the managers refuse the
     /// join permanently, removes everything that the join has created.
-    pub(super) async fn finish_interrupted_join(&self) -> anyhow::Result<State> {
-        let Some((addresses, options)) = self.join_store().read()? else { return Ok(State::Inactive) };
+    pub(super) async fn finish_interrupted_join(&self) -> anyhow::Result<MembershipState> {
+        let Some((addresses, options)) = self.join_store().read()? else { return Ok(MembershipState::Inactive) };
         let options = JoinOptions { description: self.description().await?, ..options };
         tracing::info!(manager = options.address, "this node finishes an interrupted join");
         self.remove_identity().await?;
@@ -161,7 +161,7 @@ impl Membership {
             Err(error) if is_settled(&error) => {
                 tracing::error!(error = %format!("{error:#}"), "the interrupted join has failed; this node is not part of a swarm");
                 self.remove_all().await?;
-                Ok(State::Inactive)
+                Ok(MembershipState::Inactive)
             }
             Err(error) => Err(error.context(
                 "finish the interrupted join; this node continues to try, and another `skep swarm join` replaces it",
@@ -170,10 +170,10 @@ impl Membership {
     }
 
     /// Cancels an unfinished join, so that the user can start a new join.
-    pub(super) async fn cancel_unfinished_join(&self, state: &mut State) -> anyhow::Result<()> {
-        if matches!(state, State::Failed(_)) && self.withdraw_unfinished_join().await {
+    pub(super) async fn cancel_unfinished_join(&self, state: &mut MembershipState) -> anyhow::Result<()> {
+        if matches!(state, MembershipState::Failed(_)) && self.withdraw_unfinished_join().await {
             self.remove_all().await?;
-            *state = State::Inactive;
+            *state = MembershipState::Inactive;
         }
         Ok(())
     }

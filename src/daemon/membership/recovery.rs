@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::agent_watch::worker_settings;
 use super::manager::{listen_address, merge_managers};
-use super::{Active, Membership, State};
+use super::{Active, Membership, MembershipState};
 use crate::daemon::address::{self, NodeAddresses};
 use crate::daemon::disk::{self, SwarmFile};
 use crate::daemon::run::candidates;
@@ -74,7 +74,7 @@ impl Membership {
         self.wait_for_quorum_loss().await?;
         let _no_join = self.cancel_manager_join().await;
         let mut state = self.state.lock().await;
-        let State::Active(active) = &mut *state else {
+        let MembershipState::Active(active) = &mut *state else {
             bail!("force a new cluster: this node has just left its swarm")
         };
         active.cancel_join = CancellationToken::new();
@@ -136,9 +136,9 @@ impl Membership {
 
     /// Stops the agent and retries the start in the background, like after a failed start of the
     /// daemon.
-    async fn fail_and_retry(self: &Arc<Self>, state: &mut State, error: &anyhow::Error) {
-        let failed = State::Failed(format!("failed to start in its swarm: {error:#}"));
-        if let State::Active(active) = std::mem::replace(state, failed)
+    async fn fail_and_retry(self: &Arc<Self>, state: &mut MembershipState, error: &anyhow::Error) {
+        let failed = MembershipState::Failed(format!("failed to start in its swarm: {error:#}"));
+        if let MembershipState::Active(active) = std::mem::replace(state, failed)
             && let Err(error) = active.agent.shutdown(false).await
         {
             tracing::error!(error = %skep_proto::chain::chain(&error), "the agent did not stop cleanly");
@@ -151,16 +151,18 @@ impl Membership {
         let begun = Instant::now();
         loop {
             let check = match &*self.state.lock().await {
-                State::Active(active) => match &active.manager {
+                MembershipState::Active(active) => match &active.manager {
                     Some(manager) => {
                         let election = manager.summary().map_or(Duration::ZERO, |summary| summary.raft.election);
                         check_quorum(&manager.group(), election, begun.elapsed())
                     }
                     None => self.check_archived(active, begun.elapsed())?,
                 },
-                State::Locked(locked) => bail!("force a new cluster: {}", locked.refusal()),
-                State::Failed(why) => bail!("force a new cluster: this node has not started in its swarm ({why})"),
-                State::Inactive => bail!(
+                MembershipState::Locked(locked) => bail!("force a new cluster: {}", locked.refusal()),
+                MembershipState::Failed(why) => {
+                    bail!("force a new cluster: this node has not started in its swarm ({why})")
+                }
+                MembershipState::Inactive => bail!(
                     "force a new cluster: this node is not part of a swarm; create a new one with `skep swarm init`, or restore a backup \
                      with `skep restore`"
                 ),
@@ -203,7 +205,7 @@ impl Membership {
     /// Returns `false` only on failure.
     pub(super) async fn retire_manager(&self, reason: RetiredReason) -> bool {
         let mut state = self.state.lock().await;
-        let State::Active(active) = &mut *state else { return true };
+        let MembershipState::Active(active) = &mut *state else { return true };
         let Some(manager) = active.manager.take() else { return true };
         active.autolock_task = None;
         self.config.gate.close(match reason {
@@ -261,7 +263,7 @@ impl Membership {
     /// function also passes the agent's epoch to the store.
     pub(super) async fn retired_reason(&self) -> Option<RetiredReason> {
         let state = self.state.lock().await;
-        let State::Active(active) = &*state else { return None };
+        let MembershipState::Active(active) = &*state else { return None };
         let manager = active.manager.as_ref()?;
         manager.store().accept_agent_epoch(active.agent.view().borrow().epoch);
         manager.store().watch_retired().borrow().clone()
@@ -271,7 +273,7 @@ impl Membership {
     /// membership. The future holds no lock.
     pub(super) async fn watch_retired(&self) -> impl Future<Output = ()> + use<> {
         let retired = match &*self.state.lock().await {
-            State::Active(active) => active.manager.as_ref().map(|manager| manager.store().watch_retired()),
+            MembershipState::Active(active) => active.manager.as_ref().map(|manager| manager.store().watch_retired()),
             _ => None,
         };
         async move {

@@ -10,7 +10,7 @@ use skep_manager::store::State as ClusterState;
 use skep_proto::model::Availability;
 
 use super::recovery::{SoleManager, hostnames};
-use super::{Membership, State};
+use super::{Membership, MembershipState};
 use crate::daemon::disk::{self, SwarmFile};
 
 /// Options of `skep restore`, with resolved addresses.
@@ -75,7 +75,7 @@ impl Membership {
         *state = made?;
         self.apply_state(&mut state);
         let sole_manager = SoleManager { advertise: options.advertise.to_string(), lost_managers };
-        let State::Active(active) = &*state else { return Ok(sole_manager) };
+        let MembershipState::Active(active) = &*state else { return Ok(sole_manager) };
         let node = active.identity.node;
         drop(state);
         tracing::warn!(lost_managers = ?sole_manager.lost_managers, "this node has restored a swarm from a backup");
@@ -83,7 +83,7 @@ impl Membership {
         Ok(sole_manager)
     }
 
-    async fn take_over(&self, options: RestoreOptions, from: ClusterState) -> anyhow::Result<State> {
+    async fn take_over(&self, options: RestoreOptions, from: ClusterState) -> anyhow::Result<MembershipState> {
         if let Some(cluster) = from.cluster() {
             self.vault.apply_lock(&cluster.lock)?;
         }

@@ -4,7 +4,7 @@ use skep_agent::identity::Identity;
 use skep_manager::run::{ClusterSummary, Manager};
 use skep_proto::model::{KeyId, NodeState, UnlockKey};
 
-use super::{Active, LockedManager, Membership, State};
+use super::{Active, LockedManager, Membership, MembershipState};
 use crate::daemon::disk::SwarmFile;
 use crate::daemon::metrics::ClusterSample;
 
@@ -43,10 +43,10 @@ impl Membership {
     /// Returns the state of this machine in a swarm.
     pub(crate) async fn swarm_status(&self) -> SwarmStatus {
         match &*self.state.lock().await {
-            State::Inactive => SwarmStatus::Inactive,
-            State::Failed(why) => SwarmStatus::Failed(why.clone()),
-            State::Locked(locked) => SwarmStatus::Locked(locked.clone()),
-            State::Active(active) => SwarmStatus::Active {
+            MembershipState::Inactive => SwarmStatus::Inactive,
+            MembershipState::Failed(why) => SwarmStatus::Failed(why.clone()),
+            MembershipState::Locked(locked) => SwarmStatus::Locked(locked.clone()),
+            MembershipState::Active(active) => SwarmStatus::Active {
                 swarm: Box::new(active.swarm.clone()),
                 identity: Box::new(active.identity.clone()),
                 summary: active.manager.as_ref().and_then(Manager::summary).map(Box::new),
@@ -63,7 +63,7 @@ impl Membership {
     /// tasks. This is fast enough, because the metrics are read only a few times a minute.
     pub(crate) async fn cluster_sample(&self) -> Option<ClusterSample> {
         let state = self.state.lock().await;
-        let State::Active(active) = &*state else { return None };
+        let MembershipState::Active(active) = &*state else { return None };
         let manager = active.manager.as_ref()?;
         let seen = manager.store().read();
         let mut sample =
@@ -77,7 +77,7 @@ impl Membership {
     /// Returns the join token for workers. `None` on a worker.
     pub(crate) async fn worker_token(&self) -> Option<String> {
         match &*self.state.lock().await {
-            State::Active(active) => active.manager.as_ref().and_then(Manager::worker_token),
+            MembershipState::Active(active) => active.manager.as_ref().and_then(Manager::worker_token),
             _ => None,
         }
     }
@@ -85,7 +85,7 @@ impl Membership {
     /// Returns the unlock key if autolock is on. `None` on a worker.
     pub(crate) async fn unlock_key(&self) -> Option<UnlockKey> {
         let state = self.state.lock().await;
-        let State::Active(active) = &*state else { return None };
+        let MembershipState::Active(active) = &*state else { return None };
         active.manager.as_ref()?.store().read().cluster()?.lock.key.clone()
     }
 }

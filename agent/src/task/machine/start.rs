@@ -3,13 +3,13 @@
 
 use skep_proto::model::{Moment, TaskState};
 
-use super::{Step, TaskMachine};
+use super::{TaskMachine, TaskStep};
 use crate::order::{Exited, Fault, Recovered, Started};
 use crate::task::TaskEffect;
 
 impl TaskMachine {
     pub(super) fn started(&mut self, now: Moment, result: Result<Started, Fault>) -> Vec<TaskEffect> {
-        if !self.finish(Step::Start) {
+        if !self.finish(TaskStep::Start) {
             return Vec::new();
         }
         match result {
@@ -25,7 +25,7 @@ impl TaskMachine {
     }
 
     pub(super) fn ended_at_start(&mut self, now: Moment, exit: &Exited) {
-        if self.finish(Step::Start) {
+        if self.finish(TaskStep::Start) {
             self.ended(now, exit);
         }
     }

@@ -20,7 +20,7 @@ pub(crate) struct ContainerInspect {
     created: String,
     path: String,
     args: Vec<String>,
-    state: State,
+    state: InspectedState,
     image: String,
     resolv_conf_path: String,
     hostname_path: String,
@@ -48,7 +48,7 @@ pub(crate) struct ContainerInspect {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct State {
+struct InspectedState {
     status: &'static str,
     running: bool,
     paused: bool,
@@ -167,9 +167,9 @@ impl ContainerInspect {
 
 /// Returns the state of a container. `running` is also true for a container that waits for its
 /// restart, because clients that follow the container expect this.
-fn state(container: &ContainerDetails) -> State {
+fn state(container: &ContainerDetails) -> InspectedState {
     let state = container.state;
-    State {
+    InspectedState {
         status: state.name(),
         running: matches!(state, ContainerState::Running | ContainerState::Paused | ContainerState::Restarting),
         paused: state == ContainerState::Paused,

@@ -94,8 +94,8 @@ pub(super) fn mounts(body: &ContainerBody, context: &CreateContext<'_>) -> Resul
     }
     for request in &host.mounts {
         add(&mut mounts, request, context).map_err(|reason| match reason {
-            Refusal::Other(error) => error,
-            Refusal::Invalid(reason) => {
+            MountRefusal::Other(error) => error,
+            MountRefusal::Invalid(reason) => {
                 ApiError::invalid(format!("invalid mount config for type {:?}: {reason}", request.r#type))
             }
         })?;
@@ -116,25 +116,25 @@ pub(super) fn mounts(body: &ContainerBody, context: &CreateContext<'_>) -> Resul
 }
 
 /// The reason why a mount is refused.
-enum Refusal {
+enum MountRefusal {
     Invalid(String),
     Other(ApiError),
 }
 
-impl From<&str> for Refusal {
+impl From<&str> for MountRefusal {
     fn from(reason: &str) -> Self {
         Self::Invalid(reason.to_owned())
     }
 }
 
 /// Translates a mount in the long form, and adds it to `mounts`.
-fn add(mounts: &mut Mounts, request: &MountRequest, context: &CreateContext<'_>) -> Result<(), Refusal> {
+fn add(mounts: &mut Mounts, request: &MountRequest, context: &CreateContext<'_>) -> Result<(), MountRefusal> {
     let MountRequest { source, target, .. } = request;
     if target.is_empty() {
         return Err("field Target must not be empty".into());
     }
     if !target.starts_with('/') {
-        return Err(Refusal::Invalid(format!("invalid mount path: '{target}' mount path must be absolute")));
+        return Err(MountRefusal::Invalid(format!("invalid mount path: '{target}' mount path must be absolute")));
     }
     let access = if request.read_only { MountAccess::ReadOnly } else { MountAccess::Writable };
     match request.r#type.as_str() {
@@ -161,7 +161,7 @@ fn add(mounts: &mut Mounts, request: &MountRequest, context: &CreateContext<'_>)
         "image" if source.is_empty() => return Err("field Source must not be empty".into()),
         "image" => {
             let subpath = request.image_options.clone().unwrap_or_default().subpath;
-            let layers = (context.image_layers)(source).map_err(Refusal::Other)?;
+            let layers = (context.image_layers)(source).map_err(MountRefusal::Other)?;
             mounts.others.push(Mount {
                 target: target.clone(),
                 source: MountSource::Layers { layers, subpath },
@@ -174,21 +174,23 @@ fn add(mounts: &mut Mounts, request: &MountRequest, context: &CreateContext<'_>)
     Ok(())
 }
 
-fn bind(request: &MountRequest, context: &CreateContext<'_>) -> Result<Mount, Refusal> {
+fn bind(request: &MountRequest, context: &CreateContext<'_>) -> Result<Mount, MountRefusal> {
     let source = request.source.as_str();
     let options = request.bind_options.clone().unwrap_or_default();
     if source.is_empty() {
         return Err("field Source must not be empty".into());
     }
     if !source.starts_with('/') {
-        return Err(Refusal::Invalid(format!("invalid mount path: '{source}' mount path must be absolute")));
+        return Err(MountRefusal::Invalid(format!("invalid mount path: '{source}' mount path must be absolute")));
     }
     if !options.create_mountpoint && !(context.path_exists)(Path::new(source)) {
-        return Err(Refusal::Invalid(format!("bind source path does not exist: {source}")));
+        return Err(MountRefusal::Invalid(format!("bind source path does not exist: {source}")));
     }
     let propagation = match options.propagation.as_str() {
         "" => Propagation::default(),
-        text => parse_propagation(text).ok_or_else(|| Refusal::Invalid(format!("invalid propagation mode: {text}")))?,
+        text => {
+            parse_propagation(text).ok_or_else(|| MountRefusal::Invalid(format!("invalid propagation mode: {text}")))?
+        }
     };
     Ok(Mount {
         target: request.target.clone(),
@@ -198,7 +200,7 @@ fn bind(request: &MountRequest, context: &CreateContext<'_>) -> Result<Mount, Re
     })
 }
 
-fn bind_access(read_only: bool, options: &BindOptions) -> Result<MountAccess, Refusal> {
+fn bind_access(read_only: bool, options: &BindOptions) -> Result<MountAccess, MountRefusal> {
     match (read_only, options.read_only_non_recursive, options.read_only_force_recursive) {
         (_, true, true) => Err("ReadOnlyNonRecursive and ReadOnlyForceRecursive cannot both be set".into()),
         (false, false, false) => Ok(MountAccess::Writable),

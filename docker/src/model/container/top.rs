@@ -31,7 +31,7 @@ pub(crate) struct TopContext {
 
 /// A column of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Column {
+enum ProcessColumn {
     User,
     UserId,
     Pid,
@@ -54,75 +54,79 @@ enum Column {
 }
 
 /// The column names that `ps -o` accepts, each with the default title of the column.
-const NAMED: [(&str, &str, Column); 33] = [
-    ("user", "USER", Column::User),
-    ("euser", "EUSER", Column::User),
-    ("uname", "USER", Column::User),
-    ("uid", "UID", Column::UserId),
-    ("euid", "EUID", Column::UserId),
-    ("pid", "PID", Column::Pid),
-    ("ppid", "PPID", Column::Parent),
-    ("%cpu", "%CPU", Column::Cpu),
-    ("pcpu", "%CPU", Column::Cpu),
-    ("c", "C", Column::CpuShort),
-    ("%mem", "%MEM", Column::Memory),
-    ("pmem", "%MEM", Column::Memory),
-    ("vsz", "VSZ", Column::Virtual),
-    ("vsize", "VSZ", Column::Virtual),
-    ("rss", "RSS", Column::Resident),
-    ("rssize", "RSS", Column::Resident),
-    ("tty", "TT", Column::Terminal),
-    ("tt", "TT", Column::Terminal),
-    ("tname", "TTY", Column::Terminal),
-    ("stat", "STAT", Column::State),
-    ("state", "S", Column::State),
-    ("s", "S", Column::State),
-    ("start", "START", Column::Start),
-    ("stime", "STIME", Column::Start),
-    ("start_time", "START", Column::Start),
-    ("etime", "ELAPSED", Column::Elapsed),
-    ("time", "TIME", Column::Time),
-    ("cputime", "TIME", Column::Time),
-    ("cmd", "CMD", Column::Command),
-    ("args", "COMMAND", Column::Command),
-    ("command", "COMMAND", Column::Command),
-    ("comm", "COMMAND", Column::Program),
-    ("ucmd", "CMD", Column::Program),
+const NAMED: [(&str, &str, ProcessColumn); 33] = [
+    ("user", "USER", ProcessColumn::User),
+    ("euser", "EUSER", ProcessColumn::User),
+    ("uname", "USER", ProcessColumn::User),
+    ("uid", "UID", ProcessColumn::UserId),
+    ("euid", "EUID", ProcessColumn::UserId),
+    ("pid", "PID", ProcessColumn::Pid),
+    ("ppid", "PPID", ProcessColumn::Parent),
+    ("%cpu", "%CPU", ProcessColumn::Cpu),
+    ("pcpu", "%CPU", ProcessColumn::Cpu),
+    ("c", "C", ProcessColumn::CpuShort),
+    ("%mem", "%MEM", ProcessColumn::Memory),
+    ("pmem", "%MEM", ProcessColumn::Memory),
+    ("vsz", "VSZ", ProcessColumn::Virtual),
+    ("vsize", "VSZ", ProcessColumn::Virtual),
+    ("rss", "RSS", ProcessColumn::Resident),
+    ("rssize", "RSS", ProcessColumn::Resident),
+    ("tty", "TT", ProcessColumn::Terminal),
+    ("tt", "TT", ProcessColumn::Terminal),
+    ("tname", "TTY", ProcessColumn::Terminal),
+    ("stat", "STAT", ProcessColumn::State),
+    ("state", "S", ProcessColumn::State),
+    ("s", "S", ProcessColumn::State),
+    ("start", "START", ProcessColumn::Start),
+    ("stime", "STIME", ProcessColumn::Start),
+    ("start_time", "START", ProcessColumn::Start),
+    ("etime", "ELAPSED", ProcessColumn::Elapsed),
+    ("time", "TIME", ProcessColumn::Time),
+    ("cputime", "TIME", ProcessColumn::Time),
+    ("cmd", "CMD", ProcessColumn::Command),
+    ("args", "COMMAND", ProcessColumn::Command),
+    ("command", "COMMAND", ProcessColumn::Command),
+    ("comm", "COMMAND", ProcessColumn::Program),
+    ("ucmd", "CMD", ProcessColumn::Program),
 ];
 
 /// The columns of `ps -f`.
-const FULL: [(&str, Column); 8] = [
-    ("UID", Column::User),
-    ("PID", Column::Pid),
-    ("PPID", Column::Parent),
-    ("C", Column::CpuShort),
-    ("STIME", Column::Start),
-    ("TTY", Column::Terminal),
-    ("TIME", Column::Time),
-    ("CMD", Column::Command),
+const FULL: [(&str, ProcessColumn); 8] = [
+    ("UID", ProcessColumn::User),
+    ("PID", ProcessColumn::Pid),
+    ("PPID", ProcessColumn::Parent),
+    ("C", ProcessColumn::CpuShort),
+    ("STIME", ProcessColumn::Start),
+    ("TTY", ProcessColumn::Terminal),
+    ("TIME", ProcessColumn::Time),
+    ("CMD", ProcessColumn::Command),
 ];
 
 /// The columns of `ps u`.
-const USERS: [(&str, Column); 11] = [
-    ("USER", Column::User),
-    ("PID", Column::Pid),
-    ("%CPU", Column::Cpu),
-    ("%MEM", Column::Memory),
-    ("VSZ", Column::Virtual),
-    ("RSS", Column::Resident),
-    ("TTY", Column::Terminal),
-    ("STAT", Column::State),
-    ("START", Column::Start),
-    ("TIME", Column::Time),
-    ("COMMAND", Column::Command),
+const USERS: [(&str, ProcessColumn); 11] = [
+    ("USER", ProcessColumn::User),
+    ("PID", ProcessColumn::Pid),
+    ("%CPU", ProcessColumn::Cpu),
+    ("%MEM", ProcessColumn::Memory),
+    ("VSZ", ProcessColumn::Virtual),
+    ("RSS", ProcessColumn::Resident),
+    ("TTY", ProcessColumn::Terminal),
+    ("STAT", ProcessColumn::State),
+    ("START", ProcessColumn::Start),
+    ("TIME", ProcessColumn::Time),
+    ("COMMAND", ProcessColumn::Command),
 ];
 
 /// The columns of `ps` without options.
-const SHORT: [(&str, Column); 4] =
-    [("PID", Column::Pid), ("TTY", Column::Terminal), ("TIME", Column::Time), ("CMD", Column::Command)];
+const SHORT: [(&str, ProcessColumn); 4] = [
+    ("PID", ProcessColumn::Pid),
+    ("TTY", ProcessColumn::Terminal),
+    ("TIME", ProcessColumn::Time),
+    ("CMD", ProcessColumn::Command),
+];
 
 /// Returns the columns that the given `ps` options select, with their titles.
-fn columns(arguments: &str) -> Result<Vec<(String, Column)>, ApiError> {
+fn columns(arguments: &str) -> Result<Vec<(String, ProcessColumn)>, ApiError> {
     let (mut named, mut preset) = (Vec::new(), None);
     let mut words = arguments.split_whitespace();
     while let Some(word) = words.next() {
@@ -151,7 +155,7 @@ fn columns(arguments: &str) -> Result<Vec<(String, Column)>, ApiError> {
         let preset = preset.unwrap_or(if arguments.trim().is_empty() { &FULL[..] } else { &SHORT[..] });
         return Ok(preset.iter().map(|(title, column)| ((*title).to_owned(), *column)).collect());
     }
-    if named.iter().any(|(_, column)| *column == Column::Pid) {
+    if named.iter().any(|(_, column)| *column == ProcessColumn::Pid) {
         Ok(named)
     } else {
         Err(ApiError::internal("Couldn't find PID field in ps output"))
@@ -166,7 +170,7 @@ fn unknown(option: &str) -> ApiError {
 
 /// Finds a column by its name. The user can also choose the title of the column, for example
 /// `pid=ID`.
-fn named_column(text: &str) -> Result<(String, Column), ApiError> {
+fn named_column(text: &str) -> Result<(String, ProcessColumn), ApiError> {
     let (name, title) = text.split_once('=').unwrap_or((text, ""));
     let found = NAMED.iter().find(|(known, ..)| known.eq_ignore_ascii_case(name));
     let (_, default, column) = found.ok_or_else(|| unknown(text))?;
@@ -186,35 +190,35 @@ impl ProcessTable {
     }
 }
 
-fn value(column: Column, process: &ProcessInfo, context: &TopContext) -> String {
+fn value(column: ProcessColumn, process: &ProcessInfo, context: &TopContext) -> String {
     let age_ms = context.now_ms.saturating_sub(process.started_ms).max(1);
     let percent = |part: u64, whole: u64| {
         let tenths = u128::from(part) * 1000 / u128::from(whole.max(1));
         (tenths / 10, tenths % 10)
     };
     match column {
-        Column::User => context.users.get(&process.uid).cloned().unwrap_or_else(|| process.uid.to_string()),
-        Column::UserId => process.uid.to_string(),
-        Column::Pid => process.pid.to_string(),
-        Column::Parent => process.parent.to_string(),
-        Column::Cpu => {
+        ProcessColumn::User => context.users.get(&process.uid).cloned().unwrap_or_else(|| process.uid.to_string()),
+        ProcessColumn::UserId => process.uid.to_string(),
+        ProcessColumn::Pid => process.pid.to_string(),
+        ProcessColumn::Parent => process.parent.to_string(),
+        ProcessColumn::Cpu => {
             let (whole, tenth) = percent(process.cpu_ms, age_ms);
             format!("{whole}.{tenth}")
         }
-        Column::CpuShort => percent(process.cpu_ms, age_ms).0.to_string(),
-        Column::Memory => {
+        ProcessColumn::CpuShort => percent(process.cpu_ms, age_ms).0.to_string(),
+        ProcessColumn::Memory => {
             let (whole, tenth) = percent(process.resident_bytes, context.memory_bytes);
             format!("{whole}.{tenth}")
         }
-        Column::Virtual => (process.virtual_bytes / 1024).to_string(),
-        Column::Resident => (process.resident_bytes / 1024).to_string(),
-        Column::Terminal => process.terminal.clone(),
-        Column::State => process.state.clone(),
-        Column::Start => start_text(process.started_ms, context),
-        Column::Elapsed => duration_text(age_ms / 1000, false),
-        Column::Time => duration_text(process.cpu_ms / 1000, true),
-        Column::Command => process.command.clone(),
-        Column::Program => {
+        ProcessColumn::Virtual => (process.virtual_bytes / 1024).to_string(),
+        ProcessColumn::Resident => (process.resident_bytes / 1024).to_string(),
+        ProcessColumn::Terminal => process.terminal.clone(),
+        ProcessColumn::State => process.state.clone(),
+        ProcessColumn::Start => start_text(process.started_ms, context),
+        ProcessColumn::Elapsed => duration_text(age_ms / 1000, false),
+        ProcessColumn::Time => duration_text(process.cpu_ms / 1000, true),
+        ProcessColumn::Command => process.command.clone(),
+        ProcessColumn::Program => {
             let program = process.command.split(' ').next().unwrap_or_default();
             program.rsplit('/').next().unwrap_or_default().to_owned()
         }

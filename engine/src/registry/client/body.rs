@@ -22,7 +22,7 @@ const PIECE_BYTES: usize = 128 << 10;
 /// extra time to check the digest, and perhaps to copy the file to another storage.
 const SLOW_ANSWER: u32 = 10;
 
-pub(super) type RequestBody = UnsyncBoxBody<Bytes, io::Error>;
+pub(super) type RegistryBody = UnsyncBoxBody<Bytes, io::Error>;
 
 /// The content of a request.
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ impl Payload {
 
     /// Returns the request body for one attempt. If the payload is a file, also returns the
     /// progress of the upload.
-    pub(super) fn body(&self) -> (RequestBody, Option<FileProgress>) {
+    pub(super) fn body(&self) -> (RegistryBody, Option<FileProgress>) {
         let full = |bytes| Full::new(bytes).map_err(|never| match never {}).boxed_unsync();
         match self {
             Self::Empty => (full(Bytes::new()), None),

@@ -16,10 +16,10 @@ use skep_runtime::image::printable;
 use tokio::time::timeout;
 
 use super::authorization::SharedTokens;
-use super::body::{FileProgress, Payload, RequestBody};
+use super::body::{FileProgress, Payload, RegistryBody};
 use crate::registry::credentials::Credentials;
 use crate::registry::error::RegistryError;
-use crate::registry::net::{ConnectError, Connector};
+use crate::registry::net::{Connector, RegistryConnectError};
 use crate::registry::retry::{Backoff, retry_after};
 use crate::registry::settings::{RegistryEndpoint, RegistrySettings};
 use crate::registry::url::{resolve, same_server};
@@ -39,7 +39,7 @@ const DETAIL_TIME_MAX: Duration = Duration::from_secs(5);
 /// the next layer needs no new handshake.
 #[derive(Clone, Debug)]
 pub(in crate::registry) struct HttpClient {
-    client: Client<Connector, RequestBody>,
+    client: Client<Connector, RegistryBody>,
     /// Maximum time to wait for the next data from a server.
     pub(super) silence_max: Duration,
     /// Size in bytes of one upload part. A file is split into parts if the registry refuses large
@@ -88,7 +88,7 @@ impl RegistryRequest {
 
 /// A successful answer.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct RegistryAnswer {
     /// The URL that has answered, after all redirects.
     pub(super) url: Uri,
     pub(super) response: Response<Incoming>,
@@ -97,11 +97,11 @@ pub(super) struct Answer {
 /// The error document of a registry.
 #[derive(Deserialize)]
 struct ErrorReply {
-    errors: Vec<ErrorDetail>,
+    errors: Vec<RegistryErrorDetail>,
 }
 
 #[derive(Deserialize)]
-struct ErrorDetail {
+struct RegistryErrorDetail {
     #[serde(default)]
     code: String,
     #[serde(default)]
@@ -176,14 +176,14 @@ impl RegistrySession {
 
     /// Sends a request for a path of the server. Authenticates if the server demands it, and
     /// follows redirects. An answer with an error status is returned as an error.
-    pub(super) async fn call(&self, path: &str, call: &RegistryRequest) -> Result<Answer, RegistryError> {
+    pub(super) async fn call(&self, path: &str, call: &RegistryRequest) -> Result<RegistryAnswer, RegistryError> {
         let (url, response) = self.first_answer(path, call).await?;
         self.complete(url, call, response).await
     }
 
     /// Sends a request to a URL from an earlier answer of the registry. Does the same as
     /// [`Self::call`], but sends no credentials if the URL belongs to another server.
-    pub(super) async fn call_url(&self, url: &Uri, call: &RegistryRequest) -> Result<Answer, RegistryError> {
+    pub(super) async fn call_url(&self, url: &Uri, call: &RegistryRequest) -> Result<RegistryAnswer, RegistryError> {
         let registry = self.url(self.scheme.get().copied().unwrap_or("https"), "/v2/")?;
         let is_registry = same_server(&registry, url);
         let authorization = self.cached_authorization().filter(|_| is_registry);
@@ -191,7 +191,7 @@ impl RegistrySession {
         if is_registry {
             return self.complete(url.clone(), call, response).await;
         }
-        Ok(Answer { url: url.clone(), response: self.check(response).await? })
+        Ok(RegistryAnswer { url: url.clone(), response: self.check(response).await? })
     }
 
     async fn complete(
@@ -199,7 +199,7 @@ impl RegistrySession {
         url: Uri,
         call: &RegistryRequest,
         response: Response<Incoming>,
-    ) -> Result<Answer, RegistryError> {
+    ) -> Result<RegistryAnswer, RegistryError> {
         let response = if response.status() == StatusCode::UNAUTHORIZED {
             self.forget_authorization();
             let authorization = self.authorize(&url, response).await?;
@@ -250,11 +250,11 @@ impl RegistrySession {
         registry: Uri,
         call: &RegistryRequest,
         mut response: Response<Incoming>,
-    ) -> Result<Answer, RegistryError> {
+    ) -> Result<RegistryAnswer, RegistryError> {
         let mut url = registry.clone();
         for _ in 0..=REDIRECTS_MAX {
             if !matches!(response.status().as_u16(), 301..=303 | 307 | 308) {
-                return Ok(Answer { url, response: self.check(response).await? });
+                return Ok(RegistryAnswer { url, response: self.check(response).await? });
             }
             url = location(&url, &response).ok_or_else(|| self.malformed("it redirects to an invalid URL"))?;
             let authorization = self.cached_authorization().filter(|_| same_server(&registry, &url));
@@ -283,7 +283,7 @@ impl RegistrySession {
     /// file.
     pub(super) async fn exchange(
         &self,
-        mut request: Request<RequestBody>,
+        mut request: Request<RegistryBody>,
         authorization: Option<&str>,
         sent: Option<FileProgress>,
     ) -> Result<Response<Incoming>, RegistryError> {
@@ -364,7 +364,7 @@ pub(super) async fn detail(response: Response<Incoming>) -> String {
 fn transport_error(server: String, error: &(dyn Error + 'static)) -> RegistryError {
     let mut cause = Some(error);
     while let Some(error) = cause {
-        if error.is::<ConnectError>() {
+        if error.is::<RegistryConnectError>() {
             let causes = std::iter::successors(Some(error), |error| (*error).source());
             let reason = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
             return RegistryError::Unreachable { server, reason };

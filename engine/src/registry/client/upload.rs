@@ -10,7 +10,7 @@ use skep_runtime::image::oci::Document;
 use tokio::sync::watch;
 
 use super::body::Payload;
-use super::session::{Answer, RegistryRequest, RegistrySession, chance, location};
+use super::session::{RegistryAnswer, RegistryRequest, RegistrySession, chance, location};
 use crate::registry::error::RegistryError;
 use crate::registry::retry::Backoff;
 
@@ -55,7 +55,7 @@ pub(in crate::registry) enum UploadOutcome {
 }
 
 /// A running upload.
-struct Upload {
+struct BlobUpload {
     /// URL for the next request. Each answer of the registry contains a new URL.
     url: Uri,
     offset: u64,
@@ -103,19 +103,19 @@ impl RegistrySession {
         }
     }
 
-    async fn begin(&self, query: &str) -> Result<Answer, RegistryError> {
+    async fn begin(&self, query: &str) -> Result<RegistryAnswer, RegistryError> {
         let path = format!("/v2/{}/blobs/uploads/{query}", self.repository);
         let call = RegistryRequest::new(Method::POST);
         self.retried(|| self.call(&path, &call)).await
     }
 
-    fn next_upload(&self, answer: &Answer, offset: u64) -> Result<Upload, RegistryError> {
+    fn next_upload(&self, answer: &RegistryAnswer, offset: u64) -> Result<BlobUpload, RegistryError> {
         let url = location(&answer.url, &answer.response);
         let url = url.ok_or_else(|| self.malformed(NO_URL))?;
-        Ok(Upload { url, offset })
+        Ok(BlobUpload { url, offset })
     }
 
-    async fn send_content(&self, source: &UploadSource<'_>, begun: Option<Upload>) -> Result<(), RegistryError> {
+    async fn send_content(&self, source: &UploadSource<'_>, begun: Option<BlobUpload>) -> Result<(), RegistryError> {
         let (mut next, mut backoff, mut part_bytes) = (begun, Backoff::default(), u64::MAX);
         // Only bytes beyond this offset count as progress. Otherwise the loop would never end if the
         // registry always loses the upload at the same place.
@@ -167,7 +167,7 @@ impl RegistrySession {
     async fn send_rest(
         &self,
         source: &UploadSource<'_>,
-        upload: &mut Upload,
+        upload: &mut BlobUpload,
         part_bytes: u64,
     ) -> Result<(), RegistryError> {
         let size = source.size_bytes;
@@ -184,7 +184,7 @@ impl RegistrySession {
         }
         let separator = if upload.url.query().is_some() { '&' } else { '?' };
         let url = format!("{}{separator}digest={}", upload.url, source.digest).parse();
-        let last = Upload { url: url.map_err(|_| self.malformed(NO_URL))?, offset: upload.offset };
+        let last = BlobUpload { url: url.map_err(|_| self.malformed(NO_URL))?, offset: upload.offset };
         let call = RegistryRequest { headers: octets(), ..RegistryRequest::new(Method::PUT) };
         self.send_part(source, &last, size, call).await?;
         Ok(())
@@ -194,10 +194,10 @@ impl RegistrySession {
     async fn send_part(
         &self,
         source: &UploadSource<'_>,
-        upload: &Upload,
+        upload: &BlobUpload,
         end: u64,
         mut call: RegistryRequest,
-    ) -> Result<Answer, RegistryError> {
+    ) -> Result<RegistryAnswer, RegistryError> {
         let (sent, mut progress) = watch::channel(upload.offset);
         call.payload = match &source.content {
             _ if end == upload.offset => Payload::Empty,
@@ -208,7 +208,7 @@ impl RegistrySession {
             while progress.changed().await.is_ok() {
                 (source.report)(*progress.borrow_and_update());
             }
-            std::future::pending::<Answer>().await
+            std::future::pending::<RegistryAnswer>().await
         };
         tokio::select! {
             answer = self.call_url(&upload.url, &call) => answer,
@@ -218,7 +218,7 @@ impl RegistrySession {
 
     /// Asks the registry how much of an interrupted upload it has stored. Returns `None` if the
     /// upload must begin again.
-    async fn stored_part(&self, source: &UploadSource<'_>, upload: &Upload) -> Option<Upload> {
+    async fn stored_part(&self, source: &UploadSource<'_>, upload: &BlobUpload) -> Option<BlobUpload> {
         let answer = self.call_url(&upload.url, &RegistryRequest::new(Method::GET)).await.ok()?;
         let stored = stored_end(answer.response.headers()).filter(|stored| *stored <= source.size_bytes)?;
         self.next_upload(&answer, stored).ok()

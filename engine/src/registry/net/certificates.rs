@@ -15,7 +15,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use super::connector::ConnectError;
+use super::connector::RegistryConnectError;
 
 /// The TLS settings of one pull. Each pull reads the certificates again, so that a new certificate
 /// file works without a restart.
@@ -37,7 +37,7 @@ impl TlsSettings {
     ///
     /// # Errors
     /// If a root certificate for this server cannot be read.
-    pub(super) fn config(&self, server: &str, is_insecure: bool) -> Result<Arc<ClientConfig>, ConnectError> {
+    pub(super) fn config(&self, server: &str, is_insecure: bool) -> Result<Arc<ClientConfig>, RegistryConnectError> {
         let key = (server.to_owned(), is_insecure);
         if let Some(config) = self.configs.lock().get(&key) {
             return Ok(Arc::clone(config));
@@ -58,13 +58,13 @@ impl TlsSettings {
 
     /// Returns the root certificates for a server: the machine's root certificates, and the
     /// certificates that the operator has stored for this server.
-    fn roots(&self, server: &str) -> Result<RootCertStore, ConnectError> {
+    fn roots(&self, server: &str) -> Result<RootCertStore, RegistryConnectError> {
         let mut roots = self.machine_roots.get_or_init(machine_roots).clone();
         // The server name is untrusted, because it comes from an image name or a redirect. Ignore a
         // name with a slash, to prevent path traversal.
         for folder in self.folders.iter().filter(|_| !server.contains('/')).map(|folder| folder.join(server)) {
             for path in certificate_files(&folder) {
-                add_file(&mut roots, &path).map_err(|source| ConnectError::Certificate { path, source })?;
+                add_file(&mut roots, &path).map_err(|source| RegistryConnectError::Certificate { path, source })?;
             }
         }
         Ok(roots)
@@ -194,7 +194,7 @@ mod tests {
         let text = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
         fs::write(folder.path().join("reg.io/ca.crt"), text).unwrap();
         let settings = TlsSettings::new(vec![folder.path().to_owned()]);
-        assert!(matches!(settings.config("reg.io", false), Err(ConnectError::Certificate { .. })));
+        assert!(matches!(settings.config("reg.io", false), Err(RegistryConnectError::Certificate { .. })));
         assert!(settings.config("other.io", false).is_ok());
     }
 }

@@ -45,7 +45,7 @@ const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// An error from connecting to a server. In error messages, its text follows "reach SERVER: ".
 #[derive(Debug, thiserror::Error)]
-pub(in crate::registry) enum ConnectError {
+pub(in crate::registry) enum RegistryConnectError {
     /// The name has no address.
     #[error("its name has no address; check the name and the name servers of this machine")]
     Lookup(#[source] io::Error),
@@ -115,10 +115,10 @@ impl Connector {
 
 impl Service<Uri> for Connector {
     type Response = TokioIo<Box<dyn Duplex>>;
-    type Error = ConnectError;
-    type Future = BoxFuture<'static, Result<Self::Response, ConnectError>>;
+    type Error = RegistryConnectError;
+    type Future = BoxFuture<'static, Result<Self::Response, RegistryConnectError>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), ConnectError>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), RegistryConnectError>> {
         Poll::Ready(Ok(()))
     }
 
@@ -129,7 +129,7 @@ impl Service<Uri> for Connector {
 }
 
 impl ConnectorInner {
-    async fn connect(&self, url: Uri) -> Result<Box<dyn Duplex>, ConnectError> {
+    async fn connect(&self, url: Uri) -> Result<Box<dyn Duplex>, RegistryConnectError> {
         let server = url.authority().map(|authority| authority.as_str().to_owned()).unwrap_or_default();
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
@@ -148,7 +148,7 @@ impl ConnectorInner {
         match is_encrypted(&url) {
             true => self.start_tls(stream, &server, host, is_insecure).await,
             false if is_insecure => Ok(Box::new(stream)),
-            false => Err(ConnectError::Unencrypted(server)),
+            false => Err(RegistryConnectError::Unencrypted(server)),
         }
     }
 
@@ -158,9 +158,9 @@ impl ConnectorInner {
         server: &str,
         host: String,
         is_insecure: bool,
-    ) -> Result<Box<dyn Duplex>, ConnectError> {
+    ) -> Result<Box<dyn Duplex>, RegistryConnectError> {
         let config = self.tls.config(server, is_insecure)?;
-        let name = ServerName::try_from(host).map_err(|error| ConnectError::Tls(io::Error::other(error)))?;
+        let name = ServerName::try_from(host).map_err(|error| RegistryConnectError::Tls(io::Error::other(error)))?;
         let handshake = timeout(HANDSHAKE_TIME_MAX, TlsConnector::from(config).connect(name, stream)).await;
         match handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(stream) => Ok(Box::new(stream)),
@@ -171,23 +171,23 @@ impl ConnectorInner {
 
 /// Converts an error of the TLS handshake. The two most common causes get separate error variants,
 /// whose messages tell the operator how to fix the problem.
-fn tls_error(error: io::Error, server: &str) -> ConnectError {
+fn tls_error(error: io::Error, server: &str) -> RegistryConnectError {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
-            ConnectError::NotTls(server.to_owned())
+            RegistryConnectError::NotTls(server.to_owned())
         }
         Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            ConnectError::UnknownIssuer(server.to_owned())
+            RegistryConnectError::UnknownIssuer(server.to_owned())
         }
-        _ => ConnectError::Tls(error),
+        _ => RegistryConnectError::Tls(error),
     }
 }
 
 /// Returns all addresses of the host in a URL.
-async fn lookup(url: &Uri) -> Result<Vec<SocketAddr>, ConnectError> {
+async fn lookup(url: &Uri) -> Result<Vec<SocketAddr>, RegistryConnectError> {
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
     let found = timeout(LOOKUP_TIME_MAX, tokio::net::lookup_host((host, port(url)))).await;
-    Ok(found.map_err(|_| ConnectError::LookupTime)?.map_err(ConnectError::Lookup)?.collect())
+    Ok(found.map_err(|_| RegistryConnectError::LookupTime)?.map_err(RegistryConnectError::Lookup)?.collect())
 }
 
 /// Returns a connector that tries exactly these addresses, IPv4 and IPv6 in parallel.
@@ -205,24 +205,24 @@ fn http_connector(
 }
 
 /// Opens a connection through a proxy.
-async fn open_tunnel(proxy: &Intercept, url: &Uri) -> Result<TcpStream, ConnectError> {
+async fn open_tunnel(proxy: &Intercept, url: &Uri) -> Result<TcpStream, RegistryConnectError> {
     let mut tunnel = Tunnel::new(proxy.uri().clone(), http_connector(lookup(proxy.uri()).await?));
     if let Some(authorization) = proxy.basic_auth() {
         tunnel = tunnel.with_auth(authorization.clone());
     }
     // Add the port to the URL. Without it, the tunnel would always use port 443, even for HTTP.
     let target = format!("{}:{}", url.host().unwrap_or_default(), port(url));
-    let target = target.parse().map_err(|error: InvalidUri| ConnectError::Tcp(error.into()))?;
+    let target = target.parse().map_err(|error: InvalidUri| RegistryConnectError::Tcp(error.into()))?;
     open(tunnel, target).await
 }
 
-async fn open<C>(connector: C, url: Uri) -> Result<TcpStream, ConnectError>
+async fn open<C>(connector: C, url: Uri) -> Result<TcpStream, RegistryConnectError>
 where
     C: Service<Uri, Response = TokioIo<TcpStream>>,
     C::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     let opened = connector.oneshot(url).await;
-    opened.map(TokioIo::into_inner).map_err(|error| ConnectError::Tcp(error.into()))
+    opened.map(TokioIo::into_inner).map_err(|error| RegistryConnectError::Tcp(error.into()))
 }
 
 #[cfg(test)]
@@ -249,7 +249,7 @@ mod tests {
         (address, served)
     }
 
-    async fn connect(proxy: &str, settings: RegistrySettings, url: &'static str) -> Result<(), ConnectError> {
+    async fn connect(proxy: &str, settings: RegistrySettings, url: &'static str) -> Result<(), RegistryConnectError> {
         let proxies = Matcher::builder().all(proxy).build();
         let connector = Connector::with_proxies(Arc::new(settings), proxies);
         connector.oneshot(Uri::from_static(url)).await.map(drop)
@@ -270,6 +270,6 @@ mod tests {
     #[tokio::test]
     async fn connection_to_this_machine_does_not_use_the_proxy() {
         let refused = connect("http://192.0.2.1:1", RegistrySettings::default(), "http://localhost:1/").await;
-        assert!(matches!(refused, Err(ConnectError::Tcp(_))), "{refused:?}");
+        assert!(matches!(refused, Err(RegistryConnectError::Tcp(_))), "{refused:?}");
     }
 }

@@ -8,5 +8,5 @@ mod certificates;
 mod connector;
 mod sys;
 
-pub(super) use connector::{ConnectError, Connector};
+pub(super) use connector::{Connector, RegistryConnectError};
 pub use sys::use_builtin_name_lookup;

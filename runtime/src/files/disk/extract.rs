@@ -89,7 +89,7 @@ pub(crate) fn extract(
 
 /// The location of a file: its parent directory and its name.
 #[derive(Clone, Copy)]
-struct Place<'a> {
+struct FileLocation<'a> {
     dir: BorrowedFd<'a>,
     name: &'a [u8],
 }
@@ -121,7 +121,7 @@ impl Extractor<'_> {
         }
         self.enter(parents)?;
         let parent = self.parent.take().expect("the call above has opened the directory");
-        let added = self.put(Place { dir: parent.1.as_fd(), name }, member, content, budget);
+        let added = self.put(FileLocation { dir: parent.1.as_fd(), name }, member, content, budget);
         self.parent = Some(parent);
         added
     }
@@ -129,7 +129,7 @@ impl Extractor<'_> {
     /// Unpacks one member of the archive to `place`. Replaces an existing file.
     fn put(
         &mut self,
-        place: Place<'_>,
+        place: FileLocation<'_>,
         member: TarMember,
         content: impl BufRead,
         budget: &mut Budget<'_>,
@@ -175,7 +175,7 @@ impl Extractor<'_> {
     /// Removes the existing file or directory at `place`. Exception: if both the existing entry and
     /// the new entry are directories, removes nothing and returns true. The caller then merges the
     /// two directories.
-    fn make_room(&self, place: Place<'_>, path: &MemberPath, is_dir: bool) -> Result<bool, FilesError> {
+    fn make_room(&self, place: FileLocation<'_>, path: &MemberPath, is_dir: bool) -> Result<bool, FilesError> {
         let existing = match FoundFile::open(place.dir, place.name) {
             Err(Errno::NOENT) => return Ok(false),
             existing => existing.map_err(|error| file_error(path, error))?,
@@ -201,7 +201,7 @@ impl Extractor<'_> {
 
     fn set_directory_attributes(
         &mut self,
-        place: Place<'_>,
+        place: FileLocation<'_>,
         path: MemberPath,
         attributes: &MemberAttributes,
         budget: &mut Budget<'_>,
@@ -275,7 +275,7 @@ fn make_directories(target: BorrowedFd<'_>, path: &[u8]) -> rustix::io::Result<O
             Err(Errno::NOENT) => {
                 mkdirat(&dir, name, Mode::RWXU)?;
                 let attributes = MemberAttributes { mode: IMPLIED_DIRECTORY_MODE, ..MemberAttributes::default() };
-                finish_file(Place { dir: dir.as_fd(), name }, FileType::Directory, &attributes)?;
+                finish_file(FileLocation { dir: dir.as_fd(), name }, FileType::Directory, &attributes)?;
                 openat(&dir, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?
             }
             opened => opened?,
@@ -285,7 +285,7 @@ fn make_directories(target: BorrowedFd<'_>, path: &[u8]) -> rustix::io::Result<O
 }
 
 fn write_file(
-    place: Place<'_>,
+    place: FileLocation<'_>,
     path: &MemberPath,
     attributes: &MemberAttributes,
     mut content: impl BufRead,
@@ -311,7 +311,7 @@ fn write_file(
 
 /// Sets the attributes of a new file or directory. Does nothing if a program of the container has
 /// already replaced the file with a file of another type.
-fn finish_file(place: Place<'_>, kind: FileType, attributes: &MemberAttributes) -> rustix::io::Result<()> {
+fn finish_file(place: FileLocation<'_>, kind: FileType, attributes: &MemberAttributes) -> rustix::io::Result<()> {
     let file = FoundFile::open(place.dir, place.name)?;
     if file.kind() == kind { file.set_attributes(attributes) } else { Ok(()) }
 }

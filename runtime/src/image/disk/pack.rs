@@ -76,7 +76,7 @@ struct Packer<W: Write> {
 
 /// Key-value pairs for the extended header of an archive member, for example the extended
 /// attributes of a file.
-type Records = Vec<(String, Vec<u8>)>;
+type PaxRecords = Vec<(String, Vec<u8>)>;
 
 impl<W: Write> Packer<W> {
     fn add_children(&mut self, dir: BorrowedFd<'_>, depth: usize) -> Result<(), PackError> {
@@ -117,7 +117,7 @@ impl<W: Write> Packer<W> {
             FileType::RegularFile => self.add_file(dir, name),
             FileType::Symlink => {
                 let target = rustix::fs::readlinkat(dir, name, Vec::new())?;
-                self.append(&mut header(&stat, EntryType::Symlink), Records::new(), target.as_bytes(), io::empty())
+                self.append(&mut header(&stat, EntryType::Symlink), PaxRecords::new(), target.as_bytes(), io::empty())
             }
             FileType::CharacterDevice if stat.st_rdev == 0 => self.add_whiteout(name),
             FileType::CharacterDevice => self.add_node(&stat, EntryType::Char),
@@ -137,7 +137,7 @@ impl<W: Write> Packer<W> {
         self.append(&mut header, records, b"", io::empty())?;
         if is_opaque {
             self.path.extend(b".wh..wh..opq");
-            self.append(&mut whiteout_header(), Records::new(), b"", io::empty())?;
+            self.append(&mut whiteout_header(), PaxRecords::new(), b"", io::empty())?;
         }
         self.path.truncate(length);
         self.add_children(fd.as_fd(), depth + 1)
@@ -149,7 +149,7 @@ impl<W: Write> Packer<W> {
         if stat.st_nlink > 1 {
             let inode = (stat.st_dev, stat.st_ino);
             if let Some(first) = self.links.get(&inode).cloned() {
-                return self.append(&mut header(&stat, EntryType::Link), Records::new(), &first, io::empty());
+                return self.append(&mut header(&stat, EntryType::Link), PaxRecords::new(), &first, io::empty());
             }
             self.links.insert(inode, self.path.clone());
         }
@@ -169,14 +169,14 @@ impl<W: Write> Packer<W> {
         self.path.truncate(self.path.len() - name.len());
         self.path.extend(b".wh.");
         self.path.extend(name);
-        self.append(&mut whiteout_header(), Records::new(), b"", io::empty())
+        self.append(&mut whiteout_header(), PaxRecords::new(), b"", io::empty())
     }
 
     fn add_node(&mut self, stat: &Stat, kind: EntryType) -> Result<(), PackError> {
         let mut header = header(stat, kind);
         header.set_device_major(major(stat.st_rdev))?;
         header.set_device_minor(minor(stat.st_rdev))?;
-        self.append(&mut header, Records::new(), b"", io::empty())
+        self.append(&mut header, PaxRecords::new(), b"", io::empty())
     }
 
     /// Writes an archive member for the current path. If the path or the link target is too long
@@ -184,7 +184,7 @@ impl<W: Write> Packer<W> {
     fn append(
         &mut self,
         header: &mut Header,
-        mut records: Records,
+        mut records: PaxRecords,
         link: &[u8],
         content: impl Read,
     ) -> Result<(), PackError> {
@@ -239,12 +239,12 @@ fn open_regular_file(dir: BorrowedFd<'_>, name: &[u8]) -> Result<Option<OwnedFd>
 
 /// Returns two results: the extended attributes to store in the archive, and whether the file is an
 /// opaque directory. An opaque directory hides the content of the same directory in lower layers.
-fn attributes(fd: BorrowedFd<'_>) -> Result<(Records, bool), PackError> {
+fn attributes(fd: BorrowedFd<'_>) -> Result<(PaxRecords, bool), PackError> {
     let names = match read_growing(|buffer| rustix::fs::flistxattr(fd, buffer)) {
         Err(Errno::OPNOTSUPP) => Vec::new(),
         names => names?,
     };
-    let (mut records, mut is_opaque) = (Records::new(), false);
+    let (mut records, mut is_opaque) = (PaxRecords::new(), false);
     for name in names.split_inclusive(|byte| *byte == 0).filter_map(|name| CStr::from_bytes_with_nul(name).ok()) {
         let bytes = name.to_bytes();
         if REFERENCES.contains(&bytes) {

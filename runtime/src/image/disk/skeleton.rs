@@ -180,7 +180,7 @@ impl RebuiltArchive {
         if skeleton.join("0").symlink_metadata().is_ok() {
             let mut records = RecordReader::open(skeleton)?;
             while let Some(record) = records.next()? {
-                if let Record::Replaced { path, number } = record {
+                if let SkeletonRecord::Replaced { path, number } = record {
                     replaced.entry(path).or_default().push((records.position, number));
                 }
             }
@@ -232,15 +232,15 @@ impl Read for RebuiltArchive {
             }
             match self.records.next()? {
                 None => break,
-                Some(Record::File { path, size }) => self.file = Some(self.open_file(&path)?.take(size)),
-                Some(Record::Bytes | Record::Replaced { .. }) => {}
+                Some(SkeletonRecord::File { path, size }) => self.file = Some(self.open_file(&path)?.take(size)),
+                Some(SkeletonRecord::Bytes | SkeletonRecord::Replaced { .. }) => {}
             }
         }
         Ok(0)
     }
 }
 
-enum Record {
+enum SkeletonRecord {
     /// Bytes of the archive. [`RecordReader::read_bytes`] returns them.
     Bytes,
     File {
@@ -267,7 +267,7 @@ impl RecordReader {
     }
 
     /// Returns the next record. Skips any unread bytes of the previous record.
-    fn next(&mut self) -> io::Result<Option<Record>> {
+    fn next(&mut self) -> io::Result<Option<SkeletonRecord>> {
         io::copy(&mut self.input.by_ref().take(self.bytes_left), &mut io::sink())?;
         self.bytes_left = 0;
         if self.input.fill_buf()?.is_empty() {
@@ -281,13 +281,13 @@ impl RecordReader {
         self.position += 1;
         if kind[0] == kind::BYTES {
             self.bytes_left = length;
-            return Ok(Some(Record::Bytes));
+            return Ok(Some(SkeletonRecord::Bytes));
         }
         let mut path = Vec::new();
         self.input.by_ref().take(length).read_to_end(&mut path)?;
         Ok(Some(match kind[0] {
-            kind::FILE => Record::File { path, size: number },
-            _ => Record::Replaced { path, number },
+            kind::FILE => SkeletonRecord::File { path, size: number },
+            _ => SkeletonRecord::Replaced { path, number },
         }))
     }
 

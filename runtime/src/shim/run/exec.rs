@@ -63,7 +63,7 @@ pub(super) struct ExecRequest {
 pub(super) enum Spawned {
     /// The calling process is the new process.
     Child(Box<ExecChild>),
-    Shim(Exec),
+    Shim(ShimExec),
 }
 
 /// The data that is needed by the new process of an exec program.
@@ -79,7 +79,7 @@ pub(super) struct ExecChild {
 pub(super) struct Execs {
     /// When a program ends, its element becomes `None`, so that the other programs keep their
     /// indexes.
-    all: Vec<Option<Exec>>,
+    all: Vec<Option<ShimExec>>,
     /// Becomes readable when a child process of the shim has ended. The shim must reap every ended
     /// child, because zombie processes would prevent the container from ending.
     ended: SignalFd,
@@ -102,7 +102,7 @@ pub(super) enum ExecEvent {
 }
 
 /// An exec program, from its request until its end.
-pub(super) struct Exec {
+pub(super) struct ShimExec {
     /// Connection to the daemon, which waits for the result of the program.
     connection: Option<OwnedFd>,
     /// Socket on which the helper and the program's process send reports. `None` as soon as the
@@ -168,7 +168,7 @@ impl Execs {
     }
 
     /// Adds a started program. The shim sends the results of the program to `connection`.
-    pub(super) fn add(&mut self, mut exec: Exec, connection: Option<OwnedFd>) {
+    pub(super) fn add(&mut self, mut exec: ShimExec, connection: Option<OwnedFd>) {
         exec.connection = connection;
         match self.all.iter_mut().find(|place| place.is_none()) {
             Some(place) => *place = Some(exec),
@@ -262,13 +262,13 @@ impl Execs {
 
 /// Creates the descriptors of an exec program. Returns the data for the new process and the data
 /// for the shim.
-fn prepare(request: ExecRequest, join_files: Vec<File>, open_files: Rlimit) -> io::Result<(ExecChild, Exec)> {
+fn prepare(request: ExecRequest, join_files: Vec<File>, open_files: Rlimit) -> io::Result<(ExecChild, ShimExec)> {
     let ExecRequest { spec, streams, terminal, descriptors } = request;
     let mut descriptors = descriptors.into_iter();
     let mut next = |is_selected: bool| if is_selected { descriptors.next() } else { None };
     let (stdin, clients) = (next(streams.stdin), [next(streams.stdout), next(streams.stderr)]);
     let (near, far) = status_pair()?;
-    let mut exec = Exec {
+    let mut exec = ShimExec {
         connection: None,
         status: Some(near),
         helper: None,
@@ -294,7 +294,7 @@ fn prepare(request: ExecRequest, join_files: Vec<File>, open_files: Rlimit) -> i
     Ok((child, exec))
 }
 
-impl Exec {
+impl ShimExec {
     fn read_status(&mut self) {
         let Some(status) = &self.status else { return };
         let mut message = [0; DATAGRAM_MAX];

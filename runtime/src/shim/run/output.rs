@@ -48,7 +48,7 @@ pub(super) enum OutputEvent {
 pub(super) struct OutputStream {
     /// The shim's end of the pipe, or the terminal. `None` after the stream has ended.
     source: Option<OwnedFd>,
-    clients: Vec<Client>,
+    clients: Vec<OutputClient>,
     /// The last chunk of output. The chunk is kept until all clients have received it. During this
     /// time, the shim reads no more output, so the program waits for the slowest client.
     pending: Vec<u8>,
@@ -56,7 +56,7 @@ pub(super) struct OutputStream {
 
 /// A client of an output stream.
 #[derive(Debug)]
-struct Client {
+struct OutputClient {
     pipe: OwnedFd,
     /// Number of bytes of the current chunk that the client has received.
     sent: usize,
@@ -78,7 +78,7 @@ impl OutputStream {
         }
         rustix::io::ioctl_fionbio(&pipe, true)?;
         if self.source.is_some() {
-            self.clients.push(Client { pipe, sent: self.pending.len() });
+            self.clients.push(OutputClient { pipe, sent: self.pending.len() });
         }
         Ok(())
     }
@@ -164,7 +164,7 @@ impl OutputStream {
     }
 }
 
-impl Client {
+impl OutputClient {
     /// Writes as many of the remaining bytes as fit into the pipe. Returns `false` if the client
     /// has disconnected.
     fn write(&mut self, chunk: &[u8]) -> bool {

@@ -23,7 +23,7 @@ use crate::exit::Exit;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Created {
+struct CreatedContainer {
     id: String,
     #[serde(default, deserialize_with = "null_as_default")]
     warnings: Vec<String>,
@@ -87,7 +87,7 @@ pub(in crate::cli::container) async fn create(
     }
     let name = flags.name.as_deref().unwrap_or_default();
     let request = || ApiRequest::post("/containers/create", "").with_some("name", name).with_some("platform", platform);
-    let created = client.json::<Created>(request().json(body)).await;
+    let created = client.json::<CreatedContainer>(request().json(body)).await;
     let created = match created {
         Err(error) if flags.image.pull == PullPolicy::Missing && is_missing_image(&error) => {
             if !flags.image.quiet {

@@ -24,7 +24,7 @@ const MAX_STEPS: usize = 5_000_000;
 
 /// How the evaluation continues after a node of the syntax tree.
 #[derive(PartialEq)]
-enum Flow {
+enum EvalFlow {
     Next,
     Break,
     Continue,
@@ -46,21 +46,21 @@ struct Evaluator<'v> {
 }
 
 impl<'v> Evaluator<'v> {
-    fn nodes<'t: 'v>(&mut self, nodes: &'t [TemplateNode], dot: &SharedValue<'v>) -> EvalResult<Flow> {
+    fn nodes<'t: 'v>(&mut self, nodes: &'t [TemplateNode], dot: &SharedValue<'v>) -> EvalResult<EvalFlow> {
         for node in nodes {
             self.step()?;
             let flow = match node {
                 TemplateNode::Text(text) => self.print(text)?,
                 TemplateNode::Action(pipeline) => self.action(pipeline, dot)?,
                 TemplateNode::Branch(branch) => self.branch(branch, dot)?,
-                TemplateNode::Break => Flow::Break,
-                TemplateNode::Continue => Flow::Continue,
+                TemplateNode::Break => EvalFlow::Break,
+                TemplateNode::Continue => EvalFlow::Continue,
             };
-            if flow != Flow::Next {
+            if flow != EvalFlow::Next {
                 return Ok(flow);
             }
         }
-        Ok(Flow::Next)
+        Ok(EvalFlow::Next)
     }
 
     fn step(&mut self) -> EvalResult<()> {
@@ -68,22 +68,22 @@ impl<'v> Evaluator<'v> {
         if self.steps > MAX_STEPS { fault(Span::default(), ValueProblem::TooManySteps(MAX_STEPS)) } else { Ok(()) }
     }
 
-    fn print(&mut self, text: &str) -> EvalResult<Flow> {
+    fn print(&mut self, text: &str) -> EvalResult<EvalFlow> {
         if self.out.len() + text.len() > MAX_OUTPUT {
             return fault(Span::default(), ValueProblem::TooLong(MAX_OUTPUT));
         }
         self.out.push_str(text);
-        Ok(Flow::Next)
+        Ok(EvalFlow::Next)
     }
 
-    fn action<'t: 'v>(&mut self, pipeline: &'t Pipeline, dot: &SharedValue<'v>) -> EvalResult<Flow> {
+    fn action<'t: 'v>(&mut self, pipeline: &'t Pipeline, dot: &SharedValue<'v>) -> EvalResult<EvalFlow> {
         let value = self.pipeline(pipeline, dot)?;
-        if pipeline.variables.is_empty() { self.print(&display(&value)) } else { Ok(Flow::Next) }
+        if pipeline.variables.is_empty() { self.print(&display(&value)) } else { Ok(EvalFlow::Next) }
     }
 
     /// Evaluates `if`, `with` or `range`. Variables that are declared in the block go out of scope
     /// at its end.
-    fn branch<'t: 'v>(&mut self, branch: &'t TemplateBranch, dot: &SharedValue<'v>) -> EvalResult<Flow> {
+    fn branch<'t: 'v>(&mut self, branch: &'t TemplateBranch, dot: &SharedValue<'v>) -> EvalResult<EvalFlow> {
         let known = self.variables.len();
         let value = if branch.kind == BranchKind::Range {
             self.commands(&branch.pipeline, dot)?
@@ -105,7 +105,7 @@ impl<'v> Evaluator<'v> {
         branch: &'t TemplateBranch,
         value: &SharedValue<'v>,
         dot: &SharedValue<'v>,
-    ) -> EvalResult<Flow> {
+    ) -> EvalResult<EvalFlow> {
         let Some(pairs) = elements(value) else {
             let span = branch.pipeline.commands.first().map(command_span).unwrap_or_default();
             return fault(span, ValueProblem::NotIterable(kind(value)));
@@ -119,11 +119,11 @@ impl<'v> Evaluator<'v> {
             self.bind_pair(&branch.pipeline, key, &element);
             let flow = self.nodes(&branch.body, &element)?;
             self.variables.truncate(known);
-            if flow == Flow::Break {
+            if flow == EvalFlow::Break {
                 break;
             }
         }
-        Ok(Flow::Next)
+        Ok(EvalFlow::Next)
     }
 
     /// Sets the loop variables of a `range`. A single variable gets the current element. If there

@@ -33,10 +33,10 @@ const PATHS_MAX: usize = 256;
 /// for some milliseconds, because one lock protects the state. All calls must be made in the same
 /// network namespace.
 #[derive(Clone, Debug)]
-pub struct Mesh(Arc<Shared>);
+pub struct Mesh(Arc<MeshInner>);
 
 #[derive(Debug)]
-struct Shared {
+struct MeshInner {
     state: Mutex<MeshState>,
     has_thread: Mutex<bool>,
 }
@@ -48,7 +48,7 @@ impl Mesh {
     #[must_use]
     pub fn new(network: Arc<Network>, key_file: PathBuf) -> Self {
         let state = Mutex::new(MeshState::new(network, key_file));
-        Self(Arc::new(Shared { state, has_thread: Mutex::new(false) }))
+        Self(Arc::new(MeshInner { state, has_thread: Mutex::new(false) }))
     }
 
     fn change(&self) -> MutexGuard<'_, MeshState> {
@@ -233,7 +233,7 @@ impl Mesh {
     }
 }
 
-fn check_regularly(shared: &Weak<Shared>) {
+fn check_regularly(shared: &Weak<MeshInner>) {
     loop {
         std::thread::sleep(CHECK_INTERVAL);
         let Some(shared) = shared.upgrade() else { return };

@@ -38,7 +38,7 @@ pub(super) struct OverlayState {
 
 /// A local container on at least one overlay.
 #[derive(Debug)]
-pub(super) struct Client {
+pub(super) struct OverlayMember {
     network_ids: BTreeSet<String>,
     table: KernelTable,
     /// The virtual addresses that can have stale flows in this container.
@@ -58,7 +58,7 @@ pub(super) struct PeerRoute<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Overlays {
     pub(super) by_id: BTreeMap<String, OverlayState>,
-    clients: BTreeMap<ContainerId, Client>,
+    clients: BTreeMap<ContainerId, OverlayMember>,
     /// The queue of containers whose stale flows must still be deleted.
     waiting: VecDeque<ContainerId>,
     /// Whether the devices of removed overlays have been deleted from the kernel.
@@ -119,7 +119,7 @@ impl Overlays {
     ) -> io::Result<()> {
         let mut table = self.clients.remove(id).map_or_else(table, |client| Ok(client.table))?;
         table.forget();
-        self.clients.insert(id.clone(), Client { network_ids, table, stale: BTreeSet::new() });
+        self.clients.insert(id.clone(), OverlayMember { network_ids, table, stale: BTreeSet::new() });
         Ok(())
     }
 
@@ -127,7 +127,7 @@ impl Overlays {
         self.clients.contains_key(id)
     }
 
-    pub(super) fn detach(&mut self, id: &ContainerId) -> Option<Client> {
+    pub(super) fn detach(&mut self, id: &ContainerId) -> Option<OverlayMember> {
         self.clients.remove(id)
     }
 
@@ -224,7 +224,7 @@ impl Overlays {
         let start = Instant::now();
         while start.elapsed() < FLOWS_TIME_MAX {
             let Some(id) = self.waiting.pop_front() else { return };
-            let Some(Client { network_ids, table, stale }) = self.clients.get_mut(&id) else { continue };
+            let Some(OverlayMember { network_ids, table, stale }) = self.clients.get_mut(&id) else { continue };
             let stale = std::mem::take(stale);
             let backends = |address| {
                 network_ids.iter().find_map(|id| self.by_id.get(id)?.balancers.get(&address)).map(Vec::as_slice)

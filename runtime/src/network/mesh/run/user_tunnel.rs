@@ -46,11 +46,11 @@ const SOCKET_BYTES: usize = 4 << 20;
 
 /// A running tunnel. The tunnel stops when this value is dropped.
 pub(super) struct UserTunnel {
-    shared: Arc<Shared>,
+    shared: Arc<TunnelInner>,
     thread: Option<JoinHandle<()>>,
 }
 
-struct Shared {
+struct TunnelInner {
     tun: OwnedFd,
     udp: UdpSocket,
     peers: Mutex<PeerTable>,
@@ -88,7 +88,8 @@ impl UserTunnel {
         set_socket_send_buffer_size_force(&udp, SOCKET_BYTES)?;
         let (by_number, by_address, sessions) = Default::default();
         let peers = Mutex::new(PeerTable { key: key.clone(), by_number, by_address, sessions });
-        let shared = Arc::new(Shared { tun: sys::open_tun(name)?, udp, peers, is_stopped: AtomicBool::new(false) });
+        let shared =
+            Arc::new(TunnelInner { tun: sys::open_tun(name)?, udp, peers, is_stopped: AtomicBool::new(false) });
         let own = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("skep:tunnel".into()).spawn(move || own.run())?;
         Ok(Self { shared, thread: Some(thread) })
@@ -135,7 +136,7 @@ impl PeerTable {
     }
 }
 
-impl Shared {
+impl TunnelInner {
     /// Moves packets until the tunnel is dropped or its device is deleted.
     fn run(&self) {
         let (mut input, mut output) = (vec![0; PACKET_MAX], vec![0; PACKET_MAX + OVERHEAD_MAX]);

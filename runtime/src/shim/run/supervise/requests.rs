@@ -23,10 +23,10 @@ pub(super) struct ShimConnections {
     listener: OwnedFd,
     /// The first element is the connection to the daemon that started this shim. When a connection
     /// is closed, its element becomes `None`, so that the other connections keep their indexes.
-    all: Vec<Option<Connection>>,
+    all: Vec<Option<ControlConnection>>,
 }
 
-struct Connection {
+struct ControlConnection {
     socket: OwnedFd,
     /// The part of an exec program's spec that the shim has received so far.
     spec: Vec<u8>,
@@ -34,7 +34,7 @@ struct Connection {
 
 impl ShimConnections {
     pub(super) fn new(creator: OwnedFd, listener: OwnedFd) -> Self {
-        Self { listener, all: vec![Some(Connection { socket: creator, spec: Vec::new() })] }
+        Self { listener, all: vec![Some(ControlConnection { socket: creator, spec: Vec::new() })] }
     }
 
     /// Returns whether the daemon that started this shim has disconnected.
@@ -58,7 +58,7 @@ impl ShimConnections {
 
     pub(super) fn accept(&mut self) {
         let Ok(socket) = rustix::net::accept_with(&self.listener, SocketFlags::CLOEXEC) else { return };
-        let connection = Some(Connection { socket, spec: Vec::new() });
+        let connection = Some(ControlConnection { socket, spec: Vec::new() });
         match self.all.iter_mut().skip(1).find(|place| place.is_none()) {
             Some(place) => *place = connection,
             None => self.all.push(connection),
