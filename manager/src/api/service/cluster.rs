@@ -7,12 +7,12 @@ use skep_proto::model::{Autolock, Cluster, ClusterSpec, Moment, Node, NodeState,
 use skep_proto::pb;
 use skep_proto::pb::backup_part::Part;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::control::{ControlService, ReplyStream};
+use super::control::{ReplyStream, propose, propose_newest};
 use crate::api::ApiError;
 use crate::api::tokens::{self, TokenOptions};
 use crate::limits::BACKUP_TIME_MAX;
@@ -25,111 +25,109 @@ const BACKUP_PARTS_MAX: usize = 4;
 
 type BackupSender = mpsc::Sender<Result<pb::BackupPart, Status>>;
 
-impl ControlService {
-    pub(super) fn cluster(&self) -> Result<pb::ClusterReply, ApiError> {
-        let state = self.store.read();
-        let cluster = state.cluster().ok_or(ApiError::NoCluster)?;
-        let addresses = state.nodes().filter_map(|node| node.manager.as_ref()).map(|manager| manager.address.clone());
-        let manager_addresses: Vec<String> = addresses.collect();
-        // Never send the private key of the root certificate. Send the unlock key only in the reply
-        // to `get_unlock_key`.
-        let mut cluster = pb::Cluster { root_key: String::new(), lock: None, ..cluster.as_ref().into() };
-        if let Some(rotation) = &mut cluster.rotation {
-            rotation.key.clear();
-        }
-        Ok(pb::ClusterReply {
-            cluster: Some(cluster),
-            manager_addresses,
-            pending_locks: pending_locks(&state, &self.store.leader_state()),
-        })
+pub(super) fn get(store: &Store) -> Result<pb::ClusterReply, ApiError> {
+    let state = store.read();
+    let cluster = state.cluster().ok_or(ApiError::NoCluster)?;
+    let addresses = state.nodes().filter_map(|node| node.manager.as_ref()).map(|manager| manager.address.clone());
+    let manager_addresses: Vec<String> = addresses.collect();
+    // Never send the private key of the root certificate. Send the unlock key only in the reply
+    // to `get_unlock_key`.
+    let mut cluster = pb::Cluster { root_key: String::new(), lock: None, ..cluster.as_ref().into() };
+    if let Some(rotation) = &mut cluster.rotation {
+        rotation.key.clear();
     }
+    Ok(pb::ClusterReply {
+        cluster: Some(cluster),
+        manager_addresses,
+        pending_locks: pending_locks(&state, &store.leader_state()),
+    })
+}
 
-    /// Changes the settings of the cluster.
-    pub(super) async fn change_cluster(&self, request: pb::UpdateClusterRequest) -> Result<pb::ClusterReply, ApiError> {
-        let spec = ClusterSpec::try_from(required(request.spec, "update cluster request", "spec")?)?;
-        if request.version == 0 {
-            return Err(ApiError::NoVersion { what: "the swarm".to_owned() });
-        }
-        let mut cluster = Cluster::clone(self.store.read().cluster().ok_or(ApiError::NoCluster)?);
-        if spec.raft != cluster.spec.raft {
-            return Err(ApiError::RaftTiming);
-        }
-        if spec.overlay != cluster.spec.overlay {
-            return Err(ApiError::OverlaySettings);
-        }
-        (cluster.meta.version, cluster.spec) = (request.version, spec);
-        cluster.lock = cluster.lock.with_enabled(spec.autolock, new_unlock_key());
-        self.propose(Change::PutCluster(Box::new(cluster))).await?;
-        self.cluster()
+/// Changes the settings of the cluster.
+pub(super) async fn update(store: &Store, request: pb::UpdateClusterRequest) -> Result<pb::ClusterReply, ApiError> {
+    let spec = ClusterSpec::try_from(required(request.spec, "update cluster request", "spec")?)?;
+    if request.version == 0 {
+        return Err(ApiError::NoVersion { what: "the swarm".to_owned() });
     }
+    let mut cluster = Cluster::clone(store.read().cluster().ok_or(ApiError::NoCluster)?);
+    if spec.raft != cluster.spec.raft {
+        return Err(ApiError::RaftTiming);
+    }
+    if spec.overlay != cluster.spec.overlay {
+        return Err(ApiError::OverlaySettings);
+    }
+    (cluster.meta.version, cluster.spec) = (request.version, spec);
+    cluster.lock = cluster.lock.with_enabled(spec.autolock, new_unlock_key());
+    propose(store, Change::PutCluster(Box::new(cluster))).await?;
+    get(store)
+}
 
-    /// Replaces the join token of a role. Nodes can no longer join with the old token. Nodes that
-    /// have already joined stay in the cluster.
-    pub(super) async fn rotate(&self, request: &pb::TokenRequest) -> Result<pb::TokenReply, ApiError> {
-        self.write_tokens(request, TokenOptions::rotate).await
-    }
+/// Replaces the join token of a role. Nodes can no longer join with the old token. Nodes that
+/// have already joined stay in the cluster.
+pub(super) async fn rotate_token(store: &Store, request: &pb::TokenRequest) -> Result<pb::TokenReply, ApiError> {
+    write_tokens(store, request, TokenOptions::rotate).await
+}
 
-    /// Creates an additional join token that has limits.
-    pub(super) async fn create_token(&self, request: &pb::TokenRequest) -> Result<pb::TokenReply, ApiError> {
-        self.write_tokens(request, TokenOptions::create).await
-    }
+/// Creates an additional join token that has limits.
+pub(super) async fn create_token(store: &Store, request: &pb::TokenRequest) -> Result<pb::TokenReply, ApiError> {
+    write_tokens(store, request, TokenOptions::create).await
+}
 
-    async fn write_tokens(
-        &self,
-        request: &pb::TokenRequest,
-        write: fn(TokenOptions, &mut Cluster, TokenSecret, Moment) -> Result<(), ApiError>,
-    ) -> Result<pb::TokenReply, ApiError> {
-        let options = TokenOptions::new(request)?;
-        let (secret, now) = (TokenSecret::new(sys::random_bits()), sys::now());
-        let change = |state: &State| {
-            let mut cluster = Cluster::clone(state.cluster().ok_or(ApiError::NoCluster)?);
-            write(options, &mut cluster, secret, now)?;
-            Ok(Change::PutCluster(Box::new(cluster)))
-        };
-        self.propose_newest(change).await?;
-        let token = self.store.read().cluster().and_then(|cluster| tokens::with_secret(cluster, secret));
-        // If the token is missing, another request has already replaced it.
-        let token = token.ok_or(ApiError::TokenGone)?;
-        Ok(pb::TokenReply { token, manager_addresses: self.cluster()?.manager_addresses })
-    }
+async fn write_tokens(
+    store: &Store,
+    request: &pb::TokenRequest,
+    write: fn(TokenOptions, &mut Cluster, TokenSecret, Moment) -> Result<(), ApiError>,
+) -> Result<pb::TokenReply, ApiError> {
+    let options = TokenOptions::new(request)?;
+    let (secret, now) = (TokenSecret::new(sys::random_bits()), sys::now());
+    let change = |state: &State| {
+        let mut cluster = Cluster::clone(state.cluster().ok_or(ApiError::NoCluster)?);
+        write(options, &mut cluster, secret, now)?;
+        Ok(Change::PutCluster(Box::new(cluster)))
+    };
+    propose_newest(store, change).await?;
+    let token = store.read().cluster().and_then(|cluster| tokens::with_secret(cluster, secret));
+    // If the token is missing, another request has already replaced it.
+    let token = token.ok_or(ApiError::TokenGone)?;
+    Ok(pb::TokenReply { token, manager_addresses: get(store)?.manager_addresses })
+}
 
-    /// Returns the unlock key with the requested id, or the current key if the request contains no
-    /// id.
-    pub(super) fn unlock_key(&self, request: &pb::UnlockKeyRequest) -> Result<pb::UnlockKeyReply, ApiError> {
-        let state = self.store.read();
-        let lock = &state.cluster().ok_or(ApiError::NoCluster)?.lock;
-        if request.id.is_empty() {
-            return lock.key.as_ref().map(unlock_key_reply).ok_or(ApiError::AutolockOff { what: "show" });
-        }
-        let id = request.id.parse()?;
-        lock.find(id).map(unlock_key_reply).ok_or(ApiError::NoUnlockKey { id })
+/// Returns the unlock key with the requested id, or the current key if the request contains no
+/// id.
+pub(super) fn unlock_key(store: &Store, request: &pb::UnlockKeyRequest) -> Result<pb::UnlockKeyReply, ApiError> {
+    let state = store.read();
+    let lock = &state.cluster().ok_or(ApiError::NoCluster)?.lock;
+    if request.id.is_empty() {
+        return lock.key.as_ref().map(unlock_key_reply).ok_or(ApiError::AutolockOff { what: "show" });
     }
+    let id = request.id.parse()?;
+    lock.find(id).map(unlock_key_reply).ok_or(ApiError::NoUnlockKey { id })
+}
 
-    /// Replaces the current unlock key.
-    pub(super) async fn replace_unlock_key(&self) -> Result<pb::UnlockKeyReply, ApiError> {
-        let new_key = new_unlock_key();
-        let key = new_key.clone();
-        let change = move |state: &State| {
-            let mut cluster = Cluster::clone(state.cluster().ok_or(ApiError::NoCluster)?);
-            cluster.lock = rotated(&cluster.lock, key.clone())?;
-            Ok(Change::PutCluster(Box::new(cluster)))
-        };
-        self.propose_newest(change).await?;
-        Ok(unlock_key_reply(&new_key))
-    }
+/// Replaces the current unlock key.
+pub(super) async fn rotate_unlock_key(store: &Store) -> Result<pb::UnlockKeyReply, ApiError> {
+    let new_key = new_unlock_key();
+    let key = new_key.clone();
+    let change = move |state: &State| {
+        let mut cluster = Cluster::clone(state.cluster().ok_or(ApiError::NoCluster)?);
+        cluster.lock = rotated(&cluster.lock, key.clone())?;
+        Ok(Change::PutCluster(Box::new(cluster)))
+    };
+    propose_newest(store, change).await?;
+    Ok(unlock_key_reply(&new_key))
+}
 
-    pub(super) fn back_up(&self) -> Result<ReplyStream<pb::BackupPart>, ApiError> {
-        let place = Arc::clone(&self.backups).try_acquire_owned().map_err(|_| ApiError::Backups)?;
-        let (out, parts) = mpsc::channel(BACKUP_PARTS_MAX);
-        let (store, deadline) = (self.store.clone(), Instant::now() + BACKUP_TIME_MAX);
-        tokio::task::spawn_blocking(move || {
-            // Ignore the result. A backup fails if the client has disconnected or is too slow, and
-            // such a client would not receive an error.
-            let _ = write_backup(&store, &out, deadline);
-            drop(place);
-        });
-        Ok(Box::pin(ReceiverStream::new(parts)))
-    }
+pub(super) fn back_up(store: &Store, backups: &Arc<Semaphore>) -> Result<ReplyStream<pb::BackupPart>, ApiError> {
+    let place = Arc::clone(backups).try_acquire_owned().map_err(|_| ApiError::Backups)?;
+    let (out, parts) = mpsc::channel(BACKUP_PARTS_MAX);
+    let (store, deadline) = (store.clone(), Instant::now() + BACKUP_TIME_MAX);
+    tokio::task::spawn_blocking(move || {
+        // Ignore the result. A backup fails if the client has disconnected or is too slow, and
+        // such a client would not receive an error.
+        let _ = write_backup(&store, &out, deadline);
+        drop(place);
+    });
+    Ok(Box::pin(ReceiverStream::new(parts)))
 }
 
 /// Returns a new random unlock key.

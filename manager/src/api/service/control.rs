@@ -10,6 +10,7 @@ use skep_proto::pb::control_server::Control;
 use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
 
+use super::{cluster, node, object, service, stack, task};
 use crate::api::ApiError;
 use crate::caller::{Caller, ForwardedBy};
 use crate::group::{Group, Reachability};
@@ -44,12 +45,12 @@ pub type ReadLogs = Arc<dyn Fn(LogSelection) -> Result<ReplyStream<pb::ServiceLo
 /// The Control service.
 #[derive(Clone)]
 pub struct ControlService {
-    pub(super) store: Store,
-    pub(super) logs: ReadLogs,
+    store: Store,
+    logs: ReadLogs,
     /// The node id of this manager.
-    pub(super) own: NodeId,
-    pub(super) peers: PeerStatus,
-    pub(super) backups: Arc<Semaphore>,
+    own: NodeId,
+    peers: PeerStatus,
+    backups: Arc<Semaphore>,
 }
 
 /// The state of the Raft group, as this manager knows it.
@@ -99,28 +100,27 @@ impl ControlService {
     fn connected_manager<T>(&self, request: &Request<T>) -> NodeId {
         ForwardedBy::of(request.extensions()).map_or(self.own, |via| via.0)
     }
-
-    pub(super) async fn propose(&self, change: Change) -> Result<u64, ApiError> {
-        Ok(self.store.propose(Transaction { changes: vec![change], at: sys::now() }).await?)
-    }
 }
 
-impl ControlService {
-    /// Computes a change from the newest state and proposes it. Repeats both steps if another
-    /// client changed the object in the meantime. Use this function if the request does not contain
-    /// the version of the object.
-    pub(super) async fn propose_newest(
-        &self,
-        change: impl Fn(&State) -> Result<Change, ApiError>,
-    ) -> Result<u64, ApiError> {
-        let mut tries = 0;
-        loop {
-            tries += 1;
-            let change = change(&self.store.read())?;
-            match self.propose(change).await {
-                Err(ApiError::Write(ProposeError::Refused(Refusal::Stale { .. }))) if tries < TRIES_MAX => {}
-                done => return done,
-            }
+/// Proposes a transaction with one change. Returns the new version of the object.
+pub(super) async fn propose(store: &Store, change: Change) -> Result<u64, ApiError> {
+    Ok(store.propose(Transaction { changes: vec![change], at: sys::now() }).await?)
+}
+
+/// Computes a change from the newest state and proposes it. Repeats both steps if another
+/// client changed the object in the meantime. Use this function if the request does not contain
+/// the version of the object.
+pub(super) async fn propose_newest(
+    store: &Store,
+    change: impl Fn(&State) -> Result<Change, ApiError>,
+) -> Result<u64, ApiError> {
+    let mut tries = 0;
+    loop {
+        tries += 1;
+        let change = change(&store.read())?;
+        match propose(store, change).await {
+            Err(ApiError::Write(ProposeError::Refused(Refusal::Stale { .. }))) if tries < TRIES_MAX => {}
+            done => return done,
         }
     }
 }
@@ -160,167 +160,167 @@ impl Control for ControlService {
     type GetBackupStream = ReplyStream<pb::BackupPart>;
 
     async fn create_service(&self, request: Request<pb::CreateServiceRequest>) -> RpcResult<pb::CreateServiceReply> {
-        Ok(Response::new(self.create(self.authorize(request)?).await?))
+        Ok(Response::new(service::create(&self.store, self.authorize(request)?).await?))
     }
 
     async fn update_service(&self, request: Request<pb::UpdateServiceRequest>) -> RpcResult<pb::ServiceReply> {
-        Ok(Response::new(self.update(self.authorize(request)?).await?))
+        Ok(Response::new(service::update(&self.store, self.authorize(request)?).await?))
     }
 
     async fn rollback_service(&self, request: Request<pb::RollbackServiceRequest>) -> RpcResult<pb::ServiceReply> {
-        Ok(Response::new(self.rollback(self.authorize(request)?).await?))
+        Ok(Response::new(service::rollback(&self.store, self.authorize(request)?).await?))
     }
 
     async fn control_update(&self, request: Request<pb::ControlUpdateRequest>) -> RpcResult<pb::ServiceReply> {
-        Ok(Response::new(self.steer_update(self.authorize(request)?).await?))
+        Ok(Response::new(service::steer_update(&self.store, self.authorize(request)?).await?))
     }
 
     async fn get_service_history(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::ServiceHistoryReply> {
-        Ok(Response::new(self.history(&self.authorize(request)?.r#ref)?))
+        Ok(Response::new(service::history(&self.store, &self.authorize(request)?.r#ref)?))
     }
 
     async fn remove_service(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::Empty> {
-        self.remove(&self.authorize(request)?.r#ref).await?;
+        service::remove(&self.store, &self.authorize(request)?.r#ref).await?;
         Ok(Response::new(pb::Empty {}))
     }
 
     async fn get_service(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::ServiceReply> {
-        Ok(Response::new(self.get(&self.authorize(request)?.r#ref)?))
+        Ok(Response::new(service::get(&self.store, &self.authorize(request)?.r#ref)?))
     }
 
     async fn list_services(&self, request: Request<pb::ListServicesRequest>) -> RpcResult<Self::ListServicesStream> {
-        Ok(Response::new(self.list(&self.authorize(request)?.refs)?))
+        Ok(Response::new(service::list(&self.store, &self.authorize(request)?.refs)?))
     }
 
     async fn watch_service(&self, request: Request<pb::WatchServiceRequest>) -> RpcResult<Self::WatchServiceStream> {
-        Ok(Response::new(self.watch(&self.authorize(request)?)?))
+        Ok(Response::new(service::watch(&self.store, &self.authorize(request)?)?))
     }
 
     async fn service_logs(&self, request: Request<pb::ServiceLogsRequest>) -> RpcResult<Self::ServiceLogsStream> {
-        Ok(Response::new(self.read_logs(self.authorize(request)?)?))
+        Ok(Response::new((self.logs)(task::select_logs(&self.store, self.authorize(request)?)?)?))
     }
 
     async fn run_job(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::RunJobReply> {
-        Ok(Response::new(self.begin_run(&self.authorize(request)?.r#ref).await?))
+        Ok(Response::new(service::begin_run(&self.store, &self.authorize(request)?.r#ref).await?))
     }
 
     async fn rebalance_service(&self, request: Request<pb::RebalanceRequest>) -> RpcResult<pb::RebalanceReply> {
-        Ok(Response::new(self.rebalance(&self.authorize(request)?).await?))
+        Ok(Response::new(service::rebalance(&self.store, &self.authorize(request)?).await?))
     }
 
     async fn list_tasks(&self, request: Request<pb::ListTasksRequest>) -> RpcResult<Self::ListTasksStream> {
-        Ok(Response::new(self.tasks(&self.authorize(request)?)?))
+        Ok(Response::new(task::list(&self.store, &self.authorize(request)?)?))
     }
 
     async fn get_task(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::TaskEntry> {
-        Ok(Response::new(self.task(&self.authorize(request)?.r#ref)?))
+        Ok(Response::new(task::get(&self.store, &self.authorize(request)?.r#ref)?))
     }
 
     async fn list_nodes(&self, request: Request<pb::ListNodesRequest>) -> RpcResult<Self::ListNodesStream> {
         let connected = self.connected_manager(&request);
-        Ok(Response::new(self.nodes(&self.authorize(request)?.refs, connected)?))
+        Ok(Response::new(node::list(&self.store, &self.peers, &self.authorize(request)?.refs, connected)?))
     }
 
     async fn get_node(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::NodeEntry> {
         let connected = self.connected_manager(&request);
-        Ok(Response::new(self.node(&self.authorize(request)?.r#ref, connected)?))
+        Ok(Response::new(node::get(&self.store, &self.peers, &self.authorize(request)?.r#ref, connected)?))
     }
 
     async fn watch_node(&self, request: Request<pb::RefRequest>) -> RpcResult<Self::WatchNodeStream> {
-        Ok(Response::new(self.watch_node_progress(&self.authorize(request)?.r#ref)?))
+        Ok(Response::new(node::watch(&self.store, &self.authorize(request)?.r#ref)?))
     }
 
     async fn update_node(&self, request: Request<pb::UpdateNodeRequest>) -> RpcResult<pb::NodeEntry> {
         let connected = self.connected_manager(&request);
-        Ok(Response::new(self.change_node(self.authorize(request)?, connected).await?))
+        Ok(Response::new(node::update(&self.store, &self.peers, self.authorize(request)?, connected).await?))
     }
 
     async fn remove_node(&self, request: Request<pb::RemoveNodeRequest>) -> RpcResult<pb::Empty> {
-        self.delete_node(self.authorize(request)?).await?;
+        node::remove(&self.store, &self.peers, self.authorize(request)?).await?;
         Ok(Response::new(pb::Empty {}))
     }
 
     async fn get_cluster(&self, request: Request<pb::Empty>) -> RpcResult<pb::ClusterReply> {
         self.authorize(request)?;
-        Ok(Response::new(self.cluster()?))
+        Ok(Response::new(cluster::get(&self.store)?))
     }
 
     async fn update_cluster(&self, request: Request<pb::UpdateClusterRequest>) -> RpcResult<pb::ClusterReply> {
-        Ok(Response::new(self.change_cluster(self.authorize(request)?).await?))
+        Ok(Response::new(cluster::update(&self.store, self.authorize(request)?).await?))
     }
 
     async fn rotate_token(&self, request: Request<pb::TokenRequest>) -> RpcResult<pb::TokenReply> {
-        Ok(Response::new(self.rotate(&self.authorize(request)?).await?))
+        Ok(Response::new(cluster::rotate_token(&self.store, &self.authorize(request)?).await?))
     }
 
     async fn create_token(&self, request: Request<pb::TokenRequest>) -> RpcResult<pb::TokenReply> {
-        Ok(Response::new(self.create_token(&self.authorize(request)?).await?))
+        Ok(Response::new(cluster::create_token(&self.store, &self.authorize(request)?).await?))
     }
 
     async fn get_unlock_key(&self, request: Request<pb::UnlockKeyRequest>) -> RpcResult<pb::UnlockKeyReply> {
-        Ok(Response::new(self.unlock_key(&self.authorize(request)?)?))
+        Ok(Response::new(cluster::unlock_key(&self.store, &self.authorize(request)?)?))
     }
 
     async fn rotate_unlock_key(&self, request: Request<pb::Empty>) -> RpcResult<pb::UnlockKeyReply> {
         self.authorize(request)?;
-        Ok(Response::new(self.replace_unlock_key().await?))
+        Ok(Response::new(cluster::rotate_unlock_key(&self.store).await?))
     }
 
     async fn create_object(&self, request: Request<pb::CreateObjectRequest>) -> RpcResult<pb::ObjectReply> {
-        Ok(Response::new(self.new_object(self.authorize(request)?).await?))
+        Ok(Response::new(object::create(&self.store, self.authorize(request)?).await?))
     }
 
     async fn get_object(&self, request: Request<pb::ObjectRequest>) -> RpcResult<pb::ObjectReply> {
-        Ok(Response::new(self.object(&self.authorize(request)?)?))
+        Ok(Response::new(object::get(&self.store, &self.authorize(request)?)?))
     }
 
     async fn list_objects(&self, request: Request<pb::ListObjectsRequest>) -> RpcResult<Self::ListObjectsStream> {
-        Ok(Response::new(self.objects(&self.authorize(request)?)?))
+        Ok(Response::new(object::list(&self.store, &self.authorize(request)?)?))
     }
 
     async fn watch_objects(&self, request: Request<pb::ListObjectsRequest>) -> RpcResult<Self::WatchObjectsStream> {
-        Ok(Response::new(self.watch_object_changes(&self.authorize(request)?)?))
+        Ok(Response::new(object::watch(&self.store, &self.authorize(request)?)?))
     }
 
     async fn update_object(&self, request: Request<pb::UpdateObjectRequest>) -> RpcResult<pb::ObjectReply> {
-        Ok(Response::new(self.change_object_labels(self.authorize(request)?).await?))
+        Ok(Response::new(object::update(&self.store, self.authorize(request)?).await?))
     }
 
     async fn add_object_version(
         &self,
         request: Request<pb::AddObjectVersionRequest>,
     ) -> RpcResult<pb::AddObjectVersionReply> {
-        Ok(Response::new(self.add_version(self.authorize(request)?).await?))
+        Ok(Response::new(object::add_version(&self.store, self.authorize(request)?).await?))
     }
 
     async fn remove_object(&self, request: Request<pb::ObjectRequest>) -> RpcResult<pb::Empty> {
-        self.delete_object(&self.authorize(request)?).await?;
+        object::remove(&self.store, &self.authorize(request)?).await?;
         Ok(Response::new(pb::Empty {}))
     }
 
     async fn get_stack_plan(&self, request: Request<pb::DeployStackRequest>) -> RpcResult<pb::StackPlan> {
-        Ok(Response::new(self.stack_plan(&self.authorize(request)?)?))
+        Ok(Response::new(stack::plan(&self.store, &self.authorize(request)?)?))
     }
 
     async fn deploy_stack(&self, request: Request<pb::DeployStackRequest>) -> RpcResult<pb::StackPlan> {
-        Ok(Response::new(self.apply_stack(&self.authorize(request)?).await?))
+        Ok(Response::new(stack::apply(&self.store, &self.authorize(request)?).await?))
     }
 
     async fn rollback_stack(&self, request: Request<pb::RollbackStackRequest>) -> RpcResult<pb::StackPlan> {
-        Ok(Response::new(self.restore_stack(&self.authorize(request)?).await?))
+        Ok(Response::new(stack::restore(&self.store, &self.authorize(request)?).await?))
     }
 
     async fn remove_stack(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::Empty> {
-        self.delete_stack(&self.authorize(request)?.r#ref).await?;
+        stack::remove(&self.store, &self.authorize(request)?.r#ref).await?;
         Ok(Response::new(pb::Empty {}))
     }
 
     async fn watch_stack(&self, request: Request<pb::RefRequest>) -> RpcResult<Self::WatchStackStream> {
-        Ok(Response::new(self.watch_stack_progress(self.authorize(request)?.r#ref)))
+        Ok(Response::new(stack::watch(&self.store, self.authorize(request)?.r#ref)))
     }
 
     async fn get_backup(&self, request: Request<pb::Empty>) -> RpcResult<Self::GetBackupStream> {
         self.authorize(request)?;
-        Ok(Response::new(self.back_up()?))
+        Ok(Response::new(cluster::back_up(&self.store, &self.backups)?))
     }
 }

@@ -2,8 +2,8 @@
 //! one transaction, and answers from the state. The files in the parent folder contain the
 //! decisions and do no I/O.
 //!
-//! [`control`] has the list of RPCs. The other files implement them, with one file for each kind of
-//! object.
+//! [`control`] has the service and the list of its RPCs. Each RPC calls a plain function in the
+//! file for its kind of object.
 
 mod cluster;
 pub mod control;

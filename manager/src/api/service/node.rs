@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::control::{ControlService, PAGE_MAX, ReplyStream, stream_entries};
+use super::control::{PAGE_MAX, PeerStatus, ReplyStream, propose, propose_newest, stream_entries};
 use super::service::{PROGRESS_MAX, pause_after, with_producer};
 use crate::api::node_progress::node_progress;
 use crate::api::single_writer::check_removal;
@@ -19,102 +19,106 @@ use crate::store::{Change, LeaderState, State, Store};
 /// Maximum time between two checks of a node while a client is watching the node's progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-impl ControlService {
-    pub(super) fn nodes(&self, words: &[String], connected: NodeId) -> Result<ReplyStream<pb::NodeEntry>, ApiError> {
-        let ids: Vec<NodeId> = {
-            let state = self.store.read();
-            let named: Result<Vec<_>, _> = words.iter().map(|w| lookup::node(&state, w).map(|n| n.id)).collect();
-            let all = state.nodes().filter(|_| words.is_empty()).map(|node| node.id);
-            named?.into_iter().chain(all).collect()
-        };
-        let control = self.clone();
-        Ok(stream_entries(self.store.clone(), &ids, PAGE_MAX, move |state, leader_state, id| {
-            state.node(id).map(|node| control.node_entry(node, leader_state, connected))
-        }))
-    }
+pub(super) fn list(
+    store: &Store,
+    peers: &PeerStatus,
+    words: &[String],
+    connected: NodeId,
+) -> Result<ReplyStream<pb::NodeEntry>, ApiError> {
+    let ids: Vec<NodeId> = {
+        let state = store.read();
+        let named: Result<Vec<_>, _> = words.iter().map(|w| lookup::node(&state, w).map(|n| n.id)).collect();
+        let all = state.nodes().filter(|_| words.is_empty()).map(|node| node.id);
+        named?.into_iter().chain(all).collect()
+    };
+    let peers = peers.clone();
+    Ok(stream_entries(store.clone(), &ids, PAGE_MAX, move |state, leader_state, id| {
+        state.node(id).map(|node| node_entry(&peers, node, leader_state, connected))
+    }))
+}
 
-    pub(super) fn node(&self, word: &str, connected: NodeId) -> Result<pb::NodeEntry, ApiError> {
-        let (state, leader_state) = (self.store.read(), self.store.leader_state());
-        Ok(self.node_entry(lookup::node(&state, word)?, &leader_state, connected))
-    }
+pub(super) fn get(store: &Store, peers: &PeerStatus, word: &str, connected: NodeId) -> Result<pb::NodeEntry, ApiError> {
+    let (state, leader_state) = (store.read(), store.leader_state());
+    Ok(node_entry(peers, lookup::node(&state, word)?, &leader_state, connected))
+}
 
-    pub(super) fn watch_node_progress(&self, word: &str) -> Result<ReplyStream<pb::NodeProgress>, ApiError> {
-        let id = lookup::node(&self.store.read(), word)?.id;
-        let (sender, receiver) = mpsc::channel(PROGRESS_MAX);
-        Ok(Box::pin(with_producer(receiver, watch(self.store.clone(), id, sender))))
-    }
+pub(super) fn watch(store: &Store, word: &str) -> Result<ReplyStream<pb::NodeProgress>, ApiError> {
+    let id = lookup::node(&store.read(), word)?.id;
+    let (sender, receiver) = mpsc::channel(PROGRESS_MAX);
+    Ok(Box::pin(with_producer(receiver, send_progress(store.clone(), id, sender))))
+}
 
-    pub(super) async fn change_node(
-        &self,
-        request: pb::UpdateNodeRequest,
-        connected: NodeId,
-    ) -> Result<pb::NodeEntry, ApiError> {
-        let spec = NodeSpec::try_from(required(request.spec, "update node request", "spec")?)?;
-        validate::node(&spec)?;
-        let (node, role) = {
-            let state = self.store.read();
-            let node = lookup::node(&state, &request.r#ref)?;
-            (node.id, node.spec.role)
-        };
-        if request.version == 0 {
-            return Err(ApiError::NoVersion { what: format!("node {node}") });
-        }
-        if (role, spec.role) == (NodeRole::Manager, NodeRole::Worker) {
-            self.check_demotion(node)?;
-        }
-        self.propose(Change::SetNodeSpec { node, if_version: request.version, spec }).await?;
-        self.node(&node.to_string(), connected)
+pub(super) async fn update(
+    store: &Store,
+    peers: &PeerStatus,
+    request: pb::UpdateNodeRequest,
+    connected: NodeId,
+) -> Result<pb::NodeEntry, ApiError> {
+    let spec = NodeSpec::try_from(required(request.spec, "update node request", "spec")?)?;
+    validate::node(&spec)?;
+    let (node, role) = {
+        let state = store.read();
+        let node = lookup::node(&state, &request.r#ref)?;
+        (node.id, node.spec.role)
+    };
+    if request.version == 0 {
+        return Err(ApiError::NoVersion { what: format!("node {node}") });
     }
-
-    /// Checks that the remaining managers keep a majority if this node is demoted. The node stops
-    /// being a voter only later, and the majority is then checked again.
-    fn check_demotion(&self, node: NodeId) -> Result<(), ApiError> {
-        let state = self.store.read();
-        let Some(manager) = state.node(node).and_then(|node| node.manager.as_ref()) else { return Ok(()) };
-        let can = self.peers.group.borrow().can_lose(manager.raft_id);
-        can.map_err(|source| ApiError::Demote { node, source })
+    if (role, spec.role) == (NodeRole::Manager, NodeRole::Worker) {
+        check_demotion(store, peers, node)?;
     }
+    propose(store, Change::SetNodeSpec { node, if_version: request.version, spec }).await?;
+    get(store, peers, &node.to_string(), connected)
+}
 
-    pub(super) async fn delete_node(&self, request: pb::RemoveNodeRequest) -> Result<(), ApiError> {
-        let change = |state: &State| {
-            let node = lookup::node(state, &request.r#ref)?;
-            check_removal(state, node, request.force)?;
-            self.check_majority_without(node)?;
-            Ok(Change::RemoveNode { node: node.id, if_version: node.meta.version })
-        };
-        self.propose_newest(change).await.map(|_| ())
+/// Checks that the remaining managers keep a majority if this node is demoted. The node stops
+/// being a voter only later, and the majority is then checked again.
+fn check_demotion(store: &Store, peers: &PeerStatus, node: NodeId) -> Result<(), ApiError> {
+    let state = store.read();
+    let Some(manager) = state.node(node).and_then(|node| node.manager.as_ref()) else { return Ok(()) };
+    let can = peers.group.borrow().can_lose(manager.raft_id);
+    can.map_err(|source| ApiError::Demote { node, source })
+}
+
+pub(super) async fn remove(store: &Store, peers: &PeerStatus, request: pb::RemoveNodeRequest) -> Result<(), ApiError> {
+    let change = |state: &State| {
+        let node = lookup::node(state, &request.r#ref)?;
+        check_removal(state, node, request.force)?;
+        check_majority_without(peers, node)?;
+        Ok(Change::RemoveNode { node: node.id, if_version: node.meta.version })
+    };
+    propose_newest(store, change).await.map(|_| ())
+}
+
+/// Checks that the remaining managers keep a majority without this node. When a manager's node
+/// is removed, the manager also stops being a voter.
+///
+/// # Errors
+/// If this node still answers the other managers, or if the remaining managers would have no
+/// majority.
+fn check_majority_without(peers: &PeerStatus, node: &Node) -> Result<(), ApiError> {
+    let Some(manager) = &node.manager else { return Ok(()) };
+    let group = peers.group.borrow();
+    if group.member(manager.raft_id).is_some_and(|member| member.is_reachable) {
+        return Err(ApiError::RemoveManager { node: node.id });
     }
+    group.can_lose(manager.raft_id).map_err(|source| ApiError::RemoveVoter { node: node.id, source })
+}
 
-    /// Checks that the remaining managers keep a majority without this node. When a manager's node
-    /// is removed, the manager also stops being a voter.
-    ///
-    /// # Errors
-    /// If this node still answers the other managers, or if the remaining managers would have no
-    /// majority.
-    fn check_majority_without(&self, node: &Node) -> Result<(), ApiError> {
-        let Some(manager) = &node.manager else { return Ok(()) };
-        let group = self.peers.group.borrow();
-        if group.member(manager.raft_id).is_some_and(|member| member.is_reachable) {
-            return Err(ApiError::RemoveManager { node: node.id });
-        }
-        group.can_lose(manager.raft_id).map_err(|source| ApiError::RemoveVoter { node: node.id, source })
-    }
-
-    fn node_entry(&self, node: &Node, leader_state: &LeaderState, connected: NodeId) -> pb::NodeEntry {
-        let leader = *self.peers.leader.borrow();
-        let raft_id = node.manager.as_ref().map(|manager| manager.raft_id);
-        pb::NodeEntry {
-            node: Some(node.into()),
-            leader: raft_id.is_some() && raft_id == leader,
-            reachable: raft_id.is_some_and(|id| self.peers.reachable.borrow().contains(&id)),
-            self_: node.id == connected,
-            clock_ahead_ms: leader_state.clock_ahead_ms(node.id),
-        }
+fn node_entry(peers: &PeerStatus, node: &Node, leader_state: &LeaderState, connected: NodeId) -> pb::NodeEntry {
+    let leader = *peers.leader.borrow();
+    let raft_id = node.manager.as_ref().map(|manager| manager.raft_id);
+    pb::NodeEntry {
+        node: Some(node.into()),
+        leader: raft_id.is_some() && raft_id == leader,
+        reachable: raft_id.is_some_and(|id| peers.reachable.borrow().contains(&id)),
+        self_: node.id == connected,
+        clock_ahead_ms: leader_state.clock_ahead_ms(node.id),
     }
 }
 
 /// Sends the progress of a node whenever the progress changes, until the node has converged.
-async fn watch(store: Store, id: NodeId, out: mpsc::Sender<Result<pb::NodeProgress, Status>>) {
+async fn send_progress(store: Store, id: NodeId, out: mpsc::Sender<Result<pb::NodeProgress, Status>>) {
     let mut subscription = store.subscribe();
     let mut sent = None;
     loop {

@@ -10,7 +10,7 @@ use skep_proto::pb::object_spec::Content;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::control::{ControlService, ReplyStream, TRIES_MAX, stream_entries};
+use super::control::{ReplyStream, TRIES_MAX, propose, propose_newest, stream_entries};
 use super::service::with_producer;
 use crate::api::changes::plan_version;
 use crate::api::{ApiError, lookup};
@@ -25,94 +25,85 @@ const PAGE_MAX: usize = 16;
 /// changes of the same object are merged into one.
 const CHANGES_MAX: usize = 16;
 
-impl ControlService {
-    pub(super) async fn new_object(&self, request: pb::CreateObjectRequest) -> Result<pb::ObjectReply, ApiError> {
-        let spec = ObjectSpec::try_from(required(request.spec, "create request", "spec")?)?;
-        spec.check()?;
-        let (id, kind) = (ObjectId::new(sys::random_id()), spec.content.kind());
-        self.propose(Change::CreateObject { id, spec: Box::new(spec) }).await?;
-        self.object_reply(kind, id)
-    }
+pub(super) async fn create(store: &Store, request: pb::CreateObjectRequest) -> Result<pb::ObjectReply, ApiError> {
+    let spec = ObjectSpec::try_from(required(request.spec, "create request", "spec")?)?;
+    spec.check()?;
+    let (id, kind) = (ObjectId::new(sys::random_id()), spec.content.kind());
+    propose(store, Change::CreateObject { id, spec: Box::new(spec) }).await?;
+    object_reply(store, kind, id)
+}
 
-    pub(super) fn object(&self, request: &pb::ObjectRequest) -> Result<pb::ObjectReply, ApiError> {
-        let state = self.store.read();
-        let object = lookup::object(&state, object_kind(request.kind)?, &request.r#ref)?;
-        Ok(reply(object, true))
-    }
+pub(super) fn get(store: &Store, request: &pb::ObjectRequest) -> Result<pb::ObjectReply, ApiError> {
+    let state = store.read();
+    let object = lookup::object(&state, object_kind(request.kind)?, &request.r#ref)?;
+    Ok(reply(object, true))
+}
 
-    pub(super) fn objects(&self, request: &pb::ListObjectsRequest) -> Result<ReplyStream<pb::ObjectReply>, ApiError> {
-        let (kind, with_data) = (object_kind(request.kind)?, request.with_data);
-        let ids = selected(&self.store.read(), kind, &request.refs)?;
-        let entry = move |state: &State, _: &_, id| state.object(kind, id).map(|object| reply(object, with_data));
-        Ok(stream_entries(self.store.clone(), &ids, PAGE_MAX, entry))
-    }
+pub(super) fn list(store: &Store, request: &pb::ListObjectsRequest) -> Result<ReplyStream<pb::ObjectReply>, ApiError> {
+    let (kind, with_data) = (object_kind(request.kind)?, request.with_data);
+    let ids = selected(&store.read(), kind, &request.refs)?;
+    let entry = move |state: &State, _: &_, id| state.object(kind, id).map(|object| reply(object, with_data));
+    Ok(stream_entries(store.clone(), &ids, PAGE_MAX, entry))
+}
 
-    pub(super) fn watch_object_changes(
-        &self,
-        request: &pb::ListObjectsRequest,
-    ) -> Result<ReplyStream<pb::ObjectChange>, ApiError> {
-        let (kind, with_data) = (object_kind(request.kind)?, request.with_data);
-        let (sender, receiver) = mpsc::channel(CHANGES_MAX);
-        Ok(Box::pin(with_producer(receiver, watch(self.store.clone(), (kind, with_data), sender))))
-    }
+pub(super) fn watch(
+    store: &Store,
+    request: &pb::ListObjectsRequest,
+) -> Result<ReplyStream<pb::ObjectChange>, ApiError> {
+    let (kind, with_data) = (object_kind(request.kind)?, request.with_data);
+    let (sender, receiver) = mpsc::channel(CHANGES_MAX);
+    Ok(Box::pin(with_producer(receiver, send_changes(store.clone(), (kind, with_data), sender))))
+}
 
-    pub(super) async fn change_object_labels(
-        &self,
-        request: pb::UpdateObjectRequest,
-    ) -> Result<pb::ObjectReply, ApiError> {
-        let pb::UpdateObjectRequest { kind, r#ref, version: if_version, labels, expected_data } = request;
-        let kind = object_kind(kind)?;
-        check_labels(kind, &labels)?;
-        let object = |state: &State| {
-            let object = lookup::object(state, kind, &r#ref)?;
-            let is_same = expected_data.is_empty() || object.spec.content.data() == expected_data.as_slice();
-            if is_same {
-                Ok(object.id)
-            } else {
-                Err(ApiError::OtherData { what: format!("{kind} {}", object.spec.name) })
-            }
+pub(super) async fn update(store: &Store, request: pb::UpdateObjectRequest) -> Result<pb::ObjectReply, ApiError> {
+    let pb::UpdateObjectRequest { kind, r#ref, version: if_version, labels, expected_data } = request;
+    let kind = object_kind(kind)?;
+    check_labels(kind, &labels)?;
+    let object = |state: &State| {
+        let object = lookup::object(state, kind, &r#ref)?;
+        let is_same = expected_data.is_empty() || object.spec.content.data() == expected_data.as_slice();
+        if is_same { Ok(object.id) } else { Err(ApiError::OtherData { what: format!("{kind} {}", object.spec.name) }) }
+    };
+    let id = object(&store.read())?;
+    if if_version == 0 {
+        return Err(ApiError::NoVersion { what: format!("{kind} {ref}") });
+    }
+    propose(store, Change::SetObjectLabels { id, if_version, labels }).await?;
+    object_reply(store, kind, id)
+}
+
+pub(super) async fn add_version(
+    store: &Store,
+    request: pb::AddObjectVersionRequest,
+) -> Result<pb::AddObjectVersionReply, ApiError> {
+    let (kind, data) = (object_kind(request.kind)?, zeroize::Zeroizing::new(request.data));
+    let mut tries = 0;
+    loop {
+        tries += 1;
+        let (changes, reply) = {
+            let state = store.read();
+            plan_version(&state, lookup::object(&state, kind, &request.r#ref)?, &data)?
         };
-        let id = object(&self.store.read())?;
-        if if_version == 0 {
-            return Err(ApiError::NoVersion { what: format!("{kind} {ref}") });
-        }
-        self.propose(Change::SetObjectLabels { id, if_version, labels }).await?;
-        self.object_reply(kind, id)
-    }
-
-    pub(super) async fn add_version(
-        &self,
-        request: pb::AddObjectVersionRequest,
-    ) -> Result<pb::AddObjectVersionReply, ApiError> {
-        let (kind, data) = (object_kind(request.kind)?, zeroize::Zeroizing::new(request.data));
-        let mut tries = 0;
-        loop {
-            tries += 1;
-            let (changes, reply) = {
-                let state = self.store.read();
-                plan_version(&state, lookup::object(&state, kind, &request.r#ref)?, &data)?
-            };
-            match self.store.propose(Transaction { changes, at: sys::now() }).await {
-                Err(ProposeError::Refused(Refusal::Stale { .. })) if tries < TRIES_MAX => {}
-                done => return Ok(done.map(|_| reply)?),
-            }
+        match store.propose(Transaction { changes, at: sys::now() }).await {
+            Err(ProposeError::Refused(Refusal::Stale { .. })) if tries < TRIES_MAX => {}
+            done => return Ok(done.map(|_| reply)?),
         }
     }
+}
 
-    pub(super) async fn delete_object(&self, request: &pb::ObjectRequest) -> Result<(), ApiError> {
-        let kind = object_kind(request.kind)?;
-        let change = |state: &State| {
-            let object = lookup::object(state, kind, &request.r#ref)?;
-            Ok(Change::RemoveObject { id: object.id, if_version: object.meta.version })
-        };
-        self.propose_newest(change).await.map(drop)
-    }
+pub(super) async fn remove(store: &Store, request: &pb::ObjectRequest) -> Result<(), ApiError> {
+    let kind = object_kind(request.kind)?;
+    let change = |state: &State| {
+        let object = lookup::object(state, kind, &request.r#ref)?;
+        Ok(Change::RemoveObject { id: object.id, if_version: object.meta.version })
+    };
+    propose_newest(store, change).await.map(drop)
+}
 
-    fn object_reply(&self, kind: ObjectKind, id: ObjectId) -> Result<pb::ObjectReply, ApiError> {
-        let state = self.store.read();
-        let object = state.object(kind, id).ok_or_else(|| lookup::not_found(kind.word(), &id))?;
-        Ok(reply(object, false))
-    }
+fn object_reply(store: &Store, kind: ObjectKind, id: ObjectId) -> Result<pb::ObjectReply, ApiError> {
+    let state = store.read();
+    let object = state.object(kind, id).ok_or_else(|| lookup::not_found(kind.word(), &id))?;
+    Ok(reply(object, false))
 }
 
 /// Returns the ids of the objects that the request refers to. If it refers to no object, returns
@@ -140,7 +131,7 @@ fn reply(object: &Object, with_data: bool) -> pb::ObjectReply {
 }
 
 /// Sends all objects of a kind, and then each change, until the client disconnects.
-async fn watch(
+async fn send_changes(
     store: Store,
     (kind, with_data): (ObjectKind, bool),
     out: mpsc::Sender<Result<pb::ObjectChange, Status>>,

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::control::{ControlService, ReplyStream, stream_entries};
+use super::control::{ReplyStream, propose, propose_newest, stream_entries};
 use crate::api::changes::login_change;
 use crate::api::rollout::{self, RolloutError};
 use crate::api::service_progress::{JobCount, count_tasks, service_progress, warnings};
@@ -29,179 +29,180 @@ pub(super) const PROGRESS_MAX: usize = 1;
 /// factor. The pause limits the load from clients that watch very large services.
 const PAUSE_FACTOR: u32 = 10;
 
-impl ControlService {
-    pub(super) async fn create(&self, request: pb::CreateServiceRequest) -> Result<pb::CreateServiceReply, ApiError> {
-        let spec = Box::new(self.check_spec(request.spec.map(|spec| *spec), "create service request")?);
-        let is_global = spec.mode.is_global();
-        let service = ServiceId::new(sys::random_id());
-        let at = sys::now();
-        let login = login_change(service, &spec, request.registry_login)?;
-        let changes = [Change::CreateService { service, spec }].into_iter().chain(login).collect();
-        let version = self.store.propose(Transaction { changes, at }).await?;
-        let meta = pb::Meta { id: service.to_bytes(), version, created_at: at.0, updated_at: at.0 };
-        // Only global services have warnings. Other services must not wait for the lock again.
-        let state = is_global.then(|| self.store.read());
-        let warnings = state.and_then(|state| Some(warnings(&state, state.service(service)?))).unwrap_or_default();
-        Ok(pb::CreateServiceReply { meta: Some(meta), warnings })
-    }
+pub(super) async fn create(
+    store: &Store,
+    request: pb::CreateServiceRequest,
+) -> Result<pb::CreateServiceReply, ApiError> {
+    let spec = Box::new(check_spec(store, request.spec.map(|spec| *spec), "create service request")?);
+    let is_global = spec.mode.is_global();
+    let service = ServiceId::new(sys::random_id());
+    let at = sys::now();
+    let login = login_change(service, &spec, request.registry_login)?;
+    let changes = [Change::CreateService { service, spec }].into_iter().chain(login).collect();
+    let version = store.propose(Transaction { changes, at }).await?;
+    let meta = pb::Meta { id: service.to_bytes(), version, created_at: at.0, updated_at: at.0 };
+    // Only global services have warnings. Other services must not wait for the lock again.
+    let state = is_global.then(|| store.read());
+    let warnings = state.and_then(|state| Some(warnings(&state, state.service(service)?))).unwrap_or_default();
+    Ok(pb::CreateServiceReply { meta: Some(meta), warnings })
+}
 
-    pub(super) async fn update(&self, request: pb::UpdateServiceRequest) -> Result<pb::ServiceReply, ApiError> {
-        let spec = self.check_spec(request.spec, "update service request")?;
-        let (service, name, scale) = {
-            let state = self.store.read();
-            let service = lookup::service(&state, &request.r#ref)?;
-            (service.id, service.spec.name.clone(), rollout::scale_in_pause(&state, service, request.version, &spec))
-        };
-        if name != spec.name {
-            return Err(ApiError::Rename { from: name.to_string(), to: spec.name.to_string() });
-        }
-        if request.version == 0 {
-            return Err(ApiError::NoVersion { what: format!("service {name}") });
-        }
-        let login = login_change(service, &spec, request.registry_login)?;
-        let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
-        let change = scale.unwrap_or_else(update);
-        self.store
-            .propose(Transaction { changes: [change].into_iter().chain(login).collect(), at: sys::now() })
-            .await?;
-        let reply = self.reply(service)?;
-        let state = self.store.read();
-        let warnings = state.service(service).map(|service| warnings(&state, service)).unwrap_or_default();
-        Ok(pb::ServiceReply { warnings, ..reply })
+pub(super) async fn update(store: &Store, request: pb::UpdateServiceRequest) -> Result<pb::ServiceReply, ApiError> {
+    let spec = check_spec(store, request.spec, "update service request")?;
+    let (service, name, scale) = {
+        let state = store.read();
+        let service = lookup::service(&state, &request.r#ref)?;
+        (service.id, service.spec.name.clone(), rollout::scale_in_pause(&state, service, request.version, &spec))
+    };
+    if name != spec.name {
+        return Err(ApiError::Rename { from: name.to_string(), to: spec.name.to_string() });
     }
-
-    pub(super) async fn remove(&self, word: &str) -> Result<(), ApiError> {
-        let change = |state: &State| {
-            let service = lookup::service(state, word)?;
-            Ok(Change::RemoveService { service: service.id, if_version: service.meta.version })
-        };
-        self.propose_newest(change).await.map(|_| ())
+    if request.version == 0 {
+        return Err(ApiError::NoVersion { what: format!("service {name}") });
     }
+    let login = login_change(service, &spec, request.registry_login)?;
+    let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
+    let change = scale.unwrap_or_else(update);
+    store.propose(Transaction { changes: [change].into_iter().chain(login).collect(), at: sys::now() }).await?;
+    let reply = reply(store, service)?;
+    let state = store.read();
+    let warnings = state.service(service).map(|service| warnings(&state, service)).unwrap_or_default();
+    Ok(pb::ServiceReply { warnings, ..reply })
+}
 
-    pub(super) fn get(&self, word: &str) -> Result<pb::ServiceReply, ApiError> {
-        let id = lookup::service(&self.store.read(), word)?.id;
-        self.reply(id)
+pub(super) async fn remove(store: &Store, word: &str) -> Result<(), ApiError> {
+    let change = |state: &State| {
+        let service = lookup::service(state, word)?;
+        Ok(Change::RemoveService { service: service.id, if_version: service.meta.version })
+    };
+    propose_newest(store, change).await.map(|_| ())
+}
+
+pub(super) fn get(store: &Store, word: &str) -> Result<pb::ServiceReply, ApiError> {
+    let id = lookup::service(&store.read(), word)?.id;
+    reply(store, id)
+}
+
+pub(super) fn list(store: &Store, words: &[String]) -> Result<ReplyStream<pb::ServiceEntry>, ApiError> {
+    let ids: Vec<ServiceId> = {
+        let state = store.read();
+        let named: Result<Vec<_>, _> = words.iter().map(|w| lookup::service(&state, w).map(|s| s.id)).collect();
+        let all = state.services().filter(|service| words.is_empty() && !service.removing).map(|service| service.id);
+        named?.into_iter().chain(all).collect()
+    };
+    Ok(stream_entries(store.clone(), &ids, SERVICES_PAGE_MAX, entry))
+}
+
+pub(super) fn watch(
+    store: &Store,
+    request: &pb::WatchServiceRequest,
+) -> Result<ReplyStream<pb::ServiceProgress>, ApiError> {
+    let id = service_to_watch(store, &request.r#ref)?;
+    let (sender, receiver) = mpsc::channel(PROGRESS_MAX);
+    let watching = send_progress(store.clone(), id, request.until_removed, sender);
+    Ok(Box::pin(with_producer(receiver, watching)))
+}
+
+/// Returns the service that the client wants to watch. A service that is being removed can be
+/// found by its full id, so that a client can wait until the service is gone.
+fn service_to_watch(store: &Store, word: &str) -> Result<ServiceId, ApiError> {
+    let state = store.read();
+    let removing = word.parse::<ServiceId>().ok().filter(|id| state.service(*id).is_some());
+    Ok(removing.map_or_else(|| lookup::service(&state, word).map(|service| service.id), Ok)?)
+}
+
+fn check_spec(store: &Store, spec: Option<pb::ServiceSpec>, message: &'static str) -> Result<ServiceSpec, ApiError> {
+    let mut spec = ServiceSpec::try_from(required(spec, message, "spec")?)?;
+    validate::service(&spec)?;
+    // Most specs can be checked without the state. For such specs, avoid the state lock,
+    // because Raft may hold it.
+    if !spec.task.networks.is_empty() || !spec.ports.is_empty() || !spec.task.container.hostname.is_empty() {
+        let state = store.read();
+        network::resolve(&state, &mut spec)?;
+        validate::hostnames(&spec, state.nodes().map(AsRef::as_ref))?;
     }
+    Ok(spec)
+}
 
-    pub(super) fn list(&self, words: &[String]) -> Result<ReplyStream<pb::ServiceEntry>, ApiError> {
-        let ids: Vec<ServiceId> = {
-            let state = self.store.read();
-            let named: Result<Vec<_>, _> = words.iter().map(|w| lookup::service(&state, w).map(|s| s.id)).collect();
-            let all =
-                state.services().filter(|service| words.is_empty() && !service.removing).map(|service| service.id);
-            named?.into_iter().chain(all).collect()
-        };
-        Ok(stream_entries(self.store.clone(), &ids, SERVICES_PAGE_MAX, entry))
+pub(super) fn reply(store: &Store, id: ServiceId) -> Result<pb::ServiceReply, ApiError> {
+    let state = store.read();
+    let service = state.service(id).ok_or_else(|| lookup::not_found("service", &id))?;
+    Ok(pb::ServiceReply { service: Some(without_old_revisions(service)), warnings: Vec::new() })
+}
+
+pub(super) async fn rollback(store: &Store, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
+    let to = (request.to_spec_version != 0).then_some(request.to_spec_version);
+    if request.version == 0 {
+        return change_rollout(store, &request.r#ref, |_, service| rollout::rollback(service, to)).await;
     }
-
-    pub(super) fn watch(
-        &self,
-        request: &pb::WatchServiceRequest,
-    ) -> Result<ReplyStream<pb::ServiceProgress>, ApiError> {
-        let id = self.service_to_watch(&request.r#ref)?;
-        let (sender, receiver) = mpsc::channel(PROGRESS_MAX);
-        let watching = watch(self.store.clone(), id, request.until_removed, sender);
-        Ok(Box::pin(with_producer(receiver, watching)))
+    let (id, mut change) = {
+        let state = store.read();
+        let service = lookup::service(&state, &request.r#ref)?;
+        (service.id, rollout::rollback(service, to)?)
+    };
+    if let Change::RollbackService { if_version, .. } = &mut change {
+        *if_version = request.version;
     }
+    propose(store, change).await?;
+    reply(store, id)
+}
 
-    /// Returns the service that the client wants to watch. A service that is being removed can be
-    /// found by its full id, so that a client can wait until the service is gone.
-    fn service_to_watch(&self, word: &str) -> Result<ServiceId, ApiError> {
-        let state = self.store.read();
-        let removing = word.parse::<ServiceId>().ok().filter(|id| state.service(*id).is_some());
-        Ok(removing.map_or_else(|| lookup::service(&state, word).map(|service| service.id), Ok)?)
+pub(super) async fn steer_update(
+    store: &Store,
+    request: pb::ControlUpdateRequest,
+) -> Result<pb::ServiceReply, ApiError> {
+    let (word, now) = (&request.r#ref, sys::now());
+    match request.action() {
+        pb::UpdateAction::Pause => change_rollout(store, word, |state, it| rollout::pause(state, it, now)).await,
+        pb::UpdateAction::Resume => change_rollout(store, word, |_, it| rollout::resume(it, now)).await,
+        pb::UpdateAction::Abort => change_rollout(store, word, |state, it| rollout::abort(state, it, now)).await,
+        pb::UpdateAction::Unspecified => Err(ConvertError::Missing { message: "request", field: "action" }.into()),
     }
+}
 
-    fn check_spec(&self, spec: Option<pb::ServiceSpec>, message: &'static str) -> Result<ServiceSpec, ApiError> {
-        let mut spec = ServiceSpec::try_from(required(spec, message, "spec")?)?;
-        validate::service(&spec)?;
-        // Most specs can be checked without the state. For such specs, avoid the state lock,
-        // because Raft may hold it.
-        if !spec.task.networks.is_empty() || !spec.ports.is_empty() || !spec.task.container.hostname.is_empty() {
-            let state = self.store.read();
-            network::resolve(&state, &mut spec)?;
-            validate::hostnames(&spec, state.nodes().map(AsRef::as_ref))?;
-        }
-        Ok(spec)
-    }
+pub(super) fn history(store: &Store, word: &str) -> Result<pb::ServiceHistoryReply, ApiError> {
+    let state = store.read();
+    Ok(pb::ServiceHistoryReply { specs: rollout::history(lookup::service(&state, word)?) })
+}
 
-    pub(super) fn reply(&self, id: ServiceId) -> Result<pb::ServiceReply, ApiError> {
-        let state = self.store.read();
+/// Proposes a change that is computed from the newest version of a service.
+async fn change_rollout(
+    store: &Store,
+    word: &str,
+    change: impl Fn(&State, &Service) -> Result<Change, RolloutError>,
+) -> Result<pb::ServiceReply, ApiError> {
+    let id = lookup::service(&store.read(), word)?.id;
+    let change = |state: &State| -> Result<Change, ApiError> {
         let service = state.service(id).ok_or_else(|| lookup::not_found("service", &id))?;
-        Ok(pb::ServiceReply { service: Some(without_old_revisions(service)), warnings: Vec::new() })
-    }
+        Ok(change(state, service)?)
+    };
+    propose_newest(store, change).await?;
+    reply(store, id)
+}
 
-    pub(super) async fn rollback(&self, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
-        let to = (request.to_spec_version != 0).then_some(request.to_spec_version);
-        if request.version == 0 {
-            return self.change_rollout(&request.r#ref, |_, service| rollout::rollback(service, to)).await;
+pub(super) async fn begin_run(store: &Store, word: &str) -> Result<pb::RunJobReply, ApiError> {
+    let iteration = AtomicU64::new(0);
+    let change = |state: &State| {
+        let service = lookup::service(state, word)?;
+        let refuse = |reason: &str| not_possible("run", service, reason);
+        let mut status = service.job_status.clone().ok_or_else(|| refuse("it is not a job"))?;
+        if let Some(obstacle) = status.obstacle(service.spec.job.concurrency) {
+            return Err(refuse(&format!("{obstacle}; wait for the end, or change --concurrency-policy")));
         }
-        let (id, mut change) = {
-            let state = self.store.read();
-            let service = lookup::service(&state, &request.r#ref)?;
-            (service.id, rollout::rollback(service, to)?)
-        };
-        if let Change::RollbackService { if_version, .. } = &mut change {
-            *if_version = request.version;
-        }
-        self.propose(change).await?;
-        self.reply(id)
-    }
+        status.begin_run((&service.spec, service.spec_version), RunCause::User, sys::now());
+        iteration.store(status.runs.last().map_or(0, |run| run.iteration), Ordering::Relaxed);
+        Ok(Change::SetJobStatus { service: service.id, if_version: service.meta.version, status: Box::new(status) })
+    };
+    propose_newest(store, change).await?;
+    Ok(pb::RunJobReply { iteration: iteration.into_inner() })
+}
 
-    pub(super) async fn steer_update(&self, request: pb::ControlUpdateRequest) -> Result<pb::ServiceReply, ApiError> {
-        let (word, now) = (&request.r#ref, sys::now());
-        match request.action() {
-            pb::UpdateAction::Pause => self.change_rollout(word, |state, it| rollout::pause(state, it, now)).await,
-            pb::UpdateAction::Resume => self.change_rollout(word, |_, it| rollout::resume(it, now)).await,
-            pb::UpdateAction::Abort => self.change_rollout(word, |state, it| rollout::abort(state, it, now)).await,
-            pb::UpdateAction::Unspecified => Err(ConvertError::Missing { message: "request", field: "action" }.into()),
-        }
+pub(super) async fn rebalance(store: &Store, request: &pb::RebalanceRequest) -> Result<pb::RebalanceReply, ApiError> {
+    let (reply, transaction) = plan_rebalance(&store.read(), request)?;
+    if let Some(transaction) = transaction {
+        store.propose(transaction).await?;
     }
-
-    pub(super) fn history(&self, word: &str) -> Result<pb::ServiceHistoryReply, ApiError> {
-        let state = self.store.read();
-        Ok(pb::ServiceHistoryReply { specs: rollout::history(lookup::service(&state, word)?) })
-    }
-
-    /// Proposes a change that is computed from the newest version of a service.
-    async fn change_rollout(
-        &self,
-        word: &str,
-        change: impl Fn(&State, &Service) -> Result<Change, RolloutError>,
-    ) -> Result<pb::ServiceReply, ApiError> {
-        let id = lookup::service(&self.store.read(), word)?.id;
-        let change = |state: &State| -> Result<Change, ApiError> {
-            let service = state.service(id).ok_or_else(|| lookup::not_found("service", &id))?;
-            Ok(change(state, service)?)
-        };
-        self.propose_newest(change).await?;
-        self.reply(id)
-    }
-
-    pub(super) async fn begin_run(&self, word: &str) -> Result<pb::RunJobReply, ApiError> {
-        let iteration = AtomicU64::new(0);
-        let change = |state: &State| {
-            let service = lookup::service(state, word)?;
-            let refuse = |reason: &str| not_possible("run", service, reason);
-            let mut status = service.job_status.clone().ok_or_else(|| refuse("it is not a job"))?;
-            if let Some(obstacle) = status.obstacle(service.spec.job.concurrency) {
-                return Err(refuse(&format!("{obstacle}; wait for the end, or change --concurrency-policy")));
-            }
-            status.begin_run((&service.spec, service.spec_version), RunCause::User, sys::now());
-            iteration.store(status.runs.last().map_or(0, |run| run.iteration), Ordering::Relaxed);
-            Ok(Change::SetJobStatus { service: service.id, if_version: service.meta.version, status: Box::new(status) })
-        };
-        self.propose_newest(change).await?;
-        Ok(pb::RunJobReply { iteration: iteration.into_inner() })
-    }
-
-    pub(super) async fn rebalance(&self, request: &pb::RebalanceRequest) -> Result<pb::RebalanceReply, ApiError> {
-        let (reply, transaction) = plan_rebalance(&self.store.read(), request)?;
-        if let Some(transaction) = transaction {
-            self.store.propose(transaction).await?;
-        }
-        Ok(reply)
-    }
+    Ok(reply)
 }
 
 fn entry(state: &State, leader_state: &LeaderState, id: ServiceId) -> Option<pb::ServiceEntry> {
@@ -245,7 +246,7 @@ pub(super) fn with_producer<T: Send + 'static>(
 
 /// Sends the progress of a service whenever the progress changes, until the service has converged
 /// or was removed.
-async fn watch(
+async fn send_progress(
     store: Store,
     id: ServiceId,
     until_removed: bool,

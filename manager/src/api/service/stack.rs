@@ -6,7 +6,7 @@ use skep_proto::pb;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::control::{ControlService, ReplyStream};
+use super::control::ReplyStream;
 use super::service::{PROGRESS_MAX, pause_after, with_producer};
 use crate::api::stack::progress::stack_progress;
 use crate::api::stack::{StackTransaction, deploy, rollback};
@@ -24,62 +24,60 @@ const TRIES_MAX: u32 = 16;
 /// is needed.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
-impl ControlService {
-    pub(super) fn stack_plan(&self, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
-        Ok(deploy::deploy(&self.store.read(), request, sys::now(), sys::seed())?.plan)
-    }
+pub(super) fn plan(store: &Store, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
+    Ok(deploy::deploy(&store.read(), request, sys::now(), sys::seed())?.plan)
+}
 
-    pub(super) async fn apply_stack(&self, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
-        let name = request.spec.as_ref().map_or("", |spec| &spec.name);
-        self.propose_stack(("deploy", name), |state| deploy::deploy(state, request, sys::now(), sys::seed())).await
-    }
+pub(super) async fn apply(store: &Store, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
+    let name = request.spec.as_ref().map_or("", |spec| &spec.name);
+    propose_stack(store, ("deploy", name), |state| deploy::deploy(state, request, sys::now(), sys::seed())).await
+}
 
-    pub(super) async fn restore_stack(&self, request: &pb::RollbackStackRequest) -> Result<pb::StackPlan, ApiError> {
-        let plan = |state: &State| rollback::rollback(state, request, sys::now(), sys::seed());
-        self.propose_stack(("roll back", &request.name), plan).await
-    }
+pub(super) async fn restore(store: &Store, request: &pb::RollbackStackRequest) -> Result<pb::StackPlan, ApiError> {
+    let plan = |state: &State| rollback::rollback(state, request, sys::now(), sys::seed());
+    propose_stack(store, ("roll back", &request.name), plan).await
+}
 
-    pub(super) async fn delete_stack(&self, name: &str) -> Result<(), ApiError> {
-        let plan = |state: &State| {
-            let changes = deploy::remove(state, name, sys::seed()).ok_or_else(|| lookup::not_found("stack", &name))?;
-            Ok(StackTransaction { changes, plan: pb::StackPlan::default() })
-        };
-        self.propose_stack(("remove", name), plan).await.map(drop)
-    }
+pub(super) async fn remove(store: &Store, name: &str) -> Result<(), ApiError> {
+    let plan = |state: &State| {
+        let changes = deploy::remove(state, name, sys::seed()).ok_or_else(|| lookup::not_found("stack", &name))?;
+        Ok(StackTransaction { changes, plan: pb::StackPlan::default() })
+    };
+    propose_stack(store, ("remove", name), plan).await.map(drop)
+}
 
-    /// Plans a change from the newest state, and proposes it as one transaction.
-    async fn propose_stack(
-        &self,
-        (action, name): (&'static str, &str),
-        plan: impl Fn(&State) -> Result<StackTransaction, ApiError>,
-    ) -> Result<pb::StackPlan, ApiError> {
-        let mut tries = 0;
-        loop {
-            tries += 1;
-            let StackTransaction { changes, mut plan } = plan(&self.store.read())?;
-            if let Some(pb::StackProblem { subject, message, .. }) = plan.problems.first() {
-                let problem = format!("{subject}: failed to {message}");
-                return Err(ApiError::Stack { action, name: name.to_owned(), problem });
-            }
-            plan.steps.iter_mut().for_each(|step| (step.before, step.after) = (None, None));
-            if changes.is_empty() {
-                return Ok(plan);
-            }
-            match self.store.propose(Transaction { changes, at: sys::now() }).await {
-                Err(ProposeError::Refused(Refusal::Stale { .. })) if tries < TRIES_MAX => {}
-                proposed => return Ok(proposed.map(|_| plan)?),
-            }
+/// Plans a change from the newest state, and proposes it as one transaction.
+async fn propose_stack(
+    store: &Store,
+    (action, name): (&'static str, &str),
+    plan: impl Fn(&State) -> Result<StackTransaction, ApiError>,
+) -> Result<pb::StackPlan, ApiError> {
+    let mut tries = 0;
+    loop {
+        tries += 1;
+        let StackTransaction { changes, mut plan } = plan(&store.read())?;
+        if let Some(pb::StackProblem { subject, message, .. }) = plan.problems.first() {
+            let problem = format!("{subject}: failed to {message}");
+            return Err(ApiError::Stack { action, name: name.to_owned(), problem });
         }
-    }
-
-    pub(super) fn watch_stack_progress(&self, name: String) -> ReplyStream<pb::StackProgress> {
-        let (sender, receiver) = mpsc::channel(PROGRESS_MAX);
-        Box::pin(with_producer(receiver, watch(self.store.clone(), name, sender)))
+        plan.steps.iter_mut().for_each(|step| (step.before, step.after) = (None, None));
+        if changes.is_empty() {
+            return Ok(plan);
+        }
+        match store.propose(Transaction { changes, at: sys::now() }).await {
+            Err(ProposeError::Refused(Refusal::Stale { .. })) if tries < TRIES_MAX => {}
+            proposed => return Ok(proposed.map(|_| plan)?),
+        }
     }
 }
 
+pub(super) fn watch(store: &Store, name: String) -> ReplyStream<pb::StackProgress> {
+    let (sender, receiver) = mpsc::channel(PROGRESS_MAX);
+    Box::pin(with_producer(receiver, send_progress(store.clone(), name, sender)))
+}
+
 /// Sends the progress of a stack now and after each change, until the client disconnects.
-async fn watch(store: Store, name: String, out: mpsc::Sender<Result<pb::StackProgress, Status>>) {
+async fn send_progress(store: Store, name: String, out: mpsc::Sender<Result<pb::StackProgress, Status>>) {
     let mut subscription = store.subscribe_to(Topics { services: true, objects: true, ..Topics::NONE });
     let mut sent = None;
     loop {

@@ -4,51 +4,41 @@ use std::collections::BTreeSet;
 
 use skep_proto::model::{NodeId, Service, ServiceId, Task, TaskId, TaskState};
 use skep_proto::pb;
-use tonic::Status;
 
-use super::control::{ControlService, LogSelection, PAGE_MAX, ReplyStream, stream_entries};
+use super::control::{LogSelection, PAGE_MAX, ReplyStream, stream_entries};
 use crate::api::service_progress::placement_reason;
 use crate::api::single_writer::wait_reason;
 use crate::api::{ApiError, lookup, rollout};
-use crate::store::{LeaderState, State};
+use crate::store::{LeaderState, State, Store};
 
-impl ControlService {
-    pub(super) fn tasks(&self, request: &pb::ListTasksRequest) -> Result<ReplyStream<pb::TaskEntry>, ApiError> {
-        let ids = requested_tasks(&self.store.read(), request)?;
-        let convert = if request.with_spec { listed_entry_with_spec } else { entry };
-        Ok(stream_entries(self.store.clone(), &ids, PAGE_MAX, convert))
-    }
+pub(super) fn list(store: &Store, request: &pb::ListTasksRequest) -> Result<ReplyStream<pb::TaskEntry>, ApiError> {
+    let ids = requested_tasks(&store.read(), request)?;
+    let convert = if request.with_spec { listed_entry_with_spec } else { entry };
+    Ok(stream_entries(store.clone(), &ids, PAGE_MAX, convert))
+}
 
-    pub(super) fn task(&self, word: &str) -> Result<pb::TaskEntry, ApiError> {
-        let state = self.store.read();
-        let id = lookup::task(&state, word)?.id;
-        Ok(entry_with_spec(&state, &self.store.leader_state(), id).ok_or_else(|| lookup::not_found("task", &id))?)
-    }
+pub(super) fn get(store: &Store, word: &str) -> Result<pb::TaskEntry, ApiError> {
+    let state = store.read();
+    let id = lookup::task(&state, word)?.id;
+    Ok(entry_with_spec(&state, &store.leader_state(), id).ok_or_else(|| lookup::not_found("task", &id))?)
+}
 
-    pub(super) fn read_logs(
-        &self,
-        request: pb::ServiceLogsRequest,
-    ) -> Result<ReplyStream<pb::ServiceLogsReply>, Status> {
-        (self.logs)(self.select(request)?)
-    }
-
-    /// Finds the services and tasks whose logs are requested. Each name or id is first looked up as
-    /// a service, and then as a task.
-    fn select(&self, request: pb::ServiceLogsRequest) -> Result<LogSelection, ApiError> {
-        let state = self.store.read();
-        let options = request.options.unwrap_or_default();
-        let mut selection = LogSelection { services: Vec::new(), tasks: Vec::new(), options };
-        for word in &request.refs {
-            match lookup::service(&state, word) {
-                Ok(service) => selection.services.push(service.id),
-                Err(no_service) => match lookup::task(&state, word) {
-                    Ok(task) => selection.tasks.push(task.id),
-                    Err(_) => return Err(no_service.into()),
-                },
-            }
+/// Finds the services and tasks whose logs are requested. Each name or id is first looked up as
+/// a service, and then as a task.
+pub(super) fn select_logs(store: &Store, request: pb::ServiceLogsRequest) -> Result<LogSelection, ApiError> {
+    let state = store.read();
+    let options = request.options.unwrap_or_default();
+    let mut selection = LogSelection { services: Vec::new(), tasks: Vec::new(), options };
+    for word in &request.refs {
+        match lookup::service(&state, word) {
+            Ok(service) => selection.services.push(service.id),
+            Err(no_service) => match lookup::task(&state, word) {
+                Ok(task) => selection.tasks.push(task.id),
+                Err(_) => return Err(no_service.into()),
+            },
         }
-        Ok(selection)
     }
+    Ok(selection)
 }
 
 /// Returns the tasks of the requested services and nodes. If the request contains both services and
