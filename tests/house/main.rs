@@ -139,6 +139,7 @@ fn components_of_the_manager_do_not_use_each_other() {
         "api",
         "logs",
         "forward",
+        "membership",
         "raft",
     ];
     let mut problems = Vec::new();
