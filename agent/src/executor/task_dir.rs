@@ -18,6 +18,7 @@ use prost::Message;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use skep_proto::model::{FileReference, TaskId};
 use skep_proto::pb;
+use skep_runtime::disk::replace_with_sync;
 use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
@@ -80,8 +81,7 @@ impl TaskDir {
             return Ok(());
         }
         create_private(&self.0)?;
-        fs::write(self.0.join("notes.new"), notes.encode_to_vec())?;
-        fs::rename(self.0.join("notes.new"), self.0.join("notes"))
+        replace_with_sync(&self.0.join("notes"), &notes.encode_to_vec(), false)
     }
 
     fn files(&self) -> PathBuf {

@@ -2,8 +2,10 @@
 #![expect(clippy::disallowed_methods, reason = "driver: owns the records of networks")]
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
+
+use skep_runtime::disk::replace_with_sync;
 
 use super::model::RECORD_VERSION;
 use super::{LocalNetwork, NetworksError};
@@ -53,11 +55,7 @@ impl NetworksDir {
                 fs::create_dir_all(&self.0)?;
                 self.0.parent().map_or(Ok(()), sync)?;
             }
-            let mut file = File::create(&new)?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            fs::rename(&new, &path)?;
-            sync(&self.0)
+            replace_with_sync(&path, &text, true)
         };
         write().inspect_err(|_| drop([&new, &path].map(fs::remove_file))).map_err(file_error("write", &path))
     }

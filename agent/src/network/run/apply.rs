@@ -284,6 +284,5 @@ fn write_view(path: &Path, write: &JournalWrite) -> std::io::Result<()> {
     if !write.replaces {
         return OpenOptions::new().append(true).open(path)?.write_all(&write.encode());
     }
-    let new = path.with_extension("new");
-    std::fs::write(&new, write.encode()).and_then(|()| std::fs::rename(&new, path))
+    skep_runtime::disk::replace_with_sync(path, &write.encode(), false)
 }
