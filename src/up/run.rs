@@ -375,8 +375,12 @@ async fn remove_node(node: &UpNode, existing: ExistingNode) -> anyhow::Result<()
     Ok(())
 }
 
+/// Removes a directory with its content. If the directory is a mount point, for example of a
+/// separate disk, the empty directory stays.
 fn remove_dir(dir: &Path) -> anyhow::Result<()> {
+    let is_empty = || fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
     match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() == ErrorKind::ResourceBusy && is_empty() => Ok(()),
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(error).with_context(|| format!("remove {}", dir.display()))
         }
@@ -403,6 +407,26 @@ mod tests {
         let target = listener.local_addr()?;
         let connect = move || Ok(TcpStream::connect_timeout(&target, Duration::from_secs(60))?);
         namespace::run_inside(&last.namespace, connect).map(drop)
+    }
+
+    #[test]
+    fn directory_that_is_a_mount_point_is_emptied() {
+        if !nix::unistd::geteuid().is_root() {
+            assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs root");
+            println!("SKIP: this test needs root");
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().to_owned();
+        // The new thread has its own mount namespace, so the mounts of the machine stay as they are.
+        let thread = std::thread::spawn(move || {
+            unshare(CloneFlags::CLONE_NEWNS).unwrap();
+            let script = "mount --make-rprivate / && mount -t tmpfs none \"$0\" && mkdir \"$0/images\"";
+            assert!(std::process::Command::new("sh").args(["-c", script]).arg(&path).status().unwrap().success());
+            remove_dir(&path).unwrap();
+            assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
+        });
+        thread.join().unwrap();
     }
 
     #[test]
