@@ -86,21 +86,21 @@ pub(super) fn address(node: &UpNode) -> String {
 /// Prints where the service answers, and what the user can try next.
 pub(super) fn print_addresses(nodes: &[&UpNode], service: &pb::Service, how: &str) {
     let port = port(service);
-    println!("\nThe service {SERVICE} {how} at:");
+    report(&format!("\nThe service {SERVICE} {how} at:"));
     for node in nodes {
-        println!("  http://{}:{port}", address(node));
+        report(&format!("  http://{}:{port}", address(node)));
     }
     let skep = std::env::current_exe().map_or_else(|_| "skep".to_owned(), |path| path.display().to_string());
-    println!("\nTry next:");
-    println!("  curl http://{}:{port}", nodes.first().map(|node| address(node)).unwrap_or_default());
+    report("\nTry next:");
+    report(&format!("  curl http://{}:{port}", nodes.first().map(|node| address(node)).unwrap_or_default()));
     for words in ["service ls", "service ps hello", "service scale hello=5", "service logs hello", "node ls", "down"] {
-        println!("  {skep} {words}");
+        report(&format!("  {skep} {words}"));
     }
     if let Some(node) = nodes.first() {
-        println!(
+        report(&format!(
             "\nThe docker command works here, too:\n  export DOCKER_HOST=unix://{}",
             node.docker_socket().display()
-        );
+        ));
     }
 }
 
@@ -125,4 +125,9 @@ pub(super) fn hello_spec(published: u16) -> pb::ServiceSpec {
         ports: vec![port],
         ..pb::ServiceSpec::default()
     }
+}
+
+/// Prints a line. Ignores a closed output, so that `skep down | head -1` still removes everything.
+pub(super) fn report(line: &str) {
+    let _ = crate::cli::output::print(&format!("{line}\n"));
 }

@@ -15,7 +15,7 @@ use skep_runtime::network::{Lease, Network, NetworkConfig};
 use tokio::time::{Instant, sleep};
 
 use super::existing::ExistingNode;
-use super::page::{PORT_FIRST, hello_spec, print_addresses, serving, wait_for_answers};
+use super::page::{PORT_FIRST, hello_spec, print_addresses, report, serving, wait_for_answers};
 use super::plan::{self, BRIDGE, NodeNetwork, TABLE, UpNode, UpPlan};
 use super::{daemon, existing, namespace};
 use crate::cli::connect::Daemon;
@@ -96,13 +96,13 @@ impl NodeLocation {
         }
         if !existing.data {
             remove_dir(&self.data_dir)?;
-            println!("nothing of skep is left on this machine");
+            report("nothing of skep is left on this machine");
             return Ok(());
         }
         remove_dir(&self.data_dir.join("nodes"))?;
         fs::remove_file(self.plan_file()).with_context(|| format!("remove {}", self.plan_file().display()))?;
         let daemon = if existing.daemon { "the daemon, which continues to run, and " } else { "" };
-        println!("kept, because `skep up` did not create it: {daemon}{}", self.data_dir.display());
+        report(&format!("kept, because `skep up` did not create it: {daemon}{}", self.data_dir.display()));
         Ok(())
     }
 
@@ -128,7 +128,7 @@ pub(crate) async fn up(options: &UpOptions) -> anyhow::Result<Exit> {
     let mut daemons = Vec::new();
     for node in &plan.nodes {
         daemons.push(daemon::ensure(node).await?);
-        println!("node {} is up ({})", shown_name(node), node.host());
+        report(&format!("node {} is up ({})", shown_name(node), node.host()));
     }
     make_swarm(&plan, &daemons).await?;
     wait_for_nodes(&plan, &daemons[0]).await?;
@@ -371,7 +371,7 @@ async fn remove_node(node: &UpNode, existing: ExistingNode) -> anyhow::Result<()
         }
         Some(_) => purge()?,
     }
-    println!("node {} is gone", shown_name(node));
+    report(&format!("node {} is gone", shown_name(node)));
     Ok(())
 }
 
