@@ -257,6 +257,11 @@ pub enum NetworkRefusal {
         "change the ingress network: service {0} publishes a port through it; remove the port or the service first"
     )]
     IngressInUse(String),
+    /// A service has an ingress port, but the cluster has no ingress network.
+    #[error(
+        "publish the ports of service {0}: the swarm has no ingress network; create one with 'skep network create --driver overlay --ingress ingress'"
+    )]
+    NoIngress(String),
     /// The cluster already has an ingress network.
     #[error("create an ingress network: the swarm already has one; first remove it with 'skep network rm {0}'")]
     IngressExists(String),

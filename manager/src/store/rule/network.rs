@@ -9,7 +9,7 @@ use skep_proto::model::network::{INGRESS_NAME, INGRESS_VNI, overlays};
 use skep_proto::model::subnet::{free_ipv6, overlap};
 use skep_proto::model::{
     Cluster, EndpointMode, FeatureLevel, NetworkAddress, NetworkContent, Node, NodeId, Object, ObjectContent, ObjectId,
-    ObjectKind, ObjectSpec, Service, Subnet,
+    ObjectKind, ObjectSpec, PublishMode, Service, Subnet,
 };
 
 use super::super::apply::ApplyContext;
@@ -190,6 +190,11 @@ impl ApplyContext<'_> {
         let mut networks: Vec<ObjectId> = overlays(&service.spec.task.networks).collect();
         if let Some(missing) = networks.iter().find(|id| self.state.network(**id).is_none()) {
             return Err(NetworkRefusal::Missing(*missing).into());
+        }
+        // A rollback can restore a port after the ingress network was removed.
+        let needs_ingress = service.ports.iter().any(|port| port.mode == PublishMode::Ingress);
+        if needs_ingress && self.state.feature_level() >= feature::WORKLOADS && self.state.ingress_network().is_none() {
+            return Err(NetworkRefusal::NoIngress(service.spec.name.to_string()).into());
         }
         if service.spec.endpoint_mode == EndpointMode::Dnsrr {
             networks.clear();

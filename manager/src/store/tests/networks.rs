@@ -79,6 +79,18 @@ fn ingress_network_can_be_replaced_while_no_port_is_published() {
 }
 
 #[test]
+fn port_cannot_be_published_without_an_ingress_network() {
+    let mut world = World::with_networks(2);
+    let web = world.service_on("web", &[]);
+    world.apply(vec![world.ingress_removal()]);
+    let (if_version, mut spec) = (world.service(web).meta.version, world.service(web).spec.clone());
+    spec.ports = vec![port(80, 8080, PublishMode::Ingress)];
+    let update = Change::UpdateService { service: web, if_version, spec: Box::new(spec) };
+    assert!(refusal(&mut world, vec![update]).contains("no ingress network"));
+    world.update(web, |spec| spec.ports = vec![port(80, 8080, PublishMode::Host)]);
+}
+
+#[test]
 fn node_numbers_stay_within_the_ingress_subnet() {
     let mut world = World::with_networks(5);
     world.apply(vec![world.ingress_removal(), create_ingress("10.11.0.0/29")]);
