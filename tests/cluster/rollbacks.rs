@@ -59,7 +59,7 @@ fn scaling_does_not_start_a_failed_update_again() {
     service(&machine, &format!("create --name web --replicas 2 {QUICK} box sleep 1000")).ok();
     // The program does not exist, so the new task fails however short the monitor time is.
     assert!(service(&machine, "update --entrypoint /missing web").refused(1).contains("paused"));
-    for replicas in [3, 1] {
+    for replicas in [3, 3, 1] {
         service(&machine, &format!("scale web={replicas}")).ok();
         assert_eq!(machine.column(&["service", "ls"], "{{.Replicas}}"), [format!("{replicas}/{replicas}")]);
         assert_eq!(machine.column(&["service", "inspect", "web"], "{{.UpdateStatus.State}}"), ["paused"]);

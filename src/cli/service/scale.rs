@@ -1,12 +1,12 @@
 //! The `service scale` command.
 
 use clap::Args;
-use skep_proto::model::ServiceSpec;
+use skep_proto::model::{Mode, ServiceSpec};
 use skep_proto::pb;
 
-use super::paused_scale;
 use super::settings::set_replicas;
 use super::update::change;
+use super::{get, paused_scale};
 use crate::cli::connect::Daemon;
 use crate::cli::error::{all, split_results, usage};
 use crate::cli::output::print;
@@ -57,7 +57,14 @@ pub(super) async fn run(daemon: &Daemon, flags: &ScaleFlags) -> anyhow::Result<E
 }
 
 async fn scale(daemon: &Daemon, word: &str, replicas: u32) -> anyhow::Result<pb::Service> {
-    let service = change(daemon, word, &|spec: &mut ServiceSpec| set_replicas(spec, replicas)).await?;
+    let current = get(daemon, word).await?;
+    let mode = ServiceSpec::try_from(current.spec.clone().unwrap_or_default())?.mode;
+    // An update with an unchanged spec would start a failed update again.
+    let service = if paused_scale::is_paused(&current) && mode == (Mode::Replicated { replicas }) {
+        current
+    } else {
+        change(daemon, word, &|spec: &mut ServiceSpec| set_replicas(spec, replicas)).await?
+    };
     print(&format!("{word} scaled to {replicas}\n"))?;
     Ok(service)
 }
