@@ -224,7 +224,7 @@ impl NodeSpecBody {
     /// Returns the spec for the managers.
     ///
     /// # Errors
-    /// If the role or the availability is missing or unknown, or if the body has a name.
+    /// If the role or the availability is missing or unknown.
     pub(crate) fn into_spec(self) -> Result<pb::NodeSpec, ApiError> {
         if self.role.is_empty() || self.availability.is_empty() {
             return Err(ApiError::invalid("the spec of a node needs a Role and an Availability"));
