@@ -334,7 +334,8 @@ async fn health_of_an_earlier_run_does_not_return_after_a_restart_of_the_daemon(
     let check = HealthCheck { test: HealthTest::Shell("true".to_owned()), ..HealthCheck::default() };
     bed.world.state.lock().exec_codes = vec![0];
     run(&containers, "c1", ContainerConfig { health: Some(check), ..config("sleep") }).await;
-    tokio::time::sleep(Duration::from_secs(40)).await;
+    let healthy = containers.wait_for_health("c1", &[HealthStatus::Healthy]);
+    tokio::time::timeout(Duration::from_secs(3600), healthy).await.unwrap().unwrap();
     containers.stop("c1", StopRequest::default()).await.unwrap();
     containers.start("c1").await.unwrap();
     bed.world.crash_daemon();
