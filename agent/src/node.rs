@@ -1,6 +1,6 @@
 //! All decisions of a node in one place, without I/O.
 //!
-//! [`NodeMachine`] combines the state machines [`Worker`], [`Session`], [`WriteSchedule`] and
+//! [`NodeMachine`] combines the state machines [`Worker`], [`ManagerSession`], [`WriteSchedule`] and
 //! [`Reporter`]. It passes each input to the state machine that handles it. The results are inputs
 //! for other state machines, or [`NodeEffect`]s for the driver of the node. The driver owns the
 //! clock, the stream, the disk and the containers. So a real node and a simulated node run the same
@@ -25,7 +25,7 @@ use crate::assignment::Assignments;
 use crate::contact::LeaderContact;
 use crate::order::Recovered;
 use crate::report::Reporter;
-use crate::session::{AgentSessionEffect, AgentSessionInput, Session};
+use crate::session::{AgentSessionEffect, AgentSessionInput, ManagerSession};
 use crate::task::TaskInput;
 use crate::worker::{TaskList, Worker, WorkerEffect};
 use crate::write_schedule::WriteSchedule;
@@ -40,7 +40,7 @@ pub struct NodeMachine {
     worker: Worker,
     reporter: Reporter,
     writes: WriteSchedule,
-    session: Session,
+    session: ManagerSession,
     address: String,
     description: NodeDescription,
     /// The description of the machine that was last sent in this session.
@@ -62,7 +62,7 @@ impl NodeMachine {
             worker: Worker::new(node),
             reporter: Reporter::default(),
             writes: WriteSchedule::default(),
-            session: Session::new(managers, seed, now),
+            session: ManagerSession::new(managers, seed, now),
             address,
             description: NodeDescription::default(),
             sent_description: NodeDescription::default(),
@@ -97,7 +97,7 @@ impl NodeMachine {
 
     /// Returns the session with a manager.
     #[must_use]
-    pub fn session(&self) -> &Session {
+    pub fn session(&self) -> &ManagerSession {
         &self.session
     }
 

@@ -71,7 +71,7 @@ enum SessionPhase {
 
 /// The session of one agent.
 #[derive(Debug)]
-pub struct Session {
+pub struct ManagerSession {
     managers: Vec<String>,
     /// Addresses from the configuration or from an operator.
     initial: Vec<String>,
@@ -94,7 +94,7 @@ pub struct Session {
     seed: Seed,
 }
 
-impl Session {
+impl ManagerSession {
     /// Creates a session with the known managers. At its first tick, the session connects to the
     /// first manager of the list.
     #[must_use]

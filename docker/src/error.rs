@@ -5,14 +5,14 @@ use http::StatusCode;
 /// The answer to a failed call. If Docker has a message for the same error, use the same text,
 /// because some clients search messages for certain words.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ApiError {
+pub(crate) struct HttpError {
     pub(crate) status: StatusCode,
     pub(crate) message: String,
     /// Whether the answer is plain text and not JSON.
     pub(crate) is_plain: bool,
 }
 
-impl ApiError {
+impl HttpError {
     pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self { status, message: message.into(), is_plain: false }
     }

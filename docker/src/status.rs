@@ -21,18 +21,18 @@ use skep_runtime::image::ImageError;
 use skep_runtime::network::NetworkError;
 use tonic::{Code, Status};
 
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// The prefix of Docker's message for a program that cannot be executed. The cause of the failure
 /// is appended.
 const CANNOT_EXECUTE: &str = "failed to create task for container: failed to create shim task: OCI runtime create failed: runc create failed: unable to start container process";
 
 /// Converts an error that has no equivalent message in Docker.
-fn other(status: StatusCode, error: &(dyn Error + 'static)) -> ApiError {
-    ApiError::new(status, format!("failed to {}", chain(error)))
+fn other(status: StatusCode, error: &(dyn Error + 'static)) -> HttpError {
+    HttpError::new(status, format!("failed to {}", chain(error)))
 }
 
-impl From<ContainerError> for ApiError {
+impl From<ContainerError> for HttpError {
     fn from(error: ContainerError) -> Self {
         match &error {
             ContainerError::NotFound { reference } => Self::not_found(format!("No such container: {reference}")),
@@ -82,7 +82,7 @@ impl From<ContainerError> for ApiError {
     }
 }
 
-fn files_error(error: &FilesError) -> ApiError {
+fn files_error(error: &FilesError) -> HttpError {
     match error {
         FilesError::Output { .. } | FilesError::Root { .. } | FilesError::File { .. } => {
             other(StatusCode::INTERNAL_SERVER_ERROR, error)
@@ -94,22 +94,22 @@ fn files_error(error: &FilesError) -> ApiError {
 
 /// Returns the answer to a failed call for a file in the container `name`. As in Docker, the
 /// message contains the path of the file and the name of the container.
-pub(crate) fn path_error(error: ContainerError, name: &str) -> ApiError {
+pub(crate) fn path_error(error: ContainerError, name: &str) -> HttpError {
     match error {
         ContainerError::Files(FilesError::NotFound { path }) => {
-            ApiError::not_found(format!("Could not find the file {path} in container {name}"))
+            HttpError::not_found(format!("Could not find the file {path} in container {name}"))
         }
         error => error.into(),
     }
 }
 
-fn runtime_error(error: &RuntimeError) -> ApiError {
+fn runtime_error(error: &RuntimeError) -> HttpError {
     match error {
-        RuntimeError::NotFound { id } => ApiError::not_found(format!("No such container: {id}")),
-        RuntimeError::WrongState { id, .. } => ApiError::conflict(format!("container {id} is not running")),
-        RuntimeError::NoCommand { .. } => ApiError::invalid("no command specified"),
-        RuntimeError::Execute { reason, .. } => ApiError::invalid(format!("{CANNOT_EXECUTE}: {reason}")),
-        RuntimeError::UnknownSignal { name } => ApiError::invalid(format!("invalid signal: {name}")),
+        RuntimeError::NotFound { id } => HttpError::not_found(format!("No such container: {id}")),
+        RuntimeError::WrongState { id, .. } => HttpError::conflict(format!("container {id} is not running")),
+        RuntimeError::NoCommand { .. } => HttpError::invalid("no command specified"),
+        RuntimeError::Execute { reason, .. } => HttpError::invalid(format!("{CANNOT_EXECUTE}: {reason}")),
+        RuntimeError::UnknownSignal { name } => HttpError::invalid(format!("invalid signal: {name}")),
         RuntimeError::Exists { .. } => other(StatusCode::CONFLICT, error),
         RuntimeError::Network(NetworkError::Conflict { .. }) => other(StatusCode::FORBIDDEN, error),
         RuntimeError::Capability { .. }
@@ -118,31 +118,31 @@ fn runtime_error(error: &RuntimeError) -> ApiError {
         | RuntimeError::Log { .. }
         | RuntimeError::Option(_) => other(StatusCode::BAD_REQUEST, error),
         RuntimeError::Image(source) => image_error(source),
-        RuntimeError::Network(NetworkError::PortInUse { port, .. }) => ApiError::internal(format!(
+        RuntimeError::Network(NetworkError::PortInUse { port, .. }) => HttpError::internal(format!(
             "failed to set up container networking: Bind for 0.0.0.0:{port} failed: port is already allocated"
         )),
         _ => other(StatusCode::INTERNAL_SERVER_ERROR, error),
     }
 }
 
-impl From<ImageError> for ApiError {
+impl From<ImageError> for HttpError {
     fn from(error: ImageError) -> Self {
         image_error(&error)
     }
 }
 
-fn image_error(error: &ImageError) -> ApiError {
+fn image_error(error: &ImageError) -> HttpError {
     if let Some(text) = conflict_text(error) {
-        return ApiError::conflict(text);
+        return HttpError::conflict(text);
     }
     match error {
         ImageError::NotFound { reference } => match ImageReference::parse(reference) {
-            Ok(name) => ApiError::not_found(format!("No such image: {name}")),
-            Err(_) if is_hex(reference) => ApiError::not_found(format!("No such image: {reference}")),
+            Ok(name) => HttpError::not_found(format!("No such image: {name}")),
+            Err(_) if is_hex(reference) => HttpError::not_found(format!("No such image: {reference}")),
             Err(_) => bad_reference(reference),
         },
         ImageError::Ambiguous { prefix, .. } => {
-            ApiError::invalid(format!("multiple IDs found with provided prefix: {prefix}"))
+            HttpError::invalid(format!("multiple IDs found with provided prefix: {prefix}"))
         }
         ImageError::BadReference { reference, .. } => bad_reference(reference),
         ImageError::MissingLayer { .. }
@@ -155,41 +155,41 @@ fn image_error(error: &ImageError) -> ApiError {
 }
 
 /// Returns the answer to an invalid name of an image.
-pub(crate) fn bad_reference(text: &str) -> ApiError {
+pub(crate) fn bad_reference(text: &str) -> HttpError {
     let has_only_wrong_case =
         ImageReference::parse(text).is_err() && ImageReference::parse(&text.to_ascii_lowercase()).is_ok();
     if !has_only_wrong_case {
-        return ApiError::invalid("invalid reference format");
+        return HttpError::invalid("invalid reference format");
     }
     let name = text.split(['@']).next().unwrap_or_default();
     let name = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name);
     let library = if name.contains('/') { "" } else { "library/" };
-    ApiError::invalid(format!("invalid reference format: repository name ({library}{name}) must be lowercase"))
+    HttpError::invalid(format!("invalid reference format: repository name ({library}{name}) must be lowercase"))
 }
 
-impl From<NetworksError> for ApiError {
+impl From<NetworksError> for HttpError {
     fn from(error: NetworksError) -> Self {
         network_error(&error)
     }
 }
 
-fn network_error(error: &NetworksError) -> ApiError {
+fn network_error(error: &NetworksError) -> HttpError {
     match error {
-        NetworksError::NotFound { reference } => ApiError::not_found(format!("network {reference} not found")),
-        NetworksError::NameInUse { name } => ApiError::conflict(format!("network with name {name} already exists")),
-        NetworksError::NoDriver { driver } => ApiError::not_found(format!("plugin {driver:?} not found")),
-        NetworksError::Overlap { subnet, other } => ApiError::forbidden(format!(
+        NetworksError::NotFound { reference } => HttpError::not_found(format!("network {reference} not found")),
+        NetworksError::NameInUse { name } => HttpError::conflict(format!("network with name {name} already exists")),
+        NetworksError::NoDriver { driver } => HttpError::not_found(format!("plugin {driver:?} not found")),
+        NetworksError::Overlap { subnet, other } => HttpError::forbidden(format!(
             "invalid pool request: Pool overlaps with other one on this address space: {subnet} overlaps with {other}"
         )),
-        NetworksError::InUse { name, users } => ApiError::forbidden(format!(
+        NetworksError::InUse { name, users } => HttpError::forbidden(format!(
             "error while removing network: network {name} has active endpoints ({})",
             users.join(", ")
         )),
         NetworksError::Connected { container, name } => {
-            ApiError::forbidden(format!("endpoint with name {container} already exists in network {name}"))
+            HttpError::forbidden(format!("endpoint with name {container} already exists in network {name}"))
         }
         NetworksError::NotConnected { container, name } => {
-            ApiError::internal(format!("container {container} is not connected to network {name}"))
+            HttpError::internal(format!("container {container} is not connected to network {name}"))
         }
         NetworksError::Cluster { .. } => other(StatusCode::FORBIDDEN, error),
         NetworksError::Ambiguous { .. }
@@ -200,54 +200,54 @@ fn network_error(error: &NetworksError) -> ApiError {
     }
 }
 
-impl From<VolumeError> for ApiError {
+impl From<VolumeError> for HttpError {
     fn from(error: VolumeError) -> Self {
         volume_error(&error)
     }
 }
 
-fn volume_error(error: &VolumeError) -> ApiError {
+fn volume_error(error: &VolumeError) -> HttpError {
     match error {
-        VolumeError::NotFound { name } => ApiError::not_found(format!("get {name}: no such volume")),
-        VolumeError::InvalidName { name } if name.chars().count() < 2 => ApiError::invalid(format!(
+        VolumeError::NotFound { name } => HttpError::not_found(format!("get {name}: no such volume")),
+        VolumeError::InvalidName { name } if name.chars().count() < 2 => HttpError::invalid(format!(
             "create {name}: volume name is too short, names should be at least two alphanumeric characters"
         )),
-        VolumeError::InvalidName { name } => ApiError::invalid(format!(
+        VolumeError::InvalidName { name } => HttpError::invalid(format!(
             "create {name}: {name:?} includes invalid characters for a local volume name, only \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. If you intended to pass a host directory, use absolute path"
         )),
-        VolumeError::NoDriver { name, driver } => ApiError::not_found(format!(
+        VolumeError::NoDriver { name, driver } => HttpError::not_found(format!(
             "create {name}: error looking up volume plugin {driver}: plugin {driver:?} not found"
         )),
-        VolumeError::InvalidOptions { name, reason } => ApiError::invalid(format!("create {name}: {reason}")),
+        VolumeError::InvalidOptions { name, reason } => HttpError::invalid(format!("create {name}: {reason}")),
         VolumeError::Exists { .. } => other(StatusCode::CONFLICT, error),
         VolumeError::InUse { name, users } => {
-            ApiError::conflict(format!("remove {name}: volume is in use - [{}]", users.join(", ")))
+            HttpError::conflict(format!("remove {name}: volume is in use - [{}]", users.join(", ")))
         }
         _ => other(StatusCode::INTERNAL_SERVER_ERROR, error),
     }
 }
 
-impl From<RegistryError> for ApiError {
+impl From<RegistryError> for HttpError {
     fn from(error: RegistryError) -> Self {
         registry_error(&error)
     }
 }
 
-fn registry_error(error: &RegistryError) -> ApiError {
+fn registry_error(error: &RegistryError) -> HttpError {
     match error {
         RegistryError::Pull { image, source } => match &**source {
             RegistryError::NotFound { .. } => {
-                ApiError::not_found(format!("manifest for {image} not found: manifest unknown: manifest unknown"))
+                HttpError::not_found(format!("manifest for {image} not found: manifest unknown: manifest unknown"))
             }
             source => registry_error(source),
         },
         RegistryError::Push { source, .. } => registry_error(source),
         RegistryError::PushDenied { .. } => other(StatusCode::FORBIDDEN, error),
-        RegistryError::NotFound { .. } => ApiError::not_found("manifest unknown: manifest unknown"),
-        RegistryError::Denied { repository, detail, .. } => ApiError::not_found(format!(
+        RegistryError::NotFound { .. } => HttpError::not_found("manifest unknown: manifest unknown"),
+        RegistryError::Denied { repository, detail, .. } => HttpError::not_found(format!(
             "pull access denied for {repository}, repository does not exist or may require 'docker login'{detail}"
         )),
-        RegistryError::BadCredentials { server, detail } => ApiError::new(
+        RegistryError::BadCredentials { server, detail } => HttpError::new(
             StatusCode::UNAUTHORIZED,
             format!("Get \"https://{server}/v2/\": unauthorized: incorrect username or password{detail}"),
         ),
@@ -258,7 +258,7 @@ fn registry_error(error: &RegistryError) -> ApiError {
     }
 }
 
-impl From<Status> for ApiError {
+impl From<Status> for HttpError {
     fn from(status: Status) -> Self {
         let code = match status.code() {
             _ if Reason::of(&status) == Some(Reason::NotAManager) => StatusCode::SERVICE_UNAVAILABLE,
@@ -278,14 +278,14 @@ impl From<Status> for ApiError {
 
 /// Returns the error for an update that is based on a stale version of an object. Clients recognize
 /// this error by its text, and may retry.
-pub(crate) fn out_of_sequence() -> ApiError {
-    ApiError::internal("rpc error: code = Unknown desc = update out of sequence")
+pub(crate) fn out_of_sequence() -> HttpError {
+    HttpError::internal("rpc error: code = Unknown desc = update out of sequence")
 }
 
 /// Returns a function that converts the errors from the lookup of one swarm object.
-pub(crate) fn lookup_error(kind: &str, name: &str) -> impl FnOnce(Status) -> ApiError {
+pub(crate) fn lookup_error(kind: &str, name: &str) -> impl FnOnce(Status) -> HttpError {
     move |status| match status.code() {
-        Code::NotFound => ApiError::not_found(format!("{kind} {name} not found")),
+        Code::NotFound => HttpError::not_found(format!("{kind} {name} not found")),
         _ => status.into(),
     }
 }
@@ -300,7 +300,7 @@ mod tests {
 
     const ID: &str = "a930a8f3e7adf3514d22227339237f94821f30a9af8f0f6fabbd58c531c4b2e6";
 
-    fn check(error: impl Into<ApiError>, status: u16, message: &str) {
+    fn check(error: impl Into<HttpError>, status: u16, message: &str) {
         let error = error.into();
         assert_eq!((error.status.as_u16(), error.message.as_str()), (status, message));
     }

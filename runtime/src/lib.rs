@@ -33,7 +33,7 @@ pub mod shim;
 pub mod watchdog;
 
 pub use container::{
-    ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, Exit, Protocol, PublishedPort, Resources, Runtime,
-    RuntimeConfig, RuntimeError, raise_open_files,
+    ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, Protocol, PublishedPort, Resources,
+    Runtime, RuntimeConfig, RuntimeError, raise_open_files,
 };
 pub use watchdog::Watchdog;

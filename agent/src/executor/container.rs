@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use skep_proto::model::disconnect::WATCHDOG_DELAY;
 use skep_proto::model::template::TemplateError;
 use skep_proto::model::{PortConfig, Protocol, PublishMode, Resources, ServiceId, TaskId, TaskSpec};
-use skep_runtime::{ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, Exit, PublishedPort, Watchdog};
+use skep_runtime::{
+    ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, PublishedPort, Watchdog,
+};
 
 use super::template::expand;
 use crate::order::{Exited, Recovered, Started, TaskOrder};
@@ -167,7 +169,7 @@ fn host_port(port: &PublishedPort) -> PortConfig {
 
 /// Converts the exit information of a container.
 #[must_use]
-pub fn exited(exit: Exit) -> Exited {
+pub fn exited(exit: ContainerExit) -> Exited {
     Exited { code: exit.code, oom: exit.oom_killed, error: exit.error }
 }
 

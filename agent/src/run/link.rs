@@ -29,7 +29,7 @@ use super::clock::wall;
 use crate::client::{Connect, ConnectError};
 use crate::identity::Identity;
 use crate::logs;
-use crate::session::Session;
+use crate::session::ManagerSession;
 use crate::sys::Executor;
 
 /// Maximum number of queued outgoing messages. Only a few reports can be unacknowledged at a time,
@@ -293,7 +293,11 @@ impl SessionLink {
 /// A removed manager still has its certificate, but only current managers can create proofs.
 /// Without this check, a removed manager could make this node ignore all other managers or
 /// leave the cluster.
-pub(super) fn without_unproven_claims(message: FromManager, session: &Session, identity: &Identity) -> FromManager {
+pub(super) fn without_unproven_claims(
+    message: FromManager,
+    session: &ManagerSession,
+    identity: &Identity,
+) -> FromManager {
     let (known, manager) = (session.epoch(), session.manager());
     let is_proven = |proof: &str, name: String| proves(proof, &identity.root, &name, wall());
     match message {

@@ -6,8 +6,8 @@ use super::*;
 
 const NOW: Moment = Moment(10_000);
 
-fn session(managers: &[&str]) -> Session {
-    Session::new(managers.iter().map(ToString::to_string).collect(), Seed::new(7), NOW)
+fn session(managers: &[&str]) -> ManagerSession {
+    ManagerSession::new(managers.iter().map(ToString::to_string).collect(), Seed::new(7), NOW)
 }
 
 fn welcome(managers: &[&str]) -> AgentSessionInput {
@@ -23,7 +23,7 @@ fn connect(address: &str) -> AgentSessionEffect {
     AgentSessionEffect::Connect(address.to_owned())
 }
 
-fn open(managers: &[&str]) -> Session {
+fn open(managers: &[&str]) -> ManagerSession {
     let mut session = session(managers);
     session.step(NOW, AgentSessionInput::Tick);
     session.step(NOW, welcome(managers));
@@ -58,7 +58,7 @@ fn reconnect_delay_doubles_up_to_a_limit() {
 }
 
 /// Waits until the next connection attempt. Returns the manager that is tried, and the time waited.
-fn next(session: &mut Session, now: &mut Moment) -> (String, Duration) {
+fn next(session: &mut ManagerSession, now: &mut Moment) -> (String, Duration) {
     let at = session.wake_at().unwrap();
     let delay = at.since(*now);
     *now = at;
@@ -71,7 +71,7 @@ fn next(session: &mut Session, now: &mut Moment) -> (String, Duration) {
 fn agent_tries_each_manager_once_per_round() {
     for seed in 0..50 {
         let managers: Vec<String> = ["a:1", "b:1", "c:1", "d:1", "e:1"].map(str::to_owned).to_vec();
-        let mut session = Session::new(managers.clone(), Seed::new(seed), NOW);
+        let mut session = ManagerSession::new(managers.clone(), Seed::new(seed), NOW);
         let mut now = NOW;
         session.step(now, AgentSessionInput::Tick);
         session.step(now, AgentSessionInput::Welcome { heartbeat: Duration::from_secs(1), managers: managers.clone() });
@@ -208,7 +208,7 @@ proptest! {
     #[test]
     fn heartbeat_is_sent_within_its_interval(seed: u128, period_ms in 50u64..60_000) {
         let period = Duration::from_millis(period_ms);
-        let mut session = Session::new(vec!["a:1".into()], Seed::new(seed), NOW);
+        let mut session = ManagerSession::new(vec!["a:1".into()], Seed::new(seed), NOW);
         session.step(NOW, AgentSessionInput::Tick);
         session.step(NOW, AgentSessionInput::Welcome { heartbeat: period, managers: Vec::new() });
         let mut now = NOW;
@@ -228,7 +228,7 @@ proptest! {
         asleep_ms in 0u64..600_000,
     ) {
         let period = Duration::from_millis(period_ms);
-        let mut session = Session::new(vec!["a:1".into(), "b:1".into()], Seed::new(seed), NOW);
+        let mut session = ManagerSession::new(vec!["a:1".into(), "b:1".into()], Seed::new(seed), NOW);
         session.step(NOW, AgentSessionInput::Tick);
         session.step(NOW, AgentSessionInput::Welcome { heartbeat: period, managers: Vec::new() });
         // The agent itself may be suspended before the first heartbeat.

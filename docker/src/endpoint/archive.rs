@@ -6,7 +6,7 @@ use skep_engine::image::changes;
 
 use super::Answer;
 use super::image::join_name;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::{ContainerBody, ContainerCommitted, FileChange, StoredRequest, path_header};
 use crate::server::{Call, Reply, StreamSender};
 use crate::status::path_error;
@@ -23,10 +23,10 @@ routes! {
     POST "/commit" => commit,
 }
 
-fn path(call: &Call) -> Result<String, ApiError> {
+fn path(call: &Call) -> Result<String, HttpError> {
     let path = call.query.optional("path").map(str::to_owned);
     // Docker's message also has no space after `path`.
-    path.ok_or_else(|| ApiError::invalid("bad parameter: pathcannot be empty"))
+    path.ok_or_else(|| HttpError::invalid("bad parameter: pathcannot be empty"))
 }
 
 async fn describe(call: Call) -> Answer {
@@ -83,7 +83,7 @@ async fn commit(mut call: Call) -> Answer {
     };
     let lines: Vec<String> = query.all("changes").flat_map(str::lines).map(str::to_owned).collect();
     let config = changes::apply(StoredRequest::of(&container).image_config(&body), &lines)
-        .map_err(|error| ApiError::invalid(format!("failed to {error}")))?;
+        .map_err(|error| HttpError::invalid(format!("failed to {error}")))?;
     let request = CommitRequest {
         name,
         author: query.text("author").to_owned(),

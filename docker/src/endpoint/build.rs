@@ -4,7 +4,7 @@
 //! BuildKit, and runs BuildKit in a container.
 
 use super::Answer;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::server::{Call, Reply};
 
 routes! {
@@ -13,7 +13,7 @@ routes! {
 }
 
 async fn build(_: Call) -> Answer {
-    Err(ApiError::unsupported(
+    Err(HttpError::unsupported(
         "this version of Skep does not build images by itself; use docker buildx, which runs BuildKit in a container",
     ))
 }

@@ -11,7 +11,7 @@ use skep_engine::container::{ContainerError, RemoveRequest, RestartPolicy, StopR
 use skep_runtime::container::TerminalSize;
 
 use super::{Answer, blocking};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::{
     HostConfig, ProcessTable, StoredRequest, TopContext, Updated, check_name, created_sources, resources,
     restart_policy, stop_timeout,
@@ -44,14 +44,14 @@ async fn start(call: Call) -> Answer {
 }
 
 /// Creates the missing source directories of a container's mounts, as Docker does before a start.
-async fn prepare(call: &Call) -> Result<(), ApiError> {
+async fn prepare(call: &Call) -> Result<(), HttpError> {
     let config = &call.api.config;
     let host = StoredRequest::of(&config.containers.get(&call.name)?).host_config;
     let create = move || {
         created_sources(&host).into_iter().filter(|path| !path.exists()).try_for_each(|path| {
             let failed = |error| {
                 let path = path.display();
-                ApiError::internal(format!("error while creating mount source path '{path}': {error}"))
+                HttpError::internal(format!("error while creating mount source path '{path}': {error}"))
             };
             fs::create_dir_all(&path).map_err(failed)
         })
@@ -61,7 +61,7 @@ async fn prepare(call: &Call) -> Result<(), ApiError> {
 
 /// Reads the stop signal and the timeout from the query. Before version 1.42, the API has no
 /// parameter `signal`.
-fn stop_request(call: &Call) -> Result<StopRequest, ApiError> {
+fn stop_request(call: &Call) -> Result<StopRequest, HttpError> {
     let signal = call.query.optional("signal").filter(|_| call.version >= ApiVersion(1, 42));
     let timeout = call.query.number("t")?.map(stop_timeout);
     Ok(StopRequest { signal: signal.map(str::to_owned), timeout })
@@ -81,7 +81,7 @@ async fn restart(call: Call) -> Answer {
 async fn kill(call: Call) -> Answer {
     let containers = &call.api.config.containers;
     containers.get(&call.name)?;
-    let within = |error| ApiError::from(error).within(&format!("cannot kill container: {}", call.name));
+    let within = |error| HttpError::from(error).within(&format!("cannot kill container: {}", call.name));
     containers.kill(&call.name, call.query.text("signal")).await.map_err(within)?;
     changed(true)
 }
@@ -99,11 +99,11 @@ async fn unpause(call: Call) -> Answer {
 async fn rename(call: Call) -> Answer {
     let name = call.query.text("name").trim_start_matches('/');
     if name.is_empty() {
-        return Err(ApiError::invalid("Neither old nor new names may be empty"));
+        return Err(HttpError::invalid("Neither old nor new names may be empty"));
     }
     let containers = &call.api.config.containers;
     containers.get(&call.name)?;
-    let within = |error: ApiError| error.within("Error when allocating new name");
+    let within = |error: HttpError| error.within("Error when allocating new name");
     check_name(name).map_err(within)?;
     containers.rename(&call.name, name).await.map_err(|error| within(error.into()))?;
     changed(true)
@@ -116,7 +116,7 @@ async fn update(mut call: Call) -> Answer {
     let has_policy = !changes.restart_policy.name.is_empty();
     if container.config.auto_remove && restart_policy(&changes)? != RestartPolicy::No {
         let message = "Restart policy cannot be updated because AutoRemove is enabled for the container";
-        return Err(ApiError::conflict(message));
+        return Err(HttpError::conflict(message));
     }
     let mut request = StoredRequest::of(&container);
     request.update(changes);
@@ -134,7 +134,7 @@ async fn update(mut call: Call) -> Answer {
 
 async fn remove(call: Call) -> Answer {
     if call.query.flag("link") {
-        return Err(ApiError::invalid(
+        return Err(HttpError::invalid(
             "a link cannot be removed from a container; create the container again without it",
         ));
     }
@@ -149,10 +149,11 @@ async fn remove(call: Call) -> Answer {
 }
 
 /// Returns the terminal size in the query parameters `h` and `w`.
-pub(super) fn terminal_size(query: &Query) -> Result<TerminalSize, ApiError> {
+pub(super) fn terminal_size(query: &Query) -> Result<TerminalSize, HttpError> {
     let number = |key: &str| {
         let text = query.text(key);
-        text.parse().map_err(|_| ApiError::invalid(format!("invalid value for {key}: {text:?} is not a terminal size")))
+        text.parse()
+            .map_err(|_| HttpError::invalid(format!("invalid value for {key}: {text:?} is not a terminal size")))
     };
     Ok(TerminalSize { rows: number("h")?, columns: number("w")? })
 }

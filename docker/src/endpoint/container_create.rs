@@ -11,7 +11,7 @@ use skep_runtime::network::NetworkDriver;
 
 use super::network::FoundNetwork;
 use super::{Answer, blocking};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::{
     ContainerBody, ContainerCreated, CreateContext, Predefined, StoredRequest, check_name, container_config,
 };
@@ -23,7 +23,7 @@ routes! {
 
 async fn create(mut call: Call) -> Answer {
     let body: Option<ContainerBody> = call.json().await?;
-    let missing = || ApiError::invalid("config cannot be empty in order to create a container");
+    let missing = || HttpError::invalid("config cannot be empty in order to create a container");
     let mut body = body.filter(|body| !body.image.is_empty()).ok_or_else(missing)?;
     let name = call.query.text("name").to_owned();
     check_name(&name)?;
@@ -33,7 +33,7 @@ async fn create(mut call: Call) -> Answer {
     let name = name.trim_start_matches('/').to_owned();
     let request = NewContainer { name, config, ..NewContainer::default() };
     let container = call.api.config.containers.create(request).await.map_err(|error| match error {
-        ContainerError::Image(_) => ApiError::from(error),
+        ContainerError::Image(_) => HttpError::from(error),
         error => missing_is_invalid(error.into()),
     })?;
     let warnings = port_warning(&call.api.config, &container.config).into_iter().collect();
@@ -42,8 +42,8 @@ async fn create(mut call: Call) -> Answer {
 
 /// Changes the status 404 to 400. `docker run` takes each status 404 for a missing image: it hides
 /// the message and pulls the image of the container.
-fn missing_is_invalid(error: ApiError) -> ApiError {
-    if error.status == StatusCode::NOT_FOUND { ApiError::invalid(error.message) } else { error }
+fn missing_is_invalid(error: HttpError) -> HttpError {
+    if error.status == StatusCode::NOT_FOUND { HttpError::invalid(error.message) } else { error }
 }
 
 /// Returns a warning if the container publishes ports, but none of its networks supports that. This
@@ -59,7 +59,7 @@ fn port_warning(api: &ApiConfig, config: &ContainerConfig) -> Option<String> {
 }
 
 /// Translates a request to create a container into the engine's configuration.
-fn translate(api: &ApiConfig, mut body: ContainerBody, platform: &str) -> Result<ContainerConfig, ApiError> {
+fn translate(api: &ApiConfig, mut body: ContainerBody, platform: &str) -> Result<ContainerConfig, HttpError> {
     let image = api.images.get(&body.image)?.image;
     check_platform(&body.image, &image, platform)?;
     if body.host_config.network_mode == "host" && body.hostname.is_empty() && body.host_config.uts_mode != "host" {
@@ -75,7 +75,7 @@ fn translate(api: &ApiConfig, mut body: ContainerBody, platform: &str) -> Result
         used_ports: &used_ports.map(|port| (port.published, port.protocol)).collect::<BTreeSet<_>>(),
         container_id: &|name| {
             let id = api.containers.get(name)?.id;
-            ContainerId::new(id).map_err(|id| ApiError::internal(format!("container {id} has an invalid id")))
+            ContainerId::new(id).map_err(|id| HttpError::internal(format!("container {id} has an invalid id")))
         },
         image_layers: &|name| Ok(api.images.get(name)?.image.layers),
         path_exists: &|path| path.exists(),
@@ -105,14 +105,14 @@ async fn network_name(call: &Call, text: String) -> String {
 
 /// Checks that an image is built for the requested platform, for example `linux/arm64`. If this
 /// check fails, `docker run` pulls the image for that platform.
-fn check_platform(name: &str, image: &Image, wanted: &str) -> Result<(), ApiError> {
+fn check_platform(name: &str, image: &Image, wanted: &str) -> Result<(), HttpError> {
     let mut parts = wanted.split('/');
     let (os, architecture) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let fits = |wanted: &str, found: &str| wanted.is_empty() || found.is_empty() || wanted == found;
     if fits(os, &image.os) && fits(architecture, &image.architecture) {
         return Ok(());
     }
-    Err(ApiError::not_found(format!(
+    Err(HttpError::not_found(format!(
         "image with reference {name} was found but its platform ({}/{}) does not match the specified platform ({wanted})",
         image.os, image.architecture
     )))

@@ -6,7 +6,7 @@ use skep_engine::container::{ContainerDetails, ContainerState, RemoveRequest};
 use skep_engine::event::EventKind;
 
 use super::{Answer, blocking};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::{
     CONTAINER_FILTERS, ContainerFilter, ContainerInspect, ContainerSummary, ContainersPruned, FilterContext,
 };
@@ -24,7 +24,7 @@ async fn list(call: Call) -> Answer {
     let filters = query.filters(&CONTAINER_FILTERS)?;
     let limit = query.optional("limit").map(|text| {
         let message = format!("strconv.Atoi: parsing {text:?}: invalid syntax");
-        text.parse::<i64>().map_err(|_| ApiError::internal(message))
+        text.parse::<i64>().map_err(|_| HttpError::internal(message))
     });
     let limit = limit.transpose()?.and_then(|limit| usize::try_from(limit).ok()).filter(|limit| *limit > 0);
     let (api, all) = (call.api.config.clone(), query.flag("all") || limit.is_some());
@@ -44,7 +44,7 @@ async fn list(call: Call) -> Answer {
 
 /// Returns the containers that match the filters, newest first. Leaves out stopped containers
 /// unless `all` is set or a filter asks for them.
-fn select(api: &ApiConfig, filters: Filters, all: bool) -> Result<Vec<ContainerDetails>, ApiError> {
+fn select(api: &ApiConfig, filters: Filters, all: bool) -> Result<Vec<ContainerDetails>, HttpError> {
     let context = FilterContext {
         image_id: &|name| api.images.get(name).ok().map(|details| details.image.id),
         created_ns: &|name| Ok(api.containers.get(name)?.created_ns),

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::Answer;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::{Sample, Stats, StoredRequest, Waited, frame_header, log_details, log_text, stream_type};
 use crate::request::{ApiVersion, DetachKeys, Query, parse_event_time};
 use crate::server::{
@@ -45,7 +45,7 @@ async fn wait(call: Call) -> Answer {
         "next-exit" => WaitCondition::NextExit,
         "removed" => WaitCondition::Removed,
         _ if call.version < ApiVersion(1, 42) => WaitCondition::NotRunning,
-        other => return Err(ApiError::invalid(format!("invalid condition: {other:?}"))),
+        other => return Err(HttpError::invalid(format!("invalid condition: {other:?}"))),
     };
     let exit = call.api.config.containers.wait(&call.name, condition)?;
     Ok(call.stream(JSON, |sender| async move {
@@ -66,7 +66,7 @@ struct LogRequest {
 }
 
 impl LogRequest {
-    fn new(query: &Query, container: &ContainerDetails) -> Result<Self, ApiError> {
+    fn new(query: &Query, container: &ContainerDetails) -> Result<Self, HttpError> {
         let since_ns = parse_event_time(query.text("since"))?.unwrap_or(0);
         let until_ns = parse_event_time(query.text("until"))?.unwrap_or(0);
         let has_details = query.flag("details");
@@ -102,7 +102,7 @@ async fn logs(call: Call) -> Answer {
     let container = containers.get(&call.name)?;
     let request = LogRequest::new(&call.query, &container)?;
     if !request.query.stdout && !request.query.stderr {
-        return Err(ApiError::invalid("Bad parameters: you must choose at least one stream"));
+        return Err(HttpError::invalid("Bad parameters: you must choose at least one stream"));
     }
     let mut items = containers.logs(&container.id, request.query)?;
     Ok(call.stream(stream_type(call.version, request.has_frames), |sender| async move {
@@ -154,7 +154,7 @@ struct Attachment {
 }
 
 impl Attachment {
-    fn new(call: &Call) -> Result<Self, ApiError> {
+    fn new(call: &Call) -> Result<Self, HttpError> {
         let (containers, query) = (&call.api.config.containers, &call.query);
         let container = containers.get(&call.name)?;
         let detach_keys = DetachKeys::parse(query.text("detachKeys"))?;

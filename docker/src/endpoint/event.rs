@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 use super::Answer;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::{EventMessage, wants_event};
 use crate::request::{Filters, parse_event_time};
 use crate::server::{Call, now_ns};
@@ -28,7 +28,7 @@ async fn follow(call: Call) -> Answer {
     {
         let [since, until] = ["since", "until"].map(|key| call.query.text(key));
         let message = format!("`since` time ({since}) cannot be after `until` time ({until})");
-        return Err(ApiError::invalid(message));
+        return Err(HttpError::invalid(message));
     }
     let mut events = call.api.config.events.subscribe(since_ns);
     Ok(call.stream("application/json", move |sender| async move {

@@ -9,7 +9,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::Answer;
 use super::container::terminal_size;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::{ExecCreate, ExecCreated, ExecInspect, ExecStart, OutputStream, frame_header};
 use crate::request::DetachKeys;
 use crate::server::{AttachOptions, Call, ClientConnection, Reply, attach};
@@ -30,7 +30,7 @@ async fn create(mut call: Call) -> Answer {
     let body: ExecCreate = call.json().await?;
     let (spec, streams) = body.into_spec();
     if spec.command.is_empty() {
-        return Err(ApiError::invalid("No exec command specified"));
+        return Err(HttpError::invalid("No exec command specified"));
     }
     DetachKeys::parse(&spec.detach_keys)?;
     call.guest.iter().try_for_each(|guest| guest.admit_program(spec.privileged))?;
@@ -81,7 +81,7 @@ fn start_error(error: ContainerError) -> String {
         ContainerError::Runtime(RuntimeError::Execute { reason, .. }) => {
             format!("OCI runtime exec failed: exec failed: unable to start container process: {reason}: unknown")
         }
-        error => ApiError::from(error).message,
+        error => HttpError::from(error).message,
     }
 }
 
@@ -112,7 +112,7 @@ async fn resize(call: Call) -> Answer {
     let size = terminal_size(&call.query)?;
     let containers = &call.api.config.containers;
     if !containers.exec(&call.name)?.is_running {
-        return Err(ApiError::internal("cannot resize a stopped container"));
+        return Err(HttpError::internal("cannot resize a stopped container"));
     }
     containers.resize_exec(&call.name, size).await?;
     Ok(Reply::status(StatusCode::OK))

@@ -8,7 +8,7 @@ use skep_image_reference::ImageReference;
 use skep_runtime::image::Image;
 
 use super::{Answer, blocking};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::{
     DeletedItem, Distribution, DistributionDescriptor, DistributionPlatform, ErrorLine, HistoryItem, ImageFilter,
     ImageInspect, ImageSummary, ImagesPruned, LIST_FILTERS, PRUNE_FILTERS, StreamLine, unix_seconds,
@@ -31,13 +31,13 @@ routes! {
 }
 
 /// Parses the name of an image.
-pub(super) fn parse_name(text: &str) -> Result<ImageReference, ApiError> {
+pub(super) fn parse_name(text: &str) -> Result<ImageReference, HttpError> {
     ImageReference::parse(text).map_err(|_| bad_reference(text))
 }
 
 /// Builds an image name from the query parameters `repo` and `tag`. `tag` can also be a digest. If
 /// `repository` already contains a tag, that tag is replaced.
-pub(super) fn join_name(repository: &str, tag: &str) -> Result<String, ApiError> {
+pub(super) fn join_name(repository: &str, tag: &str) -> Result<String, HttpError> {
     let name = parse_name(repository)?;
     if tag.is_empty() {
         return Ok(repository.to_owned());
@@ -46,7 +46,7 @@ pub(super) fn join_name(repository: &str, tag: &str) -> Result<String, ApiError>
     let joined = format!("{}{separator}{tag}", name.repository());
     match ImageReference::parse(&joined) {
         Ok(_) => Ok(joined),
-        Err(_) => Err(ApiError::invalid("invalid tag format")),
+        Err(_) => Err(HttpError::invalid("invalid tag format")),
     }
 }
 
@@ -59,7 +59,7 @@ fn container_counts(call: &Call) -> BTreeMap<String, usize> {
     counts
 }
 
-fn created_s(images: &Images, name: &str) -> Result<i64, ApiError> {
+fn created_s(images: &Images, name: &str) -> Result<i64, HttpError> {
     Ok(unix_seconds(&images.get(name)?.image.created))
 }
 
@@ -68,7 +68,7 @@ async fn list(call: Call) -> Answer {
     let (images, counts) = (call.api.config.images.clone(), container_counts(&call));
     let selected = blocking(move || {
         let filter = ImageFilter::new(filters, now_ns(), &|name| created_s(&images, name))?;
-        Ok::<_, ApiError>(images.list().into_iter().filter_map(|image| filter.select(image)).collect::<Vec<_>>())
+        Ok::<_, HttpError>(images.list().into_iter().filter_map(|image| filter.select(image)).collect::<Vec<_>>())
     });
     let summary = |image: Image| {
         let containers = counts.get(&image.id).copied().unwrap_or(0);
@@ -110,7 +110,7 @@ async fn prune(call: Call) -> Answer {
     let (removed, space_reclaimed) = blocking(move || {
         let filter = ImageFilter::new(filters, now_ns(), &|name| created_s(&images, name))?;
         let all = filter.dangling == Some(false);
-        images.prune(all, &|image| !filter.allows(image)).map_err(ApiError::from)
+        images.prune(all, &|image| !filter.allows(image)).map_err(HttpError::from)
     })
     .await?;
     let items: Vec<DeletedItem> = removed.into_iter().map(DeletedItem::from).collect();
@@ -144,7 +144,7 @@ async fn load(mut call: Call) -> Answer {
         let loaded = match blocking(move || images.load(&mut archive)).await {
             Ok(loaded) => loaded,
             Err(error) => {
-                let message = ApiError::from(error).message;
+                let message = HttpError::from(error).message;
                 tracing::info!(message, "an archive with images was refused");
                 // This fails if the client has disconnected.
                 let _ = sender.send_json(&ErrorLine::new(&message)).await;
@@ -170,7 +170,7 @@ async fn load(mut call: Call) -> Answer {
 }
 
 async fn search(_: Call) -> Answer {
-    Err(ApiError::unsupported(
+    Err(HttpError::unsupported(
         "Skep does not search registries; use the web page of the registry, for example https://hub.docker.com",
     ))
 }

@@ -13,7 +13,7 @@
 use futures_util::future::BoxFuture;
 use http::Method;
 
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::request::match_path;
 use crate::server::{Call, Reply};
 
@@ -47,7 +47,7 @@ mod transfer;
 mod volume;
 
 /// The result of a call.
-pub(crate) type Answer = Result<Reply, ApiError>;
+pub(crate) type Answer = Result<Reply, HttpError>;
 
 /// The function that handles a call.
 pub(crate) type Handler = fn(Call) -> BoxFuture<'static, Answer>;

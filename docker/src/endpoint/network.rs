@@ -8,10 +8,11 @@ use skep_engine::event::EventKind;
 use skep_engine::network::{LocalNetwork, NetworksError};
 
 use super::{Answer, blocking, swarm};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::swarm::body::OverlayBody;
 use crate::model::{
-    ConnectBody, NETWORK_FILTERS, Network, NetworkCreate, NetworkCreated, NetworksPruned, PRIVATE_NETWORK, Predefined,
+    ConnectBody, NETWORK_FILTERS, NetworkCreate, NetworkCreated, NetworkResource, NetworksPruned, PRIVATE_NETWORK,
+    Predefined,
 };
 use crate::request::{Filters, parse_moment};
 use crate::server::{ApiConfig, Call, Reply, now_ns};
@@ -40,19 +41,19 @@ impl FoundNetwork {
     /// Finds a local network by its name, its id, or an id prefix. If `text` is both a short id
     /// prefix of a local network and the name of a swarm network, the name has priority, and the
     /// result is "not found".
-    pub(super) async fn find(call: &Call, text: &str) -> Result<Self, ApiError> {
+    pub(super) async fn find(call: &Call, text: &str) -> Result<Self, HttpError> {
         let found = Self::find_local(&call.api.config, text);
         let is_prefix = match &found {
             Ok(network) => network.name() != text,
             Err(error) => error.status != StatusCode::NOT_FOUND,
         };
         if is_prefix && text.len() < SHORT_ID_LEN && swarm::network::exists(call, text).await? {
-            return Err(ApiError::not_found(format!("network {text} not found")));
+            return Err(HttpError::not_found(format!("network {text} not found")));
         }
         found
     }
 
-    fn find_local(api: &ApiConfig, text: &str) -> Result<Self, ApiError> {
+    fn find_local(api: &ApiConfig, text: &str) -> Result<Self, HttpError> {
         let predefined = Predefined::find(text, &api.settings);
         match (predefined, api.containers.networks().get(text)) {
             (Some(network), Err(_)) => Ok(Self::Predefined(network)),
@@ -68,10 +69,10 @@ impl FoundNetwork {
         }
     }
 
-    fn body(&self, call: &Call) -> Network {
+    fn body(&self, call: &Call) -> NetworkResource {
         match self {
-            Self::Predefined(network) => Network::new(*network, &call.api.config.settings, call.api.started_ns),
-            Self::Created(network) => Network::created(network),
+            Self::Predefined(network) => NetworkResource::new(*network, &call.api.config.settings, call.api.started_ns),
+            Self::Created(network) => NetworkResource::created(network),
         }
     }
 }
@@ -79,12 +80,12 @@ impl FoundNetwork {
 async fn list(call: Call) -> Answer {
     let filters = call.query.filters(&NETWORK_FILTERS)?;
     if let Some(unknown) = filters.values("type").find(|kind| !["builtin", "custom"].contains(kind)) {
-        return Err(ApiError::internal(format!("invalid filter: 'type'='{unknown}'")));
+        return Err(HttpError::internal(format!("invalid filter: 'type'='{unknown}'")));
     }
     let dangling = filters.flag("dangling")?;
     let predefined = Predefined::ALL.map(|network| FoundNetwork::Predefined(network).body(&call));
     let created = call.api.config.containers.networks().list();
-    let all = predefined.into_iter().chain(created.iter().map(Network::created));
+    let all = predefined.into_iter().chain(created.iter().map(NetworkResource::created));
     let local = all.filter(|network| network.is_wanted(&filters, dangling)).map(|network| serde_json::json!(network));
     let local: Vec<_> = local.collect();
     Ok(Reply::json(&[local, swarm::network::list(&call, &filters).await?].concat()))
@@ -106,11 +107,11 @@ async fn inspect(call: Call) -> Answer {
 async fn create(mut call: Call) -> Answer {
     let (body, overlay): (NetworkCreate, OverlayBody) = call.json_twice().await?;
     if body.name.trim().is_empty() {
-        return Err(ApiError::invalid("invalid name: name is empty"));
+        return Err(HttpError::invalid("invalid name: name is empty"));
     }
     if Predefined::ALL.iter().any(|network| network.name() == body.name) {
         let message = format!("operation is not permitted on predefined {} network ", body.name);
-        return Err(ApiError::forbidden(message));
+        return Err(HttpError::forbidden(message));
     }
     // Containers refer to networks by name, so a local network and a swarm network must not have
     // the same name.
@@ -126,7 +127,7 @@ async fn create(mut call: Call) -> Answer {
     }
     match body.driver.as_str() {
         "host" | "null" => {
-            Err(ApiError::forbidden(format!("only one instance of {:?} network is allowed", body.driver)))
+            Err(HttpError::forbidden(format!("only one instance of {:?} network is allowed", body.driver)))
         }
         _ => {
             let (networks, request) = (call.api.config.containers.networks().clone(), body.local()?);
@@ -144,7 +145,7 @@ async fn remove(call: Call) -> Answer {
         Ok(FoundNetwork::Created(network)) => network.spec.id,
         Ok(FoundNetwork::Predefined(network)) => {
             let name = network.name();
-            return Err(ApiError::forbidden(format!("{name} is a pre-defined network and cannot be removed")));
+            return Err(HttpError::forbidden(format!("{name} is a pre-defined network and cannot be removed")));
         }
     };
     let networks = containers.networks().clone();
@@ -165,9 +166,9 @@ async fn connect(mut call: Call) -> Answer {
     let name = match FoundNetwork::find(&call, &call.name).await {
         Ok(FoundNetwork::Predefined(Predefined::Host)) => {
             let message = "cannot connect container to host network - container must be created in host network mode";
-            return Err(ApiError::invalid(message));
+            return Err(HttpError::invalid(message));
         }
-        Ok(FoundNetwork::Predefined(Predefined::None)) => return Err(ApiError::invalid(PRIVATE_NETWORK)),
+        Ok(FoundNetwork::Predefined(Predefined::None)) => return Err(HttpError::invalid(PRIVATE_NETWORK)),
         Ok(network) => network.name().to_owned(),
         // The network is not local. The engine will look it up in the swarm.
         Err(_) => call.name.clone(),

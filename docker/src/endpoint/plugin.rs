@@ -1,7 +1,7 @@
 //! The calls for plugins. Skep has no plugins.
 
 use super::Answer;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::server::{Call, Reply};
 
 routes! {
@@ -24,9 +24,9 @@ async fn list(call: Call) -> Answer {
 }
 
 async fn missing(call: Call) -> Answer {
-    Err(ApiError::not_found(format!("plugin {:?} not found", call.name)))
+    Err(HttpError::not_found(format!("plugin {:?} not found", call.name)))
 }
 
 async fn unsupported(_: Call) -> Answer {
-    Err(ApiError::unsupported("Skep has no plugins; it has drivers for volumes, networks and logs of its own"))
+    Err(HttpError::unsupported("Skep has no plugins; it has drivers for volumes, networks and logs of its own"))
 }

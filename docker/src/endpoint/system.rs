@@ -4,7 +4,7 @@ use skep_engine::container::ContainerState;
 use skep_engine::registry::registry_name;
 
 use super::{Answer, blocking, container_list, image, volume};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::{AuthReply, DiskUsage, Info, ObjectCounts, VersionSummary};
 use crate::request::AuthConfig;
 use crate::server::{Call, Reply, read_machine};
@@ -58,7 +58,7 @@ async fn info(call: Call) -> Answer {
 async fn disk_usage(call: Call) -> Answer {
     let kinds: Vec<&str> = call.query.all("type").collect();
     if let Some(unknown) = kinds.iter().find(|kind| !["container", "image", "volume", "build-cache"].contains(kind)) {
-        return Err(ApiError::invalid(format!("unknown object type: {unknown}")));
+        return Err(HttpError::invalid(format!("unknown object type: {unknown}")));
     }
     let wants = |kind: &str| kinds.is_empty() || kinds.contains(&kind);
     let mut usage = DiskUsage::default();
@@ -81,7 +81,7 @@ async fn log_in(mut call: Call) -> Answer {
     let auth: AuthConfig = call.json().await?;
     let registry = registry_name(&auth.serveraddress)?;
     let credentials = auth.credentials();
-    let credentials = credentials.ok_or_else(|| ApiError::invalid("a user name and a password are required"))?;
+    let credentials = credentials.ok_or_else(|| HttpError::invalid("a user name and a password are required"))?;
     call.api.config.images.registries().log_in(&registry, &credentials).await?;
     Ok(Reply::json(&AuthReply { identity_token: "", status: "Login Succeeded" }))
 }

@@ -10,7 +10,7 @@ use tokio::time::Duration;
 
 use super::image::{join_name, parse_name};
 use super::{Answer, blocking};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::{Direction, LayerLines, ProgressLine, PushedLine};
 use crate::server::{Call, Reply, StreamSender};
 
@@ -30,7 +30,7 @@ async fn create(call: Call) -> Answer {
 async fn pull(call: Call) -> Answer {
     let name = parse_name(&join_name(call.query.text("fromImage"), call.query.text("tag"))?)?;
     let platform = call.query.optional("platform").map(Platform::parse).transpose();
-    let platform = platform.map_err(|error| ApiError::invalid(format!("failed to {error}")))?;
+    let platform = platform.map_err(|error| HttpError::invalid(format!("failed to {error}")))?;
     let request = PullRequest { name: name.clone(), platform, credentials: call.registry_credentials() };
     let pull = call.api.config.images.registries().pull(request);
     call.progress(|sender| async move {
@@ -57,7 +57,7 @@ async fn report<T>(
     first: ProgressLine,
     mut progress: watch::Receiver<PullProgress>,
     transfer: impl Future<Output = Result<T, RegistryError>>,
-) -> Result<T, ApiError> {
+) -> Result<T, HttpError> {
     let (mut first, mut lines) = (Some(first), LayerLines::new(direction));
     tokio::pin!(transfer);
     loop {
@@ -90,10 +90,10 @@ async fn changed(progress: &mut watch::Receiver<PullProgress>) {
 async fn import(mut call: Call) -> Answer {
     match call.query.text("fromSrc") {
         "-" => {}
-        "" => return Err(ApiError::invalid("one of the parameters fromImage and fromSrc is required")),
+        "" => return Err(HttpError::invalid("one of the parameters fromImage and fromSrc is required")),
         _ => {
             let message = "Skep does not import from a URL; download the archive, and import it with the source -";
-            return Err(ApiError::unsupported(message));
+            return Err(HttpError::unsupported(message));
         }
     }
     let name = match call.query.optional("repo") {
@@ -102,7 +102,7 @@ async fn import(mut call: Call) -> Answer {
     };
     let lines: Vec<String> = call.query.all("changes").flat_map(str::lines).map(str::to_owned).collect();
     let config = changes::apply(ImageConfig::default(), &lines)
-        .map_err(|error| ApiError::invalid(format!("failed to {error}")))?;
+        .map_err(|error| HttpError::invalid(format!("failed to {error}")))?;
     let (images, mut archive) = (call.api.config.images.clone(), call.archive_body());
     let image = blocking(move || images.import(&mut archive, &name, config)).await?;
     Ok(Reply::json(&ProgressLine::status(image.id)))
@@ -128,7 +128,7 @@ async fn push(call: Call) -> Answer {
     call.progress(|sender| async move {
         if tags.is_empty() {
             let message = format!("An image does not exist locally with the tag: {repository}");
-            return Err(ApiError::not_found(message));
+            return Err(HttpError::not_found(message));
         }
         for name in tags {
             let (progress, snapshots) = watch::channel(PullProgress::default());

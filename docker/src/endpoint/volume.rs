@@ -7,7 +7,7 @@ use skep_engine::event::EventKind;
 use skep_engine::volume::NewVolume;
 
 use super::{Answer, blocking};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::{VOLUME_FILTERS, Volume, VolumeCreate, VolumeList, VolumesPruned, is_prunable, wants_volume};
 use crate::request::ApiVersion;
 use crate::server::{Call, Reply};
@@ -33,7 +33,7 @@ async fn list(call: Call) -> Answer {
 async fn create(mut call: Call) -> Answer {
     let body: VolumeCreate = call.json_or_default().await?;
     if body.cluster_volume_spec.is_some() {
-        return Err(ApiError::unsupported("Skep has no cluster volumes; create a local volume instead"));
+        return Err(HttpError::unsupported("Skep has no cluster volumes; create a local volume instead"));
     }
     let request = NewVolume { name: body.name, driver: body.driver, options: body.driver_opts, labels: body.labels };
     let volumes = call.api.config.volumes.clone();
@@ -49,7 +49,7 @@ async fn inspect(call: Call) -> Answer {
 
 /// Always returns an error, because only cluster volumes can be changed, and Skep has none.
 async fn update(_: Call) -> Answer {
-    Err(ApiError::unavailable("volume update only valid for cluster volumes, but swarm is unavailable"))
+    Err(HttpError::unavailable("volume update only valid for cluster volumes, but swarm is unavailable"))
 }
 
 async fn remove(call: Call) -> Answer {
@@ -69,7 +69,7 @@ async fn prune(call: Call) -> Answer {
         Some("0" | "f" | "F" | "false" | "False" | "FALSE") => false,
         Some(text) => {
             let message = format!("invalid filter 'all': strconv.ParseBool: parsing {text:?}: invalid syntax");
-            return Err(ApiError::invalid(message));
+            return Err(HttpError::invalid(message));
         }
     };
     let volumes = call.api.config.volumes.clone();

@@ -4,7 +4,7 @@ use skep_image_reference::ImageReference;
 use skep_runtime::image::Image;
 
 use super::image::unix_seconds;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::request::{Filters, Pattern, parse_moment};
 
 /// The filters of `/images/json`.
@@ -35,8 +35,8 @@ impl ImageFilter {
     pub(crate) fn new(
         filters: Filters,
         now_ns: u64,
-        created: &dyn Fn(&str) -> Result<i64, ApiError>,
-    ) -> Result<Self, ApiError> {
+        created: &dyn Fn(&str) -> Result<i64, HttpError>,
+    ) -> Result<Self, HttpError> {
         let references = filters.values("reference").map(Pattern::glob).collect::<Result<_, _>>()?;
         let until = filters.values("until").map(|text| parse_moment(text, now_ns));
         let until = until.map(|at_ns| at_ns.map(|at_ns| i64::try_from(at_ns / 1_000_000_000).unwrap_or(i64::MAX)));
@@ -102,7 +102,7 @@ mod tests {
         let created = |name: &str| match name {
             "old" => Ok(1),
             "new" => Ok(3),
-            _ => Err(ApiError::not_found("No such image")),
+            _ => Err(HttpError::not_found("No such image")),
         };
         let filter = ImageFilter::new(Filters::parse(text).unwrap(), 10_000_000_000, &created).unwrap();
         let images = [
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn invalid_values_of_image_filters_are_refused() {
-        let missing = |_: &str| Err(ApiError::not_found("No such image"));
+        let missing = |_: &str| Err(HttpError::not_found("No such image"));
         for text in [r#"{"dangling":["x"]}"#, r#"{"until":["x"]}"#, r#"{"reference":["[a"]}"#, r#"{"before":["x"]}"#] {
             assert!(ImageFilter::new(Filters::parse(text).unwrap(), 0, &missing).is_err(), "{text}");
         }

@@ -37,7 +37,7 @@ pub(crate) use image::{
 };
 pub(crate) use image_filter::{ImageFilter, LIST_FILTERS, PRUNE_FILTERS};
 pub(crate) use network::{
-    ConnectBody, NETWORK_FILTERS, Network, NetworksPruned, Predefined, endpoint_id, network_containers,
+    ConnectBody, NETWORK_FILTERS, NetworkResource, NetworksPruned, Predefined, endpoint_id, network_containers,
 };
 pub(crate) use network_create::{NetworkCreate, NetworkCreated};
 pub(crate) use progress::{Direction, ErrorLine, LayerLines, ProgressLine, PushedLine, StreamLine};

@@ -73,7 +73,7 @@ pub(crate) fn endpoint_id(container: &str, network: &str) -> String {
 /// A network in the answers of `GET /networks`.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Network {
+pub(crate) struct NetworkResource {
     name: String,
     id: String,
     created: String,
@@ -112,7 +112,7 @@ pub(crate) struct NetworkContainer {
     ipv6_address: String,
 }
 
-impl Network {
+impl NetworkResource {
     /// Describes a predefined network. `created_ns` is the start time of the daemon.
     pub(crate) fn new(network: Predefined, settings: &DaemonSettings, created_ns: u64) -> Self {
         let address = settings.bridge_address;

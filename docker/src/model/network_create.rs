@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use skep_engine::network::{NewNetwork, WantedSubnet};
 
 use super::container::optional;
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// A request to create a network.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -72,7 +72,7 @@ impl NetworkCreate {
     ///
     /// # Errors
     /// If an address is invalid, or if the engine does not support a setting.
-    pub(crate) fn local(self) -> Result<NewNetwork, ApiError> {
+    pub(crate) fn local(self) -> Result<NewNetwork, HttpError> {
         let faults = [
             (!matches!(self.scope.as_str(), "" | "local"), "only overlay networks can have another scope than local"),
             (self.ingress, "only an overlay network can be the ingress network"),
@@ -83,10 +83,10 @@ impl NetworkCreate {
             ),
         ];
         if let Some((_, text)) = faults.iter().find(|(is_wrong, _)| *is_wrong) {
-            return Err(ApiError::invalid(*text));
+            return Err(HttpError::invalid(*text));
         }
         if !matches!(self.ipam.driver.as_str(), "" | "default") {
-            return Err(ApiError::not_found(format!("plugin {:?} not found", self.ipam.driver)));
+            return Err(HttpError::not_found(format!("plugin {:?} not found", self.ipam.driver)));
         }
         let subnets = self.ipam.config.iter().flatten().filter_map(|config| config.wanted().transpose());
         Ok(NewNetwork {
@@ -105,11 +105,11 @@ impl NetworkCreate {
 
 impl IpamConfig {
     /// Returns the subnet, or `None` if the entry is empty.
-    fn wanted(&self) -> Result<Option<WantedSubnet>, ApiError> {
+    fn wanted(&self) -> Result<Option<WantedSubnet>, HttpError> {
         if [&self.subnet, &self.ip_range, &self.gateway].iter().all(|text| text.is_empty()) {
             return Ok(None);
         }
-        let invalid = |_| ApiError::invalid(format!("invalid subnet {}: invalid CIDR block notation", self.subnet));
+        let invalid = |_| HttpError::invalid(format!("invalid subnet {}: invalid CIDR block notation", self.subnet));
         let mut reserved = BTreeMap::new();
         for (name, address) in &self.auxiliary_addresses {
             reserved.extend(optional("auxiliary address", address)?.map(|address| (name.clone(), address)));

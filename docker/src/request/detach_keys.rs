@@ -1,7 +1,7 @@
 //! The key sequence that detaches a user from a program, for example `ctrl-p,ctrl-q`. The program
 //! keeps running.
 
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// Finds the detach keys in the input of a terminal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ impl DetachKeys {
     /// # Errors
     /// If a key name is invalid. A valid name is a single character, or `ctrl-` followed by a
     /// letter or by one of `@[\]^_`.
-    pub(crate) fn parse(text: &str) -> Result<Self, ApiError> {
+    pub(crate) fn parse(text: &str) -> Result<Self, HttpError> {
         let text = if text.is_empty() { "ctrl-p,ctrl-q" } else { text };
         let keys = text.split(',').map(|name| match *name.as_bytes() {
             [key] => Some(key),
@@ -26,7 +26,7 @@ impl DetachKeys {
             _ => None,
         });
         let keys: Option<Vec<u8>> = keys.collect();
-        let invalid = || ApiError::invalid(format!("Invalid detach keys ({text}) provided"));
+        let invalid = || HttpError::invalid(format!("Invalid detach keys ({text}) provided"));
         Ok(Self { keys: keys.ok_or_else(invalid)?, pressed: 0 })
     }
 

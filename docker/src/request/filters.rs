@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize;
 
 use super::Pattern;
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// The values of each filter, by the name of the filter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,12 +26,12 @@ impl Filters {
     ///
     /// # Errors
     /// If the text has neither of the two JSON forms.
-    pub(crate) fn parse(text: &str) -> Result<Self, ApiError> {
+    pub(crate) fn parse(text: &str) -> Result<Self, HttpError> {
         if text.trim().is_empty() {
             return Ok(Self::default());
         }
         let parsed: Option<BTreeMap<String, FilterValues>> =
-            serde_json::from_str(text).map_err(|_| ApiError::invalid("invalid filter"))?;
+            serde_json::from_str(text).map_err(|_| HttpError::invalid("invalid filter"))?;
         let values = parsed.unwrap_or_default().into_iter().map(|(name, values)| {
             let values = match values {
                 FilterValues::Flags(flags) => flags.into_keys().collect(),
@@ -46,10 +46,10 @@ impl Filters {
     ///
     /// # Errors
     /// If a name is not in `known`.
-    pub(crate) fn check_names(&self, known: &[&str]) -> Result<(), ApiError> {
+    pub(crate) fn check_names(&self, known: &[&str]) -> Result<(), HttpError> {
         match self.0.keys().find(|name| !known.contains(&name.as_str())) {
             None => Ok(()),
-            Some(name) => Err(ApiError::invalid(format!("invalid filter '{name}'"))),
+            Some(name) => Err(HttpError::invalid(format!("invalid filter '{name}'"))),
         }
     }
 
@@ -65,13 +65,13 @@ impl Filters {
     ///
     /// # Errors
     /// If the filter has several values, or a value that means neither yes nor no.
-    pub(crate) fn flag(&self, name: &str) -> Result<Option<bool>, ApiError> {
+    pub(crate) fn flag(&self, name: &str) -> Result<Option<bool>, HttpError> {
         let values: Vec<&str> = self.values(name).collect();
         match values[..] {
             [] => Ok(None),
             ["1" | "true"] => Ok(Some(true)),
             ["0" | "false"] => Ok(Some(false)),
-            _ => Err(ApiError::invalid(format!("invalid filter '{name}=[{}]'", values.join(" ")))),
+            _ => Err(HttpError::invalid(format!("invalid filter '{name}=[{}]'", values.join(" ")))),
         }
     }
 

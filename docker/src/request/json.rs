@@ -18,28 +18,28 @@ use serde::de::{
 };
 use serde_json::Value;
 
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// Parses the body of a request.
 ///
 /// # Errors
 /// If the JSON is malformed, or if a value has the wrong type. The error contains the name of the
 /// field.
-pub(crate) fn parse_json<T: DeserializeOwned>(text: &[u8]) -> Result<T, ApiError> {
+pub(crate) fn parse_json<T: DeserializeOwned>(text: &[u8]) -> Result<T, HttpError> {
     if text.trim_ascii().is_empty() {
-        return Err(ApiError::invalid("invalid JSON: got EOF while reading request body"));
+        return Err(HttpError::invalid("invalid JSON: got EOF while reading request body"));
     }
     let mut documents = serde_json::Deserializer::from_slice(text).into_iter::<Value>();
     let document = match documents.next() {
-        Some(Err(error)) if error.is_eof() => return Err(ApiError::invalid("invalid JSON: unexpected EOF")),
-        Some(Err(error)) => return Err(ApiError::invalid(format!("invalid JSON: {error}"))),
+        Some(Err(error)) if error.is_eof() => return Err(HttpError::invalid("invalid JSON: unexpected EOF")),
+        Some(Err(error)) => return Err(HttpError::invalid(format!("invalid JSON: {error}"))),
         Some(Ok(document)) => document,
         None => Value::Null,
     };
     if !text[documents.byte_offset()..].trim_ascii().is_empty() {
-        return Err(ApiError::invalid("unexpected content after JSON"));
+        return Err(HttpError::invalid("unexpected content after JSON"));
     }
-    T::deserialize(Lenient(document)).map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))
+    T::deserialize(Lenient(document)).map_err(|error| HttpError::invalid(format!("invalid JSON: {error}")))
 }
 
 /// The error for a value with the wrong type.

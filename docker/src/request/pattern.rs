@@ -2,7 +2,7 @@
 
 use regex::bytes::{Regex, RegexBuilder};
 
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// Maximum size in bytes of a compiled pattern. Without this limit, a client could make the daemon
 /// use much memory with a short text such as `(a{999}){999}`.
@@ -23,9 +23,9 @@ impl Pattern {
     ///
     /// # Errors
     /// If the pattern is malformed.
-    pub(crate) fn glob(text: &str) -> Result<Self, ApiError> {
+    pub(crate) fn glob(text: &str) -> Result<Self, HttpError> {
         let regex = glob_to_regex(text).and_then(|regex| Self::regex(&regex));
-        regex.ok_or_else(|| ApiError::internal("syntax error in pattern"))
+        regex.ok_or_else(|| HttpError::internal("syntax error in pattern"))
     }
 
     pub(crate) fn is_match(&self, text: &str) -> bool {

@@ -3,7 +3,7 @@
 use percent_encoding::percent_decode_str;
 
 use super::Filters;
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// The decoded parameters of the query, in the order of the URL.
 #[derive(Clone, Debug, Default)]
@@ -49,9 +49,9 @@ impl Query {
     ///
     /// # Errors
     /// If the value is not a number.
-    pub(crate) fn number(&self, key: &str) -> Result<Option<i64>, ApiError> {
+    pub(crate) fn number(&self, key: &str) -> Result<Option<i64>, HttpError> {
         let Some(text) = self.optional(key) else { return Ok(None) };
-        let invalid = |_| ApiError::invalid(format!("invalid value for {key}: {text:?} is not a number"));
+        let invalid = |_| HttpError::invalid(format!("invalid value for {key}: {text:?} is not a number"));
         text.trim().parse().map(Some).map_err(invalid)
     }
 
@@ -59,7 +59,7 @@ impl Query {
     ///
     /// # Errors
     /// If the JSON is malformed, or if a filter is not one of `known`.
-    pub(crate) fn filters(&self, known: &[&str]) -> Result<Filters, ApiError> {
+    pub(crate) fn filters(&self, known: &[&str]) -> Result<Filters, HttpError> {
         let filters = Filters::parse(self.text("filters"))?;
         filters.check_names(known)?;
         Ok(filters)

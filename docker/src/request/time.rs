@@ -2,7 +2,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// Go's zero time, which stands for "never".
 const NEVER: &str = "0001-01-01T00:00:00Z";
@@ -29,11 +29,11 @@ pub(crate) fn rfc3339_s(at_s: u64) -> String {
 ///
 /// # Errors
 /// If the text is not a number of seconds.
-pub(crate) fn parse_event_time(text: &str) -> Result<Option<u64>, ApiError> {
+pub(crate) fn parse_event_time(text: &str) -> Result<Option<u64>, HttpError> {
     if text.is_empty() {
         return Ok(None);
     }
-    let invalid = |part: &str| ApiError::internal(format!("strconv.ParseInt: parsing {part:?}: invalid syntax"));
+    let invalid = |part: &str| HttpError::internal(format!("strconv.ParseInt: parsing {part:?}: invalid syntax"));
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     let seconds: i64 = seconds.parse().map_err(|_| invalid(seconds))?;
     if !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -50,7 +50,7 @@ pub(crate) fn parse_event_time(text: &str) -> Result<Option<u64>, ApiError> {
 ///
 /// # Errors
 /// If the text has none of these forms.
-pub(crate) fn parse_moment(text: &str, now_ns: u64) -> Result<u64, ApiError> {
+pub(crate) fn parse_moment(text: &str, now_ns: u64) -> Result<u64, HttpError> {
     if let Ok(Some(at_ns)) = parse_event_time(text) {
         return Ok(at_ns);
     }
@@ -60,7 +60,7 @@ pub(crate) fn parse_moment(text: &str, now_ns: u64) -> Result<u64, ApiError> {
     }
     let time = text.parse::<Timestamp>().or_else(|_| format!("{text}Z").parse());
     let time = time.or_else(|_| format!("{text}T00:00:00Z").parse::<Timestamp>());
-    let invalid = |_| ApiError::internal(format!("failed to parse value as time or duration: {text:?}"));
+    let invalid = |_| HttpError::internal(format!("failed to parse value as time or duration: {text:?}"));
     Ok(u64::try_from(time.map_err(invalid)?.as_nanosecond().max(0)).unwrap_or(u64::MAX))
 }
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use http::StatusCode;
 
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// The newest supported version. The API sends it to clients in a header. It is also the default if
 /// a request has no version in its path.
@@ -26,7 +26,7 @@ impl fmt::Display for ApiVersion {
 ///
 /// # Errors
 /// If this API does not support the version.
-pub(crate) fn split_version(path: &str) -> Result<(ApiVersion, &str), ApiError> {
+pub(crate) fn split_version(path: &str) -> Result<(ApiVersion, &str), HttpError> {
     let Some((text, rest)) = path.strip_prefix("/v").and_then(|rest| Some(rest.split_at(rest.find('/')?))) else {
         return Ok((NEWEST, path));
     };
@@ -40,11 +40,11 @@ pub(crate) fn split_version(path: &str) -> Result<(ApiVersion, &str), ApiError> 
             "client version {text} is too old. Minimum supported API version is {OLDEST}, please upgrade your client to a newer version"
         );
         // Clients with such an old version cannot read errors in JSON.
-        return Err(ApiError { status: StatusCode::BAD_REQUEST, message, is_plain: true });
+        return Err(HttpError { status: StatusCode::BAD_REQUEST, message, is_plain: true });
     }
     if version > NEWEST {
         let message = format!("client version {text} is too new. Maximum supported API version is {NEWEST}");
-        return Err(ApiError::invalid(message));
+        return Err(HttpError::invalid(message));
     }
     Ok((version, rest))
 }

@@ -12,7 +12,7 @@ use super::client::ClientConnection;
 use super::guest::Guest;
 use super::reply::Reply;
 use super::request_body::{ArchiveReader, RequestBody};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::stream_type;
 use crate::request::{ApiVersion, Query, parse_json, registry_credentials};
 
@@ -39,7 +39,7 @@ impl Call {
     ///
     /// # Errors
     /// If there is no body, or if it is not JSON of this type.
-    pub(crate) async fn json<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
+    pub(crate) async fn json<T: DeserializeOwned>(&mut self) -> Result<T, HttpError> {
         if !self.body.is_empty() {
             self.check_json_type()?;
         }
@@ -51,7 +51,7 @@ impl Call {
     ///
     /// # Errors
     /// If there is no body, or if it is not JSON of both types.
-    pub(crate) async fn json_twice<A: DeserializeOwned, B: DeserializeOwned>(&mut self) -> Result<(A, B), ApiError> {
+    pub(crate) async fn json_twice<A: DeserializeOwned, B: DeserializeOwned>(&mut self) -> Result<(A, B), HttpError> {
         let text = self.json::<serde_json::Value>().await?.to_string();
         Ok((parse_json(text.as_bytes())?, parse_json(text.as_bytes())?))
     }
@@ -60,7 +60,7 @@ impl Call {
     ///
     /// # Errors
     /// If the body is not JSON of this type.
-    pub(crate) async fn json_or_default<T: DeserializeOwned + Default>(&mut self) -> Result<T, ApiError> {
+    pub(crate) async fn json_or_default<T: DeserializeOwned + Default>(&mut self) -> Result<T, HttpError> {
         if self.body.is_empty() {
             return Ok(T::default());
         }
@@ -71,13 +71,13 @@ impl Call {
 
     /// Checks that the content type is JSON. This prevents cross-site request forgery: a browser
     /// lets a web page send some content types to any server, but not JSON.
-    fn check_json_type(&self) -> Result<(), ApiError> {
+    fn check_json_type(&self) -> Result<(), HttpError> {
         let text = self.header(CONTENT_TYPE.as_str());
         let essence = text.split(';').next().unwrap_or_default().trim();
         if essence.eq_ignore_ascii_case("application/json") {
             return Ok(());
         }
-        Err(ApiError::invalid(format!("unsupported Content-Type header ({essence}): must be 'application/json'")))
+        Err(HttpError::invalid(format!("unsupported Content-Type header ({essence}): must be 'application/json'")))
     }
 
     /// Returns a reader for an archive in the body. The reader must be used on a blocking thread.

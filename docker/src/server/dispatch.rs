@@ -11,7 +11,7 @@ use super::guest::Guest;
 use super::reply::Reply;
 use super::request_body::RequestBody;
 use crate::endpoint;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::request::{NEWEST, Query, split_version};
 
 /// The value of the response header `Server`. Docker's clients use it only to detect a daemon on
@@ -29,7 +29,7 @@ pub(super) async fn dispatch(api: &Arc<ApiState>, request: Request<Incoming>, gu
     let Some((handler, name)) = endpoint::find(&head.method, path) else {
         // Omit the API's own headers. If these headers are missing, clients know that the path is
         // unknown.
-        return Reply::error(&ApiError::not_found("page not found"));
+        return Reply::error(&HttpError::not_found("page not found"));
     };
     let query = Query::parse(head.uri.query().unwrap_or_default());
     let call = Call { api: Arc::clone(api), version, name, query, headers: head.headers, body, guest };
@@ -37,7 +37,7 @@ pub(super) async fn dispatch(api: &Arc<ApiState>, request: Request<Incoming>, gu
     let result = api.tasks.spawn(handler(call)).await;
     let result = result.unwrap_or_else(|error| {
         tracing::error!(%error, method = %head.method, path, "a call of a Docker client has crashed");
-        Err(ApiError::internal("the daemon has a bug and could not finish the call; its log has the details"))
+        Err(HttpError::internal("the daemon has a bug and could not finish the call; its log has the details"))
     });
     with_headers(result.unwrap_or_else(|error| {
         let (status, message) = (error.status.as_u16(), &error.message);

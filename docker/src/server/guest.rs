@@ -4,7 +4,7 @@
 use http::Method;
 use skep_engine::container::Containers;
 
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::request::{match_path, split_version};
 
 /// The container API calls that are needed for the commands `exec`, `attach`, `logs` and `cp`.
@@ -26,9 +26,9 @@ pub struct Guest {
 
 impl Guest {
     /// Checks that the client may run a program in its container.
-    pub(crate) fn admit_program(&self, is_privileged: bool) -> Result<(), ApiError> {
+    pub(crate) fn admit_program(&self, is_privileged: bool) -> Result<(), HttpError> {
         if is_privileged && self.denies_privileges {
-            return Err(ApiError::forbidden(
+            return Err(HttpError::forbidden(
                 "the swarm denies privileged programs in tasks; leave out --privileged, or run \
                  `skep swarm update --allow-option privileged,capabilities`",
             ));
@@ -37,14 +37,14 @@ impl Guest {
     }
 
     /// Checks and logs a call of the client.
-    pub(super) fn admit(&self, containers: &Containers, method: &Method, path: &str) -> Result<(), ApiError> {
+    pub(super) fn admit(&self, containers: &Containers, method: &Method, path: &str) -> Result<(), HttpError> {
         let (_, path) = split_version(path)?;
         let is_allowed = self.may_call(method, path, |exec| containers.exec(exec).ok().map(|exec| exec.container));
         tracing::info!(user = ?self.user, %method, path, is_allowed, "a user of a manager calls the API for a task");
         if is_allowed {
             Ok(())
         } else {
-            Err(ApiError::forbidden("this connection can only use the container of its task"))
+            Err(HttpError::forbidden("this connection can only use the container of its task"))
         }
     }
 

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::client::ClientConnection;
 use super::stream::{Interrupted, StreamReceiver};
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// Content type of JSON answers, and of streams with one JSON object per line.
 pub(super) const JSON: &str = "application/json";
@@ -63,7 +63,7 @@ impl Reply {
     }
 
     /// Returns the answer to a call that failed.
-    pub(super) fn error(error: &ApiError) -> Self {
+    pub(super) fn error(error: &HttpError) -> Self {
         if error.is_plain {
             return Self::content(error.status, PLAIN, format!("{}\n", error.message));
         }

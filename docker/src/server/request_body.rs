@@ -9,7 +9,7 @@ use hyper::body::{Body, Incoming};
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
 
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// Maximum number of archive pieces that are queued for the reader. Each piece has at most 400 KB.
 /// hyper stops reading while the queue is full.
@@ -40,11 +40,11 @@ impl RequestBody {
     ///
     /// # Errors
     /// If the body has more than `bytes_max` bytes, or if the client disconnects.
-    pub(super) async fn collect(&mut self, bytes_max: usize) -> Result<Bytes, ApiError> {
+    pub(super) async fn collect(&mut self, bytes_max: usize) -> Result<Bytes, HttpError> {
         let Some(incoming) = &mut self.incoming else { return Ok(Bytes::new()) };
         let collected = Limited::new(incoming, bytes_max).collect().await.map_err(|error| {
             let message = format!("failed to read the request body: {error}; it may have {bytes_max} bytes");
-            ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message)
+            HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, message)
         })?;
         Ok(collected.to_bytes())
     }

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use super::call::Call;
 use super::reply::{JSON, Reply};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::ErrorLine;
 
 /// Maximum number of data pieces that are queued for a slow client. While the queue is full, the
@@ -135,10 +135,10 @@ impl Call {
     ///
     /// # Errors
     /// If `produce` fails before its first line.
-    pub(crate) async fn progress<F, Work>(&self, produce: F) -> Result<Reply, ApiError>
+    pub(crate) async fn progress<F, Work>(&self, produce: F) -> Result<Reply, HttpError>
     where
         F: FnOnce(StreamSender) -> Work,
-        Work: Future<Output = Result<(), ApiError>> + Send + 'static,
+        Work: Future<Output = Result<(), HttpError>> + Send + 'static,
     {
         self.begin(JSON, produce).await
     }
@@ -148,18 +148,18 @@ impl Call {
     ///
     /// # Errors
     /// If `produce` fails before it has sent any data.
-    pub(crate) async fn archive<F, Work>(&self, produce: F) -> Result<Reply, ApiError>
+    pub(crate) async fn archive<F, Work>(&self, produce: F) -> Result<Reply, HttpError>
     where
         F: FnOnce(StreamSender) -> Work,
-        Work: Future<Output = Result<(), ApiError>> + Send + 'static,
+        Work: Future<Output = Result<(), HttpError>> + Send + 'static,
     {
         self.begin(TAR, produce).await
     }
 
-    async fn begin<F, Work>(&self, kind: &'static str, produce: F) -> Result<Reply, ApiError>
+    async fn begin<F, Work>(&self, kind: &'static str, produce: F) -> Result<Reply, HttpError>
     where
         F: FnOnce(StreamSender) -> Work,
-        Work: Future<Output = Result<(), ApiError>> + Send + 'static,
+        Work: Future<Output = Result<(), HttpError>> + Send + 'static,
     {
         let (sender, mut rest) = channel();
         let (work, stop) = (produce(sender.clone()), self.api.stop.clone());
@@ -167,7 +167,7 @@ impl Call {
             let result = tokio::select! {
                 result = work => result,
                 () = sender.sender.closed() => return Ok(()),
-                () = stop.cancelled() => Err(ApiError::unavailable("the daemon is stopping; try again later")),
+                () = stop.cancelled() => Err(HttpError::unavailable("the daemon is stopping; try again later")),
             };
             match result {
                 Err(error) if sender.has_begun.load(Ordering::Relaxed) => {
@@ -181,7 +181,7 @@ impl Call {
         if first.is_none() {
             producer.await.unwrap_or_else(|error| {
                 tracing::error!(%error, "the answer to a Docker client has crashed");
-                Err(ApiError::internal("the daemon has a bug and could not answer; its log has the details"))
+                Err(HttpError::internal("the daemon has a bug and could not answer; its log has the details"))
             })?;
         }
         Ok(Reply::stream(kind, StreamReceiver { first, rest }))
@@ -189,7 +189,7 @@ impl Call {
 }
 
 /// Reports an error to a client that has already received the status 200.
-async fn send_late_error(sender: &StreamSender, kind: &str, error: &ApiError) {
+async fn send_late_error(sender: &StreamSender, kind: &str, error: &HttpError) {
     let message = &error.message;
     tracing::debug!(message, "a call of a Docker client failed after its first data");
     // This fails if the client has disconnected.

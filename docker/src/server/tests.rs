@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::*;
 use crate::endpoint::{Answer, blocking, routes};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::node::{DaemonSettings, NodeInfo, SwarmStatus};
 use crate::request::DetachKeys;
 
@@ -59,13 +59,13 @@ async fn never_ending_stream(call: Call) -> Answer {
 }
 
 async fn early_error(call: Call) -> Answer {
-    call.progress(|_| async { Err(ApiError::not_found("no such thing")) }).await
+    call.progress(|_| async { Err(HttpError::not_found("no such thing")) }).await
 }
 
 async fn late_error(call: Call) -> Answer {
     let work = |sender: StreamSender| async move {
         let _ = sender.send_json(&"first").await;
-        Err(ApiError::not_found("no such thing"))
+        Err(HttpError::not_found("no such thing"))
     };
     call.progress(work).await
 }
@@ -75,9 +75,11 @@ async fn late_error(call: Call) -> Answer {
 async fn broken_archive(call: Call) -> Answer {
     let work = |sender: StreamSender| async move {
         let mut writer = sender.writer();
-        blocking(move || writer.write_all(&vec![b'x'; 1 << 20]).map_err(|error| ApiError::internal(error.to_string())))
-            .await?;
-        Err(ApiError::internal("the disk is gone"))
+        blocking(move || {
+            writer.write_all(&vec![b'x'; 1 << 20]).map_err(|error| HttpError::internal(error.to_string()))
+        })
+        .await?;
+        Err(HttpError::internal("the disk is gone"))
     };
     call.archive(work).await
 }
@@ -85,15 +87,15 @@ async fn broken_archive(call: Call) -> Answer {
 async fn upload(mut call: Call) -> Answer {
     let mut body = call.archive_body();
     let count = blocking(move || {
-        std::io::copy(&mut body, &mut std::io::sink()).map_err(|error| ApiError::invalid(error.to_string()))
+        std::io::copy(&mut body, &mut std::io::sink()).map_err(|error| HttpError::invalid(error.to_string()))
     });
     Ok(Reply::json(&count.await?))
 }
 
 async fn upload_refused(mut call: Call) -> Answer {
     let mut body = call.archive_body();
-    let begin = blocking(move || body.read(&mut [0; 10]).map_err(|error| ApiError::invalid(error.to_string())));
-    Err(ApiError::invalid(format!("no archive in {} bytes", begin.await?)))
+    let begin = blocking(move || body.read(&mut [0; 10]).map_err(|error| HttpError::invalid(error.to_string())));
+    Err(HttpError::invalid(format!("no archive in {} bytes", begin.await?)))
 }
 
 /// Attaches the client to a program that prints a line to standard error, and then copies its input

@@ -17,7 +17,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::Mutex;
 
 use super::client::ClientConnection;
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// The text that each server appends to the client's key before it computes the answer.
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -45,14 +45,14 @@ const MASKED: u8 = 0x80;
 /// If the request does not ask for a WebSocket, or if it is a cross-origin request. Cross-origin
 /// requests are dangerous: any web page can make the browser open a WebSocket to any server, using
 /// the user's client certificate.
-pub(crate) fn websocket_head(headers: &HeaderMap) -> Result<String, ApiError> {
+pub(crate) fn websocket_head(headers: &HeaderMap) -> Result<String, HttpError> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let (key, origin, host) = (text(SEC_WEBSOCKET_KEY), text(ORIGIN), text(HOST));
     if key.is_empty() {
-        return Err(ApiError::invalid("this call needs a WebSocket"));
+        return Err(HttpError::invalid("this call needs a WebSocket"));
     }
     if !origin.is_empty() && origin.split_once("://").map(|(_, host)| host) != Some(host) {
-        return Err(ApiError::forbidden(format!("web pages of {origin} may not open a WebSocket")));
+        return Err(HttpError::forbidden(format!("web pages of {origin} may not open a WebSocket")));
     }
     let accepted = STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{KEY_SUFFIX}").as_bytes()));
     Ok(format!(

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skep_runtime::{ContainerInfo, ContainerStatus, Exit};
+use skep_runtime::{ContainerExit, ContainerInfo, ContainerStatus};
 
 use super::policy::{LastRun, restart_delay, starts_after_reboot};
 use super::{ContainerState, RestartPolicy};
@@ -159,7 +159,7 @@ impl Lifecycle {
     }
 
     /// Records the exit of the program.
-    pub(super) fn exited(&mut self, exit: &Exit, policy: RestartPolicy) -> NextStep {
+    pub(super) fn exited(&mut self, exit: &ContainerExit, policy: RestartPolicy) -> NextStep {
         self.finished_ns = exit.at_ms.saturating_mul(1_000_000);
         self.record_exit(exit.code, exit.error.as_deref().unwrap_or_default(), exit.oom_killed);
         match (self.state, self.end_reason) {

@@ -17,7 +17,7 @@ use crate::store::{ChangedTasks, NodeCredentials, ObservedStatus, State};
 
 /// The state of one node's session.
 #[derive(Debug)]
-pub struct Session {
+pub struct NodeSession {
     node: NodeId,
     sent: SentAssignments,
     networks: SentNetworks,
@@ -47,7 +47,7 @@ pub struct Session {
 pub enum SessionEffect {
     /// Send this message.
     Send(pb::ManagerMessage),
-    /// Propose these statuses. After the commit, call [`Session::acknowledge_report`] with the
+    /// Propose these statuses. After the commit, call [`NodeSession::acknowledge_report`] with the
     /// number of the report.
     Store {
         /// Number of the report.
@@ -64,7 +64,7 @@ pub enum SessionEffect {
     KeepUsage(pb::UsageReport),
     /// Record the new credentials of the node.
     CredentialsChanged(NodeCredentials),
-    /// Check that this manager is still the leader. Then call [`Session::confirm_leadership`] with
+    /// Check that this manager is still the leader. Then call [`NodeSession::confirm_leadership`] with
     /// this heartbeat number.
     ConfirmLeadership(u64),
     /// Record the new description of the node.
@@ -82,7 +82,7 @@ pub fn say(message: ToAgent) -> pb::ManagerMessage {
     pb::ManagerMessage { message: Some(message) }
 }
 
-impl Session {
+impl NodeSession {
     /// Creates a session in which no message was exchanged yet.
     #[must_use]
     pub fn new(node: NodeId) -> Self {

@@ -1,6 +1,6 @@
 //! Keeps the messages of one open session in the right order.
 //!
-//! [`Session`] decides what to send. [`SessionQueue`] decides when. The queue computes nothing new
+//! [`NodeSession`] decides what to send. [`SessionQueue`] decides when. The queue computes nothing new
 //! while a message still waits to be sent, so a slow agent gets fewer and larger messages. While a
 //! report waits because the Raft log is busy, the queue reads no further message from the agent. So
 //! a slow Raft log makes the agents wait, and their reports do not fill the memory.
@@ -16,7 +16,7 @@ use super::batch::{PendingWrite, ReportId};
 use super::error::DispatchError;
 use super::heartbeat::jittered_period;
 use super::node_monitor::SessionEnd;
-use super::session::{Session, SessionEffect, say};
+use super::session::{NodeSession, SessionEffect, say};
 use super::settings::SessionSettings;
 use crate::store::{ChangedTasks, NodeCredentials, State, UsageRound};
 
@@ -59,7 +59,7 @@ pub fn with_timestamps(mut message: pb::ManagerMessage, hello_at: Moment, now: M
 /// An open session.
 #[derive(Debug)]
 pub struct SessionQueue {
-    machine: Session,
+    machine: NodeSession,
     node: NodeId,
     session: SessionId,
     /// Messages that wait to be sent. New messages are computed only when this queue is empty.
@@ -78,7 +78,7 @@ impl SessionQueue {
     #[must_use]
     pub fn new(node: NodeId, session: SessionId, settings: &SessionSettings, state: &State) -> Self {
         let period = millis(jittered_period(settings.period, node));
-        let mut machine = Session::new(node);
+        let mut machine = NodeSession::new(node);
         machine.set_trusted_roots(&settings.trust);
         let welcome = machine.welcome(state, period, settings.managers.to_vec());
         Self {

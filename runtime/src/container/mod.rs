@@ -5,7 +5,7 @@
 //! contains the writable layer and the logs, unless the container has a home directory. A home
 //! directory belongs to the caller and is never removed. The runtime creates a container from a
 //! [`ContainerSpec`] and an image. [`ContainerInfo`] describes the current state of a container,
-//! and [`Exit`] describes how its program ended.
+//! and [`ContainerExit`] describes how its program ended.
 //!
 //! **States.** A container is created, then running, then exited, and finally removed. Its state is
 //! in files of the run directory, not in the memory of the daemon. The file `record` contains the
@@ -49,6 +49,6 @@ pub use options::{
 };
 pub use run::{Runtime, raise_open_files, read_logs, set_terminal_size};
 pub use spec::{
-    BlockLimit, BlockLimitKind, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, Exit, Protocol,
+    BlockLimit, BlockLimitKind, ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, Protocol,
     PublishedPort, Resources, RuntimeConfig, STOP_GRACE_MAX,
 };

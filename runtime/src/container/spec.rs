@@ -298,7 +298,7 @@ pub enum ContainerStatus {
 
 /// Describes how the program of a container ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Exit {
+pub struct ContainerExit {
     /// Exit code, or 128 plus the number of the signal that ended the program.
     pub code: i32,
     /// Whether the kernel killed the program because it used too much memory.
@@ -343,7 +343,7 @@ pub struct ContainerInfo {
     /// contains the port number that the runtime chose when it started the container.
     pub ports: Vec<PublishedPort>,
     /// The result of the program. `None` if the program has not ended.
-    pub exit: Option<Exit>,
+    pub exit: Option<ContainerExit>,
 }
 
 /// Maximum time between the stop signal and SIGKILL. A longer grace period is probably a typing

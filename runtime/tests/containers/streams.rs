@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use skep_runtime::container::{LogTarget, ProgramStreams, StdinMode, StreamSelection, TerminalSize};
 use skep_runtime::logs::{LogItem, LogQuery, Stream};
-use skep_runtime::{ContainerSpec, Exit, Runtime, RuntimeError};
+use skep_runtime::{ContainerExit, ContainerSpec, Runtime, RuntimeError};
 
 use crate::Test;
 use crate::support::{
@@ -74,7 +74,7 @@ pub(crate) fn write(stream: &Option<OwnedFd>, text: &str) {
     File::from(stream.as_ref().unwrap().try_clone().unwrap()).write_all(text.as_bytes()).unwrap();
 }
 
-async fn ended(runtime: &Arc<Runtime>, name: &str) -> Exit {
+async fn ended(runtime: &Arc<Runtime>, name: &str) -> ContainerExit {
     tokio::time::timeout(PATIENCE, runtime.wait(&id(name))).await.unwrap().unwrap()
 }
 

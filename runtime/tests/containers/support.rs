@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use skep_runtime::image::{Image, ImageConfig};
 use skep_runtime::logs::{LogItem, LogLine, LogQuery, Stream};
-use skep_runtime::{ContainerId, ContainerSpec, Exit, Runtime, RuntimeConfig};
+use skep_runtime::{ContainerExit, ContainerId, ContainerSpec, Runtime, RuntimeConfig};
 
 pub(crate) const BUSYBOX: &str = "/usr/bin/busybox";
 
@@ -149,7 +149,7 @@ pub(crate) fn shell(script: &str) -> ContainerSpec {
 
 /// Creates and starts a container and waits for its end. Returns the exit information and the
 /// output.
-pub(crate) async fn run(runtime: &Arc<Runtime>, name: &str, spec: ContainerSpec) -> (Exit, String) {
+pub(crate) async fn run(runtime: &Arc<Runtime>, name: &str, spec: ContainerSpec) -> (ContainerExit, String) {
     runtime.create(id(name), spec).await.unwrap();
     runtime.start(&id(name)).await.unwrap();
     let exit = tokio::time::timeout(PATIENCE, runtime.wait(&id(name))).await.unwrap().unwrap();

@@ -7,7 +7,7 @@ use skep_proto::reason::Reason;
 
 use super::daemon::{DaemonConnection, refusal, requested_version};
 use crate::endpoint::Answer;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::swarm::body::{ClusterSpecBody, InitBody, JoinBody, UnlockBody};
 use crate::model::swarm::cluster::cluster_with_tokens;
 use crate::model::swarm::id_text;
@@ -32,7 +32,7 @@ fn state(call: &Call) -> SwarmState {
     call.api.config.node.swarm().state
 }
 
-async fn get(daemon: &DaemonConnection) -> Result<pb::Cluster, ApiError> {
+async fn get(daemon: &DaemonConnection) -> Result<pb::Cluster, HttpError> {
     Ok(daemon.control().get_cluster(pb::Empty {}).await?.into_inner().cluster.unwrap_or_default())
 }
 
@@ -54,7 +54,7 @@ async fn unlock_key(call: Call) -> Answer {
 async fn init(mut call: Call) -> Answer {
     let request = call.json::<InitBody>().await?.into_request()?;
     if !request.force_new_cluster && state(&call) != SwarmState::Inactive {
-        return Err(ApiError::unavailable(ALREADY_A_MEMBER));
+        return Err(HttpError::unavailable(ALREADY_A_MEMBER));
     }
     let reply = DaemonConnection::open(&call).await?.local().swarm_init(request).await?.into_inner();
     Ok(Reply::json(&id_text(&reply.node_id)))
@@ -65,12 +65,12 @@ async fn init(mut call: Call) -> Answer {
 async fn join(mut call: Call) -> Answer {
     let requests = call.json::<JoinBody>().await?.into_requests()?;
     let daemon = DaemonConnection::open(&call).await?;
-    let mut error = ApiError::invalid("at least 1 RemoteAddr is required to join");
+    let mut error = HttpError::invalid("at least 1 RemoteAddr is required to join");
     for request in requests {
         match daemon.local().swarm_join(request).await {
             Ok(_) => return Ok(Reply::status(StatusCode::OK)),
             Err(status) if Reason::of(&status) == Some(Reason::AlreadyAMember) => {
-                return Err(ApiError::unavailable(ALREADY_A_MEMBER));
+                return Err(HttpError::unavailable(ALREADY_A_MEMBER));
             }
             Err(status) => error = status.into(),
         }
@@ -81,11 +81,11 @@ async fn join(mut call: Call) -> Answer {
 async fn leave(call: Call) -> Answer {
     let (swarm, force) = (call.api.config.node.swarm(), call.query.flag("force"));
     if swarm.state == SwarmState::Inactive {
-        return Err(ApiError::unavailable("This node is not part of a swarm"));
+        return Err(HttpError::unavailable("This node is not part of a swarm"));
     }
     match DaemonConnection::open(&call).await?.local().swarm_leave(pb::SwarmLeaveRequest { force }).await {
         Ok(_) => Ok(Reply::status(StatusCode::OK)),
-        Err(status) if !force && swarm.is_manager => Err(ApiError::unavailable(format!(
+        Err(status) if !force && swarm.is_manager => Err(HttpError::unavailable(format!(
             "You are attempting to leave the swarm on a node that is participating as a manager: {}",
             status.message()
         ))),
@@ -126,7 +126,7 @@ async fn unlock(mut call: Call) -> Answer {
     let body: UnlockBody = call.json().await?;
     match state(&call) {
         SwarmState::Locked => {}
-        SwarmState::Active => return Err(ApiError::conflict("swarm is not locked")),
+        SwarmState::Active => return Err(HttpError::conflict("swarm is not locked")),
         _ => return Err(refusal(&call)),
     }
     DaemonConnection::open(&call).await?.local().swarm_unlock(pb::SwarmUnlockRequest { key: body.unlock_key }).await?;

@@ -10,7 +10,7 @@ use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::endpoint::Answer;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::swarm::without_nulls;
 use crate::node::SwarmState;
 use crate::server::{Call, Reply};
@@ -31,7 +31,7 @@ impl DaemonConnection {
     ///
     /// # Errors
     /// If the daemon's socket is closed.
-    pub(super) async fn open(call: &Call) -> Result<Self, ApiError> {
+    pub(super) async fn open(call: &Call) -> Result<Self, HttpError> {
         let path = call.api.config.node.control_socket();
         let connector = tower::service_fn(move |_| {
             let path = path.clone();
@@ -39,7 +39,7 @@ impl DaemonConnection {
         });
         // tonic requires an address, but the connector ignores it.
         let channel = Endpoint::from_static("http://skep").connect_with_connector(connector).await;
-        let closed = |error| ApiError::unavailable(format!("failed to reach the daemon's socket: {}", chain(&error)));
+        let closed = |error| HttpError::unavailable(format!("failed to reach the daemon's socket: {}", chain(&error)));
         channel.map(Self).map_err(closed)
     }
 
@@ -47,7 +47,7 @@ impl DaemonConnection {
     ///
     /// # Errors
     /// If this node is not a manager, or if it is locked.
-    pub(super) async fn to_manager(call: &Call) -> Result<Self, ApiError> {
+    pub(super) async fn to_manager(call: &Call) -> Result<Self, HttpError> {
         if is_manager(call) { Self::open(call).await } else { Err(refusal(call)) }
     }
 
@@ -70,9 +70,9 @@ pub(super) fn is_manager(call: &Call) -> bool {
 }
 
 /// Returns the error for a call about the swarm on a node that is not a working manager.
-pub(super) fn refusal(call: &Call) -> ApiError {
+pub(super) fn refusal(call: &Call) -> HttpError {
     let swarm = call.api.config.node.swarm();
-    ApiError::unavailable(match swarm.state {
+    HttpError::unavailable(match swarm.state {
         SwarmState::Locked => {
             "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" to unlock it."
         }
@@ -80,7 +80,7 @@ pub(super) fn refusal(call: &Call) -> ApiError {
             "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please run this command on a manager node or promote the current node to a manager."
         }
         SwarmState::Error => {
-            return ApiError::unavailable(format!("This node is not a swarm manager. {}", swarm.error));
+            return HttpError::unavailable(format!("This node is not a swarm manager. {}", swarm.error));
         }
         SwarmState::Inactive | SwarmState::Pending => {
             "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect this node to swarm and try again."
@@ -92,10 +92,10 @@ pub(super) fn refusal(call: &Call) -> ApiError {
 ///
 /// # Errors
 /// If the version is missing or not a number.
-pub(super) fn requested_version(call: &Call, kind: &str) -> Result<u64, ApiError> {
+pub(super) fn requested_version(call: &Call, kind: &str) -> Result<u64, HttpError> {
     let text = call.query.text("version");
     text.parse().map_err(|_| {
-        ApiError::invalid(format!(
+        HttpError::invalid(format!(
             "invalid {kind} version '{text}': strconv.ParseUint: parsing {text:?}: invalid syntax"
         ))
     })
@@ -105,7 +105,7 @@ pub(super) fn requested_version(call: &Call, kind: &str) -> Result<u64, ApiError
 ///
 /// # Errors
 /// If the managers end the stream with an error.
-pub(super) async fn collect<T>(mut entries: Streaming<T>) -> Result<Vec<T>, ApiError> {
+pub(super) async fn collect<T>(mut entries: Streaming<T>) -> Result<Vec<T>, HttpError> {
     let mut all = Vec::new();
     while let Some(entry) = entries.message().await? {
         all.push(entry);

@@ -10,7 +10,7 @@ use tonic::Code;
 
 use super::daemon::{DaemonConnection, collect, is_manager, refusal};
 use crate::endpoint::Answer;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::network_containers;
 use crate::model::swarm::body::OverlayBody;
 use crate::model::swarm::meta_id;
@@ -23,7 +23,7 @@ use crate::server::{Call, Reply, now_ns};
 use crate::status::lookup_error;
 
 /// Returns all networks of the swarm. Managers of an older version reject this request.
-pub(super) async fn all(daemon: &DaemonConnection) -> Result<NetworksById, ApiError> {
+pub(super) async fn all(daemon: &DaemonConnection) -> Result<NetworksById, HttpError> {
     let request = pb::ListObjectsRequest { kind: pb::ObjectKind::Network.into(), ..Default::default() };
     let entries = match daemon.control().list_objects(request).await {
         Err(status) if status.code() == Code::InvalidArgument => Vec::new(),
@@ -33,7 +33,7 @@ pub(super) async fn all(daemon: &DaemonConnection) -> Result<NetworksById, ApiEr
     Ok(objects.map(|object| (object.meta.clone().unwrap_or_default().id, object)).collect())
 }
 
-async fn all_services(daemon: &DaemonConnection) -> Result<Vec<pb::Service>, ApiError> {
+async fn all_services(daemon: &DaemonConnection) -> Result<Vec<pb::Service>, HttpError> {
     let entries = daemon.control().list_services(pb::ListServicesRequest::default()).await?.into_inner();
     Ok(collect(entries).await?.into_iter().filter_map(|entry| entry.service).collect())
 }
@@ -42,14 +42,14 @@ fn request(name: &str) -> pb::ObjectRequest {
     pb::ObjectRequest { kind: pb::ObjectKind::Network.into(), r#ref: name.to_owned() }
 }
 
-fn not_found(call: &Call) -> ApiError {
-    ApiError::not_found(format!("network {} not found", call.name))
+fn not_found(call: &Call) -> HttpError {
+    HttpError::not_found(format!("network {} not found", call.name))
 }
 
 /// Returns the networks of the swarm that pass the filters. Errors of the managers are ignored, so
 /// that local networks can be listed while the swarm has no leader. But if the client explicitly
 /// filters for swarm networks by scope or driver, the error is returned.
-pub(in crate::endpoint) async fn list(call: &Call, filters: &Filters) -> Result<Vec<Value>, ApiError> {
+pub(in crate::endpoint) async fn list(call: &Call, filters: &Filters) -> Result<Vec<Value>, HttpError> {
     if !wants_overlays(filters) {
         return Ok(Vec::new());
     }
@@ -68,7 +68,7 @@ pub(in crate::endpoint) async fn list(call: &Call, filters: &Filters) -> Result<
 }
 
 /// Returns whether this node knows a network of the swarm with this name.
-pub(in crate::endpoint) async fn exists(call: &Call, name: &str) -> Result<bool, ApiError> {
+pub(in crate::endpoint) async fn exists(call: &Call, name: &str) -> Result<bool, HttpError> {
     if !is_manager(call) {
         let used = call.api.config.node.used_networks();
         return Ok(used.into_iter().filter_map(|network| network.spec).any(|spec| spec.name == name));
@@ -77,7 +77,7 @@ pub(in crate::endpoint) async fn exists(call: &Call, name: &str) -> Result<bool,
     Ok(networks.into_values().filter_map(|network| network.spec).any(|spec| spec.name == name))
 }
 
-async fn selected(call: &Call, filters: &Filters) -> Result<Vec<Value>, ApiError> {
+async fn selected(call: &Call, filters: &Filters) -> Result<Vec<Value>, HttpError> {
     let daemon = DaemonConnection::open(call).await?;
     let mut networks: Vec<_> = all(&daemon).await?.into_values().filter(|it| wants_overlay(filters, it)).collect();
     if let Some(wants_unused) = filters.flag("dangling")? {
@@ -130,7 +130,7 @@ fn used_network(call: &Call) -> Option<pb::Object> {
     find(&call.api.config.node.used_networks(), &call.name).cloned()
 }
 
-async fn connected_services(daemon: &DaemonConnection, network_id: &str) -> Result<Value, ApiError> {
+async fn connected_services(daemon: &DaemonConnection, network_id: &str) -> Result<Value, HttpError> {
     let mut connected = all_services(daemon).await?;
     connected.retain(|service| is_connected(service, network_id));
     if connected.is_empty() {
@@ -143,7 +143,7 @@ async fn connected_services(daemon: &DaemonConnection, network_id: &str) -> Resu
 
 pub(in crate::endpoint) async fn create(call: &Call, body: OverlayBody) -> Answer {
     if !is_manager(call) {
-        return Err(ApiError::forbidden(refusal(call).message));
+        return Err(HttpError::forbidden(refusal(call).message));
     }
     let spec = body.into_spec()?;
     let name = spec.name.clone();
@@ -154,7 +154,7 @@ pub(in crate::endpoint) async fn create(call: &Call, body: OverlayBody) -> Answe
             Ok(Reply::json_with(StatusCode::CREATED, &json!({"Id": id, "Warning": ""})))
         }
         Err(status) if status.code() == Code::AlreadyExists => {
-            Err(ApiError::conflict(format!("network with name {name} already exists")))
+            Err(HttpError::conflict(format!("network with name {name} already exists")))
         }
         Err(status) => Err(status.into()),
     }
@@ -171,7 +171,7 @@ pub(in crate::endpoint) async fn remove(call: &Call) -> Answer {
 
 /// Removes the unused networks that pass the filters, and returns their names. The managers decide
 /// whether a network is in use.
-pub(in crate::endpoint) async fn prune(call: &Call, filters: &Filters) -> Result<Vec<String>, ApiError> {
+pub(in crate::endpoint) async fn prune(call: &Call, filters: &Filters) -> Result<Vec<String>, HttpError> {
     let mut removed = Vec::new();
     if !is_manager(call) {
         return Ok(removed);

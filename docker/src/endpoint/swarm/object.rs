@@ -7,7 +7,7 @@ use tonic::Code;
 
 use super::daemon::{DaemonConnection, list_reply, object_reply, requested_version};
 use crate::endpoint::Answer;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::swarm::body::ObjectBody;
 use crate::model::swarm::filter::{OBJECT_FILTERS, wants_object};
 use crate::model::swarm::meta_id;
@@ -36,7 +36,7 @@ fn kind(is_secret: bool) -> (pb::ObjectKind, &'static str) {
     if is_secret { (pb::ObjectKind::Secret, "secret") } else { (pb::ObjectKind::Config, "config") }
 }
 
-async fn get(daemon: &DaemonConnection, is_secret: bool, name: &str) -> Result<pb::Object, ApiError> {
+async fn get(daemon: &DaemonConnection, is_secret: bool, name: &str) -> Result<pb::Object, HttpError> {
     let (kind, word) = kind(is_secret);
     let found = daemon.control().get_object(pb::ObjectRequest { kind: kind.into(), r#ref: name.to_owned() }).await;
     Ok(found.map_err(lookup_error(word, name))?.into_inner().object.unwrap_or_default())
@@ -62,7 +62,7 @@ async fn create<const IS_SECRET: bool>(mut call: Call) -> Answer {
             Ok(Reply::json_with(StatusCode::CREATED, &json!({"ID": id})))
         }
         Err(status) if status.code() == Code::AlreadyExists => {
-            Err(ApiError::conflict(format!("rpc error: code = AlreadyExists desc = {word} {name} already exists")))
+            Err(HttpError::conflict(format!("rpc error: code = AlreadyExists desc = {word} {name} already exists")))
         }
         Err(status) => Err(status.into()),
     }

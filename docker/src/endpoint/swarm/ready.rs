@@ -10,7 +10,7 @@ use skep_proto::pb;
 use super::daemon::{DaemonConnection, object_reply};
 use super::service;
 use crate::endpoint::Answer;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::swarm::{id_text, meta_id};
 use crate::server::Call;
 
@@ -31,7 +31,7 @@ async fn list(call: Call) -> Answer {
     let wait = match call.query.text("wait") {
         "" => WAIT_DEFAULT,
         text => text.parse().map(Duration::from_secs).map_err(|_| {
-            ApiError::invalid(format!("failed to use {text:?} as the time to wait: give a number of seconds"))
+            HttpError::invalid(format!("failed to use {text:?} as the time to wait: give a number of seconds"))
         })?,
     };
     let until = tokio::time::Instant::now() + wait.min(WAIT_MAX);
@@ -53,7 +53,7 @@ async fn list(call: Call) -> Answer {
     }
 }
 
-async fn ready_tasks(daemon: &DaemonConnection, id: &str) -> Result<Vec<Value>, ApiError> {
+async fn ready_tasks(daemon: &DaemonConnection, id: &str) -> Result<Vec<Value>, HttpError> {
     let request = pb::ListTasksRequest { services: vec![id.to_owned()], ..Default::default() };
     let (mut entries, mut ready) = (daemon.control().list_tasks(request).await?.into_inner(), Vec::new());
     while let Some(entry) = entries.message().await? {

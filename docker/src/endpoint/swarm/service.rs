@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 
 use super::daemon::{DaemonConnection, list_reply, object_reply, requested_version};
 use crate::endpoint::Answer;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::swarm::body::ServiceBody;
 use crate::model::swarm::filter::{service_filters, wants_service};
 use crate::model::swarm::service::{service, service_status};
@@ -32,7 +32,7 @@ routes! {
 }
 
 /// Returns the service with this name, id or id prefix.
-pub(super) async fn get(daemon: &DaemonConnection, name: &str) -> Result<pb::Service, ApiError> {
+pub(super) async fn get(daemon: &DaemonConnection, name: &str) -> Result<pb::Service, HttpError> {
     let found = daemon.control().get_service(pb::RefRequest { r#ref: name.to_owned() }).await;
     Ok(found.map_err(lookup_error("service", name))?.into_inner().service.unwrap_or_default())
 }
@@ -78,7 +78,7 @@ async fn create(mut call: Call) -> Answer {
             Ok(Reply::json_with(StatusCode::CREATED, &created))
         }
         Err(status) if status.code() == Code::AlreadyExists && has_service_named(&daemon, &name).await => {
-            Err(ApiError::conflict(format!(
+            Err(HttpError::conflict(format!(
                 "rpc error: code = AlreadyExists desc = name conflicts with an existing object: service {name} already exists"
             )))
         }
@@ -106,8 +106,8 @@ async fn has_service_named(daemon: &DaemonConnection, name: &str) -> bool {
 }
 
 /// Returns the error for a refused spec. As in Docker, a port conflict counts as invalid input.
-fn write_error(status: Status) -> ApiError {
-    if status.code() == Code::AlreadyExists { ApiError::invalid(status.message()) } else { status.into() }
+fn write_error(status: Status) -> HttpError {
+    if status.code() == Code::AlreadyExists { HttpError::invalid(status.message()) } else { status.into() }
 }
 
 /// Returns the registry login from the header `X-Registry-Auth`. Without this header, a service
@@ -127,7 +127,7 @@ async fn update(mut call: Call) -> Answer {
     let is_rollback = match call.query.text("rollback") {
         "" | "none" => false,
         "previous" => true,
-        other => return Err(ApiError::invalid(format!("unrecognized rollback option {other}"))),
+        other => return Err(HttpError::invalid(format!("unrecognized rollback option {other}"))),
     };
     let daemon = DaemonConnection::to_manager(&call).await?;
     let mut stored = get(&daemon, &call.name).await?;

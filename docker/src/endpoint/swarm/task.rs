@@ -8,7 +8,7 @@ use tonic::Streaming;
 use super::daemon::{DaemonConnection, list_reply, object_reply};
 use super::{network, service};
 use crate::endpoint::Answer;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::stream_type;
 use crate::model::swarm::filter::{task_filters, task_request, wants_task};
 use crate::model::swarm::log::ServiceLogFormat;
@@ -24,7 +24,7 @@ routes! {
     GET "/services/{}/logs" => service_logs,
 }
 
-async fn get(daemon: &DaemonConnection, name: &str) -> Result<pb::TaskEntry, ApiError> {
+async fn get(daemon: &DaemonConnection, name: &str) -> Result<pb::TaskEntry, HttpError> {
     let found = daemon.control().get_task(pb::RefRequest { r#ref: name.to_owned() }).await;
     Ok(found.map_err(lookup_error("task", name))?.into_inner())
 }

@@ -12,7 +12,7 @@ use skep_runtime::security::CapabilitySet;
 use skep_runtime::{ContainerId, ContainerSpec, Protocol};
 
 use super::{ContainerBody, HostConfig, endpoint_config, isolation, limits, log, mount, port};
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// Minimum value for the interval, the timeout and the other durations of a health check. *Source:*
 /// Docker.
@@ -30,9 +30,9 @@ pub(crate) struct CreateContext<'a> {
     /// Ports that other containers publish.
     pub(crate) used_ports: &'a BTreeSet<(u16, Protocol)>,
     /// Finds a container by its name or id.
-    pub(crate) container_id: &'a dyn Fn(&str) -> Result<ContainerId, ApiError>,
+    pub(crate) container_id: &'a dyn Fn(&str) -> Result<ContainerId, HttpError>,
     /// Finds the layers of an image.
-    pub(crate) image_layers: &'a dyn Fn(&str) -> Result<Vec<PathBuf>, ApiError>,
+    pub(crate) image_layers: &'a dyn Fn(&str) -> Result<Vec<PathBuf>, HttpError>,
     /// Returns whether a path of the machine exists.
     pub(crate) path_exists: &'a dyn Fn(&Path) -> bool,
 }
@@ -41,14 +41,14 @@ pub(crate) struct CreateContext<'a> {
 ///
 /// # Errors
 /// If the name has only one character, or a character that Docker does not allow.
-pub(crate) fn check_name(text: &str) -> Result<(), ApiError> {
+pub(crate) fn check_name(text: &str) -> Result<(), HttpError> {
     let name = text.strip_prefix('/').unwrap_or(text);
     let has_start = name.starts_with(|letter: char| letter.is_ascii_alphanumeric());
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '_' | '.' | '-');
     if text.is_empty() || (name.len() > 1 && has_start && name.chars().all(is_allowed)) {
         return Ok(());
     }
-    Err(ApiError::invalid(format!("Invalid container name ({text}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed")))
+    Err(HttpError::invalid(format!("Invalid container name ({text}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed")))
 }
 
 /// Translates a request to create a container. The caller must set the field `api_data` of the
@@ -56,12 +56,15 @@ pub(crate) fn check_name(text: &str) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// If a value is invalid, or if the engine does not support it.
-pub(crate) fn container_config(body: &ContainerBody, context: &CreateContext<'_>) -> Result<ContainerConfig, ApiError> {
+pub(crate) fn container_config(
+    body: &ContainerBody,
+    context: &CreateContext<'_>,
+) -> Result<ContainerConfig, HttpError> {
     let host = &body.host_config;
     check_supported(body)?;
     let restart = limits::restart_policy(host)?;
     if host.auto_remove && restart != RestartPolicy::No {
-        return Err(ApiError::invalid("can't create 'AutoRemove' container with restart policy"));
+        return Err(HttpError::invalid("can't create 'AutoRemove' container with restart policy"));
     }
     let mounts = mount::mounts(body, context)?;
     let mut spec = program(body, context.image)?;
@@ -94,7 +97,7 @@ pub(crate) fn stop_timeout(seconds: i64) -> Duration {
 }
 
 /// Returns an error if the request has an option that the engine does not support.
-fn check_supported(body: &ContainerBody) -> Result<(), ApiError> {
+fn check_supported(body: &ContainerBody) -> Result<(), HttpError> {
     let host = &body.host_config;
     let is_for_windows = host.cpu_count != 0
         || host.cpu_percent != 0
@@ -111,20 +114,20 @@ fn check_supported(body: &ContainerBody) -> Result<(), ApiError> {
         (!matches!(host.userns_mode.as_str(), "" | "host"), "invalid userns mode: only host is supported"),
     ];
     if let Some((_, text)) = faults.iter().find(|(is_wrong, _)| *is_wrong) {
-        return Err(ApiError::invalid(*text));
+        return Err(HttpError::invalid(*text));
     }
     if !matches!(host.runtime.as_str(), "" | "runc" | "io.containerd.runc.v2") {
-        return Err(ApiError::invalid(format!("unknown or invalid runtime name: {}", host.runtime)));
+        return Err(HttpError::invalid(format!("unknown or invalid runtime name: {}", host.runtime)));
     }
     if !host.storage_opt.is_empty() {
         let message = "--storage-opt is supported only for overlay over xfs with 'pquota' mount option";
-        return Err(ApiError::internal(message));
+        return Err(HttpError::internal(message));
     }
     if let Some(request) = host.device_requests.iter().flatten().next() {
         let groups: Vec<String> = request.capabilities.iter().map(|group| format!("[{}]", group.join(" "))).collect();
         let (driver, groups) = (&request.driver, groups.join(" "));
         let message = format!("could not select device driver {driver:?} with capabilities: [{groups}]");
-        return Err(ApiError::internal(message));
+        return Err(HttpError::internal(message));
     }
     Ok(())
 }
@@ -134,11 +137,11 @@ fn non_empty(text: &str) -> Option<String> {
 }
 
 /// Translates the program and its environment.
-fn program(body: &ContainerBody, image: &ImageConfig) -> Result<ContainerSpec, ApiError> {
+fn program(body: &ContainerBody, image: &ImageConfig) -> Result<ContainerSpec, HttpError> {
     if !body.working_dir.is_empty() && !body.working_dir.starts_with('/') {
         let message =
             format!("the working directory '{}' is invalid, it needs to be an absolute path", body.working_dir);
-        return Err(ApiError::invalid(message));
+        return Err(HttpError::invalid(message));
     }
     let mut args = body.cmd.clone().unwrap_or_default();
     let entrypoint = match body.entrypoint.clone() {
@@ -174,7 +177,7 @@ fn program(body: &ContainerBody, image: &ImageConfig) -> Result<ContainerSpec, A
     })
 }
 
-fn add_isolation(spec: &mut ContainerSpec, body: &ContainerBody, context: &CreateContext<'_>) -> Result<(), ApiError> {
+fn add_isolation(spec: &mut ContainerSpec, body: &ContainerBody, context: &CreateContext<'_>) -> Result<(), HttpError> {
     let host = &body.host_config;
     let isolation = isolation::isolation(body, context)?;
     spec.namespaces = isolation.namespaces;
@@ -200,17 +203,17 @@ fn add_isolation(spec: &mut ContainerSpec, body: &ContainerBody, context: &Creat
     Ok(())
 }
 
-fn shm_bytes(host: &HostConfig) -> Result<u64, ApiError> {
-    u64::try_from(host.shm_size).map_err(|_| ApiError::invalid("SHM size can not be less than 0"))
+fn shm_bytes(host: &HostConfig) -> Result<u64, HttpError> {
+    u64::try_from(host.shm_size).map_err(|_| HttpError::invalid("SHM size can not be less than 0"))
 }
 
-fn capabilities(field: &str, names: Option<&[String]>) -> Result<Vec<String>, ApiError> {
+fn capabilities(field: &str, names: Option<&[String]>) -> Result<Vec<String>, HttpError> {
     let names = names.unwrap_or_default();
     for name in names {
         if CapabilitySet::tweaked(std::slice::from_ref(name), &[]).is_err() {
             let name = name.to_ascii_uppercase();
             let name = name.strip_prefix("CAP_").unwrap_or(&name);
-            return Err(ApiError::invalid(format!("invalid {field}: unknown capability: \"CAP_{name}\"")));
+            return Err(HttpError::invalid(format!("invalid {field}: unknown capability: \"CAP_{name}\"")));
         }
     }
     Ok(names.to_vec())
@@ -218,20 +221,20 @@ fn capabilities(field: &str, names: Option<&[String]>) -> Result<Vec<String>, Ap
 
 /// Returns the line of `/etc/hosts` for `NAME:ADDRESS`. The address `host-gateway` means this
 /// machine.
-fn host_line(text: &str, gateway: Ipv4Addr) -> Result<String, ApiError> {
+fn host_line(text: &str, gateway: Ipv4Addr) -> Result<String, HttpError> {
     let Some((name, address)) = text.split_once(':').filter(|(name, _)| !name.is_empty()) else {
-        return Err(ApiError::invalid(format!("bad format for add-host: {text:?}")));
+        return Err(HttpError::invalid(format!("bad format for add-host: {text:?}")));
     };
     let address = match address.trim_matches(['[', ']']) {
         "host-gateway" => IpAddr::from(gateway),
         address => {
-            address.parse().map_err(|_| ApiError::invalid(format!("invalid IP address in add-host: {address:?}")))?
+            address.parse().map_err(|_| HttpError::invalid(format!("invalid IP address in add-host: {address:?}")))?
         }
     };
     Ok(format!("{address} {name}"))
 }
 
-fn health(body: &ContainerBody) -> Result<Option<HealthCheck>, ApiError> {
+fn health(body: &ContainerBody) -> Result<Option<HealthCheck>, HttpError> {
     let Some(check) = &body.healthcheck else { return Ok(None) };
     let times = [
         ("Interval", check.interval),
@@ -240,7 +243,7 @@ fn health(body: &ContainerBody) -> Result<Option<HealthCheck>, ApiError> {
         ("StartInterval", check.start_interval),
     ];
     if let Some((name, _)) = times.iter().find(|(_, time)| !time.is_zero() && *time < HEALTH_TIME_MIN) {
-        return Err(ApiError::invalid(format!("{name} in Healthcheck cannot be less than 1ms")));
+        return Err(HttpError::invalid(format!("{name} in Healthcheck cannot be less than 1ms")));
     }
     let test = match check.test.split_first() {
         None => HealthTest::Inherit,
@@ -251,7 +254,7 @@ fn health(body: &ContainerBody) -> Result<Option<HealthCheck>, ApiError> {
                 None | Some([]) => HealthTest::Shell(line.clone()),
                 Some(shell) => HealthTest::Command([shell, words].concat()),
             },
-            _ => return Err(ApiError::invalid(format!("invalid test in Healthcheck: [{}]", check.test.join(" ")))),
+            _ => return Err(HttpError::invalid(format!("invalid test in Healthcheck: [{}]", check.test.join(" ")))),
         },
     };
     Ok(Some(HealthCheck {
@@ -280,7 +283,7 @@ pub(super) mod tests {
             used_ports: &BTreeSet::new(),
             container_id: &|name| match name {
                 "web" => Ok(ContainerId::new("web").unwrap()),
-                _ => Err(ApiError::not_found(format!("No such container: {name}"))),
+                _ => Err(HttpError::not_found(format!("No such container: {name}"))),
             },
             image_layers: &|_| Ok(vec!["/layer".into()]),
             path_exists: &|path| path == Path::new("/exists"),

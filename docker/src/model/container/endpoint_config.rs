@@ -7,7 +7,7 @@ use skep_runtime::network::{DEFAULT_NETWORK, NameLink};
 
 use super::ContainerBody;
 use super::body::EndpointConfig;
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// The error message for a request that combines the network `none` with another network.
 pub(crate) const PRIVATE_NETWORK: &str =
@@ -16,7 +16,7 @@ pub(crate) const PRIVATE_NETWORK: &str =
 /// Returns the networks of a new container, or `None` if the field `NetworkMode` is enough to
 /// describe them. The network in `NetworkMode` comes first. The request must contain network names,
 /// not ids.
-pub(super) fn network_requests(body: &ContainerBody) -> Result<Option<Vec<NetworkRequest>>, ApiError> {
+pub(super) fn network_requests(body: &ContainerBody) -> Result<Option<Vec<NetworkRequest>>, HttpError> {
     let (host, endpoints) = (&body.host_config, &body.networking_config.endpoints_config);
     let is_default = |name: &str| matches!(name, "" | "default");
     let mode = if is_default(&host.network_mode) { DEFAULT_NETWORK } else { &host.network_mode };
@@ -38,8 +38,8 @@ pub(super) fn network_requests(body: &ContainerBody) -> Result<Option<Vec<Networ
     let is_mode = |name: &str| matches!(name, "host" | "none") || name.starts_with("container:");
     let is_plain = requests == [NetworkRequest::named(&requests[0].network)];
     match requests.iter().map(|request| request.network.as_str()).find(|name| is_mode(name)) {
-        Some("none") if requests.len() > 1 => Err(ApiError::invalid(PRIVATE_NETWORK)),
-        Some(name) if !is_plain || name != mode => Err(ApiError::invalid(format!(
+        Some("none") if requests.len() > 1 => Err(HttpError::invalid(PRIVATE_NETWORK)),
+        Some(name) if !is_plain || name != mode => Err(HttpError::invalid(format!(
             "conflicting options: the network mode {name} allows no other networks, addresses, aliases or links"
         ))),
         Some(_) => Ok(None),
@@ -53,7 +53,7 @@ impl EndpointConfig {
     ///
     /// # Errors
     /// If an address is invalid.
-    pub(crate) fn request(&self, network: &str) -> Result<NetworkRequest, ApiError> {
+    pub(crate) fn request(&self, network: &str) -> Result<NetworkRequest, HttpError> {
         let link_local = self.ipam_config.link_local_ips.iter().map(|text| optional("link-local address", text));
         Ok(NetworkRequest {
             ipv4: optional("IPv4 address", &self.ipam_config.ipv4_address)?,
@@ -70,15 +70,15 @@ impl EndpointConfig {
 }
 
 /// Parses a value. An empty text means no value.
-pub(crate) fn optional<T: FromStr>(what: &str, text: &str) -> Result<Option<T>, ApiError> {
-    let parse = || text.parse().map_err(|_| ApiError::invalid(format!("invalid {what}: {text}")));
+pub(crate) fn optional<T: FromStr>(what: &str, text: &str) -> Result<Option<T>, HttpError> {
+    let parse = || text.parse().map_err(|_| HttpError::invalid(format!("invalid {what}: {text}")));
     (!text.is_empty()).then(parse).transpose()
 }
 
-fn mac(text: &str) -> Result<Option<[u8; 6]>, ApiError> {
+fn mac(text: &str) -> Result<Option<[u8; 6]>, HttpError> {
     let byte = |digits: &str| u8::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 2);
     let parse = || text.split([':', '-']).map(byte).collect::<Option<Vec<u8>>>()?.try_into().ok();
-    let invalid = || ApiError::invalid(format!("invalid MAC address {text}"));
+    let invalid = || HttpError::invalid(format!("invalid MAC address {text}"));
     (!text.is_empty()).then(|| parse().ok_or_else(invalid)).transpose()
 }
 

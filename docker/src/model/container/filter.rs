@@ -6,7 +6,7 @@ use skep_engine::container::ContainerDetails;
 use skep_runtime::Protocol;
 
 use super::port::{self, PortRange};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::Predefined;
 use crate::node::DaemonSettings;
 use crate::request::Filters;
@@ -55,7 +55,7 @@ pub(crate) struct FilterContext<'a> {
     /// Returns the id of an image, or `None` if no image has this name.
     pub(crate) image_id: &'a dyn Fn(&str) -> Option<String>,
     /// Returns the creation time of a container in Unix nanoseconds.
-    pub(crate) created_ns: &'a dyn Fn(&str) -> Result<u64, ApiError>,
+    pub(crate) created_ns: &'a dyn Fn(&str) -> Result<u64, HttpError>,
 }
 
 impl ContainerFilter {
@@ -63,15 +63,15 @@ impl ContainerFilter {
     ///
     /// # Errors
     /// If a value is invalid, or if a filter refers to a container that does not exist.
-    pub(crate) fn new(filters: Filters, context: &FilterContext<'_>) -> Result<Self, ApiError> {
+    pub(crate) fn new(filters: Filters, context: &FilterContext<'_>) -> Result<Self, HttpError> {
         check_values(&filters, "status", "state", &STATES)?;
         check_values(&filters, "health", "health", &HEALTH_STATES)?;
         let code = |text: &str| {
             let message = format!("strconv.Atoi: parsing {text:?}: invalid syntax");
-            text.parse().map_err(|_| ApiError::internal(message))
+            text.parse().map_err(|_| HttpError::internal(message))
         };
         let ports = |name: &str| {
-            let invalid = |text: &str| ApiError::invalid(format!("invalid filter '{name}={text}'"));
+            let invalid = |text: &str| HttpError::invalid(format!("invalid filter '{name}={text}'"));
             let ranges = filters.values(name).map(|text| port::parse_range(text).ok_or_else(|| invalid(text)));
             ranges.collect::<Result<Vec<_>, _>>()
         };
@@ -158,10 +158,10 @@ impl ContainerFilter {
     }
 }
 
-fn check_values(filters: &Filters, name: &str, noun: &str, known: &[&str]) -> Result<(), ApiError> {
+fn check_values(filters: &Filters, name: &str, noun: &str, known: &[&str]) -> Result<(), HttpError> {
     match filters.values(name).find(|value| !known.contains(value)) {
         None => Ok(()),
-        Some(value) => Err(ApiError::invalid(format!(
+        Some(value) => Err(HttpError::invalid(format!(
             "invalid filter '{name}={value}': invalid value for {noun} ({value}): must be one of {}",
             known.join(", ")
         ))),
@@ -191,12 +191,12 @@ mod tests {
         }
     }
 
-    fn filter(text: &str) -> Result<ContainerFilter, ApiError> {
+    fn filter(text: &str) -> Result<ContainerFilter, HttpError> {
         let context = FilterContext {
             image_id: &|name| (name == "busybox").then(|| "sha256:1".to_owned()),
             created_ns: &|name| match name {
                 "old" => Ok(5),
-                _ => Err(ApiError::not_found(format!("No such container: {name}"))),
+                _ => Err(HttpError::not_found(format!("No such container: {name}"))),
             },
         };
         ContainerFilter::new(Filters::parse(text).unwrap(), &context)

@@ -4,7 +4,7 @@ use skep_runtime::ContainerId;
 use skep_runtime::container::{NamespaceMode, Namespaces, NetworkMode, SeccompProfile};
 
 use super::{ContainerBody, CreateContext, HostConfig};
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// The settings that separate a container from its machine.
 #[derive(Debug, Default)]
@@ -16,7 +16,7 @@ pub(super) struct Isolation {
     pub(super) show_system_paths: bool,
 }
 
-pub(super) fn isolation(body: &ContainerBody, context: &CreateContext<'_>) -> Result<Isolation, ApiError> {
+pub(super) fn isolation(body: &ContainerBody, context: &CreateContext<'_>) -> Result<Isolation, HttpError> {
     let host = &body.host_config;
     let mut isolation = Isolation {
         namespaces: namespaces(body, context)?,
@@ -24,8 +24,9 @@ pub(super) fn isolation(body: &ContainerBody, context: &CreateContext<'_>) -> Re
         ..Default::default()
     };
     for (index, option) in host.security_opt.iter().flatten().enumerate() {
-        add_option(&mut isolation, option)
-            .map_err(|reason| ApiError::invalid(format!("invalid --security-opt {}: {option:?}{reason}", index + 1)))?;
+        add_option(&mut isolation, option).map_err(|reason| {
+            HttpError::invalid(format!("invalid --security-opt {}: {option:?}{reason}", index + 1))
+        })?;
     }
     Ok(isolation)
 }
@@ -54,44 +55,44 @@ fn add_option(isolation: &mut Isolation, option: &str) -> Result<(), &'static st
 
 /// Returns whether the container can use the system paths that Docker normally hides or makes
 /// read-only. For `--security-opt systempaths=unconfined`, `docker run` sends two empty lists.
-fn shows_system_paths(host: &HostConfig) -> Result<bool, ApiError> {
+fn shows_system_paths(host: &HostConfig) -> Result<bool, HttpError> {
     match (host.masked_paths.as_deref(), host.readonly_paths.as_deref()) {
         (None, None) => Ok(false),
         (Some([]), Some([])) => Ok(true),
-        _ => Err(ApiError::invalid(
+        _ => Err(HttpError::invalid(
             "MaskedPaths and ReadonlyPaths must both be missing or both be empty; Skep supports no other lists",
         )),
     }
 }
 
-fn namespaces(body: &ContainerBody, context: &CreateContext<'_>) -> Result<Namespaces, ApiError> {
+fn namespaces(body: &ContainerBody, context: &CreateContext<'_>) -> Result<Namespaces, HttpError> {
     let host = &body.host_config;
     let shared = |mode: &str| mode.strip_prefix("container:").map(|name| (context.container_id)(name)).transpose();
     let pid = match (host.pid_mode.as_str(), shared(&host.pid_mode)?) {
         (_, Some(id)) => NamespaceMode::Container(id),
         ("" | "private", _) => NamespaceMode::Own,
         ("host", _) => NamespaceMode::Host,
-        (mode, _) => return Err(ApiError::invalid(format!("invalid PID mode: {mode}"))),
+        (mode, _) => return Err(HttpError::invalid(format!("invalid PID mode: {mode}"))),
     };
     let ipc = match (host.ipc_mode.as_str(), shared(&host.ipc_mode)?) {
         (_, Some(id)) => NamespaceMode::Container(id),
         ("" | "private" | "shareable", _) => NamespaceMode::Own,
         ("host", _) => NamespaceMode::Host,
         ("none", _) => {
-            return Err(ApiError::invalid("this version of Skep does not support the IPC mode none; use private"));
+            return Err(HttpError::invalid("this version of Skep does not support the IPC mode none; use private"));
         }
-        (mode, _) => return Err(ApiError::invalid(format!("invalid IPC mode: {mode}"))),
+        (mode, _) => return Err(HttpError::invalid(format!("invalid IPC mode: {mode}"))),
     };
     let uts = match host.uts_mode.as_str() {
         "" | "private" => NamespaceMode::Own,
         "host" if body.hostname.is_empty() => NamespaceMode::Host,
-        "host" => return Err(ApiError::invalid("conflicting options: hostname and the UTS mode")),
-        mode => return Err(ApiError::invalid(format!("invalid UTS mode: {mode}"))),
+        "host" => return Err(HttpError::invalid("conflicting options: hostname and the UTS mode")),
+        mode => return Err(HttpError::invalid(format!("invalid UTS mode: {mode}"))),
     };
     let cgroup = match host.cgroupns_mode.as_str() {
         "" | "private" => NamespaceMode::Own,
         "host" => NamespaceMode::Host,
-        mode => return Err(ApiError::invalid(format!("invalid cgroup namespace mode: {mode}"))),
+        mode => return Err(HttpError::invalid(format!("invalid cgroup namespace mode: {mode}"))),
     };
     let network = network(body, shared(&host.network_mode)?)?;
     Ok(Namespaces { network, pid, ipc, uts, cgroup })
@@ -99,7 +100,7 @@ fn namespaces(body: &ContainerBody, context: &CreateContext<'_>) -> Result<Names
 
 /// Returns the network of a container. As in Docker, an unknown network makes the start fail, not
 /// the creation. Clients would interpret a status 404 from the create call as a missing image.
-fn network(body: &ContainerBody, shared: Option<ContainerId>) -> Result<NetworkMode, ApiError> {
+fn network(body: &ContainerBody, shared: Option<ContainerId>) -> Result<NetworkMode, HttpError> {
     let host = &body.host_config;
     if let Some(id) = shared {
         let conflicts = [
@@ -110,7 +111,7 @@ fn network(body: &ContainerBody, shared: Option<ContainerId>) -> Result<NetworkM
             (!body.exposed_ports.is_empty(), "port exposing"),
         ];
         if let Some((_, option)) = conflicts.iter().find(|(is_set, _)| *is_set) {
-            return Err(ApiError::invalid(format!(
+            return Err(HttpError::invalid(format!(
                 "conflicting options: {option} and the container type network mode"
             )));
         }

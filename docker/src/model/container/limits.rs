@@ -6,7 +6,7 @@ use skep_runtime::container::{BlockLimit, BlockLimitKind, Device, Ulimit};
 
 use super::HostConfig;
 use super::host_config::ThrottleDevice;
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// Minimum memory limit in bytes. *Source:* Docker.
 const MEMORY_BYTES_MIN: i64 = 6 << 20;
@@ -18,10 +18,11 @@ const NANOS_PER_CPU: i64 = 1_000_000_000;
 ///
 /// # Errors
 /// If a value is invalid, or if two values contradict each other.
-pub(crate) fn resources(host: &HostConfig, cpus: usize) -> Result<Resources, ApiError> {
+pub(crate) fn resources(host: &HostConfig, cpus: usize) -> Result<Resources, HttpError> {
     check(host, i64::try_from(cpus).unwrap_or(i64::MAX))?;
     let unsigned = |name: &str, value: i64| {
-        u64::try_from(value).map_err(|_| ApiError::invalid(format!("invalid value {value} for {name}: it is negative")))
+        u64::try_from(value)
+            .map_err(|_| HttpError::invalid(format!("invalid value {value} for {name}: it is negative")))
     };
     Ok(Resources {
         nano_cpus: unsigned("NanoCpus", host.nano_cpus)?,
@@ -42,7 +43,7 @@ pub(crate) fn resources(host: &HostConfig, cpus: usize) -> Result<Resources, Api
     })
 }
 
-fn check(host: &HostConfig, cpus: i64) -> Result<(), ApiError> {
+fn check(host: &HostConfig, cpus: i64) -> Result<(), HttpError> {
     let range = format!("range of CPUs is from 0.01 to {cpus}.00, as there are only {cpus} CPUs available");
     let nano_cpus = NANOS_PER_CPU / 100..=cpus.saturating_mul(NANOS_PER_CPU);
     let faults = [
@@ -68,7 +69,7 @@ fn check(host: &HostConfig, cpus: i64) -> Result<(), ApiError> {
         (host.nano_cpus > 0 && host.cpu_quota > 0, "Conflicting options: Nano CPUs and CPU Quota cannot both be set"),
     ];
     match faults.iter().find(|(is_wrong, _)| *is_wrong) {
-        Some((_, text)) => Err(ApiError::invalid(*text)),
+        Some((_, text)) => Err(HttpError::invalid(*text)),
         None => Ok(()),
     }
 }
@@ -110,8 +111,8 @@ pub(super) fn devices(host: &HostConfig) -> Vec<Device> {
 ///
 /// # Errors
 /// If the policy is unknown, or if the maximum retry count is invalid for this policy.
-pub(crate) fn restart_policy(host: &HostConfig) -> Result<RestartPolicy, ApiError> {
-    let invalid = |reason: &str| Err(ApiError::invalid(format!("invalid restart policy: {reason}")));
+pub(crate) fn restart_policy(host: &HostConfig) -> Result<RestartPolicy, HttpError> {
+    let invalid = |reason: &str| Err(HttpError::invalid(format!("invalid restart policy: {reason}")));
     let tries = host.restart_policy.maximum_retry_count;
     let policy = match host.restart_policy.name.as_str() {
         "" | "no" => RestartPolicy::No,

@@ -7,11 +7,11 @@ use skep_runtime::logs::LogLine;
 
 use super::host_config::LogConfig;
 use super::{ContainerBody, StoredRequest};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::request::rfc3339_fixed;
 
 /// Translates the log driver and its options.
-pub(super) fn target(body: &ContainerBody) -> Result<LogTarget, ApiError> {
+pub(super) fn target(body: &ContainerBody) -> Result<LogTarget, HttpError> {
     let LogConfig { r#type: driver, config: options } = &body.host_config.log_config;
     let (labels, env) = (body.labels.clone(), body.env.clone().unwrap_or_default());
     Ok(log_target(driver, options, &ContainerSpec { labels, env, ..ContainerSpec::default() })?)

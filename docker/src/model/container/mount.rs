@@ -7,7 +7,7 @@ use skep_runtime::container::{Mount, MountAccess, MountSource, Propagation};
 
 use super::host_config::{BindOptions, HostConfig, MountRequest, TmpfsOptions};
 use super::{ContainerBody, CreateContext};
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// The mounts of a request, translated for the engine.
 #[derive(Debug, Default)]
@@ -26,8 +26,8 @@ struct Bind<'a> {
     no_copy: bool,
 }
 
-fn parse_bind(text: &str) -> Result<Bind<'_>, ApiError> {
-    let invalid = |reason: &str| ApiError::internal(format!("invalid volume specification: '{text}'{reason}"));
+fn parse_bind(text: &str) -> Result<Bind<'_>, HttpError> {
+    let invalid = |reason: &str| HttpError::internal(format!("invalid volume specification: '{text}'{reason}"));
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, mode) = match parts[..] {
         [target] => ("", target, ""),
@@ -72,7 +72,7 @@ fn parse_propagation(text: &str) -> Option<Propagation> {
 }
 
 /// Translates all mounts of a request.
-pub(super) fn mounts(body: &ContainerBody, context: &CreateContext<'_>) -> Result<Mounts, ApiError> {
+pub(super) fn mounts(body: &ContainerBody, context: &CreateContext<'_>) -> Result<Mounts, HttpError> {
     let host = &body.host_config;
     let mut mounts = Mounts::default();
     let volume = |name: &str, target: &str| VolumeMount {
@@ -96,7 +96,7 @@ pub(super) fn mounts(body: &ContainerBody, context: &CreateContext<'_>) -> Resul
         add(&mut mounts, request, context).map_err(|reason| match reason {
             MountRefusal::Other(error) => error,
             MountRefusal::Invalid(reason) => {
-                ApiError::invalid(format!("invalid mount config for type {:?}: {reason}", request.r#type))
+                HttpError::invalid(format!("invalid mount config for type {:?}: {reason}", request.r#type))
             }
         })?;
     }
@@ -118,7 +118,7 @@ pub(super) fn mounts(body: &ContainerBody, context: &CreateContext<'_>) -> Resul
 /// The reason why a mount is refused.
 enum MountRefusal {
     Invalid(String),
-    Other(ApiError),
+    Other(HttpError),
 }
 
 impl From<&str> for MountRefusal {

@@ -8,7 +8,7 @@ use skep_runtime::{Protocol, PublishedPort};
 
 use super::ContainerBody;
 use super::host_config::PortBinding;
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// A range of consecutive ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,12 +56,12 @@ pub(super) fn addresses(port: &PublishedPort) -> Vec<String> {
     port.address.map_or_else(|| vec!["0.0.0.0".to_owned(), "::".to_owned()], |address| vec![address.to_string()])
 }
 
-fn invalid(text: &str) -> ApiError {
-    ApiError::invalid(format!("invalid port specification: {text:?}"))
+fn invalid(text: &str) -> HttpError {
+    HttpError::invalid(format!("invalid port specification: {text:?}"))
 }
 
 /// Returns the exposed ports of a request. A port range is expanded into single ports.
-pub(super) fn exposed(body: &ContainerBody) -> Result<Vec<String>, ApiError> {
+pub(super) fn exposed(body: &ContainerBody) -> Result<Vec<String>, HttpError> {
     let mut exposed = Vec::new();
     for text in body.exposed_ports.keys() {
         let range = parse_range(text).ok_or_else(|| invalid(text))?;
@@ -77,7 +77,7 @@ pub(super) fn published(
     body: &ContainerBody,
     image_ports: &[String],
     used: &BTreeSet<(u16, Protocol)>,
-) -> Result<Vec<PublishedPort>, ApiError> {
+) -> Result<Vec<PublishedPort>, HttpError> {
     let exposed = body.exposed_ports.keys().chain(image_ports).filter_map(|text| parse_range(text));
     let exposed: Vec<PortRange> = exposed.collect();
     let mut published: Vec<PublishedPort> = Vec::new();
@@ -108,16 +108,16 @@ pub(super) fn published(
     Ok(published)
 }
 
-fn host_address(binding: &PortBinding) -> Result<Option<IpAddr>, ApiError> {
+fn host_address(binding: &PortBinding) -> Result<Option<IpAddr>, HttpError> {
     let text = binding.host_ip.trim_matches(['[', ']']);
     if text.is_empty() {
         return Ok(None);
     }
-    let address = text.parse().map_err(|_| ApiError::invalid(format!("invalid IP address: {text}")))?;
+    let address = text.parse().map_err(|_| HttpError::invalid(format!("invalid IP address: {text}")))?;
     Ok(Some(address))
 }
 
-fn host_port(binding: &PortBinding, is_used: &dyn Fn(u16) -> bool) -> Result<u16, ApiError> {
+fn host_port(binding: &PortBinding, is_used: &dyn Fn(u16) -> bool) -> Result<u16, HttpError> {
     let text = binding.host_port.as_str();
     if matches!(text, "" | "0") {
         return Ok(0);
@@ -127,7 +127,7 @@ fn host_port(binding: &PortBinding, is_used: &dyn Fn(u16) -> bool) -> Result<u16
     if ports.clone().count() == 1 {
         return Ok(first);
     }
-    let taken = || ApiError::internal(format!("all ports of {text} are already allocated"));
+    let taken = || HttpError::internal(format!("all ports of {text} are already allocated"));
     ports.find(|port| !is_used(*port)).ok_or_else(taken)
 }
 

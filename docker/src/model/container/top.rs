@@ -8,7 +8,7 @@ use jiff::tz::TimeZone;
 use serde::Serialize;
 use skep_runtime::container::ProcessInfo;
 
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// The answer of `/containers/{id}/top`.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -126,7 +126,7 @@ const SHORT: [(&str, ProcessColumn); 4] = [
 ];
 
 /// Returns the columns that the given `ps` options select, with their titles.
-fn columns(arguments: &str) -> Result<Vec<(String, ProcessColumn)>, ApiError> {
+fn columns(arguments: &str) -> Result<Vec<(String, ProcessColumn)>, HttpError> {
     let (mut named, mut preset) = (Vec::new(), None);
     let mut words = arguments.split_whitespace();
     while let Some(word) = words.next() {
@@ -158,19 +158,19 @@ fn columns(arguments: &str) -> Result<Vec<(String, ProcessColumn)>, ApiError> {
     if named.iter().any(|(_, column)| *column == ProcessColumn::Pid) {
         Ok(named)
     } else {
-        Err(ApiError::internal("Couldn't find PID field in ps output"))
+        Err(HttpError::internal("Couldn't find PID field in ps output"))
     }
 }
 
-fn unknown(option: &str) -> ApiError {
-    ApiError::invalid(format!(
+fn unknown(option: &str) -> HttpError {
+    HttpError::invalid(format!(
         "unknown option {option:?} for the list of processes; use for example -ef, aux or -o pid,user,cmd"
     ))
 }
 
 /// Finds a column by its name. The user can also choose the title of the column, for example
 /// `pid=ID`.
-fn named_column(text: &str) -> Result<(String, ProcessColumn), ApiError> {
+fn named_column(text: &str) -> Result<(String, ProcessColumn), HttpError> {
     let (name, title) = text.split_once('=').unwrap_or((text, ""));
     let found = NAMED.iter().find(|(known, ..)| known.eq_ignore_ascii_case(name));
     let (_, default, column) = found.ok_or_else(|| unknown(text))?;
@@ -182,7 +182,7 @@ impl ProcessTable {
     ///
     /// # Errors
     /// If an option or a column is unknown, or if the table would have no process ids.
-    pub(crate) fn new(arguments: &str, processes: &[ProcessInfo], context: &TopContext) -> Result<Self, ApiError> {
+    pub(crate) fn new(arguments: &str, processes: &[ProcessInfo], context: &TopContext) -> Result<Self, HttpError> {
         let columns = columns(arguments)?;
         let row = |process: &ProcessInfo| columns.iter().map(|(_, column)| value(*column, process, context)).collect();
         let processes = processes.iter().map(row).collect();

@@ -8,7 +8,7 @@ use skep_proto::pb::service_spec::Mode;
 use super::node::role_word;
 use super::parts::{id_text, meta_id};
 use super::task::docker_desired_word;
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::request::{Filters, Query};
 
 const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"];
@@ -38,7 +38,7 @@ pub(crate) const OBJECT_FILTERS: [&str; 4] = ["id", "label", "name", "names"];
 ///
 /// # Errors
 /// If a filter or its value is unknown.
-pub(crate) fn service_filters(query: &Query) -> Result<Filters, ApiError> {
+pub(crate) fn service_filters(query: &Query) -> Result<Filters, HttpError> {
     let filters = query.filters(&["id", "label", "mode", "name", "runtime"])?;
     check_values(&filters, "mode", &MODES)?;
     Ok(filters)
@@ -48,7 +48,7 @@ pub(crate) fn service_filters(query: &Query) -> Result<Filters, ApiError> {
 ///
 /// # Errors
 /// If a filter or its value is unknown.
-pub(crate) fn node_filters(query: &Query) -> Result<Filters, ApiError> {
+pub(crate) fn node_filters(query: &Query) -> Result<Filters, HttpError> {
     let filters = query.filters(&["id", "label", "membership", "name", "node.label", "role"])?;
     check_values(&filters, "role", &["manager", "worker"])?;
     check_values(&filters, "membership", &["accepted", "pending"])?;
@@ -60,16 +60,16 @@ pub(crate) fn node_filters(query: &Query) -> Result<Filters, ApiError> {
 ///
 /// # Errors
 /// If a filter or its value is unknown.
-pub(crate) fn task_filters(query: &Query) -> Result<Filters, ApiError> {
+pub(crate) fn task_filters(query: &Query) -> Result<Filters, HttpError> {
     let known = ["_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service"];
     let filters = query.filters(&known)?;
     check_values(&filters, "desired-state", &TASK_STATES)?;
     Ok(filters)
 }
 
-fn check_values(filters: &Filters, name: &str, known: &[&str]) -> Result<(), ApiError> {
+fn check_values(filters: &Filters, name: &str, known: &[&str]) -> Result<(), HttpError> {
     match filters.values(name).find(|value| !known.iter().any(|word| word.eq_ignore_ascii_case(value))) {
-        Some(value) => Err(ApiError::invalid(format!("Invalid {name} filter: '{value}'"))),
+        Some(value) => Err(HttpError::invalid(format!("Invalid {name} filter: '{value}'"))),
         None => Ok(()),
     }
 }

@@ -3,7 +3,7 @@
 use skep_proto::pb;
 
 use super::parts::{id_text, nanos};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::{OutputStream, frame_header};
 use crate::request::{Query, parse_event_time, rfc3339_fixed};
 
@@ -26,7 +26,7 @@ impl ServiceLogFormat {
     ///
     /// # Errors
     /// If a time is invalid, or if the client selects neither standard output nor standard error.
-    pub(crate) fn new(query: &Query, service_id: String, spec: Option<&pb::TaskSpec>) -> Result<Self, ApiError> {
+    pub(crate) fn new(query: &Query, service_id: String, spec: Option<&pb::TaskSpec>) -> Result<Self, HttpError> {
         let options = pb::LogOptions {
             follow: query.flag("follow"),
             // As in Docker, a value that is not a number selects all lines.
@@ -36,7 +36,7 @@ impl ServiceLogFormat {
             stderr: query.flag("stderr"),
         };
         if !options.stdout && !options.stderr {
-            return Err(ApiError::invalid("Bad parameters: you must choose at least one stream"));
+            return Err(HttpError::invalid("Bad parameters: you must choose at least one stream"));
         }
         Ok(Self {
             options,

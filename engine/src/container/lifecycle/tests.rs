@@ -11,8 +11,8 @@ fn running() -> Lifecycle {
     lifecycle
 }
 
-fn exit(code: i32) -> Exit {
-    Exit { code, oom_killed: false, at_ms: 2000, error: None }
+fn exit(code: i32) -> ContainerExit {
+    ContainerExit { code, oom_killed: false, at_ms: 2000, error: None }
 }
 
 fn run(status: ContainerStatus, paused: bool) -> ContainerInfo {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_runtime::Exit;
+use skep_runtime::ContainerExit;
 
 use super::container::{Awaited, Container, CurrentState, RunStage};
 use super::engine::Engine;
@@ -24,8 +24,12 @@ impl Engine {
         // An error means that the runtime does not know the run any more, because another part of
         // the daemon has removed it.
         let is_lost = exit.is_err();
-        let lost =
-            || Exit { code: EXIT_CODE_UNKNOWN, oom_killed: false, at_ms: self.now_ns() / 1_000_000, error: None };
+        let lost = || ContainerExit {
+            code: EXIT_CODE_UNKNOWN,
+            oom_killed: false,
+            at_ms: self.now_ns() / 1_000_000,
+            error: None,
+        };
         let exit = exit.unwrap_or_else(|_| lost());
         let change = container.change.lock().await;
         let is_current = {
@@ -48,7 +52,7 @@ impl Engine {
 
     /// Records the exit of a run, removes the run, and publishes the events in Docker's order. Then
     /// informs the waiting clients.
-    async fn record_exit(&self, container: &Container, exit: &Exit) -> NextStep {
+    async fn record_exit(&self, container: &Container, exit: &ContainerExit) -> NextStep {
         let (record, mut lifecycle) = {
             let current = container.current();
             current.run.checks.cancel();

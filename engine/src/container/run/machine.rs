@@ -13,7 +13,7 @@ use skep_runtime::container::{
     ExecSpec, ProcessInfo, ProgramStreams, ResourceUsage, RunningExec, StreamSelection, TerminalSize,
 };
 use skep_runtime::image::{Image, ImageError};
-use skep_runtime::{ContainerId, ContainerInfo, ContainerSpec, Exit, Resources, Runtime, RuntimeError};
+use skep_runtime::{ContainerExit, ContainerId, ContainerInfo, ContainerSpec, Resources, Runtime, RuntimeError};
 
 use crate::container::VolumeMount;
 use crate::network::NetworkHost;
@@ -36,10 +36,10 @@ pub(super) trait Machine: Debug + Send + Sync {
     fn temporary_home(&self, id: &ContainerId) -> PathBuf;
     async fn create(&self, id: &ContainerId, spec: ContainerSpec) -> Result<ContainerInfo, RuntimeError>;
     async fn start(&self, id: &ContainerId) -> Result<ContainerInfo, RuntimeError>;
-    async fn wait(&self, id: &ContainerId) -> Result<Exit, RuntimeError>;
+    async fn wait(&self, id: &ContainerId) -> Result<ContainerExit, RuntimeError>;
     async fn signal(&self, id: &ContainerId, number: i32) -> Result<(), RuntimeError>;
     async fn ask_to_stop(&self, id: &ContainerId, signal: i32) -> Result<(), RuntimeError>;
-    async fn kill(&self, id: &ContainerId) -> Result<Exit, RuntimeError>;
+    async fn kill(&self, id: &ContainerId) -> Result<ContainerExit, RuntimeError>;
     async fn remove(&self, id: &ContainerId) -> Result<(), RuntimeError>;
     async fn discard(&self, dir: PathBuf) -> Result<(), RuntimeError>;
     async fn pause(&self, id: &ContainerId) -> Result<(), RuntimeError>;
@@ -119,7 +119,7 @@ impl Machine for LocalMachine {
         self.runtime.start(id).await
     }
 
-    async fn wait(&self, id: &ContainerId) -> Result<Exit, RuntimeError> {
+    async fn wait(&self, id: &ContainerId) -> Result<ContainerExit, RuntimeError> {
         self.runtime.wait(id).await
     }
 
@@ -131,7 +131,7 @@ impl Machine for LocalMachine {
         self.runtime.ask_to_stop(id, signal).await
     }
 
-    async fn kill(&self, id: &ContainerId) -> Result<Exit, RuntimeError> {
+    async fn kill(&self, id: &ContainerId) -> Result<ContainerExit, RuntimeError> {
         self.runtime.kill(id).await
     }
 

@@ -24,7 +24,7 @@ fn ack(seq: u64) -> SessionEffect {
 #[test]
 fn task_states_before_running_are_not_committed() {
     let (world, task) = world();
-    let mut session = Session::new(node_id(1));
+    let mut session = NodeSession::new(node_id(1));
     for state in [TaskState::Accepted, TaskState::Preparing, TaskState::Ready, TaskState::Starting] {
         let effects = session.handle_message(report(1, task, state), &world.state).unwrap();
         assert!(matches!(effects.as_slice(), [SessionEffect::KeepStatuses(_), SessionEffect::Send(_)]), "{effects:?}");
@@ -39,7 +39,7 @@ fn task_states_before_running_are_not_committed() {
 #[test]
 fn reports_are_acknowledged_in_order() {
     let (world, task) = world();
-    let mut session = Session::new(node_id(1));
+    let mut session = NodeSession::new(node_id(1));
     assert_eq!(session.handle_message(report(1, task, TaskState::Running), &world.state).unwrap().len(), 1);
     let effects = session.handle_message(report(2, task, TaskState::Accepted), &world.state).unwrap();
     assert!(
@@ -53,7 +53,7 @@ fn reports_are_acknowledged_in_order() {
 fn already_stored_task_state_is_not_committed_again() {
     let (mut world, task) = world();
     world.report(task, TaskState::Running);
-    let mut session = Session::new(node_id(1));
+    let mut session = NodeSession::new(node_id(1));
     let effects = session.handle_message(report(5, task, TaskState::Running), &world.state).unwrap();
     assert_eq!(effects, [ack(5)]);
 }
@@ -61,20 +61,20 @@ fn already_stored_task_state_is_not_committed_again() {
 #[test]
 fn report_about_a_task_of_another_node_is_refused() {
     let (world, task) = world();
-    let mut session = Session::new(node_id(2));
+    let mut session = NodeSession::new(node_id(2));
     let effects = session.handle_message(report(1, task, TaskState::Failed), &world.state).unwrap();
     let refused = format!("accept the report on task {task}: it is not a task of node {}", node_id(2));
     let reply = SessionEffect::Send(say(ToAgent::Ack(pb::Ack { seq: 1, refused: refused.clone() })));
     assert_eq!(effects, [SessionEffect::PartRefused(refused), reply]);
     assert_eq!(session.handle_message(report(2, TaskId::new(99), TaskState::Failed), &world.state).unwrap(), [ack(2)]);
-    let mut own = Session::new(node_id(1));
+    let mut own = NodeSession::new(node_id(1));
     assert_eq!(own.handle_message(report(1, TaskId::new(99), TaskState::Failed), &world.state).unwrap(), [ack(1)]);
 }
 
 #[test]
 fn malformed_messages_end_the_session() {
     let (world, _) = world();
-    let mut session = Session::new(node_id(1));
+    let mut session = NodeSession::new(node_id(1));
     for message in [None, Some(FromAgent::Hello(Box::default()))] {
         assert!(session.handle_message(pb::AgentMessage { message }, &world.state).is_err());
     }
@@ -83,7 +83,7 @@ fn malformed_messages_end_the_session() {
 #[test]
 fn valid_items_of_a_partly_malformed_report_are_accepted() {
     let (world, task) = world();
-    let mut session = Session::new(node_id(1));
+    let mut session = NodeSession::new(node_id(1));
     let Some(FromAgent::Report(mut said)) = report(1, task, TaskState::Running).message else { panic!("a report") };
     let bad_id = pb::TaskReport { task: vec![1], status: None };
     let unknown_state = pb::TaskReport {
@@ -107,7 +107,7 @@ fn beat(seq: u64) -> pb::AgentMessage {
 #[test]
 fn leader_confirms_only_heartbeats_of_ready_nodes() {
     let (mut world, task) = world();
-    let mut session = Session::new(node_id(1));
+    let mut session = NodeSession::new(node_id(1));
     session.refresh(&world.state);
     assert_eq!(session.handle_message(beat(0), &world.state).unwrap(), []);
     assert_eq!(session.handle_message(beat(4), &world.state).unwrap(), [SessionEffect::ConfirmLeadership(4)]);
@@ -125,7 +125,7 @@ fn leader_confirms_only_heartbeats_of_ready_nodes() {
 #[test]
 fn leader_sends_all_assignments_before_confirming_a_heartbeat() {
     let (world, _) = world();
-    let said = Session::new(node_id(1)).confirm_leadership(1, &world.state);
+    let said = NodeSession::new(node_id(1)).confirm_leadership(1, &world.state);
     let complete =
         said.iter().position(|it| matches!(&it.message, Some(ToAgent::Assignments(set)) if set.complete_end));
     let contact = said.iter().position(|it| matches!(it.message, Some(ToAgent::LeadershipConfirmed(_))));

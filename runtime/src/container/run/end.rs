@@ -16,7 +16,7 @@ use super::registry::{Container, ContainerDirs};
 use super::runtime::Runtime;
 use super::{endpoints, limits, watch};
 use crate::cgroup::{self, ControlGroup};
-use crate::container::{ContainerId, ContainerStatus, Exit, RuntimeError};
+use crate::container::{ContainerExit, ContainerId, ContainerStatus, RuntimeError};
 use crate::disk::TempPath;
 use crate::shim::protocol::{ShimReply, ShimRequest};
 
@@ -70,14 +70,14 @@ fn kill(container: &Container) {
 }
 
 /// Waits for the exit of the container.
-pub(crate) async fn wait_for_exit(container: &Container) -> Result<Exit, RecvError> {
+pub(crate) async fn wait_for_exit(container: &Container) -> Result<ContainerExit, RecvError> {
     let mut exit = container.exit.subscribe();
     let exit = exit.wait_for(Option::is_some).await?;
     Ok(exit.clone().expect("the wait ends when there is a value"))
 }
 
 /// Kills the container if it still runs, and waits for its exit.
-pub(crate) async fn kill_and_wait(container: &Arc<Container>) -> Result<Exit, RuntimeError> {
+pub(crate) async fn kill_and_wait(container: &Arc<Container>) -> Result<ContainerExit, RuntimeError> {
     let unkillable = || RuntimeError::Unkillable { id: container.id.clone(), seconds: KILL_SECONDS };
     if container.status() != ContainerStatus::Exited {
         let target = Arc::clone(container);
@@ -94,7 +94,7 @@ pub(crate) async fn stop(
     runtime: &Arc<Runtime>,
     container: &Arc<Container>,
     grace: Duration,
-) -> Result<Exit, RuntimeError> {
+) -> Result<ContainerExit, RuntimeError> {
     if container.status() == ContainerStatus::Running {
         let (runtime, asked) = (Arc::clone(runtime), Arc::clone(container));
         let sent = Runtime::blocking(move || {

@@ -15,7 +15,7 @@ use super::environment::HOSTNAME_LENGTH;
 use super::shim_connection::ShimConnection;
 use crate::cgroup::ControlGroup;
 use crate::container::{
-    ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, Exit, NetworkMode, PublishedPort, Resources,
+    ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, NetworkMode, PublishedPort, Resources,
     RuntimeConfig, RuntimeError,
 };
 use crate::network::Lease;
@@ -113,7 +113,7 @@ pub(crate) struct Container {
     pub(crate) connection: Mutex<Option<ShimConnection>>,
     /// Pidfd of the shim. `None` if the shim had already ended when the container was adopted.
     pub(crate) shim: Option<OwnedFd>,
-    pub(crate) exit: watch::Sender<Option<Exit>>,
+    pub(crate) exit: watch::Sender<Option<ContainerExit>>,
     pub(crate) watcher: Mutex<Option<JoinHandle<()>>>,
     /// Lock that is held while the container is started, paused, resumed or updated. If two callers
     /// start the container at the same time, the second call waits, and then fails because the

@@ -20,7 +20,8 @@ use super::registry::{Container, ContainerRegistry};
 use super::{adopt, backend, create, end, host_setup, log_stream, sys};
 use crate::cgroup::{self, DeviceProgram, Hierarchy, Version};
 use crate::container::{
-    ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, Exit, RuntimeConfig, RuntimeError, STOP_GRACE_MAX,
+    ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, RuntimeConfig, RuntimeError,
+    STOP_GRACE_MAX,
 };
 use crate::disk::BackgroundRemover;
 use crate::image::{Image, ImageStore};
@@ -246,7 +247,7 @@ impl Runtime {
     ///
     /// # Errors
     /// [`RuntimeError::NotFound`] if the container does not exist.
-    pub async fn wait(&self, id: &ContainerId) -> Result<Exit, RuntimeError> {
+    pub async fn wait(&self, id: &ContainerId) -> Result<ContainerExit, RuntimeError> {
         let container = self.registry.get(id)?;
         end::wait_for_exit(&container).await.map_err(|_| RuntimeError::NotFound { id: id.clone() })
     }
@@ -256,7 +257,7 @@ impl Runtime {
     ///
     /// # Errors
     /// [`RuntimeError::NotFound`] or [`RuntimeError::Unkillable`].
-    pub async fn stop(self: &Arc<Self>, id: &ContainerId, grace: Duration) -> Result<Exit, RuntimeError> {
+    pub async fn stop(self: &Arc<Self>, id: &ContainerId, grace: Duration) -> Result<ContainerExit, RuntimeError> {
         end::stop(self, &self.registry.get(id)?, grace.min(STOP_GRACE_MAX)).await
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::end;
 use super::registry::ContainerDirs;
 use super::runtime::Runtime;
-use crate::container::{ContainerId, Exit, RuntimeError};
+use crate::container::{ContainerExit, ContainerId, RuntimeError};
 
 impl Runtime {
     /// Returns the directory for the writable layer and the logs of a container that has no
@@ -35,7 +35,7 @@ impl Runtime {
     ///
     /// # Errors
     /// [`RuntimeError::NotFound`] or [`RuntimeError::Unkillable`].
-    pub async fn kill(&self, id: &ContainerId) -> Result<Exit, RuntimeError> {
+    pub async fn kill(&self, id: &ContainerId) -> Result<ContainerExit, RuntimeError> {
         end::kill_and_wait(&self.registry.get(id)?).await
     }
 

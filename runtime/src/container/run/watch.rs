@@ -13,7 +13,7 @@ use super::registry::Container;
 use super::runtime::Runtime;
 use super::{endpoints, sys};
 use crate::cgroup;
-use crate::container::Exit;
+use crate::container::ContainerExit;
 use crate::shim::protocol::ProcessId;
 
 /// Exit code of a container whose shim was killed: 128 plus the number of SIGKILL.
@@ -54,7 +54,7 @@ async fn wait_for(shim: OwnedFd) {
 /// exit code to a file. If the file is missing, the shim was killed.
 pub(crate) fn record_exit(runtime: &Runtime, container: &Container) {
     let recorded = fs::read(container.dirs.exit()).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-    let exit: Exit = recorded.unwrap_or_else(|| exit_of_killed_shim(container));
+    let exit: ContainerExit = recorded.unwrap_or_else(|| exit_of_killed_shim(container));
     container.connection.lock().take();
     if let Err(e) = endpoints::end(runtime, container) {
         tracing::warn!(container.id = %container.id, error = %e, "the ports or addresses of an ended container are still in use");
@@ -65,13 +65,13 @@ pub(crate) fn record_exit(runtime: &Runtime, container: &Container) {
 
 /// Kills the remaining processes of a container whose shim was killed. Stores and returns the exit
 /// information.
-fn exit_of_killed_shim(container: &Container) -> Exit {
+fn exit_of_killed_shim(container: &Container) -> ContainerExit {
     if let Some(init) = container.live_state.lock().init {
         kill_process(init);
     }
     cgroup::kill_all(&container.groups);
     let oom_killed = cgroup::oom_killed(&container.groups);
-    let exit = Exit { code: KILLED, oom_killed, at_ms: now_ms(), error: Some(SHIM_KILLED.to_owned()) };
+    let exit = ContainerExit { code: KILLED, oom_killed, at_ms: now_ms(), error: Some(SHIM_KILLED.to_owned()) };
     let path = container.dirs.exit();
     let text = serde_json::to_vec(&exit).expect("an exit can be written as JSON");
     if let Err(e) = fs::write(&path, text) {

@@ -19,7 +19,7 @@ use super::output::{OutputEvent, OutputStream};
 use super::process::{now_ms, send};
 use super::watchdog::WatchdogTimer;
 use crate::cgroup;
-use crate::container::Exit;
+use crate::container::ContainerExit;
 use crate::disk::replace;
 use crate::shim::protocol::{
     self, DATAGRAM_MAX, Failure, InitReport, ProcessId, ShimConfig, ShimReply, ShimState, file,
@@ -300,7 +300,7 @@ impl Shim {
 
     fn record(&self, code: i32) -> io::Result<()> {
         let failure = self.failure.as_ref();
-        let exit = Exit {
+        let exit = ContainerExit {
             code: failure.and_then(|f| f.code).unwrap_or(code),
             oom_killed: cgroup::oom_killed(&self.config.groups),
             at_ms: now_ms(),

@@ -5,7 +5,7 @@ use serde::de::IgnoredAny;
 use skep_proto::pb;
 
 use super::fields::{DriverBody, TextMap, choice, ms, refuse_if};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::swarm::cluster::election_ticks;
 
 /// Docker's default number of log entries between two snapshots. Some clients always send it.
@@ -116,7 +116,7 @@ pub(crate) struct NodeSpecBody {
     availability: String,
 }
 
-fn availability(word: &str) -> Result<pb::Availability, ApiError> {
+fn availability(word: &str) -> Result<pb::Availability, HttpError> {
     use pb::Availability::{Active, Drain, Pause};
     choice("Availability", word, &[("active", Active), ("pause", Pause), ("drain", Drain)])
 }
@@ -126,7 +126,7 @@ impl InitBody {
     ///
     /// # Errors
     /// If Skep cannot honor a field.
-    pub(crate) fn into_request(self) -> Result<pb::SwarmInitRequest, ApiError> {
+    pub(crate) fn into_request(self) -> Result<pb::SwarmInitRequest, HttpError> {
         let mut spec = pb::ClusterSpec::default();
         self.spec.apply(&mut spec)?;
         let has_root =
@@ -161,7 +161,7 @@ impl JoinBody {
     ///
     /// # Errors
     /// If the availability is unknown.
-    pub(crate) fn into_requests(self) -> Result<Vec<pb::SwarmJoinRequest>, ApiError> {
+    pub(crate) fn into_requests(self) -> Result<Vec<pb::SwarmJoinRequest>, HttpError> {
         let request = pb::SwarmJoinRequest {
             token: self.join_token,
             data_path_addr: self.data_path_addr,
@@ -179,7 +179,7 @@ impl ClusterSpecBody {
     ///
     /// # Errors
     /// If Skep cannot honor a field.
-    pub(crate) fn apply(&self, spec: &mut pb::ClusterSpec) -> Result<(), ApiError> {
+    pub(crate) fn apply(&self, spec: &mut pb::ClusterSpec) -> Result<(), HttpError> {
         self.check(spec)?;
         spec.task_history_limit = self.orchestration.task_history_retention_limit.unwrap_or(spec.task_history_limit);
         spec.autolock = self.encryption_config.auto_lock_managers.unwrap_or(spec.autolock);
@@ -195,7 +195,7 @@ impl ClusterSpecBody {
         Ok(())
     }
 
-    fn check(&self, spec: &pb::ClusterSpec) -> Result<(), ApiError> {
+    fn check(&self, spec: &pb::ClusterSpec) -> Result<(), HttpError> {
         let (raft, differs) = (&self.raft, |value: u64, usual: u64| value != 0 && value != usual);
         refuse_if(!matches!(self.name.as_str(), "" | "default"), "Name", "a swarm always has the name default")?;
         refuse_if(!self.labels.is_empty(), "Labels", "a swarm has no labels")?;
@@ -225,9 +225,9 @@ impl NodeSpecBody {
     ///
     /// # Errors
     /// If the role or the availability is missing or unknown.
-    pub(crate) fn into_spec(self) -> Result<pb::NodeSpec, ApiError> {
+    pub(crate) fn into_spec(self) -> Result<pb::NodeSpec, HttpError> {
         if self.role.is_empty() || self.availability.is_empty() {
-            return Err(ApiError::invalid("the spec of a node needs a Role and an Availability"));
+            return Err(HttpError::invalid("the spec of a node needs a Role and an Availability"));
         }
         let role = choice("Role", &self.role, &[("worker", pb::NodeRole::Worker), ("manager", pb::NodeRole::Manager)])?;
         let availability = availability(&self.availability)?;

@@ -8,7 +8,7 @@ use skep_proto::pb;
 
 use super::fields::{TextMap, choice, decode, ms, refuse_if, replace_set, unless_default};
 use super::mount::{FileReferenceBody, ServiceMountBody};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::swarm::container::UNCONFINED;
 
 #[derive(Debug, Default, Deserialize)]
@@ -99,7 +99,7 @@ struct ProfileBody {
 }
 
 impl ContainerSpecBody {
-    pub(super) fn apply(self, spec: &mut pb::ContainerSpec) -> Result<(), ApiError> {
+    pub(super) fn apply(self, spec: &mut pb::ContainerSpec) -> Result<(), HttpError> {
         refuse_if(!matches!(self.isolation.as_str(), "" | "default"), "Isolation", "only Windows uses it")?;
         if !is_same_image(spec, &self.image) {
             (spec.image, spec.image_digest) = (self.image, String::new());
@@ -155,7 +155,7 @@ impl From<HealthBody> for pb::HealthCheck {
 }
 
 impl PrivilegesBody {
-    fn apply(self, privileges: &mut pb::Privileges) -> Result<(), ApiError> {
+    fn apply(self, privileges: &mut pb::Privileges) -> Result<(), HttpError> {
         let has_credentials = self.credential_spec.values().any(|value| !value.is_empty());
         refuse_if(has_credentials, "CredentialSpec", "only Windows uses it")?;
         let SelinuxBody { disable, user, role, r#type, level } = self.selinux_context;
@@ -168,7 +168,7 @@ impl PrivilegesBody {
             None => {
                 let profile = String::from_utf8(decode("Seccomp.Profile", &self.seccomp.profile)?).ok();
                 let profile = profile.filter(|profile| !profile.is_empty());
-                profile.ok_or_else(|| ApiError::invalid("the seccomp mode custom needs a profile in JSON"))?
+                profile.ok_or_else(|| HttpError::invalid("the seccomp mode custom needs a profile in JSON"))?
             }
         };
         let modes = [("default", ""), ("disabled", UNCONFINED)];

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// Labels, or the options of a driver.
 pub(super) type TextMap = BTreeMap<String, String>;
@@ -20,16 +20,16 @@ pub(super) struct DriverBody {
 }
 
 /// Refuses a field that Skep cannot honor, if the client has set it.
-pub(super) fn refuse_if(is_set: bool, field: &str, reason: &str) -> Result<(), ApiError> {
-    if is_set { Err(ApiError::invalid(format!("{field} is not supported: {reason}; leave it out"))) } else { Ok(()) }
+pub(super) fn refuse_if(is_set: bool, field: &str, reason: &str) -> Result<(), HttpError> {
+    if is_set { Err(HttpError::invalid(format!("{field} is not supported: {reason}; leave it out"))) } else { Ok(()) }
 }
 
 /// Looks up a keyword in `choices`. An empty keyword selects the first choice.
-pub(super) fn choice<T: Copy>(field: &str, word: &str, choices: &[(&str, T)]) -> Result<T, ApiError> {
+pub(super) fn choice<T: Copy>(field: &str, word: &str, choices: &[(&str, T)]) -> Result<T, HttpError> {
     let found = choices.iter().find(|(name, _)| word.is_empty() || name.eq_ignore_ascii_case(word));
     found.map(|(_, value)| *value).ok_or_else(|| {
         let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
-        ApiError::invalid(format!("invalid {field}: {word:?}; use one of {}", names.join(", ")))
+        HttpError::invalid(format!("invalid {field}: {word:?}; use one of {}", names.join(", ")))
     })
 }
 
@@ -39,8 +39,8 @@ pub(super) fn ms(nanos: u64) -> u64 {
 }
 
 /// Decodes a base64 field.
-pub(super) fn decode(field: &str, text: &str) -> Result<Vec<u8>, ApiError> {
-    STANDARD.decode(text).map_err(|_| ApiError::invalid(format!("invalid JSON: {field}: illegal base64 data")))
+pub(super) fn decode(field: &str, text: &str) -> Result<Vec<u8>, HttpError> {
+    STANDARD.decode(text).map_err(|_| HttpError::invalid(format!("invalid JSON: {field}: illegal base64 data")))
 }
 
 /// Returns `None` if all fields of the message have their default value.

@@ -6,7 +6,7 @@ use skep_proto::model::ObjectId;
 use skep_proto::pb;
 
 use super::fields::{DriverBody, TextMap, choice, refuse_if, unless_default};
-use crate::error::ApiError;
+use crate::error::HttpError;
 use crate::model::swarm::container::file_target;
 
 /// The field `Consistency` is missing, because it has no effect on Linux.
@@ -60,7 +60,7 @@ struct TmpfsBody {
 impl ServiceMountBody {
     /// Converts the mount. Fields that Docker does not know come from the stored mount with the
     /// same target.
-    pub(super) fn apply(self, stored: &[pb::Mount]) -> Result<pb::Mount, ApiError> {
+    pub(super) fn apply(self, stored: &[pb::Mount]) -> Result<pb::Mount, HttpError> {
         use pb::MountKind::{Bind, Image, Tmpfs, Volume};
         let kinds = [("bind", Bind), ("volume", Volume), ("tmpfs", Tmpfs), ("image", Image)];
         let kind = choice("mount type", &self.r#type, &kinds)?;
@@ -123,16 +123,16 @@ struct FileBody {
 impl FileReferenceBody {
     /// Converts the reference. Fields that Docker does not know come from the stored reference with
     /// the same name and target.
-    pub(super) fn apply(self, stored: &[pb::FileReference]) -> Result<pb::FileReference, ApiError> {
+    pub(super) fn apply(self, stored: &[pb::FileReference]) -> Result<pb::FileReference, HttpError> {
         refuse_if(self.runtime.is_some(), "a config with the target Runtime", "only Windows uses it")?;
         let (id, name) = (self.secret_id + &self.config_id, self.secret_name + &self.config_name);
-        let missing = || ApiError::invalid(format!("the reference to {name:?} needs the field File"));
+        let missing = || HttpError::invalid(format!("the reference to {name:?} needs the field File"));
         let file = self.file.ok_or_else(missing)?;
         let same = stored.iter().find(|stored| stored.name == name && file_target(stored) == file.name);
         let mut reference =
             same.cloned().unwrap_or_else(|| pb::FileReference { target: file.name, ..Default::default() });
         if !id.is_empty() {
-            let invalid = |_| ApiError::invalid(format!("invalid id {id:?} in the reference to {name:?}"));
+            let invalid = |_| HttpError::invalid(format!("invalid id {id:?} in the reference to {name:?}"));
             reference.id = id.parse::<ObjectId>().map_err(invalid)?.to_bytes();
         }
         for (stored, new) in [(&mut reference.uid, file.uid), (&mut reference.gid, file.gid)] {

@@ -5,7 +5,7 @@ use skep_proto::pb;
 use skep_proto::pb::object_spec::Content;
 
 use super::fields::{TextMap, refuse_if};
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// The fields of a `/networks/create` body that apply to swarm networks.
 #[derive(Debug, Default, Deserialize)]
@@ -53,7 +53,7 @@ impl OverlayBody {
     ///
     /// # Errors
     /// If Skep cannot honor a field.
-    pub(crate) fn into_spec(self) -> Result<pb::ObjectSpec, ApiError> {
+    pub(crate) fn into_spec(self) -> Result<pb::ObjectSpec, HttpError> {
         let driver = format!("the driver {:?} with the scope swarm", self.driver);
         refuse_if(!matches!(self.driver.as_str(), "" | "overlay"), &driver, "only overlay networks span nodes")?;
         refuse_if(!matches!(self.scope.as_str(), "" | "swarm"), "Scope", "an overlay network belongs to the swarm")?;

@@ -5,7 +5,7 @@ use skep_proto::pb;
 use skep_proto::pb::object_spec::Content;
 
 use super::fields::{DriverBody, TextMap, decode, refuse_if};
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// The spec of a config or a secret. It has no `Debug`, because it can contain a secret.
 #[derive(Default, Deserialize)]
@@ -23,7 +23,7 @@ impl ObjectBody {
     ///
     /// # Errors
     /// If Skep cannot honor a field, or if the data is not base64.
-    pub(crate) fn into_spec(self, kind: pb::ObjectKind) -> Result<pb::ObjectSpec, ApiError> {
+    pub(crate) fn into_spec(self, kind: pb::ObjectKind) -> Result<pb::ObjectSpec, HttpError> {
         self.check()?;
         let mut file = pb::FileContent { data: decode("Data", &self.data)?, ..Default::default() };
         file.template_driver.push_str(&self.templating.name);
@@ -36,20 +36,20 @@ impl ObjectBody {
     ///
     /// # Errors
     /// If the body changes the name or the template driver.
-    pub(crate) fn into_update(self, stored: &pb::ObjectSpec) -> Result<pb::UpdateObjectRequest, ApiError> {
+    pub(crate) fn into_update(self, stored: &pb::ObjectSpec) -> Result<pb::UpdateObjectRequest, HttpError> {
         self.check()?;
         let driver = match &stored.content {
             Some(Content::Config(file) | Content::Secret(file)) => file.template_driver.as_str(),
             _ => "",
         };
         if self.name != stored.name || !(self.templating.name.is_empty() || self.templating.name == driver) {
-            return Err(ApiError::invalid("only updates to Labels are allowed"));
+            return Err(HttpError::invalid("only updates to Labels are allowed"));
         }
         let expected_data = decode("Data", &self.data)?;
         Ok(pb::UpdateObjectRequest { labels: self.labels, expected_data, ..Default::default() })
     }
 
-    fn check(&self) -> Result<(), ApiError> {
+    fn check(&self) -> Result<(), HttpError> {
         refuse_if(self.driver != DriverBody::default(), "Driver", "Skep has no plugins for secrets")?;
         refuse_if(!self.templating.options.is_empty(), "Templating.Options", "templates have no options")
     }

@@ -8,7 +8,7 @@ use skep_proto::pb::service_spec::Mode;
 
 use super::container::ContainerSpecBody;
 use super::fields::{DriverBody, TextMap, choice, ms, refuse_if, replace_set, unless_default};
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// The spec of a service.
 #[derive(Debug, Default, Deserialize)]
@@ -168,7 +168,7 @@ impl ServiceBody {
     ///
     /// # Errors
     /// If Skep does not support a field, or if a keyword is unknown.
-    pub(crate) fn apply(mut self, spec: &mut pb::ServiceSpec) -> Result<(), ApiError> {
+    pub(crate) fn apply(mut self, spec: &mut pb::ServiceSpec) -> Result<(), HttpError> {
         if !self.name.is_empty() {
             spec.name = self.name;
         }
@@ -190,7 +190,7 @@ impl ServiceBody {
 }
 
 impl TaskBody {
-    fn apply(self, spec: &mut pb::TaskSpec) -> Result<(), ApiError> {
+    fn apply(self, spec: &mut pb::TaskSpec) -> Result<(), HttpError> {
         let is_other = self.plugin_spec.is_some() || !matches!(self.runtime.as_str(), "" | "container");
         refuse_if(is_other, "Runtime", "the tasks of Skep are always containers")?;
         let container = spec.container.get_or_insert_default();
@@ -212,7 +212,7 @@ impl TaskBody {
 }
 
 impl ResourcesBody {
-    fn apply(self, spec: &mut pb::TaskSpec) -> Result<(), ApiError> {
+    fn apply(self, spec: &mut pb::TaskSpec) -> Result<(), HttpError> {
         let has_swap = self.swap_bytes.is_some() || self.memory_swappiness.is_some();
         refuse_if(has_swap, "a swap setting", "it belongs to version 1.52 of the API")?;
         let amounts = |part: &AmountsBody| pb::Resources {
@@ -226,13 +226,13 @@ impl ResourcesBody {
             let DiscreteBody { kind, value } = part.discrete_resource_spec;
             Ok(pb::GenericResource { kind, count: value, names: Vec::new() })
         });
-        replace_set(&mut spec.generic_reservations, generic.collect::<Result<_, ApiError>>()?);
+        replace_set(&mut spec.generic_reservations, generic.collect::<Result<_, HttpError>>()?);
         Ok(())
     }
 }
 
 impl RestartBody {
-    fn apply(self, policy: &mut pb::RestartPolicy) -> Result<(), ApiError> {
+    fn apply(self, policy: &mut pb::RestartPolicy) -> Result<(), HttpError> {
         use pb::RestartCondition::{Any, None, OnFailure};
         let conditions = [("any", Any), ("on-failure", OnFailure), ("none", None)];
         policy.set_condition(choice("restart condition", &self.condition, &conditions)?);
@@ -243,7 +243,7 @@ impl RestartBody {
 }
 
 impl PlacementBody {
-    fn apply(self, placement: &mut pb::Placement) -> Result<(), ApiError> {
+    fn apply(self, placement: &mut pb::Placement) -> Result<(), HttpError> {
         placement.constraints = self.constraints.iter().map(|text| constraint(text)).collect::<Result<_, _>>()?;
         placement.spread = self.preferences.into_iter().map(|part| part.spread.spread_descriptor).collect();
         placement.max_replicas_per_node = self.max_replicas;
@@ -253,13 +253,13 @@ impl PlacementBody {
     }
 }
 
-fn constraint(text: &str) -> Result<pb::Constraint, ApiError> {
-    let invalid = |error| ApiError::invalid(format!("failed to {error}"));
+fn constraint(text: &str) -> Result<pb::Constraint, HttpError> {
+    let invalid = |error| HttpError::invalid(format!("failed to {error}"));
     Ok((&text.parse::<Constraint>().map_err(invalid)?).into())
 }
 
 impl ModeBody {
-    fn apply(self, stored: Option<&Mode>) -> Result<Mode, ApiError> {
+    fn apply(self, stored: Option<&Mode>) -> Result<Mode, HttpError> {
         Ok(match (self.replicated, self.global, self.replicated_job, self.global_job) {
             (counts, None, None, None) => {
                 Mode::Replicated(pb::Replicated { replicas: counts.and_then(|counts| counts.replicas).unwrap_or(1) })
@@ -277,13 +277,13 @@ impl ModeBody {
                 Mode::ReplicatedJob(pb::ReplicatedJob { max_concurrent, total_completions })
             }
             (None, None, None, Some(_)) => Mode::GlobalJob(pb::GlobalJob {}),
-            _ => return Err(ApiError::invalid("must specify only one service mode")),
+            _ => return Err(HttpError::invalid("must specify only one service mode")),
         })
     }
 }
 
 /// Writes the settings of an update or a rollback. Missing settings mean the defaults.
-fn apply_update(body: Option<UpdateBody>, stored: &mut Option<pb::UpdateConfig>) -> Result<(), ApiError> {
+fn apply_update(body: Option<UpdateBody>, stored: &mut Option<pb::UpdateConfig>) -> Result<(), HttpError> {
     use pb::FailureAction::{Continue, Pause, Rollback};
     if body.is_none() && stored.is_none() {
         return Ok(());
@@ -303,7 +303,7 @@ impl PortBody {
     /// Converts the port. Fields that Docker does not know are copied from the stored port with the
     /// same target. For example, a port keeps its bind address when the client changes the
     /// published port number.
-    fn apply(self, stored: &[pb::PortConfig]) -> Result<pb::PortConfig, ApiError> {
+    fn apply(self, stored: &[pb::PortConfig]) -> Result<pb::PortConfig, HttpError> {
         refuse_if(!self.name.is_empty(), "the name of a port", "Skep does not store it")?;
         let protocols = [("tcp", pb::Protocol::Tcp), ("udp", pb::Protocol::Udp), ("sctp", pb::Protocol::Sctp)];
         let protocol = choice("protocol", &self.protocol, &protocols)?;

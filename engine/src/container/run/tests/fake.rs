@@ -14,7 +14,7 @@ use skep_runtime::container::{
 };
 use skep_runtime::image::{Image, ImageConfig, ImageError};
 use skep_runtime::{
-    ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, Exit, Resources, Runtime, RuntimeError,
+    ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, Resources, Runtime, RuntimeError,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -63,7 +63,7 @@ pub(super) struct WorldState {
 #[derive(Debug)]
 pub(super) struct FakeRun {
     pub(super) info: ContainerInfo,
-    exit: watch::Sender<Option<Exit>>,
+    exit: watch::Sender<Option<ContainerExit>>,
 }
 
 impl World {
@@ -111,7 +111,8 @@ impl World {
         if let Some(run) = self.state.lock().runs.get_mut(id)
             && run.info.exit.is_none()
         {
-            let exit = Exit { code, oom_killed: code == 137 && run.info.command[0] == "eat", at_ms, error: None };
+            let exit =
+                ContainerExit { code, oom_killed: code == 137 && run.info.command[0] == "eat", at_ms, error: None };
             (run.info.status, run.info.exit) = (ContainerStatus::Exited, Some(exit.clone()));
             run.exit.send_replace(Some(exit));
         }
@@ -277,7 +278,7 @@ impl Machine for FakeMachine {
         info.await
     }
 
-    async fn wait(&self, id: &ContainerId) -> Result<Exit, RuntimeError> {
+    async fn wait(&self, id: &ContainerId) -> Result<ContainerExit, RuntimeError> {
         let not_found = || RuntimeError::NotFound { id: id.clone() };
         let mut exit = {
             let state = self.world.state.lock();
@@ -305,7 +306,7 @@ impl Machine for FakeMachine {
         self.signal(id, signal).await
     }
 
-    async fn kill(&self, id: &ContainerId) -> Result<Exit, RuntimeError> {
+    async fn kill(&self, id: &ContainerId) -> Result<ContainerExit, RuntimeError> {
         self.change_run("kill", id, |_| Ok(())).await?;
         self.world.end(id, 137);
         self.wait(id).await
