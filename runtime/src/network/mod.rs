@@ -73,15 +73,15 @@
 //! **Firewalls that drop by default.** With `bridge-nf-call-iptables`, even frames between two
 //! ports of the bridge pass the machine's FORWARD chain. If this chain drops packets, no other
 //! table can accept these packets. So two rules are added to this chain (see `firewall`). No other
-//! chain is changed. An administrator who drops packets in another table must allow the bridge
-//! there.
+//! chain is changed. If firewalld runs, the bridges are added to one of its zones (see `firewalld`).
+//! An administrator who drops packets in another table must allow the bridge there.
 //!
 //! **Why not a proxy process for each port?** Such a process needs memory, copies all data, and
 //! hides the client's address. Only the relay for IPv6 connections has these disadvantages. **Why
 //! not IPVS?** Many kernels do not have this module, and it needs other tools than the firewall.
 //! **Why not the programs `ip`, `nft` and `iptables`?** Each call of such a program takes 9 ms
 //! instead of 0.1 ms, and it may not be installed. But the rules of legacy iptables are changed
-//! with the program `iptables-legacy`.
+//! with the program `iptables-legacy`, and the zones of firewalld with `firewall-cmd`.
 //!
 //! [`mesh`] connects the networks and ports of several machines.
 //!
@@ -95,6 +95,7 @@ mod disk;
 mod endpoints;
 mod error;
 mod firewall;
+mod firewalld;
 mod forwarding;
 mod link;
 pub mod mesh;

@@ -13,6 +13,9 @@ pub const DEFAULT_NETWORK: &str = "bridge";
 /// Id and name of the network that gives external access to containers on overlay networks.
 pub const GATEWAY_NETWORK: &str = "gateway";
 
+/// The start of the name of a bridge, unless the user has chosen the name.
+pub(super) const BRIDGE_PREFIX: &str = "sk-";
+
 /// Maximum length of an interface name in bytes. *Source:* `IFNAMSIZ` in `linux/if.h`.
 const INTERFACE_NAME_MAX: usize = 15;
 
@@ -161,7 +164,7 @@ impl NetworkSpec {
     /// Returns the name of the network's bridge.
     #[must_use]
     pub fn bridge(&self) -> String {
-        self.bridge_name.clone().unwrap_or_else(|| "sk-".chars().chain(self.id.chars()).take(15).collect())
+        self.bridge_name.clone().unwrap_or_else(|| BRIDGE_PREFIX.chars().chain(self.id.chars()).take(15).collect())
     }
 
     /// Returns the IPv4 subnet, and the IPv6 subnet if there is one.

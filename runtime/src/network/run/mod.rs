@@ -4,7 +4,8 @@
 //! - `bridges` manages the bridges and forwarding. `links` manages the host ends of interface pairs,
 //!   and `link_remover` removes them in the background. Both use `machine_links`.
 //! - `inside` configures the network namespace of a container.
-//! - `table` manages the nftables tables, and the rules in tables of other programs.
+//! - `table` manages the nftables tables, and the rules in tables of other programs. It uses
+//!   `firewalld` for the zones of that firewall.
 //! - `reserved_ports` holds the sockets that reserve published ports. `relay` serves the ports on
 //!   IPv6 addresses.
 //!
@@ -12,6 +13,7 @@
 //! links and another one for all changes of tables, so several locks here would not be faster.
 
 mod bridges;
+mod firewalld;
 mod inside;
 mod link_remover;
 mod links;

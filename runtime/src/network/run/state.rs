@@ -48,7 +48,7 @@ impl NetworkState {
             main: Bridge::with_gateway(config.bridge_name.clone(), config.bridge_address),
             bridges: Bridges::new(config.bridge_name.clone()),
             links: Links::default(),
-            table: Table::new(config.nft_table.clone()),
+            table: Table::new(config.nft_table.clone(), config.bridge_name.clone()),
             is_active: false,
             is_prepared: false,
             is_settled: false,

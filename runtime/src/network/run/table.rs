@@ -2,6 +2,8 @@
 //! stale connections.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the clock of the slow checks")]
 
+mod port_addresses;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, Instant};
@@ -12,14 +14,15 @@ use super::super::forwarding::ForeignTraffic;
 use super::super::net::{Socket, is_missing, is_unsupported};
 use super::super::netlink::Message;
 use super::super::netlink::wire::AF_INET;
-use super::super::nftables::anti_spoofing::{self, BRIDGE_FAMILY, OwnSet, PortAddress};
+use super::super::nftables::anti_spoofing::{BRIDGE_FAMILY, PortAddress};
 use super::super::nftables::change::{self, TableChange};
 use super::super::nftables::rule::PortMap;
 use super::super::nftables::ruleset::{self, Chain};
 use super::super::nftables::snapshot::{self, ListedChain, Snapshot};
 use super::super::ports::{PortKey, Ports};
 use super::super::sys::Family;
-use super::super::{NetworkError, disk, firewall};
+use super::super::{NetworkError, disk, firewall, firewalld};
+use super::firewalld::Firewalld;
 
 /// Time between two checks of legacy iptables. The legacy rules rarely change, and each check
 /// starts two processes.
@@ -43,6 +46,7 @@ pub(super) struct Table {
     /// The kernel's change counter for all tables at the time of `snapshot`.
     generation: u32,
     legacy_checked: Option<Instant>,
+    firewalld: Firewalld,
     /// Whether the last repair succeeded, and the desired state has not changed since then.
     is_repaired: bool,
     /// Whether the kernel lacks the module that is needed to restrict containers to their own
@@ -51,8 +55,8 @@ pub(super) struct Table {
 }
 
 impl Table {
-    pub(super) fn new(name: String) -> Self {
-        Self { name, ..Self::default() }
+    pub(super) fn new(name: String, main_bridge: String) -> Self {
+        Self { name, firewalld: Firewalld::new(main_bridge), ..Self::default() }
     }
 
     /// Replaces the bridges. The change takes effect at the next repair.
@@ -99,6 +103,7 @@ impl Table {
         has_lost_port: bool,
         port_addresses: impl FnOnce() -> BTreeSet<PortAddress>,
     ) -> Result<(), NetworkError> {
+        self.is_repaired &= !self.firewalld.is_due();
         if has_lost_port || !self.is_repaired || self.snapshot.is_none() || self.read_generation()? != self.generation {
             self.is_repaired = false;
             self.rebuild(ports)?;
@@ -214,59 +219,6 @@ impl Table {
         self.replace(FAMILY_IPV6, Vec::new(), &chains).map_err(|source| self.change_error("set the IPv6 rules", source))
     }
 
-    /// Updates the anti-spoofing table if it does not contain exactly the ports and addresses in
-    /// `wanted`.
-    fn repair_port_addresses(&mut self, wanted: &BTreeSet<PortAddress>) -> Result<(), NetworkError> {
-        let chains = anti_spoofing::chains(&self.bridges);
-        if self.has_rules(BRIDGE_FAMILY, &chains) && self.read_port_addresses().is_ok_and(|found| found == *wanted) {
-            return Ok(());
-        }
-        match self.replace(BRIDGE_FAMILY, anti_spoofing::new_sets(&self.name, wanted), &chains) {
-            Err(error) if is_unsupported(&error) => {
-                if !std::mem::replace(&mut self.lacks_bridge_filter, true) {
-                    tracing::warn!(%error, "the kernel cannot filter frames on bridges, so a container can use the addresses of other containers");
-                }
-                Ok(())
-            }
-            sent => sent.map_err(|source| self.change_error("restrict containers to their addresses", source)),
-        }
-    }
-
-    fn read_port_addresses(&mut self) -> io::Result<BTreeSet<PortAddress>> {
-        let mut found = BTreeSet::new();
-        for set in OwnSet::ALL {
-            let list = anti_spoofing::list_port_addresses(&self.name, set);
-            let parse = |body: &[u8]| Some(anti_spoofing::parse_port_addresses(set, body));
-            found.extend(self.socket()?.list(&list, parse)?.into_iter().flatten());
-        }
-        Ok(found)
-    }
-
-    /// Adds a bridge port and its addresses to the anti-spoofing table. If the table is missing,
-    /// creates the table again with all ports from `all`.
-    pub(super) fn add_port_addresses(
-        &mut self,
-        port_addresses: &[PortAddress],
-        all: impl FnOnce() -> BTreeSet<PortAddress>,
-    ) -> Result<(), NetworkError> {
-        let messages = anti_spoofing::add(&self.name, port_addresses);
-        if !self.lacks_bridge_filter && self.send_all(messages).is_err() {
-            return self.repair_port_addresses(&all());
-        }
-        Ok(())
-    }
-
-    /// Removes a bridge port and its addresses from the anti-spoofing table. Does nothing if the
-    /// table does not contain this port.
-    pub(super) fn delete_port_addresses(&mut self, port_addresses: &[PortAddress]) -> Result<(), NetworkError> {
-        match self.send_all(anti_spoofing::delete(&self.name, port_addresses)) {
-            Err(error) if !is_missing(&error) && !is_unsupported(&error) => {
-                Err(self.change_error("remove the address of a container", error))
-            }
-            _ => Ok(()),
-        }
-    }
-
     fn send_all(&mut self, messages: Vec<Message>) -> io::Result<()> {
         let numbered: Vec<(usize, Message)> = messages.into_iter().enumerate().collect();
         self.send(&numbered).map_err(|(_, error)| error)
@@ -351,6 +303,8 @@ impl Table {
                 self.change_firewall(FAMILY_IPV6, with_ipv6, &unwanted)?;
             }
         }
+        let zoned = self.list(&firewalld::list(), firewalld::parse_interface)?;
+        self.firewalld.repair(&zoned.into_iter().collect(), &wanted, &unwanted);
         unwanted.iter().try_for_each(|name| disk::remove_legacy(name).map_err(firewall_error(name)))?;
         self.forgotten.clear();
         Ok(())

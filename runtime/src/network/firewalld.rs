@@ -1,0 +1,132 @@
+//! Decides which interfaces must be added to a zone of firewalld.
+//!
+//! firewalld rejects forwarded packets in its own nftables table, even between two containers on
+//! one bridge. Since version 2.2, other programs cannot change this table. So Skep asks firewalld
+//! to put the interfaces into the zone `trusted`. Skep's own tables still separate the networks.
+//!
+//! Skep reads the result from the kernel, because a call of `firewall-cmd` takes about a second.
+//! Two wildcards cover almost all interfaces, so a new network needs no call. A name that the
+//! administrator has put into another zone stays there.
+
+use std::collections::BTreeSet;
+
+use super::netlink::{Message, attribute, attributes, text};
+use super::nftables::snapshot::list_rules;
+use super::nftables::wire::{NFTA_DATA_VALUE, NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE};
+use super::spec::BRIDGE_PREFIX;
+
+/// The table of firewalld, and its family `inet`.
+const TABLE: &str = "firewalld";
+const FAMILY: u8 = 1;
+
+/// At the end of an interface name, this character matches any text.
+const WILDCARD: char = '+';
+
+// Source: `linux/netfilter/nf_tables.h`.
+const NFTA_EXPR_NAME: u16 = 1;
+const NFTA_EXPR_DATA: u16 = 2;
+const NFTA_META_KEY: u16 = 2;
+const NFTA_CMP_DATA: u16 = 3;
+const NFT_META_IIFNAME: u32 = 6;
+
+/// Creates a request that lists the rules of firewalld.
+pub(crate) fn list() -> Message {
+    list_rules(TABLE, None).with_family(FAMILY)
+}
+
+/// Parses a rule of firewalld, and returns the input interface that the rule matches.
+pub(crate) fn parse_interface(body: &[u8]) -> Option<String> {
+    let rule = body.get(4..).filter(|rule| attribute(rule, NFTA_RULE_TABLE).map(text) == Some(TABLE))?;
+    let mut expressions = attributes(attribute(rule, NFTA_RULE_EXPRESSIONS)?).map(|(_, expression)| expression);
+    let key = NFT_META_IIFNAME.to_be_bytes();
+    expressions.find(|expression| field(expression, "meta", NFTA_META_KEY) == Some(key.as_slice()))?;
+    let name = attribute(field(expressions.next()?, "cmp", NFTA_CMP_DATA)?, NFTA_DATA_VALUE)?;
+    // Without the final zero byte, the kernel compares only the start of the name.
+    Some(if name.contains(&0) { text(name).to_owned() } else { format!("{}{WILDCARD}", text(name)) })
+}
+
+/// Returns an attribute of an expression, if the expression has this name.
+fn field<'a>(expression: &'a [u8], name: &str, kind: u16) -> Option<&'a [u8]> {
+    attribute(expression, NFTA_EXPR_NAME).filter(|found| text(found) == name)?;
+    attribute(attribute(expression, NFTA_EXPR_DATA)?, kind)
+}
+
+/// Returns the names under which firewalld must know these interfaces. The names of the devices
+/// between nodes start with the name of the main bridge.
+pub(crate) fn zone_names(main_bridge: &str, interfaces: &BTreeSet<String>) -> BTreeSet<String> {
+    if interfaces.is_empty() {
+        return BTreeSet::new();
+    }
+    let prefixes = [main_bridge, BRIDGE_PREFIX];
+    let is_covered = |name: &str| prefixes.iter().any(|prefix| name.starts_with(*prefix));
+    // A bridge name with a wildcard could match an interface of the machine.
+    let others = interfaces.iter().filter(|name| !is_covered(name) && !name.contains([WILDCARD, '*']));
+    others.cloned().chain(prefixes.map(|prefix| format!("{prefix}{WILDCARD}"))).collect()
+}
+
+/// Returns the arguments for each necessary call of `firewall-cmd`. `found` contains the interfaces
+/// in the rules of firewalld. It is empty if firewalld does not run, and otherwise contains `lo`.
+pub(crate) fn calls(
+    found: &BTreeSet<String>,
+    wanted: &BTreeSet<String>,
+    unwanted: &BTreeSet<String>,
+) -> Vec<Vec<String>> {
+    if found.is_empty() {
+        return Vec::new();
+    }
+    let add = wanted.difference(found).map(|name| format!("--add-interface={name}"));
+    let remove = unwanted.difference(wanted).filter(|name| found.contains(*name));
+    let remove = remove.map(|name| format!("--remove-interface={name}"));
+    let both: [Vec<String>; 2] = [add.collect(), remove.collect()];
+    let with_zone = |options: Vec<String>| [vec!["--zone=trusted".to_owned()], options].concat();
+    both.into_iter().filter(|options| !options.is_empty()).map(with_zone).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::netlink::Attributes;
+    use super::super::nftables::wire::message;
+    use super::*;
+
+    fn set(names: &str) -> BTreeSet<String> {
+        names.split_whitespace().map(str::to_owned).collect()
+    }
+
+    fn parse(table: &str, key: u32, name: &[u8]) -> Option<String> {
+        let expression =
+            |name: &str, data: &Attributes| Attributes::new().text(NFTA_EXPR_NAME, name).nest(NFTA_EXPR_DATA, data);
+        let meta = Attributes::new().bytes(NFTA_META_KEY, &key.to_be_bytes());
+        let compare = Attributes::new().nest(NFTA_CMP_DATA, &Attributes::new().bytes(NFTA_DATA_VALUE, name));
+        let both = Attributes::new().nest(1, &expression("meta", &meta)).nest(1, &expression("cmp", &compare));
+        let rule = Attributes::new().text(NFTA_RULE_TABLE, table).nest(NFTA_RULE_EXPRESSIONS, &both);
+        parse_interface(&message(0, 0, &rule).to_bytes(0, 0)[16..])
+    }
+
+    #[test]
+    fn input_interfaces_are_read_from_the_rules_of_firewalld() {
+        assert_eq!(parse(TABLE, NFT_META_IIFNAME, b"lo\0\0\0\0").as_deref(), Some("lo"));
+        assert_eq!(parse(TABLE, NFT_META_IIFNAME, b"sk-").as_deref(), Some("sk-+"));
+        assert_eq!(parse(TABLE, NFT_META_IIFNAME + 1, b"sk-"), None);
+        assert_eq!(parse("filter", NFT_META_IIFNAME, b"sk-"), None);
+    }
+
+    #[test]
+    fn only_bridges_with_chosen_names_need_their_own_zone_entry() {
+        assert_eq!(zone_names("skep0", &set("skep0 skep0-gw sk-abc lan eth+")), set("skep0+ sk-+ lan"));
+        assert_eq!(zone_names("skep0", &set("")), set(""));
+    }
+
+    #[test]
+    fn firewalld_is_called_only_for_differences() {
+        let cases = [
+            ("", "a", "b", vec![]),
+            ("lo a", "a", "a b", vec![]),
+            ("lo a", "a b c", "", vec!["--zone=trusted --add-interface=b --add-interface=c"]),
+            ("lo a", "b", "a", vec!["--zone=trusted --add-interface=b", "--zone=trusted --remove-interface=a"]),
+        ];
+        for (found, wanted, unwanted, expected) in cases {
+            let all = calls(&set(found), &set(wanted), &set(unwanted));
+            assert_eq!(all.iter().map(|call| call.join(" ")).collect::<Vec<_>>(), expected);
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Runs `firewall-cmd` to keep the interfaces of Skep in a zone of firewalld.
+#![expect(clippy::disallowed_methods, reason = "driver: owns the calls of firewall-cmd and their retries")]
+
+use std::collections::BTreeSet;
+use std::io;
+use std::process::{Command, Stdio};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+use super::super::firewalld::{calls, zone_names};
+
+/// The first attempt is awaited for this time, so that the first container starts with a working
+/// network. After this time, the attempt continues in the background. Retries are not awaited.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// The pause between two attempts doubles from the minimum to the maximum.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Changes the zone of firewalld. A failure is only logged, because containers without network
+/// traffic must still start.
+#[derive(Debug, Default)]
+pub(super) struct Firewalld {
+    main_bridge: String,
+    /// Interfaces that the next attempt removes from the zone.
+    unwanted: BTreeSet<String>,
+    /// The start of the last attempt and the pause after it. It is `None` if the zone was correct
+    /// at the last comparison.
+    attempt: Option<(Instant, Duration)>,
+    /// Disconnects when the last attempt has ended.
+    running: Option<Receiver<()>>,
+}
+
+impl Firewalld {
+    pub(super) fn new(main_bridge: String) -> Self {
+        Self { main_bridge, ..Self::default() }
+    }
+
+    /// Returns whether the result of the last attempt must be checked with [`Self::repair`] now.
+    pub(super) fn is_due(&self) -> bool {
+        self.attempt.is_some_and(|(begun, pause)| begun.elapsed() >= pause) && self.wait(Duration::ZERO)
+    }
+
+    /// Adds the `wanted` interfaces to the zone, and removes the `unwanted` ones. `found` contains
+    /// the interfaces in the rules of firewalld.
+    pub(super) fn repair(&mut self, found: &BTreeSet<String>, wanted: &BTreeSet<String>, unwanted: &[String]) {
+        self.unwanted.extend(unwanted.iter().cloned());
+        let names = |interfaces: &BTreeSet<String>| zone_names(&self.main_bridge, interfaces);
+        let calls = calls(found, &names(wanted), &names(&self.unwanted));
+        if calls.is_empty() {
+            self.attempt = None;
+            self.unwanted.clear();
+        } else if self.attempt.is_none() || self.is_due() {
+            self.unwanted.clear();
+            self.start(calls);
+        }
+    }
+
+    fn start(&mut self, calls: Vec<Vec<String>>) {
+        let pause = self.attempt.map_or(PAUSE_MIN, |(_, pause)| (pause * 2).min(PAUSE_MAX));
+        let is_first = self.attempt.replace((Instant::now(), pause)).is_none();
+        let (end, running) = channel();
+        self.running = Some(running);
+        let work = move || {
+            calls.iter().filter_map(|arguments| run(arguments).err()).for_each(|error| warn(&error));
+            drop(end);
+        };
+        match std::thread::Builder::new().name("firewalld".to_owned()).spawn(work) {
+            Ok(_) => {
+                self.wait(if is_first { WAIT_MAX } else { Duration::ZERO });
+            }
+            Err(error) => warn(&error),
+        }
+    }
+
+    /// Waits for the end of the last attempt, and returns whether it has ended.
+    fn wait(&self, limit: Duration) -> bool {
+        self.running.as_ref().is_none_or(|running| running.recv_timeout(limit) != Err(RecvTimeoutError::Timeout))
+    }
+}
+
+fn run(arguments: &[String]) -> io::Result<()> {
+    let output = Command::new("firewall-cmd").args(arguments).stdin(Stdio::null()).output()?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let reason = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(format!("{}: {}", arguments.join(" "), reason.trim())))
+}
+
+fn warn(error: &io::Error) {
+    tracing::warn!(%error, "failed to run firewall-cmd, so firewalld may reject the packets of containers");
+}
