@@ -235,7 +235,7 @@ fn read_new_service(wire: pb::ServiceCreation) -> Result<Change, ConvertError> {
 impl From<&TaskPlacement> for pb::TaskPlacement {
     fn from(placed: &TaskPlacement) -> Self {
         let (task, node) = (placed.task.to_bytes(), placed.node.to_bytes());
-        Self { task, if_version: placed.if_version, node, node_version: 0 }
+        Self { task, if_version: placed.if_version, node }
     }
 }
 
