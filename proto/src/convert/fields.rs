@@ -35,6 +35,17 @@ pub(super) fn span(ms: u64, field: &'static str) -> Result<Duration, ConvertErro
     span_in(ms, field, 0..=SPAN_MS_MAX)
 }
 
+/// Reads a duration that consists of milliseconds and a rest of less than a millisecond.
+pub(super) fn exact_span(ms: u64, rest_ns: u32, field: &'static str) -> Result<Duration, ConvertError> {
+    let rest_ns = in_range(rest_ns.into(), "the nanoseconds of a delay", 0, 999_999)?;
+    Ok(span(ms, field)? + Duration::from_nanos(rest_ns))
+}
+
+/// Returns the part of a duration that is less than a millisecond, in nanoseconds.
+pub(super) fn span_rest_ns(span: Duration) -> u32 {
+    span.subsec_nanos() % 1_000_000
+}
+
 /// Reads a duration and checks its bounds.
 pub(super) fn span_in(ms: u64, field: &'static str, bounds: RangeInclusive<u64>) -> Result<Duration, ConvertError> {
     if bounds.contains(&ms) {

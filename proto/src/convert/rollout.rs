@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::error::ConvertError;
-use super::fields::{in_range, moment, moment_ms, port, required, span, span_ms, unknown};
+use super::fields::{exact_span, in_range, moment, moment_ms, port, required, span, span_ms, span_rest_ns, unknown};
 use super::spec::REPLICAS_MAX;
 use crate::model::rollout::DEADLINE_DEFAULT;
 use crate::model::spec::MONITOR_DEFAULT;
@@ -46,7 +46,7 @@ impl TryFrom<pb::UpdateConfig> for UpdateConfig {
         })?;
         Ok(Self {
             parallelism: part.parallelism,
-            delay: span(part.delay_ms, "the update delay")?,
+            delay: exact_span(part.delay_ms, part.delay_rest_ns, "the update delay")?,
             monitor: span_or(part.monitor_ms, "the monitor time of updates", MONITOR_DEFAULT)?,
             start_first: part.start_first,
             failure_action,
@@ -67,6 +67,7 @@ impl From<&UpdateConfig> for pb::UpdateConfig {
         Self {
             parallelism: part.parallelism,
             delay_ms: span_ms(part.delay),
+            delay_rest_ns: span_rest_ns(part.delay),
             start_first: part.start_first,
             monitor_ms: span_ms(part.monitor),
             failure_action: failure_action.into(),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::error::ConvertError;
-use super::fields::{each, in_range, port, required, span, span_ms, unknown};
+use super::fields::{each, exact_span, in_range, port, required, span, span_ms, span_rest_ns, unknown};
 use super::network::{endpoint_mode, optional_address, optional_text};
 use super::rollout::{span_ms_unless, span_or};
 use crate::model::disconnect::{STOP_AFTER_MAX, STOP_AFTER_MIN};
@@ -200,7 +200,7 @@ impl TryFrom<pb::RestartPolicy> for RestartPolicy {
         let window = span(policy.window_ms, "the restart window")?;
         Ok(Self {
             condition,
-            delay: span(policy.delay_ms, "the restart delay")?,
+            delay: exact_span(policy.delay_ms, policy.delay_rest_ns, "the restart delay")?,
             max_delay: span_or(policy.max_delay_ms, "the longest restart delay", RESTART_MAX_DELAY_DEFAULT)?,
             max_attempts: (policy.max_attempts != 0).then_some(policy.max_attempts),
             window: (!window.is_zero()).then_some(window),
@@ -218,6 +218,7 @@ impl From<&RestartPolicy> for pb::RestartPolicy {
         Self {
             condition: condition.into(),
             delay_ms: span_ms(policy.delay),
+            delay_rest_ns: span_rest_ns(policy.delay),
             max_delay_ms: span_ms_unless(policy.max_delay, RESTART_MAX_DELAY_DEFAULT),
             max_attempts: policy.max_attempts.unwrap_or(0),
             window_ms: policy.window.map_or(0, span_ms),

@@ -113,10 +113,10 @@ fn restart(policy: &pb::RestartPolicy) -> Value {
     };
     json!({
         "Condition": condition,
-        "Delay": nanos(policy.delay_ms),
+        "Delay": nanos(policy.delay_ms).saturating_add(policy.delay_rest_ns.into()),
         "MaxDelay": number_or_null(nanos(policy.max_delay_ms)),
         "MaxAttempts": policy.max_attempts,
-        "Window": number_or_null(nanos(policy.window_ms)),
+        "Window": (policy.window_ms != 0 || policy.max_attempts != 0).then(|| nanos(policy.window_ms)),
     })
 }
 
@@ -181,7 +181,7 @@ fn update(part: &pb::UpdateConfig) -> Value {
     let ratio: Value = part.max_failure_ratio.to_string().parse().unwrap_or_default();
     json!({
         "Parallelism": part.parallelism,
-        "Delay": nanos(part.delay_ms),
+        "Delay": nanos(part.delay_ms).saturating_add(part.delay_rest_ns.into()),
         "FailureAction": action,
         "Monitor": nanos(part.monitor_ms),
         "MaxFailureRatio": ratio,

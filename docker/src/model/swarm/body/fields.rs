@@ -38,6 +38,11 @@ pub(super) fn ms(nanos: u64) -> u64 {
     nanos.div_ceil(1_000_000)
 }
 
+/// Splits nanoseconds into whole milliseconds and the remaining nanoseconds.
+pub(super) fn ms_and_rest(nanos: u64) -> (u64, u32) {
+    (nanos / 1_000_000, u32::try_from(nanos % 1_000_000).unwrap_or_default())
+}
+
 /// Decodes a base64 field.
 pub(super) fn decode(field: &str, text: &str) -> Result<Vec<u8>, HttpError> {
     STANDARD.decode(text).map_err(|_| HttpError::invalid(format!("invalid JSON: {field}: illegal base64 data")))

@@ -7,7 +7,7 @@ use skep_proto::pb;
 use skep_proto::pb::service_spec::Mode;
 
 use super::container::ContainerSpecBody;
-use super::fields::{DriverBody, TextMap, choice, ms, refuse_if, replace_set, unless_default};
+use super::fields::{DriverBody, TextMap, choice, ms, ms_and_rest, refuse_if, replace_set, unless_default};
 use crate::error::HttpError;
 
 /// The spec of a service.
@@ -236,7 +236,8 @@ impl RestartBody {
         use pb::RestartCondition::{Any, None, OnFailure};
         let conditions = [("any", Any), ("on-failure", OnFailure), ("none", None)];
         policy.set_condition(choice("restart condition", &self.condition, &conditions)?);
-        policy.delay_ms = self.delay.map_or(pb::RestartPolicy::from(&RestartPolicy::default()).delay_ms, ms);
+        let default_ms = pb::RestartPolicy::from(&RestartPolicy::default()).delay_ms;
+        (policy.delay_ms, policy.delay_rest_ns) = self.delay.map_or((default_ms, 0), ms_and_rest);
         (policy.max_attempts, policy.window_ms) = (self.max_attempts, ms(self.window));
         Ok(())
     }
@@ -295,7 +296,8 @@ fn apply_update(body: Option<UpdateBody>, stored: &mut Option<pb::UpdateConfig>)
     config.set_failure_action(choice("failure action", &body.failure_action, &actions)?);
     config.start_first = choice("update order", &body.order, &[("stop-first", false), ("start-first", true)])?;
     (config.parallelism, config.max_failure_ratio) = (body.parallelism, body.max_failure_ratio);
-    (config.delay_ms, config.monitor_ms) = (ms(body.delay), ms(body.monitor));
+    (config.delay_ms, config.delay_rest_ns) = ms_and_rest(body.delay);
+    config.monitor_ms = ms(body.monitor);
     Ok(())
 }
 

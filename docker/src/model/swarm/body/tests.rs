@@ -101,6 +101,17 @@ fn every_field_of_a_spec_survives_a_round_trip() {
 }
 
 #[test]
+fn delays_keep_their_nanoseconds() {
+    let restart = json!({"Condition": "any", "Delay": 5, "MaxAttempts": 5, "Window": 0});
+    let task = json!({"ContainerSpec": {"Image": "web"}, "RestartPolicy": restart});
+    let sent = created(&json!({"Name": "web", "TaskTemplate": task, "UpdateConfig": {"Delay": 2_000_007}}));
+    let stored = skep_proto::model::ServiceSpec::try_from(sent).unwrap();
+    let shown = shown(&(&stored).into());
+    assert_eq!(shown["TaskTemplate"]["RestartPolicy"], restart);
+    assert_eq!(shown["UpdateConfig"]["Delay"], 2_000_007);
+}
+
+#[test]
 fn selinux_label_can_be_disabled() {
     let privileges = json!({"SELinuxContext": {"Disable": true}});
     let body = json!({"TaskTemplate": {"ContainerSpec": {"Image": "web", "Privileges": privileges}}});
