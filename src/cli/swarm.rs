@@ -185,6 +185,8 @@ impl InitFlags {
             subnet_bits: self.default_addr_pool_mask_length.unwrap_or(0),
             data_path_port: self.data_path_port.unwrap_or(0),
             force_rotate: 0,
+            snapshot_interval: 0,
+            kept_entries: 0,
             data_path_addr: self.data_path_addr.clone(),
         }
     }

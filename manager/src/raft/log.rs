@@ -10,10 +10,6 @@ use raft::{Error, StorageError};
 
 use super::record::LogRecord;
 
-/// Maximum number of entries from before the last snapshot that stay in memory. Members that are
-/// slightly behind receive these entries, because sending them the whole state would cost more.
-const TRAILING_MAX: usize = 5_000;
-
 /// Maximum total size in bytes of the entries from before the last snapshot that stay in memory.
 /// Members that need older entries receive the snapshot.
 const TRAILING_BYTES_MAX: u64 = 8 << 20;
@@ -133,15 +129,15 @@ impl Log {
         metadata
     }
 
-    /// Stores the metadata of a new durable snapshot. Most of the entries that are in the snapshot
-    /// are removed from memory.
-    pub(super) fn compact(&mut self, snapshot: SnapshotMetadata) {
+    /// Stores the metadata of a new durable snapshot. At most `kept` of the entries that are in the
+    /// snapshot stay in memory.
+    pub(super) fn compact(&mut self, snapshot: SnapshotMetadata, kept: u64) {
         let covered = self.entries.iter().take_while(|entry| entry.index <= snapshot.index);
         self.bytes_since_snapshot -= covered.filter(|entry| entry.index > self.snapshot.index).map(size).sum::<u64>();
         self.snapshot = snapshot;
         self.snapshot_wanted.set(false);
         let mut trailing = (self.snapshot.index - self.base.0, self.bytes - self.bytes_since_snapshot);
-        while trailing.0 > TRAILING_MAX as u64 || trailing.1 > TRAILING_BYTES_MAX {
+        while trailing.0 > kept || trailing.1 > TRAILING_BYTES_MAX {
             let Some(removed) = self.entries.pop_front() else { return };
             trailing = (trailing.0 - 1, trailing.1 - size(&removed));
             self.bytes -= size(&removed);
@@ -286,16 +282,16 @@ mod tests {
     #[test]
     fn compaction_keeps_some_entries_older_than_the_snapshot() {
         let mut log = Log::new(new_cluster_base(1));
-        let last = TRAILING_MAX as u64 + 11;
+        let last = 1_200 + 11;
         assert!(log.append((2..=last).map(|index| entry(index, 1)).collect()));
-        log.compact(log.snapshot_at((last - 5, 1)));
+        log.compact(log.snapshot_at((last - 5, 1)), 1_200);
         assert_eq!((log.first_index().unwrap(), log.last(), log.bytes_since_snapshot()), (7, last, 50));
         assert_eq!(log.term(6).unwrap(), 1);
         assert_eq!(log.entries(7, 10, None, GetEntriesContext::empty(false)).unwrap().len(), 3);
         assert_eq!(log.entries(7, 100, 35, GetEntriesContext::empty(false)).unwrap().len(), 2);
         assert!(log.append(vec![entry(2, 1), entry(last + 1, 1)]), "entries before the base are ignored");
         assert_eq!(log.snapshot(0, 1).unwrap().get_metadata().index, last - 5);
-        log.compact(log.snapshot_at((last, 1)));
+        log.compact(log.snapshot_at((last, 1)), 1_200);
         assert_eq!(log.bytes_since_snapshot(), 10);
     }
 
@@ -304,7 +300,7 @@ mod tests {
         let mut log = Log::new(new_cluster_base(1));
         assert!(log.append(vec![entry(2, 1)]));
         assert!(log.snapshot(0, 1).is_err() && log.wants_snapshot());
-        log.compact(log.snapshot_at((2, 1)));
+        log.compact(log.snapshot_at((2, 1)), 1_200);
         assert!(!log.wants_snapshot() && log.snapshot(0, 1).is_ok());
         assert!(log.snapshot(0, 2).is_err() && log.wants_snapshot(), "the snapshot is older than member 2");
     }

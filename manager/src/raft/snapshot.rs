@@ -19,12 +19,9 @@ pub(super) const HEADER_LEN: usize = 64;
 
 const MAGIC: &[u8; 8] = b"skepsnp1";
 
-/// A snapshot is due after this many entries, if the log is at least as large as the last snapshot.
-/// A starting manager needs a few hundred milliseconds to read this many small entries.
-const SMALL_LOG_ENTRIES: u64 = 10_000;
-
-/// A snapshot is due after this many entries, even if the log is much smaller than the state.
-const LOG_ENTRIES_MAX: u64 = 100_000;
+/// A snapshot is due after this many snapshot intervals, even if the log is much smaller than the
+/// state.
+const INTERVALS_MAX: u64 = 10;
 
 /// A snapshot is due when the log has this many bytes, unless the last snapshot is larger than the
 /// log. The limit exists because the log is kept in memory, and a starting manager reads the whole
@@ -68,14 +65,14 @@ pub(super) struct LogSinceSnapshot {
 impl LogSinceSnapshot {
     /// Returns whether a new snapshot is due. The larger the state, the larger the log must be
     /// before the next snapshot. So the bytes written for snapshots are at most a few times the
-    /// bytes written for the log.
-    pub(super) fn is_due(&self) -> bool {
+    /// bytes written for the log. `interval` is the number of entries for a small state.
+    pub(super) fn is_due(&self, interval: u64) -> bool {
         let is_log_larger = self.bytes >= self.snapshot_bytes;
         self.entries > 0
-            && (self.entries >= LOG_ENTRIES_MAX
+            && (self.entries >= interval.saturating_mul(INTERVALS_MAX)
                 || self.files > LOG_FILES_MAX
                 || self.bytes >= LOG_BYTES_MAX.max(self.snapshot_bytes)
-                || (self.entries >= SMALL_LOG_ENTRIES && is_log_larger))
+                || (self.entries >= interval && is_log_larger))
     }
 }
 
@@ -156,8 +153,10 @@ mod tests {
             (LogSinceSnapshot { entries: 10, bytes: 64 * mb, files: 2, snapshot_bytes: 300 * mb }, false),
         ];
         for (since, due) in cases {
-            assert_eq!(since.is_due(), due, "{since:?}");
+            assert_eq!(since.is_due(10_000), due, "{since:?}");
         }
+        let small = LogSinceSnapshot { entries: 50, bytes: mb, files: 2, snapshot_bytes: mb };
+        assert_eq!([50, 51, u64::MAX].map(|interval| small.is_due(interval)), [true, false, false]);
     }
 
     #[test]

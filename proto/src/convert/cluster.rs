@@ -5,7 +5,7 @@ use super::fields::{each, meta, meta_out, moment, moment_ms, required, span_in, 
 use super::network::{overlay_settings, overlay_settings_out};
 use crate::model::{
     Autolock, Cluster, ClusterEpoch, ClusterId, ClusterSpec, FeatureLevel, Grant, Moment, NodeId, RaftTiming, Rotation,
-    UnlockKey,
+    SnapshotSettings, UnlockKey,
 };
 use crate::pb;
 
@@ -69,6 +69,7 @@ impl TryFrom<pb::ClusterSpec> for ClusterSpec {
             raft: raft_timing(spec.raft_heartbeat_ms, spec.raft_election_ms)?,
             overlay: overlay_settings(&spec)?,
             force_rotate: spec.force_rotate,
+            snapshots: SnapshotSettings::from_numbers(spec.snapshot_interval, spec.kept_entries),
         })
     }
 }
@@ -76,6 +77,8 @@ impl TryFrom<pb::ClusterSpec> for ClusterSpec {
 impl From<&ClusterSpec> for pb::ClusterSpec {
     fn from(spec: &ClusterSpec) -> Self {
         let (address_pools, subnet_bits, data_path_port) = overlay_settings_out(&spec.overlay);
+        let (default, unless) =
+            (SnapshotSettings::default(), |number: u64, default: u64| if number == default { 0 } else { number });
         Self {
             task_history_limit: spec.task_history_limit,
             heartbeat_ms: span_ms(spec.heartbeat),
@@ -88,6 +91,8 @@ impl From<&ClusterSpec> for pb::ClusterSpec {
             subnet_bits,
             data_path_port,
             force_rotate: spec.force_rotate,
+            snapshot_interval: unless(spec.snapshots.interval, default.interval),
+            kept_entries: unless(spec.snapshots.kept_entries, default.kept_entries),
         }
     }
 }

@@ -154,6 +154,35 @@ pub struct ClusterSpec {
     pub overlay: OverlaySettings,
     /// A client of Docker's API changes this number to ask for a new root certificate.
     pub force_rotate: u64,
+    /// Decides when managers write snapshots.
+    pub snapshots: SnapshotSettings,
+}
+
+/// Decides when a manager writes a snapshot, and how much of the older log it keeps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SnapshotSettings {
+    /// A snapshot is due after this many log entries, if the log is at least as large as the last
+    /// snapshot. Otherwise it is due after ten times as many entries.
+    pub interval: u64,
+    /// Maximum number of entries from before the last snapshot that stay in memory. Managers that
+    /// are slightly behind receive these entries, because the whole state would cost more.
+    pub kept_entries: u64,
+}
+
+impl Default for SnapshotSettings {
+    /// A starting manager needs a few hundred milliseconds to read 10,000 small entries.
+    fn default() -> Self {
+        Self { interval: 10_000, kept_entries: 5_000 }
+    }
+}
+
+impl SnapshotSettings {
+    /// Reads the settings from the numbers of a message, in which zero means the default.
+    #[must_use]
+    pub fn from_numbers(interval: u64, kept_entries: u64) -> Self {
+        let (default, or) = (Self::default(), |number, default| if number == 0 { default } else { number });
+        Self { interval: or(interval, default.interval), kept_entries: or(kept_entries, default.kept_entries) }
+    }
 }
 
 /// Heartbeat interval and election timeout of Raft. All managers must use the same values, so the
@@ -187,6 +216,7 @@ impl Default for ClusterSpec {
             raft: RaftTiming::default(),
             overlay: OverlaySettings::default(),
             force_rotate: 0,
+            snapshots: SnapshotSettings::default(),
         }
     }
 }

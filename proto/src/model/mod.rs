@@ -59,7 +59,9 @@ pub mod token;
 
 pub use attempt::{ATTEMPT_LEN, JoinAttempt};
 pub use autoscale::{Autoscale, MetricTarget, ScaleEvent};
-pub use cluster::{BACKDATE, Cluster, ClusterEpoch, ClusterSpec, FeatureLevel, PAST_ROOTS_MAX, RaftTiming, Rotation};
+pub use cluster::{
+    BACKDATE, Cluster, ClusterEpoch, ClusterSpec, FeatureLevel, PAST_ROOTS_MAX, RaftTiming, Rotation, SnapshotSettings,
+};
 pub use constraint::{Constraint, ConstraintError, Operand, label_of};
 pub use container::{HealthCheck, HealthTest, Hook};
 pub use disconnect::OnDisconnect;

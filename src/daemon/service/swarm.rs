@@ -81,6 +81,7 @@ fn cluster_spec(request: &pb::SwarmInitRequest) -> Result<ClusterSpec, ConvertEr
     (spec.raft_heartbeat_ms, spec.raft_election_ms) = (request.raft_heartbeat_ms, request.raft_election_ms);
     spec.autolock = request.autolock;
     spec.force_rotate = request.force_rotate;
+    (spec.snapshot_interval, spec.kept_entries) = (request.snapshot_interval, request.kept_entries);
     spec.address_pools.clone_from(&request.address_pools);
     (spec.subnet_bits, spec.data_path_port) = (request.subnet_bits, request.data_path_port);
     spec.try_into()

@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 use serde_json::{Value, json};
-use skep_proto::model::RaftTiming;
 use skep_proto::model::moment::millis;
+use skep_proto::model::{RaftTiming, SnapshotSettings};
 use skep_proto::pb;
 
 use super::parts::{nanos, with_meta};
@@ -95,11 +95,17 @@ fn cluster_spec(spec: &pb::ClusterSpec) -> Value {
     if spec.force_rotate != 0 {
         authority["ForceRotate"] = spec.force_rotate.into();
     }
+    let snapshots = SnapshotSettings::from_numbers(spec.snapshot_interval, spec.kept_entries);
     json!({
         "Name": "default",
         "Labels": {},
         "Orchestration": {"TaskHistoryRetentionLimit": spec.task_history_limit},
-        "Raft": {"ElectionTick": election_ticks(spec), "HeartbeatTick": 1},
+        "Raft": {
+            "SnapshotInterval": snapshots.interval,
+            "LogEntriesForSlowFollowers": snapshots.kept_entries,
+            "ElectionTick": election_ticks(spec),
+            "HeartbeatTick": 1,
+        },
         "Dispatcher": {"HeartbeatPeriod": nanos(spec.heartbeat_ms)},
         "CAConfig": authority,
         "TaskDefaults": {},

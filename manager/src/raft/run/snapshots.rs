@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft::eraftpb::SnapshotMetadata;
+use skep_proto::model::SnapshotSettings;
 use skep_proto::seal::NodeKey;
 use tokio::time::Instant;
 
@@ -32,7 +33,7 @@ impl RaftDriver {
             files: self.io.wal.files(),
             snapshot_bytes: self.snapshot_bytes,
         };
-        let wanted = since.is_due()
+        let wanted = since.is_due(self.snapshot_settings().interval)
             || (log.wants_snapshot() && since.entries > 0)
             || (applied.0 > 0 && self.needs_snapshot_for_new_key(since.entries));
         if self.snapshot_thread.is_some() || !wanted || Instant::now() < self.snapshot_after {
@@ -51,6 +52,10 @@ impl RaftDriver {
             Ok(thread) => (self.snapshot_thread, self.snapshot_has_new_key) = (Some(thread), true),
             Err(error) => self.snapshot_failed(&RaftError::Thread(error)),
         }
+    }
+
+    fn snapshot_settings(&self) -> SnapshotSettings {
+        self.channels.store.read().cluster().map(|cluster| cluster.spec.snapshots).unwrap_or_default()
     }
 
     /// Handles the result of the snapshot thread.
@@ -114,6 +119,7 @@ impl RaftDriver {
     /// record to the log on disk, so that the newest file contains this member's Raft term and
     /// vote. Finally deletes the old log files, and then the older snapshots.
     fn compact(&mut self, written: &WrittenSnapshot) {
+        let kept = self.snapshot_settings().kept_entries;
         let log = match &mut self.state {
             MemberState::Running(member) => member.machine_mut().log_mut(),
             MemberState::ReadOnly { log, .. } => &mut **log,
@@ -122,7 +128,7 @@ impl RaftDriver {
         if written.index < log.last_snapshot().index {
             return;
         }
-        log.compact(written.metadata.clone());
+        log.compact(written.metadata.clone(), kept);
         self.snapshot_bytes = written.bytes;
         tracing::info!(raft.index = written.index, bytes = written.bytes, "snapshot written");
         let hard_state = log.hard_state().clone();

@@ -283,7 +283,10 @@ impl MemoryMember {
                 metadata.clone(),
                 self.store.snapshot().collect::<Result<_, _>>().expect("no snapshot is installed meanwhile"),
             );
-            self.member.machine_mut().log_mut().compact(metadata);
+            self.member
+                .machine_mut()
+                .log_mut()
+                .compact(metadata, skep_proto::model::SnapshotSettings::default().kept_entries);
         }
     }
 

@@ -8,11 +8,6 @@ use super::fields::{DriverBody, TextMap, choice, ms, refuse_if};
 use crate::error::HttpError;
 use crate::model::swarm::cluster::election_ticks;
 
-/// Docker's default number of log entries between two snapshots. Some clients always send it.
-const SNAPSHOT_INTERVAL_DEFAULT: u64 = 10_000;
-/// Docker's default number of log entries that are kept after a snapshot.
-const KEPT_ENTRIES_DEFAULT: u64 = 500;
-
 /// The body of `/swarm/init`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -147,6 +142,8 @@ impl InitBody {
             autolock: self.auto_lock_managers || spec.autolock,
             force_new_cluster: self.force_new_cluster,
             force_rotate: spec.force_rotate,
+            snapshot_interval: spec.snapshot_interval,
+            kept_entries: spec.kept_entries,
             address_pools: self.default_addr_pool,
             subnet_bits: self.subnet_size,
             data_path_port: self.data_path_port,
@@ -186,6 +183,12 @@ impl ClusterSpecBody {
         if self.dispatcher.heartbeat_period != 0 {
             spec.heartbeat_ms = ms(self.dispatcher.heartbeat_period);
         }
+        if self.raft.snapshot_interval != 0 {
+            spec.snapshot_interval = self.raft.snapshot_interval;
+        }
+        if self.raft.log_entries_for_slow_followers != 0 {
+            spec.kept_entries = self.raft.log_entries_for_slow_followers;
+        }
         if self.ca_config.force_rotate != 0 {
             spec.force_rotate = self.ca_config.force_rotate;
         }
@@ -199,11 +202,7 @@ impl ClusterSpecBody {
         let (raft, differs) = (&self.raft, |value: u64, usual: u64| value != 0 && value != usual);
         refuse_if(!matches!(self.name.as_str(), "" | "default"), "Name", "a swarm always has the name default")?;
         refuse_if(!self.labels.is_empty(), "Labels", "a swarm has no labels")?;
-        let snapshots = "the managers decide by themselves when they write and delete snapshots";
-        refuse_if(differs(raft.snapshot_interval, SNAPSHOT_INTERVAL_DEFAULT), "SnapshotInterval", snapshots)?;
-        refuse_if(raft.keep_old_snapshots != 0, "KeepOldSnapshots", snapshots)?;
-        let has_entries = differs(raft.log_entries_for_slow_followers, KEPT_ENTRIES_DEFAULT);
-        refuse_if(has_entries, "LogEntriesForSlowFollowers", snapshots)?;
+        refuse_if(raft.keep_old_snapshots != 0, "KeepOldSnapshots", "a manager keeps only its newest snapshot")?;
         let has_ticks = differs(raft.heartbeat_tick, 1) || differs(raft.election_tick, election_ticks(spec));
         refuse_if(has_ticks, "a new number of Raft ticks", "only `skep swarm init` sets the times of Raft")?;
         refuse_if(!self.ca_config.external_cas.is_empty(), "ExternalCAs", "the managers sign all certificates")?;

@@ -192,6 +192,7 @@ fn omitted_swarm_settings_keep_their_values() {
     let body = json!({"Orchestration": {"TaskHistoryRetentionLimit": 0}, "Raft": {"SnapshotInterval": 10_000}});
     parse::<ClusterSpecBody>(&body).apply(&mut spec).unwrap();
     assert_eq!((spec.autolock, spec.heartbeat_ms, spec.task_history_limit), (true, 7, 0));
+    assert_eq!((spec.snapshot_interval, spec.kept_entries), (10_000, 0));
     let refused = parse::<ClusterSpecBody>(&json!({"CAConfig": {"ExternalCAs": [{}]}})).apply(&mut spec);
     assert!(refused.unwrap_err().message.starts_with("ExternalCAs is not supported"));
 }
