@@ -86,10 +86,15 @@ pub(super) fn resolve_with(
 }
 
 fn broken_attachment_rule(attachment: &NetworkAttachment, count: usize) -> Option<&'static str> {
+    let options = &attachment.driver_options;
     Some(match () {
         () if count > SERVICE_NETWORKS_MAX => "a service has at most 64 networks",
         () if attachment.aliases.len() > ALIASES_MAX => "a service has at most 64 aliases on one network",
-        () if !attachment.driver_options.is_empty() => "driver options are not supported; omit them",
+        // Docker ignores all other driver options, so these only cause a warning.
+        () if options.keys().any(|key| key.starts_with("com.docker.")) => "driver options are not supported; omit them",
+        () if options.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > 1_024 => {
+            "the driver options have more than 1,024 bytes; omit them"
+        }
         () if attachment.is_local() && count > 1 => "a service on host, none or bridge can have no other network",
         () if attachment.is_local() && !attachment.aliases.is_empty() => "only overlay networks have aliases",
         () => return None,

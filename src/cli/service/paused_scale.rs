@@ -1,4 +1,4 @@
-//! Waits for `service scale` while the update of the service is paused.
+//! Waits for `service scale` and `service update --replicas` while an update is paused.
 //!
 //! A paused service cannot converge, because its old tasks stay. So the command waits only until the
 //! requested number of tasks has run for the monitor time. The versions of these tasks do not matter.

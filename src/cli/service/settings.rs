@@ -127,6 +127,11 @@ impl ServiceSettings {
         self.job.replicated_job(self.replicas)
     }
 
+    /// Returns whether the user has given a number of replicas.
+    pub(super) fn has_replicas(&self) -> bool {
+        self.replicas.is_some()
+    }
+
     /// Writes the values of the given flags into the spec.
     ///
     /// # Errors
@@ -155,6 +160,20 @@ impl ServiceSettings {
         set(&mut spec.min_available, self.min_available.as_ref());
         set(&mut spec.task.on_disconnect, self.on_disconnect.as_ref());
         Ok(())
+    }
+}
+
+/// Checks that the command adds no setting without effect. `before` is the spec of an existing
+/// service.
+///
+/// # Errors
+/// If the command adds such a setting.
+pub(super) fn refuse_idle(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> anyhow::Result<()> {
+    match spec.idle_settings(before).first() {
+        Some(idle) => {
+            Err(usage(format!("failed to use {}: it has no effect, because {}; omit it", idle.setting, idle.reason)))
+        }
+        None => Ok(()),
     }
 }
 

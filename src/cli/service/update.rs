@@ -1,20 +1,20 @@
 //! The `service update` command.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use super::network::ServiceNetworkEdits;
 use anyhow::bail;
 use clap::Args;
-use skep_proto::model::ServiceSpec;
+use skep_proto::model::{ServiceSpec, TaskSpec};
 use skep_proto::pb;
 use tonic::Code;
 
 use super::conflict::conflicting_field;
 use super::create::client_variable;
-use super::get;
 use super::option_lists::OptionEdits;
 use super::registry::{RegistryFlags, image_content};
-use super::settings::ServiceSettings;
+use super::settings::{ServiceSettings, refuse_idle};
+use super::{get, paused_scale};
 use crate::cli::connect::{Daemon, TRIES_MAX};
 use crate::cli::output::{print, print_to_stderr};
 use crate::cli::service;
@@ -126,14 +126,17 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::
         None => None,
     };
     let networks = flags.networks.resolve(daemon).await?;
-    let missing = RefCell::new(Vec::new());
-    let edit = |spec: &mut ServiceSpec| {
+    let (missing, keeps_tasks) = (RefCell::new(Vec::new()), Cell::new(false));
+    let edit = |spec: &mut ServiceSpec| -> anyhow::Result<()> {
+        let before = spec.clone();
         if let Some(digest) = &named {
             spec.task.container.image_digest.clone_from(digest);
         }
         missing.replace(flags.lists.missing(spec)?);
         missing.borrow_mut().extend(networks.apply(spec));
-        flags.edit(spec, &client_variable)
+        flags.edit(spec, &client_variable)?;
+        keeps_tasks.set(flags.is_only_about_the_service(&before, spec));
+        refuse_idle(spec, Some(&before))
     };
     let updated = change_with_login(daemon, &flags.service, &edit, &flags.registry).await?;
     missing
@@ -141,7 +144,26 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::
         .iter()
         .try_for_each(|what| print_to_stderr(&format!("WARNING: service {} has {what}", flags.service)))?;
     print(&format!("{}\n", flags.service))?;
+    if keeps_tasks.get() && paused_scale::is_paused(&updated) && !flags.wait.detach {
+        return paused_scale::wait(daemon, &updated, &flags.wait, flags.wait.deadline()).await;
+    }
     converge(daemon, &updated, &flags.wait).await
+}
+
+impl ServiceUpdateFlags {
+    /// Returns whether the command sets only replicas, service labels or other settings that need no
+    /// new tasks. Such a command can succeed while an update is paused.
+    fn is_only_about_the_service(&self, before: &ServiceSpec, after: &ServiceSpec) -> bool {
+        let has_same_tasks = |a: &ServiceSpec, b: &ServiceSpec| a.task == b.task && a.ports == b.ports;
+        // A flag that repeats a value of the paused update changes nothing, but it asks for new
+        // tasks. An empty spec reveals such a flag.
+        let empty = ServiceSpec { task: TaskSpec::default().into(), ports: Vec::new(), ..before.clone() };
+        let mut edited = empty.clone();
+        (self.settings.has_replicas() || before != after)
+            && has_same_tasks(before, after)
+            && self.edit(&mut edited, &client_variable).is_ok()
+            && has_same_tasks(&empty, &edited)
+    }
 }
 
 /// Rolls back, pauses, resumes or aborts an update. The other flags must not change the spec.

@@ -34,17 +34,17 @@ pub(super) async fn create(
     request: pb::CreateServiceRequest,
 ) -> Result<pb::CreateServiceReply, ApiError> {
     let spec = Box::new(check_spec(store, request.spec.map(|spec| *spec), "create service request")?);
-    let is_global = spec.mode.is_global();
+    let (is_global, idle) = (spec.mode.is_global(), idle_warnings(&spec));
     let service = ServiceId::new(sys::random_id());
     let at = sys::now();
     let login = login_change(service, &spec, request.registry_login)?;
     let changes = [Change::CreateService { service, spec }].into_iter().chain(login).collect();
     let version = store.propose(Transaction { changes, at }).await?;
     let meta = pb::Meta { id: service.to_bytes(), version, created_at: at.0, updated_at: at.0 };
-    // Only global services have warnings. Other services must not wait for the lock again.
+    // Only the warnings of global services need the state. Other services must not wait for the lock.
     let state = is_global.then(|| store.read());
     let warnings = state.and_then(|state| Some(warnings(&state, state.service(service)?))).unwrap_or_default();
-    Ok(pb::CreateServiceReply { meta: Some(meta), warnings })
+    Ok(pb::CreateServiceReply { meta: Some(meta), warnings: [idle, warnings].concat() })
 }
 
 pub(super) async fn update(store: &Store, request: pb::UpdateServiceRequest) -> Result<pb::ServiceReply, ApiError> {
@@ -61,13 +61,19 @@ pub(super) async fn update(store: &Store, request: pb::UpdateServiceRequest) -> 
         return Err(ApiError::NoVersion { what: format!("service {name}") });
     }
     let login = login_change(service, &spec, request.registry_login)?;
+    let idle = idle_warnings(&spec);
     let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
     let change = scale.unwrap_or_else(update);
     store.propose(Transaction { changes: [change].into_iter().chain(login).collect(), at: sys::now() }).await?;
     let reply = reply(store, service)?;
     let state = store.read();
     let warnings = state.service(service).map(|service| warnings(&state, service)).unwrap_or_default();
-    Ok(pb::ServiceReply { warnings, ..reply })
+    Ok(pb::ServiceReply { warnings: [idle, warnings].concat(), ..reply })
+}
+
+fn idle_warnings(spec: &ServiceSpec) -> Vec<String> {
+    let idle = spec.idle_settings(None).into_iter();
+    idle.map(|idle| format!("{} has no effect on service {}: {}", idle.setting, spec.name, idle.reason)).collect()
 }
 
 pub(super) async fn remove(store: &Store, word: &str) -> Result<(), ApiError> {

@@ -1,0 +1,80 @@
+//! Finds the settings of a service that have no effect, because of the rest of its spec.
+//!
+//! `skep service` refuses such a setting. The managers only warn, because Docker accepts most of
+//! these settings, and programs that use Docker's API must keep working.
+
+use super::network::NetworkAttachment;
+use super::placement::Placement;
+use super::spec::{RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig};
+
+/// A setting that has no effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IdleSetting {
+    /// Description of the setting for the user.
+    pub setting: &'static str,
+    /// The reason why the setting has no effect.
+    pub reason: &'static str,
+}
+
+impl ServiceSpec {
+    /// Returns the settings that have no effect, and that have neither their default value nor
+    /// their value in `before`.
+    #[must_use]
+    pub fn idle_settings(&self, before: Option<&Self>) -> Vec<IdleSetting> {
+        let (is_job, is_global) = (self.mode.is_job(), self.mode.is_global());
+        let (restart, never) = (&self.task.restart, self.task.restart.condition == RestartCondition::None);
+        let table = [
+            (
+                is_job
+                    && (self.sets(before, &UpdateConfig::default(), |spec| &spec.update)
+                        || self.sets(before, &UpdateConfig::default(), |spec| &spec.rollback)),
+                "an option of updates or rollbacks",
+                "a job has no rolling updates",
+            ),
+            (
+                is_global && self.sets(before, &Placement::default().spread, |spec| &spec.task.placement.spread),
+                "a placement preference",
+                "a global service has a task on every suitable node",
+            ),
+            (
+                is_global && self.sets(before, &None, |spec| &spec.task.placement.max_replicas_per_node),
+                "a limit of replicas per node",
+                "a global service has one task on each node",
+            ),
+            (
+                self.sets(before, &None, |spec| &spec.task.placement.volume_move_after)
+                    && (is_global || !self.task.has_slot_volumes()),
+                "--volume-move",
+                "it needs replicas and a local volume with {{.Task.Slot}} in its name",
+            ),
+            (
+                never
+                    && (self.sets(before, &None, |spec| &spec.task.restart.max_attempts)
+                        || self.sets(before, &RestartPolicy::default().max_delay, |spec| &spec.task.restart.max_delay)),
+                "a limit for restarts or for their delay",
+                "the restart condition is none",
+            ),
+            (
+                (never || restart.max_attempts.is_none()) && self.sets(before, &None, |spec| &spec.task.restart.window),
+                "a restart window",
+                "it needs restarts with a maximum number of attempts",
+            ),
+            (
+                self.task.networks.iter().any(|network| adds_driver_options(network, before)),
+                "a driver option of a network",
+                "the networks of services have no such options",
+            ),
+        ];
+        let idle = table.into_iter().filter(|(applies, ..)| *applies);
+        idle.map(|(_, setting, reason)| IdleSetting { setting, reason }).collect()
+    }
+
+    /// Returns whether a field differs from its default and from its value in `before`.
+    fn sets<T: PartialEq>(&self, before: Option<&Self>, default: &T, field: fn(&Self) -> &T) -> bool {
+        field(self) != default && before.is_none_or(|before| field(before) != field(self))
+    }
+}
+
+fn adds_driver_options(network: &NetworkAttachment, before: Option<&ServiceSpec>) -> bool {
+    !network.driver_options.is_empty() && before.is_none_or(|before| !before.task.networks.contains(network))
+}
