@@ -84,7 +84,7 @@ pub(super) fn guest_api(mesh: Mesh) -> (watch::Sender<Option<DockerApi>>, GuestA
             let api = receiver.wait_for(Option::is_some).await.ok().and_then(|api| api.clone());
             if let Some((api, task)) = api.zip(TaskId::from_bytes(&offer.task).ok()) {
                 let pb::TunnelOffer { user, denies_privileges, .. } = offer;
-                api.serve_guest(stream, Guest { container: task.to_string(), user, denies_privileges }).await;
+                api.serve_guest(stream, Guest { task, user, denies_privileges }).await;
             }
         })
     }));

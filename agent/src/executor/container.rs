@@ -7,7 +7,7 @@ use skep_proto::model::disconnect::WATCHDOG_DELAY;
 use skep_proto::model::template::TemplateError;
 use skep_proto::model::{PortConfig, Protocol, PublishMode, Resources, ServiceId, TaskId, TaskSpec};
 use skep_runtime::{
-    ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, PublishedPort, Watchdog,
+    ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, PublishedPort, Runtime, Watchdog,
 };
 
 use super::template::expand;
@@ -33,21 +33,25 @@ pub enum SpecError {
 /// Prefix of the labels that Docker adds to the containers of tasks.
 const LABEL_PREFIX: &str = "com.docker.swarm.";
 
-/// Returns the id of a task's container, which is the id of the task.
+/// Returns the id of a task's container. Earlier versions of Skep used the id of the task, and their
+/// containers keep running after an upgrade.
 ///
 /// # Panics
-/// Never: a task id has 25 characters of 0-9 and a-z, which is a valid container id.
+/// Never: both forms have at most 32 characters of 0-9 and a-z, which is a valid container id.
 #[must_use]
-pub fn container_id(task: TaskId) -> ContainerId {
-    ContainerId::new(task.to_string()).expect("a task id is a valid container id")
+pub fn container_id(runtime: &Runtime, task: TaskId) -> ContainerId {
+    let id = |text: String| ContainerId::new(text).expect("the id has only digits and letters");
+    let earlier = id(task.to_string());
+    if runtime.inspect(&earlier).is_ok() { earlier } else { id(task.container_id()) }
 }
 
 /// Returns the id of the task to which a container belongs. Returns `None` for all other
 /// containers. The agent must not touch those containers.
 #[must_use]
 pub fn task_id(info: &ContainerInfo) -> Option<TaskId> {
-    let marked = info.spec.labels.contains_key(&format!("{LABEL_PREFIX}task.id"));
-    info.id.as_str().parse().ok().filter(|_| marked)
+    let task: TaskId = info.spec.labels.get(&format!("{LABEL_PREFIX}task.id"))?.parse().ok()?;
+    // Users can give any label to their own containers, but they cannot choose the id.
+    (info.id.as_str() == task.container_id() || info.id.as_str() == task.to_string()).then_some(task)
 }
 
 /// Returns the container specification for a task.
@@ -234,9 +238,11 @@ pub(crate) mod tests {
 
     #[test]
     fn standalone_container_is_ignored() {
-        let id = container_id(TaskId::new(7));
+        let id = ContainerId::new(TaskId::new(7).container_id()).unwrap();
         assert_eq!(task_id(&info(id.clone(), spec(&order(), "").unwrap())), Some(TaskId::new(7)));
         assert_eq!(task_id(&info(id, ContainerSpec::default())), None, "the id alone is not sufficient");
+        let earlier = ContainerId::new(TaskId::new(7).to_string()).unwrap();
+        assert_eq!(task_id(&info(earlier, spec(&order(), "").unwrap())), Some(TaskId::new(7)));
         let foreign = ContainerId::new("somebody-elses").unwrap();
         assert_eq!(task_id(&info(foreign, spec(&order(), "").unwrap())), None);
     }
@@ -264,8 +270,10 @@ pub(crate) mod tests {
     fn node_reports_automatically_chosen_port_numbers() {
         let port = |published| PublishedPort { published, target: 80, ..PublishedPort::default() };
         let spec = ContainerSpec { ports: vec![port(8080), port(0)], ..ContainerSpec::default() };
-        let running =
-            ContainerInfo { ports: vec![port(8080), port(40_000)], ..info(container_id(TaskId::new(7)), spec) };
+        let running = ContainerInfo {
+            ports: vec![port(8080), port(40_000)],
+            ..info(ContainerId::new(TaskId::new(7).container_id()).unwrap(), spec)
+        };
         let reported: Vec<_> = started(&running).ports.iter().map(|port| (port.published, port.mode)).collect();
         assert_eq!(reported, [(40_000, PublishMode::Host)]);
     }

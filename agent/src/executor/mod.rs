@@ -1,9 +1,9 @@
 //! Runs tasks as containers of this node's engine. So Docker clients see these containers, too.
 //!
 //! The executor has no state of its own. All state is in the files of the engine, the runtime and
-//! the tasks (`task_dir.rs`). The id of a container is the id of its task. So a restarted daemon
-//! finds the container of each task without a separate table, which could get lost. If the id of a
-//! container is not a task id, the agent did not create the container and ignores it.
+//! the tasks (`task_dir.rs`). The id of a container is computed from the id of its task. So a
+//! restarted daemon finds the container of each task without a separate table, which could get
+//! lost. The agent ignores containers with other ids, because it did not create them.
 //!
 //! - Templates in the environment and the hostname are expanded by the executor and not by the
 //!   managers, because only the node knows its hostname.

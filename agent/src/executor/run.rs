@@ -86,14 +86,14 @@ impl RuntimeExecutor {
         let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
         self.supervisor.configure(&mut config, order, &self.hostname()?)?;
         let _choice = self.supervisor.settings.units.give_to(order, &self.runtime, &mut config.spec).await?;
-        let request = NewContainer { name, id: Some(container_id(order.task).to_string()), config, is_transient: true };
+        let request = NewContainer { name, id: Some(order.task.container_id()), config, is_transient: true };
         let created = self.containers.create(request).await;
         created.map(drop).map_err(|error| container_failed("create the container", error))
     }
 
     async fn remove_container(&self, task: TaskId) -> Result<(), ExecError> {
         let request = RemoveRequest { force: true, volumes: true };
-        match self.containers.remove(container_id(task).as_str(), request).await {
+        match self.containers.remove(container_id(&self.runtime, task).as_str(), request).await {
             Ok(()) | Err(ContainerError::NotFound { .. }) => Ok(()),
             Err(error) => Err(container_failed("remove the container", error)),
         }
@@ -101,7 +101,7 @@ impl RuntimeExecutor {
 
     /// Runs the pre-stop hooks of a task, and sends the stop signal to the task's program.
     async fn stop_program(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
-        let id = container_id(task);
+        let id = container_id(&self.runtime, task);
         let is_running = self.runtime.inspect(&id).is_ok_and(|info| info.status == ContainerStatus::Running);
         let grace = if is_running { self.supervisor.before_stop(task, grace).await } else { grace };
         let stopped = self.containers.stop(id.as_str(), StopRequest { signal: None, timeout: Some(grace) }).await;
@@ -115,7 +115,7 @@ impl RuntimeExecutor {
 
     /// Waits for the end of a program.
     async fn exit(&self, task: TaskId) -> Exited {
-        let exit = self.runtime.wait(&container_id(task)).await.map_or_else(
+        let exit = self.runtime.wait(&container_id(&self.runtime, task)).await.map_or_else(
             |error| Exited {
                 code: CODE_UNKNOWN,
                 oom: false,
@@ -130,7 +130,7 @@ impl RuntimeExecutor {
     /// Stops a failed task whose program is still running. Returns only after the program has
     /// ended, because the managers must not replace a task that is still running.
     async fn fail(&self, task: TaskId, reason: String) -> Exited {
-        let id = container_id(task);
+        let id = container_id(&self.runtime, task);
         if !self.runtime.inspect(&id).is_ok_and(|info| info.status == ContainerStatus::Running) {
             // The engine also reports a container as unhealthy when it has exited.
             return self.exit(task).await;
@@ -184,7 +184,7 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn start(&self, task: TaskId) -> Result<Started, ExecError> {
-        let id = container_id(task);
+        let id = container_id(&self.runtime, task);
         // After a restart of the daemon, the program may already have run. It must not run twice.
         if !self.runtime.inspect(&id).is_ok_and(|info| info.started_ms.is_some()) {
             self.containers.start(id.as_str()).await.map_err(|error| container_failed("start the container", error))?;
@@ -228,7 +228,7 @@ impl Executor for RuntimeExecutor {
         let exit = self.stop_program(task, rest).await?;
         // A container that was never started holds its generic resources until it is removed.
         // Remove it now, because it has no logs to keep.
-        if self.runtime.inspect(&container_id(task)).is_ok_and(|info| is_unstarted_with_units(&info)) {
+        if self.runtime.inspect(&container_id(&self.runtime, task)).is_ok_and(|info| is_unstarted_with_units(&info)) {
             self.remove_container(task).await?;
         }
         Ok(exit)
@@ -244,7 +244,7 @@ impl Executor for RuntimeExecutor {
         let ended = self.runtime.list().into_iter().filter(|info| info.status == ContainerStatus::Exited);
         let tasks: Vec<TaskId> = ended.filter_map(|info| task_id(&info)).collect();
         for task in tasks {
-            match self.containers.delete_writable_layer(container_id(task).as_str()).await {
+            match self.containers.delete_writable_layer(container_id(&self.runtime, task).as_str()).await {
                 Ok(true) => {
                     tracing::warn!(task.id = %task, "the disk is almost full; deleted the files of an ended task")
                 }
@@ -288,11 +288,11 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn logs(&self, task: TaskId, options: LogOptions) -> Result<LogStream, ExecError> {
-        if self.runtime.inspect(&container_id(task)).is_ok_and(|info| info.spec.log == LogTarget::None) {
+        if self.runtime.inspect(&container_id(&self.runtime, task)).is_ok_and(|info| info.spec.log == LogTarget::None) {
             let source = "its service has the log driver none, so its output is not stored".into();
             return Err(ExecError { action: "read the container's log", kind: FaultKind::Task, source });
         }
-        let lines = self.runtime.logs(&container_id(task), query(options));
+        let lines = self.runtime.logs(&container_id(&self.runtime, task), query(options));
         let lines = lines.map_err(|error| failed("read the container's log", error))?;
         Ok(ReceiverStream::new(lines).map(|item| Ok(log_item(item))).boxed())
     }

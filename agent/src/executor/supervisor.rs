@@ -179,7 +179,7 @@ impl Supervisor {
     /// directories of tasks that have no container.
     pub(super) fn recover(&self) {
         for task in TaskDir::tasks(&self.settings.dir) {
-            let result = if self.containers.get(container_id(task).as_str()).is_ok() {
+            let result = if self.containers.get(container_id(self.containers.runtime(), task).as_str()).is_ok() {
                 self.created(task, true);
                 let images = self.containers.runtime().images();
                 let pinned =
@@ -197,7 +197,7 @@ impl Supervisor {
     /// Corrects the recovered state of a task after a restart of the daemon, using the
     /// [`TaskNotes`].
     pub(super) fn complete(&self, task: TaskId, found: Recovered) -> Recovered {
-        let has_check = self.containers.has_health_check(container_id(task).as_str());
+        let has_check = self.containers.has_health_check(container_id(self.containers.runtime(), task).as_str());
         match found {
             Recovered::Running(started) if has_check || !self.dir(task).notes().post_start.is_empty() => {
                 Recovered::Starting(started)
@@ -221,7 +221,7 @@ impl Supervisor {
             self.note(task, |notes| drop(notes.post_start.drain(..notes.post_start.len().min(1))));
         }
         let results = [HealthStatus::Healthy, HealthStatus::Unhealthy];
-        match self.containers.wait_for_health(container_id(task).as_str(), &results).await {
+        match self.containers.wait_for_health(container_id(self.containers.runtime(), task).as_str(), &results).await {
             Some(health) if health.status == HealthStatus::Unhealthy => Err(unhealthy(&health)),
             _ => Ok(()),
         }
@@ -230,7 +230,7 @@ impl Supervisor {
     /// Watches a running task, and updates its secrets and configs when they change. Returns an
     /// error message when the task becomes unhealthy.
     pub(super) async fn until_unhealthy(&self, task: TaskId) -> String {
-        let id = container_id(task);
+        let id = container_id(self.containers.runtime(), task);
         tokio::select! {
             Some(health) = self.containers.wait_for_health(id.as_str(), &[HealthStatus::Unhealthy]) => unhealthy(&health),
             never = self.follow_files(task) => match never {},
@@ -261,7 +261,7 @@ impl Supervisor {
         let program = command.first().cloned().unwrap_or_default();
         let [user, workdir] = [user, dir].map(|text| Some(text).filter(|text| !text.is_empty()));
         let spec = ExecSpec { command, env, user, workdir, privileged, ..ExecSpec::default() };
-        match self.containers.run_command(container_id(task).as_str(), spec, limit).await {
+        match self.containers.run_command(container_id(self.containers.runtime(), task).as_str(), spec, limit).await {
             Ok((Some(0), _)) => Ok(()),
             Ok((Some(code), output)) => Err(with_output(format!("{program} exited with {code}"), &output)),
             Ok((None, _)) => Err(format!("{program} did not end in time")),
@@ -308,7 +308,7 @@ impl Supervisor {
     async fn send_signals(&self, task: TaskId) {
         for name in self.dir(task).notes().signals {
             let Some(number) = signal::number(&name) else { continue };
-            match self.containers.runtime().signal(&container_id(task), number).await {
+            match self.containers.runtime().signal(&container_id(self.containers.runtime(), task), number).await {
                 Ok(()) => {
                     tracing::info!(task.id = %task, signal = name, "a task got a new version of a secret or config")
                 }

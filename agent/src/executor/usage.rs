@@ -31,7 +31,7 @@ const ANSWER_BYTES_MAX: u64 = 8 << 10;
 
 /// Measures a task. Returns `None` if the task is not running.
 pub(super) async fn measure(runtime: &Arc<Runtime>, probe: &pb::UsageProbe) -> Option<pb::TaskUsage> {
-    let id = container_id(TaskId::from_bytes(&probe.task).ok()?);
+    let id = container_id(runtime, TaskId::from_bytes(&probe.task).ok()?);
     let pid = runtime.inspect(&id).ok()?.pid?;
     let namespace = File::open(format!("/proc/{pid}/ns/net"));
     // This call fails if the task has ended. So if the call succeeds, the process id that was used

@@ -31,6 +31,10 @@ pub(super) async fn dispatch(api: &Arc<ApiState>, request: Request<Incoming>, gu
         // unknown.
         return Reply::error(&HttpError::not_found("page not found"));
     };
+    let name = match &guest {
+        Some(guest) => guest.container_for(&api.config.containers, name),
+        None => name,
+    };
     let query = Query::parse(head.uri.query().unwrap_or_default());
     let call = Call { api: Arc::clone(api), version, name, query, headers: head.headers, body, guest };
     // The call has its own task, so it continues if the client disconnects.

@@ -3,6 +3,7 @@
 
 use http::Method;
 use skep_engine::container::Containers;
+use skep_proto::model::TaskId;
 
 use crate::error::HttpError;
 use crate::request::{match_path, split_version};
@@ -16,8 +17,8 @@ const EXEC_CALLS: [&str; 3] = ["start", "resize", "json"];
 /// A client that may use only one container.
 #[derive(Clone, Debug)]
 pub struct Guest {
-    /// The full id of the container.
-    pub container: String,
+    /// The task whose container the client may use.
+    pub task: TaskId,
     /// The name of the client in the daemon's log.
     pub user: String,
     /// If true, the client must not run privileged programs in the container.
@@ -36,6 +37,13 @@ impl Guest {
         Ok(())
     }
 
+    /// Replaces the id of the task by the id of its container. The client knows only the task.
+    pub(super) fn container_for(&self, containers: &Containers, name: String) -> String {
+        let id = self.task.container_id();
+        // The container of an earlier version of Skep has the id of the task.
+        if name == self.task.to_string() && containers.get(&id).is_ok() { id } else { name }
+    }
+
     /// Checks and logs a call of the client.
     pub(super) fn admit(&self, containers: &Containers, method: &Method, path: &str) -> Result<(), HttpError> {
         let (_, path) = split_version(path)?;
@@ -52,8 +60,9 @@ impl Guest {
     fn may_call(&self, method: &Method, path: &str, container_of: impl Fn(&str) -> Option<String>) -> bool {
         let container = CONTAINER_CALLS.iter().find_map(|call| match_path(&format!("/containers/{{}}/{call}"), path));
         let exec = || EXEC_CALLS.iter().find_map(|call| match_path(&format!("/exec/{{}}/{call}"), path));
+        let is_own = |name: String| name == self.task.container_id() || name == self.task.to_string();
         // `DELETE /containers/NAME` would also match these paths, because a name can contain slashes.
-        method != Method::DELETE && container.or_else(|| container_of(&exec()?)).as_ref() == Some(&self.container)
+        method != Method::DELETE && container.or_else(|| container_of(&exec()?)).is_some_and(is_own)
     }
 }
 
@@ -63,14 +72,17 @@ mod tests {
 
     #[test]
     fn tunnel_client_can_use_only_one_container() {
-        let guest = Guest { container: "own".into(), user: "root@m1".into(), denies_privileges: false };
-        let may_call = |method, path| guest.may_call(&method, path, |exec| exec.strip_prefix("in-").map(Into::into));
-        for path in ["/containers/own/exec", "/containers/own/archive", "/exec/in-own/start"] {
+        let guest = Guest { task: TaskId::new(77), user: "root@m1".into(), denies_privileges: false };
+        let may_call = |method, path: &str| {
+            let path = path.replace("own", &guest.task.container_id()).replace("task", &guest.task.to_string());
+            guest.may_call(&method, &path, |exec| exec.strip_prefix("in-").map(Into::into))
+        };
+        for path in ["/containers/own/exec", "/containers/task/archive", "/exec/in-own/start"] {
             assert!(may_call(Method::POST, path), "{path}");
         }
         for path in [
             "/containers/other/exec",
-            "/containers/ow/exec",
+            "/containers/0000/exec",
             "/containers/own/update",
             "/containers/create",
             "/containers/own/../other/exec",

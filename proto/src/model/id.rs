@@ -160,6 +160,15 @@ typed_id!(
     SessionId
 );
 
+impl TaskId {
+    /// Returns the id of the task's container. It differs from the text of the task id, because
+    /// `docker inspect` looks for a container before it looks for a task.
+    #[must_use]
+    pub fn container_id(self) -> String {
+        format!("{:032x}", self.bits())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -35,11 +35,18 @@ pub(super) async fn redirect(
         // report such a failure later.
         _ => return Ok(None),
     }
+    let length = name.len();
+    // A worker cannot ask the managers, but it finds the containers of its own tasks.
+    if let Ok(id) = name.parse::<TaskId>().map(TaskId::container_id)
+        && client.call(ApiRequest::get("/containers/{}/json", &id)).await.is_ok()
+    {
+        argument.replace_range(..length, &id);
+        return Ok(None);
+    }
     // Members of the group `docker` cannot open the main socket. For them, treat the name as a
     // container name.
     let Ok(daemon) = Daemon::connect(&client.main_socket().display().to_string()).await else { return Ok(None) };
     let Some(tunnel) = TaskTunnel::find(daemon.tunnels(), name, purpose).await? else { return Ok(None) };
-    let length = name.len();
     argument.replace_range(..length, &tunnel.container());
     Ok(Some(tunnel))
 }

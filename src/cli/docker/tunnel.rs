@@ -46,7 +46,7 @@ impl TaskTunnel {
         }
     }
 
-    /// Returns the id of the task's container.
+    /// Returns the name under which the tunnel leads to the task's container.
     pub(crate) fn container(&self) -> String {
         self.task.to_string()
     }

@@ -87,7 +87,7 @@ impl NodeNetworks {
     /// Waits until a started task listens on one of its published TCP ports. Then adds the task to
     /// the targets of this node's ingress ports.
     pub(crate) async fn open_ports(&self, task: TaskId) {
-        let Ok(info) = self.0.runtime.inspect(&container_id(task)) else { return };
+        let Ok(info) = self.0.runtime.inspect(&container_id(&self.0.runtime, task)) else { return };
         let tcp = targets(&info).into_iter().filter(|((protocol, _), _)| *protocol == Protocol::Tcp);
         let ports: Vec<u16> = tcp.map(|(_, target)| target).collect();
         if let Some(pid) = info.pid.filter(|_| !ports.is_empty()) {
@@ -100,7 +100,7 @@ impl NodeNetworks {
 
     /// Records a running task. Returns whether its service has ingress ports.
     pub(super) fn add_local(&self, task: TaskId) -> bool {
-        let Ok(info) = self.0.runtime.inspect(&container_id(task)) else { return false };
+        let Ok(info) = self.0.runtime.inspect(&container_id(&self.0.runtime, task)) else { return false };
         let Some((service, address)) = service_id(&info).zip(info.address).filter(|_| info.exit.is_none()) else {
             return false;
         };
@@ -140,7 +140,7 @@ impl NodeNetworks {
     }
 
     async fn finish_requests(&self, task: TaskId, grace: Duration) {
-        let Ok(info) = self.0.runtime.inspect(&container_id(task)) else { return };
+        let Ok(info) = self.0.runtime.inspect(&container_id(&self.0.runtime, task)) else { return };
         let Some((service, pid)) = service_id(&info).zip(info.pid).filter(|_| info.exit.is_none()) else { return };
         if !self.0.wanted.lock().view.leads_to(service) {
             return;
