@@ -71,6 +71,7 @@ impl Registry {
             "skopeo",
             "copy",
             "--quiet",
+            "--src-tls-verify=false",
             "--dest-tls-verify=false",
             "--dest-creds",
             LOGIN,
@@ -109,7 +110,7 @@ fn pulled_image_can_run_in_a_service() {
         return;
     }
     let network = TestNetwork::new();
-    let _registry = Registry::start(&network);
+    let registry = Registry::start(&network);
     let machine = machine(&network);
     let name = format!("{REGISTRY}/team/box:1");
     let output = machine.skep(&["image", "pull", &name]).ok();
@@ -124,6 +125,19 @@ fn pulled_image_can_run_in_a_service() {
     machine.init();
     machine.skep(&["service", "create", "--name", "box", &name, "sleep", "1000"]).ok();
     assert_eq!(machine.container_pids().len(), 1);
+    registry.push(&network, &format!("docker://{name}"), "team/other:1");
+    let pinned = |service: &str, flags: &[&str]| {
+        let image = format!("{REGISTRY}/team/other:1");
+        machine
+            .skep(
+                &[&["service", "create", "-d", "--replicas=0", "--name", service][..], flags, &[image.as_str()]]
+                    .concat(),
+            )
+            .ok();
+        machine.skep(&["service", "inspect", service]).ok().contains("sha256:")
+    };
+    assert!(pinned("resolved", &[]), "the registry gives the digest of an image that no node has");
+    assert!(!pinned("unresolved", &["--no-resolve-image"]));
 }
 
 #[test]

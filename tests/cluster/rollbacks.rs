@@ -64,6 +64,8 @@ fn scaling_does_not_start_a_failed_update_again() {
         assert_eq!(machine.column(&["service", "ls"], "{{.Replicas}}"), [format!("{replicas}/{replicas}")]);
         assert_eq!(machine.column(&["service", "inspect", "web"], "{{.UpdateStatus.State}}"), ["paused"]);
     }
+    service(&machine, "update --replicas 2 web").ok();
+    assert_eq!(machine.column(&["service", "ls"], "{{.Replicas}}"), ["2/2"]);
 }
 
 #[test]

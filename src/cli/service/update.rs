@@ -240,3 +240,40 @@ fn accepted(reply: pb::ServiceReply) -> anyhow::Result<pb::Service> {
     }
     service::required(reply)
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use skep_proto::pb::service_spec::Mode;
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    struct TestCommand {
+        #[command(flatten)]
+        flags: ServiceUpdateFlags,
+    }
+
+    #[test]
+    fn only_a_command_that_needs_no_new_tasks_can_succeed_during_a_pause() {
+        let mut task = TaskSpec::default();
+        (task.container.image, task.container.env) = ("box".to_owned(), vec!["A=1".to_owned()]);
+        let (task, mode) = (Some((&task).into()), Some(Mode::Replicated(pb::Replicated { replicas: 2 })));
+        let before = pb::ServiceSpec { name: "web".to_owned(), task, mode, ..Default::default() };
+        let before = ServiceSpec::try_from(before).unwrap();
+        for (line, expected) in [
+            ("--replicas 3 web", true),
+            ("--replicas 2 web", true),
+            ("--label-add a=b --update-delay 1s web", true),
+            ("web", false),
+            ("--replicas 3 --env-add A=1 web", false),
+            ("--replicas 3 --env-rm A web", false),
+            ("--replicas 3 --image box web", false),
+        ] {
+            let flags = TestCommand::parse_from(["update"].into_iter().chain(line.split(' '))).flags;
+            let mut after = before.clone();
+            flags.edit(&mut after, &client_variable).unwrap();
+            assert_eq!(flags.is_only_about_the_service(&before, &after), expected, "{line}");
+        }
+    }
+}

@@ -172,3 +172,32 @@ fn autoscaled_service_starts_with_its_minimum_number_of_replicas() {
     assert_eq!((metric.port, metric.path.as_str(), metric.target_millis), (80, "/q?a=b", 2_500));
     assert!(spec(&["--scale-cpu=70%", "x"]).unwrap_err().to_string().contains("add --replicas-max"));
 }
+
+#[test]
+fn options_without_effect_are_refused() {
+    for (line, words) in [
+        ("--mode replicated-job --update-parallelism 2", "no rolling updates"),
+        ("--mode global-job --rollback-delay 1s", "no rolling updates"),
+        ("--mode global --placement-pref spread=node.labels.zone", "every suitable node"),
+        ("--volume-move after=1m --mount src=data,dst=/data", "{{.Task.Slot}}"),
+        ("--volume-move after=1m --mount src=data-{{.Task.Slot}},dst=/data", ""),
+        ("--restart-condition none --restart-max-attempts 3", "condition is none"),
+        ("--restart-window 1h", "maximum number of attempts"),
+        ("--restart-window 1h --restart-max-attempts 3", ""),
+        ("--network name=back,driver-opt=a=b", "no such options"),
+    ] {
+        let result = spec(&line.split(' ').chain(["box"]).collect::<Vec<_>>());
+        let error = result.err().map(|error| error.to_string()).unwrap_or_default();
+        assert!(error.contains(words) && error.is_empty() == words.is_empty(), "{line}: {error}");
+    }
+}
+
+#[test]
+fn update_may_leave_an_older_option_without_effect() {
+    let before = spec(&["--restart-max-attempts", "3", "box"]).unwrap();
+    let mut after = before.clone();
+    after.task.restart.condition = RestartCondition::None;
+    assert!(refuse_idle(&after, Some(&before)).is_ok());
+    after.task.restart.max_attempts = Some(4);
+    assert!(refuse_idle(&after, Some(&before)).is_err());
+}
