@@ -234,12 +234,14 @@ impl<'a> ApplyContext<'a> {
         self.effects.changed.objects.insert(key);
     }
 
-    /// Replaces a named object without notifying the subscribers. Use this only for changes that
-    /// users cannot see.
-    pub(super) fn write_object_quietly(&mut self, object: Object) {
-        let key = (object.kind(), object.id);
-        let before = self.state.objects.set(key, Some(Arc::new(object)));
-        self.push_undo(UndoEntry::Object(key, before));
+    /// Changes a named object without notifying the subscribers. Use this only for changes that
+    /// users cannot see. The name and the size of the object must stay the same.
+    pub(super) fn edit_object_quietly(&mut self, key: (ObjectKind, ObjectId), edit: impl FnOnce(&mut Object)) {
+        let Some(object) = self.state.objects.get_mut(key) else { return };
+        if self.needs_undo {
+            self.undo_log.push(UndoEntry::Object(key, Some(Arc::clone(object))));
+        }
+        edit(Arc::make_mut(object));
     }
 
     /// Adds a new task.

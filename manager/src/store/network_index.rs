@@ -71,8 +71,9 @@ impl TaskTraffic {
         Some(Self { task: task.id, service: task.service, node, addresses, is_ready: is_ready(task) })
     }
 
-    fn networks(&self) -> BTreeSet<ObjectId> {
-        self.addresses.iter().map(|address| address.network).collect()
+    /// Returns each network once. The addresses of one network are next to each other.
+    fn networks(&self) -> impl Iterator<Item = ObjectId> {
+        self.addresses.chunk_by(|a, b| a.network == b.network).map(|addresses| addresses[0].network)
     }
 }
 
@@ -290,6 +291,14 @@ impl NetworkIndex {
     /// Updates the indexes after a task was added, changed or removed.
     pub(super) fn update_task(&mut self, before: Option<&TaskTraffic>, after: Option<&TaskTraffic>) {
         if before == after {
+            return;
+        }
+        // A task that only becomes ready or stops being ready keeps its entries in the indexes.
+        let kept = before.zip(after).filter(|(old, new)| old.node == new.node && old.addresses == new.addresses);
+        if let Some((old, new)) = kept {
+            new.networks().for_each(|network| self.set_member(network, NetworkMember::Task(new.task), &[], true));
+            self.set_target(old, false);
+            self.set_target(new, true);
             return;
         }
         for (task, is_added) in [(before, false), (after, true)] {

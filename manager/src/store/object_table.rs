@@ -24,6 +24,11 @@ impl ObjectTable {
         self.objects.get(&(kind, id))
     }
 
+    /// Returns one object for a change that keeps its name and its size.
+    pub(super) fn get_mut(&mut self, key: (ObjectKind, ObjectId)) -> Option<&mut Arc<Object>> {
+        self.objects.get_mut(&key)
+    }
+
     /// Looks up an object by kind and name. Names are case-insensitive.
     pub(super) fn by_name(&self, kind: ObjectKind, name: &str) -> Option<&Arc<Object>> {
         self.get(kind, *self.names.get(&(kind, name.to_ascii_lowercase()))?)

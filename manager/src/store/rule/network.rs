@@ -225,13 +225,11 @@ impl ApplyContext<'_> {
     /// Stores the last assigned address in each subnet.
     pub(super) fn record_given(&mut self, addresses: &[NetworkAddress]) {
         for given in addresses {
-            let Some(before) = self.state.object(ObjectKind::Network, given.network) else { continue };
-            let mut after = Object::clone(before);
-            if let ObjectContent::Network(network) = &mut after.spec.content {
+            self.edit_object_quietly((ObjectKind::Network, given.network), |object| {
+                let ObjectContent::Network(network) = &mut object.spec.content else { return };
                 let subnets = network.subnets.iter_mut().filter(|subnet| subnet.cidr.contains(&given.address));
                 subnets.for_each(|subnet| subnet.last_given = Some(given.address.addr()));
-            }
-            self.write_object_quietly(after);
+            });
         }
     }
 
