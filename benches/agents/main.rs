@@ -1,8 +1,13 @@
 //! Measures a whole manager with many nodes. The manager uses real Raft on a disk, and real gRPC
 //! with mutual TLS on the loopback interface. Only the containers are simulated.
 //!
-//! Usage: `cargo run --release --example agents -- [AGENTS] [TASKS_PER_AGENT] [IDLE_SECONDS]`, by
-//! default 500, 100 and 10.
+//! Usage: `cargo run --release --example agents -- [AGENTS] [TASKS_PER_AGENT] [IDLE_SECONDS]
+//! [CONNECTED]`, by default 500, 100, 10 and a thousandth of all tasks.
+//!
+//! The state has 100 secrets and 100 overlay networks, and every service refers to a secret.
+//! `CONNECTED` of the tasks are on the networks, in services of 100 replicas. Each node on a network
+//! learns all endpoints of this network and all other nodes, so the simulated agents of one machine
+//! cannot put every task on a network. They also do not ask for the content of secrets.
 //!
 //! The program runs as two processes, so that the memory and CPU time of the manager can be
 //! measured separately. The first process is the manager, and the second process contains all
@@ -36,6 +41,8 @@ pub(crate) struct Size {
     pub(crate) tasks_each: usize,
     /// How long the idle cluster is measured, in seconds.
     pub(crate) idle_s: u64,
+    /// Number of the tasks that are on an overlay network.
+    pub(crate) connected: usize,
 }
 
 fn main() -> ExitCode {
@@ -57,5 +64,7 @@ fn main() -> ExitCode {
 
 fn size(words: &[String]) -> Size {
     let number = |place: usize, default| words.get(place).and_then(|word| word.parse().ok()).unwrap_or(default);
-    Size { agents: number(0, 500), tasks_each: number(1, 100), idle_s: u64::try_from(number(2, 10)).unwrap_or(10) }
+    let (agents, tasks_each) = (number(0, 500), number(1, 100));
+    let connected = number(3, agents * tasks_each / 1_000).min(agents * tasks_each);
+    Size { agents, tasks_each, idle_s: u64::try_from(number(2, 10)).unwrap_or(10), connected }
 }

@@ -10,8 +10,9 @@ use anyhow::{Context, ensure};
 use skep_manager::run::{Manager, NewCluster};
 use skep_manager::store::State;
 use skep_proto::model::{
-    Availability, ClusterSpec, MinAvailable, Mode, NodeDescription, NodeState, ServiceName, ServiceSpec, TaskSpec,
-    TaskState, UpdateConfig,
+    Availability, ClusterSpec, FileContent, FileReference, MinAvailable, Mode, NetworkAttachment, NetworkContent,
+    NodeDescription, NodeState, ObjectContent, ObjectSpec, ServiceName, ServiceSpec, Subnet, TaskSpec, TaskState,
+    UpdateConfig,
 };
 use skep_proto::pb;
 use skep_proto::pb::control_client::ControlClient;
@@ -24,6 +25,12 @@ use crate::{NODES_WORD, Size};
 /// Maximum number of replicas of one service. For more tasks, the program creates more services, as
 /// in a real cluster.
 const REPLICAS_MAX: usize = 10_000;
+
+/// Number of replicas of a service on an overlay network.
+const CONNECTED_REPLICAS: usize = 100;
+
+/// Number of secrets, and number of overlay networks.
+const OBJECTS: usize = 100;
 
 /// The measurement fails if no new node or task appears for this time. The time is long enough for
 /// a busy machine. It is also longer than the interval at which the manager checks all objects.
@@ -59,6 +66,7 @@ pub(crate) async fn measure(size: Size) -> anyhow::Result<()> {
     bench.wait_until(ready, size.agents).await?;
     let took = begun.elapsed().as_secs_f64();
     println!("{} agents joined and Ready in {took:.1} s ({:.0}/s)", size.agents, count(size.agents) / took);
+    bench.create_objects().await?;
     bench.measure_tasks().await?;
     bench.measure_idle().await?;
     // The process of the agents ends when its standard input is closed.
@@ -133,25 +141,51 @@ impl Bench {
         format!("{counts:?}")
     }
 
+    /// Creates the secrets and the networks.
+    async fn create_objects(&self) -> anyhow::Result<()> {
+        for number in 0..OBJECTS {
+            let secret = ObjectContent::Secret(FileContent { data: vec![b'x'; 1_024].into(), is_template: false });
+            let subnets = vec![Subnet::new(format!("10.{number}.0.0/16").parse()?)];
+            let network = ObjectContent::Network(NetworkContent { subnets, ..NetworkContent::default() });
+            for (name, content) in [(format!("secret{number}"), secret), (format!("network{number}"), network)] {
+                let spec = ObjectSpec { name, labels: std::collections::BTreeMap::new(), content };
+                let request = pb::CreateObjectRequest { spec: Some((&spec).into()) };
+                ControlClient::new(self.manager.control()).create_object(request).await.context("create an object")?;
+            }
+        }
+        Ok(())
+    }
+
     async fn measure_tasks(&self) -> anyhow::Result<()> {
         let tasks = self.size.agents * self.size.tasks_each;
         let before = self.sample()?;
-        let mut left = tasks;
-        while left > 0 {
-            let replicas = left.min(REPLICAS_MAX);
-            self.create(tasks - left, replicas).await?;
-            left -= replicas;
+        let (connected, mut number) = (self.size.connected, 0);
+        for (mut left, most, is_connected) in
+            [(connected, CONNECTED_REPLICAS, true), (tasks - connected, REPLICAS_MAX, false)]
+        {
+            while left > 0 {
+                let replicas = left.min(most);
+                self.create(number, replicas, is_connected).await?;
+                (left, number) = (left - replicas, number + 1);
+            }
         }
         self.wait_until(running, tasks).await?;
         let took = self.sample()?.since(before);
         println!("{tasks} tasks to RUNNING in {:.2} s: {:.0} tasks/s", took.seconds(), count(tasks) / took.seconds());
+        let with_address = self.manager.store().read().tasks().filter(|task| !task.addresses.is_empty()).count();
+        println!("{OBJECTS} secrets, {OBJECTS} networks, {with_address} tasks on networks");
         took.print(tasks);
         Ok(())
     }
 
-    async fn create(&self, number: usize, replicas: usize) -> anyhow::Result<()> {
+    async fn create(&self, number: usize, replicas: usize, is_connected: bool) -> anyhow::Result<()> {
         let mut task = TaskSpec::default();
         task.container.image = "simulated".to_owned();
+        task.container.secrets = vec![FileReference::named(&format!("secret{}", number % OBJECTS))];
+        if is_connected {
+            let network = format!("network{}", number % OBJECTS);
+            task.networks = vec![NetworkAttachment { network, ..NetworkAttachment::default() }];
+        }
         let spec = ServiceSpec {
             name: ServiceName::new(format!("s{number}"))?,
             labels: std::collections::BTreeMap::new(),

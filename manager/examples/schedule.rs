@@ -12,22 +12,37 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 
 use skep_manager::store::{Change, ChangedObjects, State, Transaction};
-use skep_manager::{orchestrator, scheduler};
+use skep_manager::{feature, orchestrator, scheduler};
 use skep_proto::model::{
-    Availability, Constraint, Meta, MinAvailable, Mode, Moment, Node, NodeDescription, NodeId, NodeRole, NodeSpec,
-    NodeState, NodeStatus, Resources, Seed, ServiceId, ServiceName, ServiceSpec, TaskSpec, UpdateConfig,
+    Autolock, Availability, Cluster, ClusterEpoch, ClusterId, ClusterSpec, Constraint, Meta, MinAvailable, Mode,
+    Moment, NetworkAttachment, NetworkContent, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeState,
+    NodeStatus, ObjectContent, ObjectId, ObjectSpec, Resources, Seed, ServiceId, ServiceName, ServiceSpec, Subnet,
+    TaskSpec, UpdateConfig,
 };
 
 const RUNS: usize = 5;
 const TASKS: u32 = 100_000;
+/// Number of overlay networks in a scenario with mixed rules.
+const NETWORKS: u32 = 25;
 
 /// A scenario to measure.
 struct Scenario {
     name: &'static str,
     nodes: u32,
     services: u32,
-    constrained: bool,
-    spread: bool,
+    rules: Rules,
+}
+
+/// The placement rules of the services. All services reserve CPU and memory.
+#[derive(Clone, Copy, PartialEq)]
+enum Rules {
+    None,
+    Constraints,
+    /// Constraints and a placement preference.
+    Spread,
+    /// Half of the services have constraints, a third have a placement preference, and three
+    /// quarters are on an overlay network.
+    Mixed,
 }
 
 /// CPU time of the phases of one run.
@@ -45,13 +60,14 @@ struct Bench {
     seed: Seed,
 }
 
-const SCENARIOS: [Scenario; 6] = [
-    Scenario { name: "one service", nodes: 1_000, services: 1, constrained: false, spread: false },
-    Scenario { name: "one service, constraints", nodes: 5_000, services: 1, constrained: true, spread: false },
-    Scenario { name: "one service, constraints, spread", nodes: 5_000, services: 1, constrained: true, spread: true },
-    Scenario { name: "100 services", nodes: 1_000, services: 100, constrained: false, spread: false },
-    Scenario { name: "100 services, constraints", nodes: 5_000, services: 100, constrained: true, spread: false },
-    Scenario { name: "1,000 services, constraints", nodes: 5_000, services: 1_000, constrained: true, spread: false },
+const SCENARIOS: [Scenario; 7] = [
+    Scenario { name: "one service", nodes: 1_000, services: 1, rules: Rules::None },
+    Scenario { name: "one service, constraints", nodes: 5_000, services: 1, rules: Rules::Constraints },
+    Scenario { name: "one service, constraints, spread", nodes: 5_000, services: 1, rules: Rules::Spread },
+    Scenario { name: "100 services", nodes: 1_000, services: 100, rules: Rules::None },
+    Scenario { name: "100 services, constraints", nodes: 5_000, services: 100, rules: Rules::Constraints },
+    Scenario { name: "1,000 services, constraints", nodes: 5_000, services: 1_000, rules: Rules::Constraints },
+    Scenario { name: "100 services, mixed with networks", nodes: 5_000, services: 100, rules: Rules::Mixed },
 ];
 
 fn main() {
@@ -89,11 +105,17 @@ fn report(scenario: &Scenario, runs: &[RunTimes]) {
 
 fn measure(scenario: &Scenario, run: usize) -> RunTimes {
     let mut bench = Bench { state: State::default(), index: 0, seed: Seed::new(run as u128) };
+    if scenario.rules == Rules::Mixed {
+        let changes = [cluster()].into_iter().chain((0..NETWORKS).map(network));
+        bench.apply(changes.map(|change| Transaction { changes: vec![change], at: Moment(1) }).collect());
+    }
     bench.apply(vec![Transaction { changes: (0..scenario.nodes).map(node).collect(), at: Moment(1) }]);
     let services: Vec<ServiceId> = (0..scenario.services).map(|number| bench.create(scenario, number)).collect();
     let mut times = RunTimes::default();
     bench.create_tasks(&services, &mut times);
     bench.schedule(&mut times);
+    let connected = bench.state.tasks().filter(|task| !task.addresses.is_empty()).count();
+    assert_eq!(connected > 0, scenario.rules == Rules::Mixed, "tasks on networks have addresses");
     bench.plan_unchanged(&services, &mut times);
     times
 }
@@ -157,6 +179,36 @@ fn clock() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).expect("CPU time is not negative")
 }
 
+fn cluster() -> Change {
+    Change::PutCluster(Box::new(Cluster {
+        id: ClusterId::new(1),
+        meta: Meta::default(),
+        spec: ClusterSpec::default(),
+        root_certificate: String::new(),
+        root_key: String::new(),
+        worker_token: String::new(),
+        manager_token: String::new(),
+        grants: Vec::new(),
+        rotation: None,
+        lock: Autolock::default(),
+        epoch: ClusterEpoch::default(),
+        former_managers: Vec::new(),
+        past_roots: Vec::new(),
+        feature_level: feature::NEWEST,
+    }))
+}
+
+fn network_id(number: u32) -> ObjectId {
+    ObjectId::new(u128::from(number % NETWORKS) + 1)
+}
+
+fn network(number: u32) -> Change {
+    let subnets = vec![Subnet::new(format!("10.{number}.0.0/16").parse().expect("it is a well-formed subnet"))];
+    let content = ObjectContent::Network(NetworkContent { subnets, ..NetworkContent::default() });
+    let spec = ObjectSpec { name: format!("n{number}"), labels: BTreeMap::new(), content };
+    Change::CreateObject { id: network_id(number), spec: Box::new(spec) }
+}
+
 fn node(number: u32) -> Change {
     let label = |key: &str, value: String| (key.to_owned(), value);
     let labels = [
@@ -189,11 +241,15 @@ fn service(id: ServiceId, scenario: &Scenario, number: u32) -> Change {
     let constraint = |key: &str, equal, value: &str| Constraint::new(key, equal, value);
     let reservations = Resources { nano_cpus: 10_000_000, memory_bytes: 64 << 20, pids: 0 };
     let mut task = TaskSpec { reservations, ..TaskSpec::default() };
-    if scenario.constrained {
+    let is_mixed = scenario.rules == Rules::Mixed;
+    if matches!(scenario.rules, Rules::Constraints | Rules::Spread) || (is_mixed && number.is_multiple_of(2)) {
         task.placement.constraints =
             vec![constraint("node.labels.disk", true, "ssd"), constraint("node.role", false, "manager")];
     }
-    if scenario.spread {
+    if is_mixed && !number.is_multiple_of(4) {
+        task.networks = vec![NetworkAttachment { network: network_id(number).to_string(), ..Default::default() }];
+    }
+    if scenario.rules == Rules::Spread || (is_mixed && number.is_multiple_of(3)) {
         task.placement.spread = vec!["node.labels.zone".to_owned()];
     }
     let spec = ServiceSpec {
