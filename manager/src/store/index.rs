@@ -241,3 +241,12 @@ impl ServiceEntry {
 fn age(task: &Task) -> (skep_proto::model::Moment, skep_proto::model::TaskId) {
     (task.meta.created_at, task.id)
 }
+
+/// Adds an item to a set, or removes it if `is_member` is `false`.
+pub(super) fn set<T: Ord>(items: &mut BTreeSet<T>, item: T, is_member: bool) {
+    if is_member {
+        items.insert(item);
+    } else {
+        items.remove(&item);
+    }
+}

@@ -16,7 +16,7 @@ use skep_proto::model::{
     DesiredState, NetworkAddress, Node, NodeId, NodeState, ObjectId, Service, ServiceId, Task, TaskId, TaskState,
 };
 
-use super::index::count_down;
+use super::index::{count_down, set};
 use super::journal::Journal;
 
 /// A service, task or container that uses an overlay network.
@@ -295,15 +295,14 @@ impl NetworkIndex {
         }
         // A task that only becomes ready or stops being ready keeps its entries in the indexes.
         let kept = before.zip(after).filter(|(old, new)| old.node == new.node && old.addresses == new.addresses);
-        if let Some((old, new)) = kept {
+        if let Some((_, new)) = kept {
             new.networks().for_each(|network| self.set_member(network, NetworkMember::Task(new.task), &[], true));
-            self.set_target(old, false);
-            self.set_target(new, true);
-            return;
         }
         for (task, is_added) in [(before, false), (after, true)] {
             let Some(task) = task else { continue };
-            self.set_task(task, is_added);
+            if kept.is_none() {
+                self.set_task(task, is_added);
+            }
             self.set_target(task, is_added);
         }
         before.into_iter().flat_map(TaskTraffic::networks).for_each(|network| self.tidy(network));
@@ -391,12 +390,4 @@ impl NetworkIndex {
 /// Returns the parts of a service that must be sent to the nodes on the service's networks.
 fn connections(service: &Service) -> impl PartialEq + '_ {
     (&service.spec.task.networks, &service.virtual_addresses)
-}
-
-fn set<T: Ord>(items: &mut BTreeSet<T>, item: T, is_member: bool) {
-    if is_member {
-        items.insert(item);
-    } else {
-        items.remove(&item);
-    }
 }
