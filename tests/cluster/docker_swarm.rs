@@ -100,6 +100,8 @@ fn docker_client_can_deploy_a_stack() {
     let running = || docker(&machine, "stack ps -q --filter desired-state=running shop").ok();
     deploy().ok();
     let first = running();
+    let container = docker(&machine, &format!("inspect -f {{{{.Status.ContainerStatus.ContainerID}}}} {first}")).ok();
+    assert_eq!(docker(&machine, &format!("inspect -f {{{{.State.Status}}}} {container}")).ok(), "running");
     wait_for("the output of the task", SOON, || {
         (docker(&machine, "service logs --raw shop_web").out == "hidden\nwelcome").then_some(())
     });
