@@ -30,8 +30,10 @@ const IS_ANSWER: u8 = 0x80;
 
 /// The protocol over which a query has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum QueryTransport {
+pub enum QueryTransport {
+    /// A datagram. The size of the answer is limited.
     Udp,
+    /// A connection.
     Tcp,
 }
 
@@ -45,7 +47,7 @@ pub(super) enum ErrorCode {
 
 /// The way in which the server handles a query.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Resolution {
+pub enum Resolution {
     /// The server sends this message to the client.
     Answer(Vec<u8>),
     /// The server asks an upstream server.
@@ -57,7 +59,8 @@ pub(super) enum Resolution {
 /// Decides how the server handles a message from a container that is connected to `networks`. The
 /// list of addresses in the answer is rotated by `rotation`. This spreads the load, because most
 /// clients use only the first address.
-pub(super) fn resolve(
+#[must_use]
+pub fn resolve(
     message: &[u8],
     transport: QueryTransport,
     records: &Records,

@@ -30,5 +30,6 @@ mod answer;
 mod records;
 mod run;
 
-pub use records::{DnsNetwork, NameRecord};
+pub use answer::{QueryTransport, Resolution, resolve};
+pub use records::{DnsNetwork, NameRecord, Records};
 pub use run::{DNS_ADDRESS, DnsError, DnsListener, DnsView, NameServer, Upstreams};

@@ -28,7 +28,7 @@ pub struct DnsNetwork {
 
 /// The records of all networks, by network id.
 #[derive(Debug, Default)]
-pub(super) struct Records {
+pub struct Records {
     zones: BTreeMap<String, NetworkRecords>,
 }
 
@@ -44,7 +44,7 @@ struct NetworkRecords {
 
 impl Records {
     /// Replaces all records of one owner on one network.
-    pub(super) fn set(&mut self, network: &str, owner: &str, mut records: Vec<NameRecord>) {
+    pub fn set(&mut self, network: &str, owner: &str, mut records: Vec<NameRecord>) {
         records.iter_mut().for_each(|record| record.name.make_ascii_lowercase());
         let zone = self.zones.entry(network.to_owned()).or_default();
         zone.remove(owner);
