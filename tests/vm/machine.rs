@@ -71,7 +71,7 @@ pub(crate) fn run(files: &VmFiles, guest: &Guest<'_>) -> Transcript {
 
 fn write_root(files: &VmFiles, guest: &Guest<'_>, file: File) -> io::Result<()> {
     let mut root = Archive::begin(file)?;
-    for directory in ["bin", "guest", "modules"] {
+    for directory in ["bin", "guest", "guest/apparmor", "modules"] {
         root.directory(directory)?;
     }
     root.copy("bin/busybox", &files.busybox)?;
@@ -81,6 +81,10 @@ fn write_root(files: &VmFiles, guest: &Guest<'_>, file: File) -> io::Result<()> 
     root.program("init", include_bytes!("guest/init"))?;
     root.program("guest/main", include_bytes!("guest/main"))?;
     root.program("guest/tests", guest.script.as_bytes())?;
+    for file in std::fs::read_dir(files.dir.join("apparmor"))? {
+        let file = file?;
+        root.copy(&format!("guest/apparmor/{}", file.file_name().display()), &file.path())?;
+    }
     for (number, module) in modules::in_order(&files.modules).iter().enumerate() {
         root.copy(&format!("modules/{number:03}"), module)?;
     }

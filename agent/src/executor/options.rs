@@ -14,6 +14,8 @@ use skep_runtime::container::{
     BlockLimit, BlockLimitKind, Device, Mount, MountAccess, MountSource, NamespaceMode, Propagation, SeccompProfile,
     StdinMode, Ulimit,
 };
+use skep_runtime::rootfs::targets;
+use skep_runtime::security::selinux::{self, Relabel};
 use skep_runtime::{ContainerSpec, Resources};
 
 use super::template::expand;
@@ -80,6 +82,7 @@ pub fn add_options(
         propagation: Propagation::default(),
     });
     spec.mounts.extend(files);
+    spec.relabel.extend(wanted.files().map(|(kind, file)| (targets::clean(&file.path(kind)), Relabel::Private)));
     config.health = (wanted.health != model::HealthCheck::default()).then(|| health(&wanted.health));
     config.stop_timeout = Some(wanted.stop_grace);
     wanted.mounts.iter().try_for_each(|mount| add_mount(config, mount, order, node))
@@ -92,6 +95,8 @@ fn add_privileges(spec: &mut ContainerSpec, wanted: &Privileges) {
     (namespaces.uts, namespaces.cgroup) = (mode(wanted.host_uts), mode(wanted.host_cgroup));
     (spec.privileged, spec.no_new_privileges) = (wanted.privileged, wanted.no_new_privileges);
     spec.apparmor.clone_from(&wanted.apparmor);
+    spec.selinux.clone_from(&wanted.selinux_options);
+    spec.selinux.extend(wanted.selinux_disabled.then(|| selinux::DISABLE.to_owned()));
     spec.seccomp = match wanted.seccomp.as_str() {
         "" => SeccompProfile::Default,
         UNCONFINED => SeccompProfile::Unconfined,

@@ -51,7 +51,7 @@ impl Converter<'_> {
         }
         fields.finish()?;
         let settings = settings.unwrap_or(item).fields()?;
-        self.no_effect(settings.get("selinux"), "Skep sets no SELinux labels");
+        self.no_effect(settings.get("selinux"), "tasks do not change the SELinux labels of a node's files");
         match kind {
             Bind => self.bind(&settings, item, &mut mount)?,
             Tmpfs => {

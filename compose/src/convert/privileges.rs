@@ -37,7 +37,8 @@ impl Converter<'_> {
                 let profile = self.file(&format!("{folder}/{}", path.trim_start_matches('/')), field);
                 privileges.seccomp = String::from_utf8_lossy(&profile.unwrap_or_default()).into_owned();
             }
-            ("label", _) => self.no_effect(field, "Skep sets no SELinux labels"),
+            ("label", "disable") => privileges.selinux_disabled = true,
+            ("label", option) => privileges.selinux_options.push(option.to_owned()),
             _ => return Err(field.expected("no-new-privileges, seccomp=PROFILE, apparmor=PROFILE or label=…")),
         }
         Ok(())

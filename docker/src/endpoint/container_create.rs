@@ -36,7 +36,8 @@ async fn create(mut call: Call) -> Answer {
         ContainerError::Image(_) => HttpError::from(error),
         error => missing_is_invalid(error.into()),
     })?;
-    let warnings = port_warning(&call.api.config, &container.config).into_iter().collect();
+    let warnings = [port_warning, label_warning].map(|warning| warning(&call.api.config, &container.config));
+    let warnings = warnings.into_iter().flatten().collect();
     Ok(Reply::json_with(StatusCode::CREATED, &ContainerCreated { id: container.id, warnings }))
 }
 
@@ -56,6 +57,13 @@ fn port_warning(api: &ApiConfig, config: &ContainerConfig) -> Option<String> {
     };
     let text = "The ports are not published until the container is on a bridge network that is not internal";
     requests.iter().all(|request| is_closed(&request.network)).then(|| text.to_owned())
+}
+
+/// Returns a warning if the container has options for SELinux labels, but gets no labels.
+fn label_warning(api: &ApiConfig, config: &ContainerConfig) -> Option<String> {
+    let has_options = config.spec.selinux.iter().any(|option| option != skep_runtime::security::selinux::DISABLE);
+    let text = "This machine gives containers no SELinux labels, so it cannot apply the option label";
+    (has_options && api.containers.runtime().security_module() != Some("selinux")).then(|| text.to_owned())
 }
 
 /// Translates a request to create a container into the engine's configuration.

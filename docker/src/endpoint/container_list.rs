@@ -69,7 +69,9 @@ async fn size(api: &ApiConfig, container: &ContainerDetails) -> Option<(u64, u64
 async fn inspect(call: Call) -> Answer {
     let config = &call.api.config;
     let container = config.containers.get(&call.name)?;
-    let mut answer = ContainerInspect::new(&container, &config.settings);
+    let id = skep_runtime::ContainerId::new(container.id.as_str()).ok();
+    let confinement = id.and_then(|id| config.containers.runtime().confinement(&id)).unwrap_or_default();
+    let mut answer = ContainerInspect::new(&container, &config.settings).with_confinement(confinement);
     if call.query.flag("size") {
         answer = answer.with_size(config.containers.size_bytes(&container.id).await?);
     }

@@ -50,7 +50,9 @@ async fn info(call: Call) -> Answer {
         event_listeners: config.events.subscribers(),
     };
     let machine = read_machine(&config.settings.data_dir);
-    Ok(Reply::json(&Info::new(call.version, &config.settings, machine, counts, config.node.swarm())))
+    let info = Info::new(call.version, &config.settings, machine, counts, config.node.swarm());
+    let runtime = config.containers.runtime();
+    Ok(Reply::json(&info.with_security(runtime.security_module(), runtime.security_warning())))
 }
 
 /// Returns the disk usage of images, containers and volumes, or only of the kinds that the client

@@ -178,7 +178,7 @@ pub(crate) struct Info {
     containerd_commit: Commit,
     runc_commit: Commit,
     init_commit: Commit,
-    security_options: Vec<&'static str>,
+    security_options: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     firewall_backend: Option<FirewallBackend>,
     #[serde(rename = "CDISpecDirs")]
@@ -192,7 +192,7 @@ struct Plugins {
     volume: [&'static str; 1],
     network: [&'static str; 6],
     authorization: Option<()>,
-    log: [&'static str; 2],
+    log: [&'static str; 5],
 }
 
 #[derive(Debug, Serialize)]
@@ -267,7 +267,7 @@ impl Info {
                 volume: ["local"],
                 network: ["bridge", "host", "ipvlan", "macvlan", "null", "overlay"],
                 authorization: None,
-                log: ["json-file", "none"],
+                log: ["journald", "json-file", "local", "none", "syslog"],
             },
             memory_limit: has_cgroups,
             swap_limit: has_cgroups,
@@ -317,11 +317,21 @@ impl Info {
             security_options: ["name=seccomp,profile=builtin"]
                 .into_iter()
                 .chain(is_v2.then_some("name=cgroupns"))
+                .map(str::to_owned)
                 .collect(),
             firewall_backend: (version >= ApiVersion(1, 49)).then_some(FirewallBackend { driver: "nftables" }),
             cdi_spec_dirs: Vec::new(),
             warnings: (!has_cgroups).then(|| vec![warning.to_owned()]),
         }
+    }
+
+    /// Adds the security module that protects containers, or the reason why it does not.
+    pub(crate) fn with_security(mut self, module: Option<&str>, warning: Option<String>) -> Self {
+        self.security_options.extend(module.map(|name| format!("name={name}")));
+        if let Some(warning) = warning {
+            self.warnings.get_or_insert_default().push(format!("WARNING: {warning}"));
+        }
+        self
     }
 }
 

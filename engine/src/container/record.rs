@@ -8,8 +8,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use skep_runtime::ContainerSpec;
 use skep_runtime::container::{Mount, MountAccess, MountSource, Propagation};
+use skep_runtime::security::selinux::Relabel;
 
-use super::mounts::depth;
+use super::mounts::{clean, depth};
 use super::{ContainerConfig, VolumeMount};
 
 /// Version of the stored records. A daemon skips records with a newer version.
@@ -90,6 +91,10 @@ impl Record {
             propagation: Propagation::default(),
         });
         spec.mounts.extend(volumes);
+        // As in Docker, SELinux lets all containers use a volume, unless the user has written `:Z`.
+        for volume in &self.config.volumes {
+            spec.relabel.entry(clean(&volume.target)).or_insert(Relabel::Shared);
+        }
         spec.mounts.sort_by_key(|mount| depth(&mount.target));
         spec
     }

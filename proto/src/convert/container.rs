@@ -179,6 +179,7 @@ impl From<pb::Privileges> for Privileges {
             host_uts: part.host_uts,
             host_cgroup: part.host_cgroup,
             selinux_disabled: part.selinux_disabled,
+            selinux_options: part.selinux_options,
         }
     }
 }
@@ -198,6 +199,7 @@ impl From<Privileges> for pb::Privileges {
             host_uts: part.host_uts,
             host_cgroup: part.host_cgroup,
             selinux_disabled: part.selinux_disabled,
+            selinux_options: part.selinux_options,
         }
     }
 }

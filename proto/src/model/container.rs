@@ -203,7 +203,8 @@ pub struct Privileges {
     pub no_new_privileges: bool,
     /// A profile in Docker's JSON format, or [`UNCONFINED`]. Empty for the default profile.
     pub seccomp: String,
-    /// Name of an AppArmor profile that is loaded on the nodes. Empty or [`UNCONFINED`]: no profile.
+    /// Name of an AppArmor profile that is loaded on the nodes, or [`UNCONFINED`]. Empty for the
+    /// default profile.
     pub apparmor: String,
     /// Devices of the node that the container can use.
     pub devices: Vec<Device>,
@@ -217,9 +218,10 @@ pub struct Privileges {
     pub host_uts: bool,
     /// Whether the container uses the cgroup namespace of the node.
     pub host_cgroup: bool,
-    /// Whether the user has disabled SELinux labels. Skep never sets such labels, so this field has
-    /// no effect.
+    /// Whether the container gets no SELinux labels.
     pub selinux_disabled: bool,
+    /// Parts of the SELinux labels that differ from the default, for example `type:spc_t`.
+    pub selinux_options: Vec<String>,
 }
 
 /// A device of the node that a container can use.

@@ -10,7 +10,8 @@ use super::spec::TaskSpec;
 /// A group of options that a cluster can deny.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DangerousOption {
-    /// A privileged container or hook, or a non-default seccomp profile.
+    /// A privileged container or hook, or a change of the default seccomp profile, AppArmor profile
+    /// or SELinux labels.
     Privileged,
     /// Capabilities in addition to the default set.
     Capabilities,
@@ -47,7 +48,11 @@ impl DangerousOption {
         let has_privileged_hook = container.post_start.iter().chain(&container.pre_stop).any(|hook| hook.privileged);
         privileges.privileged
             || match self {
-                Self::Privileged => has_privileged_hook || !privileges.seccomp.is_empty(),
+                Self::Privileged => {
+                    let has_profile = !privileges.seccomp.is_empty() || !privileges.apparmor.is_empty();
+                    let has_labels = privileges.selinux_disabled || !privileges.selinux_options.is_empty();
+                    has_privileged_hook || has_profile || has_labels
+                }
                 Self::Capabilities => has_privileged_hook || !container.cap_add.is_empty(),
                 Self::Devices => !privileges.devices.is_empty() || !privileges.device_rules.is_empty(),
                 Self::HostNamespaces => {

@@ -77,6 +77,14 @@ pub enum OptionError {
         /// The reason.
         reason: &'static str,
     },
+    /// An option for the SELinux labels cannot be used.
+    #[error("use the SELinux option {option:?}: {reason}")]
+    Selinux {
+        /// The option.
+        option: String,
+        /// The reason.
+        reason: &'static str,
+    },
     /// The value `oom_score_adj` for the out-of-memory killer is not valid.
     #[error("set the preference of the out-of-memory killer to {value}: it must be between -1000 and 1000")]
     OomScore {

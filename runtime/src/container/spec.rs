@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::options::{Device, LogTarget, Mount, Namespaces, SeccompProfile, StdinMode, Ulimit};
 use crate::network::{Endpoint, EndpointSpec};
+use crate::security::selinux::{Relabel, SelinuxLabels};
 use crate::watchdog::Watchdog;
 
 /// Paths and names that the runtime uses on this machine. Two runtimes with different values are
@@ -148,9 +149,16 @@ pub struct ContainerSpec {
     pub no_new_privileges: bool,
     /// The system call filter.
     pub seccomp: SeccompProfile,
-    /// Name of an AppArmor profile that is loaded in the kernel. Empty or `unconfined`: no profile.
+    /// Name of an AppArmor profile that is loaded in the kernel, or `unconfined` for no profile.
+    /// Empty: the default profile, unless the container is privileged.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub apparmor: String,
+    /// Changes of the SELinux labels, for example `type:spc_t` or `disable`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub selinux: Vec<String>,
+    /// The mounts whose sources get an SELinux label for containers, by their normalized targets.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub relabel: BTreeMap<String, Relabel>,
     /// Whether the container can access the paths in `/proc` and `/sys` that Docker normally hides
     /// or protects.
     pub show_system_paths: bool,
@@ -176,6 +184,15 @@ pub struct ContainerSpec {
     /// stays after the container is removed, so that another container can reuse the files. `None`
     /// means a temporary directory, whose content is lost if the machine crashes.
     pub home: Option<PathBuf>,
+}
+
+/// The restrictions that the security modules of the kernel apply to a container.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Confinement {
+    /// Name of the AppArmor profile.
+    pub apparmor: Option<String>,
+    /// The SELinux labels.
+    pub selinux: Option<SelinuxLabels>,
 }
 
 /// Resource limits. 0 or an empty string means no limit, unless the comment of the field says

@@ -25,6 +25,9 @@ pub struct RootExtras {
     /// Whether the protection of sensitive paths in `/proc` and `/sys` is disabled. Normally, these
     /// paths are hidden or read-only.
     pub shows_system_paths: bool,
+    /// The SELinux label of the root filesystem and of the memory filesystems.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mount_label: Option<String>,
 }
 
 impl RootExtras {
@@ -37,6 +40,7 @@ impl RootExtras {
         has_shared_network: false,
         is_system_writable: false,
         shows_system_paths: false,
+        mount_label: None,
     };
 }
 

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::extras::{DeviceNode, RootExtras};
 use crate::cgroup::{ControlGroup, Version};
+use crate::security::selinux;
 
 /// The directories of the root filesystem.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,6 +120,13 @@ pub enum RootStep {
         /// Mount point.
         at: &'static str,
     },
+    /// Sets the SELinux label of a directory.
+    Label {
+        /// Path in the container.
+        at: &'static str,
+        /// The label.
+        label: String,
+    },
     /// Hides a path. Mounts `/dev/null` over a file, or an empty read-only directory over a
     /// directory. Does nothing if the path does not exist.
     Mask {
@@ -139,6 +147,7 @@ impl fmt::Display for RootStep {
             Self::Sysctl { path, value } => write!(out, "write {value:?} to /proc/sys/{path}"),
             Self::File { at, .. } => write!(out, "attach {at}"),
             Self::ReadonlyPath { at } | Self::RemountReadonly { at } => write!(out, "make {at} read-only"),
+            Self::Label { at, .. } => write!(out, "set the SELinux label of {at}"),
             Self::Mask { at } => write!(out, "hide {at}"),
         }
     }
@@ -229,7 +238,21 @@ pub fn root_steps(options: &RootOptions<'_>) -> Vec<RootStep> {
     if !extras.shows_system_paths {
         steps.extend(protection().into_iter().map(|(_, step)| step));
     }
+    if let Some(label) = &extras.mount_label {
+        add_label(&mut steps, label);
+    }
     steps
+}
+
+/// Gives an SELinux label to the filesystems that belong to the container.
+fn add_label(steps: &mut Vec<RootStep>, label: &str) {
+    for step in steps.iter_mut() {
+        if let RootStep::Mount { kind: "tmpfs" | "devpts", options, .. } = step {
+            *options = selinux::mount_options(options, Some(label));
+        }
+    }
+    // The kernel has created this filesystem with the IPC namespace, so a mount cannot label it.
+    steps.push(RootStep::Label { at: "/dev/mqueue", label: label.to_owned() });
 }
 
 /// Returns the steps that protect sensitive paths, each with its path.

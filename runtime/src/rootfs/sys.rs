@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
-use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, makedev, mknodat, openat2};
+use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, XattrFlags, lsetxattr, makedev, mknodat, openat2};
 use rustix::io::Errno;
 use rustix::mount::{
     MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount, mount_bind_recursive,
@@ -20,6 +20,8 @@ use rustix::process::{chdir, fchdir, getcwd, pivot_root};
 
 use super::mounts::{FILES, MountRestrictions};
 use super::{OverlayDirs, RootStep};
+use crate::security::disk::LABEL_ATTRIBUTE;
+use crate::security::selinux;
 
 mod attach;
 mod attributes;
@@ -54,8 +56,8 @@ const FILES_SPACE: &str = "mode=755,size=4m";
 ///
 /// # Errors
 /// If a system call fails.
-pub fn make_files(dir: &Path, contents: &[String]) -> io::Result<Vec<OwnedFd>> {
-    let space = CString::new(FILES_SPACE)?;
+pub fn make_files(dir: &Path, contents: &[String], label: Option<&str>) -> io::Result<Vec<OwnedFd>> {
+    let space = CString::new(selinux::mount_options(FILES_SPACE, label))?;
     mount(
         "tmpfs",
         dir,
@@ -75,12 +77,13 @@ pub fn make_files(dir: &Path, contents: &[String]) -> io::Result<Vec<OwnedFd>> {
     FILES.iter().zip(contents).map(make).collect()
 }
 
-/// Mounts the overlay, makes it the root filesystem, and unmounts the old root.
+/// Mounts the overlay, makes it the root filesystem, and unmounts the old root. `label` is the
+/// SELinux label of all files.
 ///
 /// # Errors
 /// If a system call fails.
-pub fn enter_root(overlay: &OverlayDirs) -> io::Result<()> {
-    overlay::mount_overlay(overlay)?;
+pub fn enter_root(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
+    overlay::mount_overlay(overlay, label)?;
     chdir(&overlay.target)?;
     pivot_root(".", ".")?;
     // The old root is now mounted over the new one. The new root becomes visible when the old root
@@ -106,6 +109,7 @@ pub fn run_step(step: &RootStep, files: &[OwnedFd]) -> io::Result<()> {
         RootStep::File { at, read_only } => attach_file(at, *read_only, files),
         RootStep::ReadonlyPath { at } => make_readonly(at),
         RootStep::RemountReadonly { at } => Ok(mount_remount(*at, READONLY, "")?),
+        RootStep::Label { at, label } => Ok(lsetxattr(*at, LABEL_ATTRIBUTE, label.as_bytes(), XattrFlags::empty())?),
         RootStep::Mask { at } => mask(at, "/dev/null"),
     }
 }

@@ -24,16 +24,24 @@
 //! **32-bit programs** on x86_64 have the same rules with their own call numbers ([`compat`]). On
 //! ARM, all calls of 32-bit programs fail with `ENOSYS`.
 //!
+//! **Security modules.** If the kernel has AppArmor, a container gets a default profile
+//! ([`apparmor`]). If it has SELinux, the container gets labels ([`selinux`]). `disk.rs` finds out
+//! what the machine has. If a module cannot be used, containers run without it and the node has a
+//! warning. Refusing all containers would be worse, because the other restrictions still apply.
+//!
 //! To learn more, read [`syscalls`] first.
 
+pub mod apparmor;
 pub mod arguments;
 pub mod call_numbers;
 pub mod capability;
 #[cfg(target_arch = "x86_64")]
 pub mod compat;
+pub(crate) mod disk;
 pub mod limits;
 pub mod profile;
 pub mod seccomp;
+pub mod selinux;
 pub mod sys;
 pub mod syscalls;
 pub mod user;

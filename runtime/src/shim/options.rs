@@ -4,9 +4,11 @@
 use serde::{Deserialize, Serialize};
 
 use super::protocol::ProcessId;
+use crate::container::Confinement;
 use crate::rootfs::RootExtras;
 use crate::security::ProcessLimit;
 use crate::security::seccomp::FilterInstruction;
+use crate::security::selinux::SelinuxLabels;
 
 /// Options that a plain container does not have. The default value describes a plain container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +30,9 @@ pub struct ShimOptions {
     /// The AppArmor profile of the program and of exec programs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub apparmor: Option<String>,
+    /// The SELinux label of the program and of exec programs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub process_label: Option<String>,
     /// Limits for each process that differ from the defaults.
     pub limits: Vec<ProcessLimit>,
     /// Value that the kernel adds to the out-of-memory score of the program. If no memory is left,
@@ -119,9 +124,18 @@ impl ShimOptions {
         no_new_privileges: false,
         filter: FilterChoice::Default,
         apparmor: None,
+        process_label: None,
         limits: Vec::new(),
         oom_score_adj: 0,
     };
+
+    /// Returns the AppArmor profile and the SELinux labels.
+    #[must_use]
+    pub fn confinement(&self) -> Confinement {
+        let labels = self.process_label.clone().zip(self.root.mount_label.clone());
+        let selinux = labels.map(|(process, mount)| SelinuxLabels { process, mount });
+        Confinement { apparmor: self.apparmor.clone(), selinux }
+    }
 
     /// Returns whether the filter must be loaded as the last step. This is necessary if the filter
     /// may forbid system calls that the other steps need.

@@ -16,8 +16,9 @@ pub enum InitStage {
     /// Sets the parent death signal: the kernel then kills this process when the shim ends. This
     /// comes before all slow steps, so that the process never continues without its shim.
     SetDeathSignal,
-    /// Chooses the AppArmor profile that `execve` applies. This comes before `pivot_root`, because a
-    /// container could replace the files of its own `/proc`. *Source:* CVE-2019-16884.
+    /// Chooses the AppArmor profile or the SELinux label that `execve` applies. This comes before
+    /// `pivot_root`, because a container could replace the files of its own `/proc`. *Source:*
+    /// CVE-2019-16884.
     ChooseProfile,
     /// Joins the namespaces of other containers. This step needs the machine's `/proc`, so it comes
     /// before `pivot_root`.
@@ -148,7 +149,7 @@ impl InitStage {
             Self::UnshareCgroups => "create a cgroup namespace",
             Self::Detach => "create a session",
             Self::SetDeathSignal | Self::SetDeathSignalAgain => "set the parent death signal",
-            Self::ChooseProfile => "use the AppArmor profile",
+            Self::ChooseProfile => "use the security profile",
             Self::JoinNamespaces => "join the namespaces of the container",
             Self::Hostname => "set the hostname",
             Self::EnterRoot => "mount the root filesystem",

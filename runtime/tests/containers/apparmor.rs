@@ -11,7 +11,10 @@ use crate::Test;
 use crate::streams::{OUTPUT, read_all};
 use crate::support::{id, run, spec, with_env};
 
-pub(crate) const TESTS: &[Test] = &[("apparmor_profile_is_applied_or_refused", apparmor_profile_is_applied_or_refused)];
+pub(crate) const TESTS: &[Test] = &[
+    ("apparmor_profile_is_applied_or_refused", apparmor_profile_is_applied_or_refused),
+    ("default_apparmor_profile_protects_the_kernel", default_apparmor_profile_protects_the_kernel),
+];
 
 /// The directory through which profiles are loaded and removed.
 const CONTROL: &str = "/sys/kernel/security/apparmor";
@@ -54,12 +57,37 @@ fn apparmor_profile_is_applied_or_refused() {
         let user = Some("app".to_owned());
         let restricted = ContainerSpec { user, init: true, no_new_privileges: true, ..confined(&SHOW) };
         assert_eq!(run(&runtime, "restricted", restricted).await.1, expected);
-        assert_eq!(run(&runtime, "default", spec(&SHOW)).await.1, "unconfined\n");
         runtime.create(id("entered"), confined(&["sleep", "1000"])).await.unwrap();
         runtime.start(&id("entered")).await.unwrap();
         let show = ExecSpec { command: SHOW.map(str::to_owned).to_vec(), ..ExecSpec::default() };
         let mut exec = runtime.exec(&id("entered"), show, OUTPUT).await.unwrap();
         assert_eq!(read_all(exec.streams.stdout.take()).await, expected);
         fs::write(format!("{CONTROL}/.remove"), &name).unwrap();
+    });
+}
+
+/// On a machine without the default profile, checks that containers run without it.
+fn default_apparmor_profile_protects_the_kernel() {
+    with_env(async |env| {
+        let runtime = env.open().await;
+        // Without AppArmor, this container can do all three things.
+        let script =
+            "echo 1 > /proc/sys/kernel/domainname; echo $?; mount -t tmpfs x /tmp; echo $?; kill -0 1; echo $?";
+        let script = format!("({script}) 2>/dev/null");
+        let cap_add = vec!["SYS_ADMIN".to_owned()];
+        let open = ContainerSpec { cap_add, show_system_paths: true, init: true, ..spec(&["sh", "-c", &script]) };
+        let unconfined = ContainerSpec { apparmor: "unconfined".to_owned(), ..open.clone() };
+        if runtime.security_module() != Some("apparmor") {
+            assert!(std::env::var_os("SKEP_REQUIRE_APPARMOR_PARSER").is_none(), "{:?}", runtime.warnings());
+            assert_eq!(run(&runtime, "plain", spec(&["true"])).await.0.code, 0);
+            assert!(runtime.security_warning().is_some() || !Path::new(CONTROL).exists());
+            return;
+        }
+        assert_eq!(run(&runtime, "unconfined", unconfined).await.1, "0\n0\n0\n");
+        let allowed: Vec<bool> = run(&runtime, "open", open).await.1.lines().map(|code| code == "0").collect();
+        assert_eq!(allowed, [false, false, true]);
+        assert_eq!(run(&runtime, "plain", spec(&SHOW)).await.1, "skep-default (enforce)\n");
+        let privileged = ContainerSpec { privileged: true, ..spec(&SHOW) };
+        assert_eq!(run(&runtime, "privileged", privileged).await.1, "unconfined\n");
     });
 }

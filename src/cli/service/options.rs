@@ -60,7 +60,7 @@ struct PrivilegeFlags {
     /// Give extended privileges to the containers
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     privileged: Option<bool>,
-    /// Security options: no-new-privileges[=false], seccomp=unconfined|builtin|FILE, apparmor=PROFILE|unconfined
+    /// Security options: no-new-privileges[=false], seccomp=unconfined|builtin|FILE, apparmor=PROFILE|unconfined, label=disable|default|PART:NAME
     #[arg(long, value_name = "OPTION", value_parser = parse_security_option)]
     security_opt: Vec<SecurityOption>,
     /// PID namespace to use
@@ -134,6 +134,7 @@ enum SecurityOption {
     NoNewPrivileges(bool),
     Seccomp(String),
     AppArmor(String),
+    Selinux(String),
 }
 
 /// Parses a value of `--security-opt`. If the value is the path of a seccomp profile, reads this
@@ -147,8 +148,12 @@ fn parse_security_option(text: &str) -> Result<SecurityOption, String> {
             SecurityOption::Seccomp(fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))?)
         }
         ("apparmor", profile) => SecurityOption::AppArmor(profile.to_owned()),
-        ("label", _) => return Err("this version of Skep supports no SELinux labels".to_owned()),
-        _ => return Err("the option must be no-new-privileges, seccomp=PROFILE or apparmor=PROFILE".to_owned()),
+        ("label", option) => SecurityOption::Selinux(option.to_owned()),
+        _ => {
+            return Err(
+                "the option must be no-new-privileges, seccomp=PROFILE, apparmor=PROFILE or label=OPTION".to_owned()
+            );
+        }
     })
 }
 
@@ -213,9 +218,21 @@ impl PrivilegeFlags {
                 SecurityOption::NoNewPrivileges(value) => privileges.no_new_privileges = value,
                 SecurityOption::Seccomp(profile) => privileges.seccomp = profile,
                 SecurityOption::AppArmor(profile) => privileges.apparmor = profile,
+                SecurityOption::Selinux(option) => set_selinux_option(privileges, option),
             }
         }
     }
+}
+
+/// Applies a value of `--security-opt label=`. It replaces an earlier value for the same part.
+fn set_selinux_option(privileges: &mut Privileges, option: String) {
+    privileges.selinux_disabled = option == "disable";
+    if matches!(option.as_str(), "disable" | "default") {
+        privileges.selinux_options.clear();
+        return;
+    }
+    privileges.selinux_options.retain(|old| old.split(':').next() != option.split(':').next());
+    privileges.selinux_options.push(option);
 }
 
 impl CgroupFlags {

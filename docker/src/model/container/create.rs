@@ -70,6 +70,7 @@ pub(crate) fn container_config(
     let mut spec = program(body, context.image)?;
     add_isolation(&mut spec, body, context)?;
     spec.mounts = mounts.others;
+    spec.relabel = mounts.relabel;
     spec.resources = limits::resources(host, context.cpus)?;
     spec.ports = port::published(body, &context.image.exposed_ports, context.used_ports)?;
     spec.hosts =
@@ -184,6 +185,7 @@ fn add_isolation(spec: &mut ContainerSpec, body: &ContainerBody, context: &Creat
     spec.no_new_privileges = isolation.no_new_privileges;
     spec.seccomp = isolation.seccomp;
     spec.apparmor = isolation.apparmor;
+    spec.selinux = isolation.selinux;
     spec.show_system_paths = isolation.show_system_paths;
     spec.cap_add = capabilities("CapAdd", host.cap_add.as_deref())?;
     spec.cap_drop = capabilities("CapDrop", host.cap_drop.as_deref())?;

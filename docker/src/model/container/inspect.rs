@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use skep_engine::container::{ContainerDetails, ContainerState, HealthState};
+use skep_runtime::container::Confinement;
 
 use super::host_config::PortBinding;
 use super::networks::{Endpoint, endpoints, port_map};
@@ -30,8 +31,8 @@ pub(crate) struct ContainerInspect {
     restart_count: u32,
     driver: &'static str,
     platform: &'static str,
-    mount_label: &'static str,
-    process_label: &'static str,
+    mount_label: String,
+    process_label: String,
     app_armor_profile: String,
     #[serde(rename = "ExecIDs")]
     exec_ids: Option<Vec<String>>,
@@ -144,8 +145,8 @@ impl ContainerInspect {
             restart_count: container.restarts,
             driver: "overlay2",
             platform: "linux",
-            mount_label: "",
-            process_label: "",
+            mount_label: String::new(),
+            process_label: String::new(),
             app_armor_profile: container.config.spec.apparmor.clone(),
             exec_ids: Some(container.execs.clone()).filter(|execs| !execs.is_empty()),
             host_config,
@@ -156,6 +157,17 @@ impl ContainerInspect {
             config,
             network_settings: network_settings(container, settings),
         }
+    }
+
+    /// Adds the AppArmor profile and the SELinux labels of the container's current run.
+    pub(crate) fn with_confinement(mut self, confinement: Confinement) -> Self {
+        if let Some(profile) = confinement.apparmor {
+            self.app_armor_profile = profile;
+        }
+        if let Some(labels) = confinement.selinux {
+            (self.process_label, self.mount_label) = (labels.process, labels.mount);
+        }
+        self
     }
 
     /// Adds the sizes of the writable layer and of the whole root filesystem in bytes.

@@ -2,6 +2,7 @@
 
 use skep_runtime::ContainerId;
 use skep_runtime::container::{NamespaceMode, Namespaces, NetworkMode, SeccompProfile};
+use skep_runtime::security::selinux;
 
 use super::{ContainerBody, CreateContext, HostConfig};
 use crate::error::HttpError;
@@ -13,6 +14,7 @@ pub(super) struct Isolation {
     pub(super) no_new_privileges: bool,
     pub(super) seccomp: SeccompProfile,
     pub(super) apparmor: String,
+    pub(super) selinux: Vec<String>,
     pub(super) show_system_paths: bool,
 }
 
@@ -45,9 +47,8 @@ fn add_option(isolation: &mut Isolation, option: &str) -> Result<(), &'static st
         }
         ("systempaths", "unconfined") => isolation.show_system_paths = true,
         ("apparmor", profile) if !profile.is_empty() => profile.clone_into(&mut isolation.apparmor),
-        // Containers never get an SELinux label.
-        ("label", "disable") => {}
-        ("label", _) => return Err(": this version of Skep supports no SELinux labels"),
+        ("label", option) if selinux::is_option(option) => isolation.selinux.push(option.to_owned()),
+        ("label", _) => return Err(": write disable, or user, role, type, filetype or level with a colon and a name"),
         _ => return Err(""),
     }
     Ok(())
@@ -156,7 +157,8 @@ mod tests {
         let isolation = options(r#""no-new-privileges","seccomp=unconfined","label:disable""#).unwrap();
         assert!(isolation.no_new_privileges && isolation.seccomp == SeccompProfile::Unconfined);
         assert_eq!(options(r#""apparmor=web""#).unwrap().apparmor, "web");
-        assert!(options(r#""label=type:web_t""#).unwrap_err().ends_with("no SELinux labels"));
+        assert_eq!(options(r#""label=type:web_t""#).unwrap().selinux, ["type:web_t"]);
+        assert!(options(r#""label=kind:web_t""#).unwrap_err().ends_with("a colon and a name"));
         let custom = options(r#""seccomp={\"defaultAction\":\"SCMP_ACT_ALLOW\"}""#).unwrap().seccomp;
         assert_eq!(custom, SeccompProfile::Custom(r#"{"defaultAction":"SCMP_ACT_ALLOW"}"#.to_owned()));
         assert_eq!(options(r#""nope=1""#).unwrap_err(), "invalid --security-opt 1: \"nope=1\"");

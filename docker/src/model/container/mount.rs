@@ -1,9 +1,12 @@
 //! Translates the mounts of a request: the short form `SOURCE:TARGET:MODE`, and the long form.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use skep_engine::container::VolumeMount;
 use skep_runtime::container::{Mount, MountAccess, MountSource, Propagation};
+use skep_runtime::rootfs::targets;
+use skep_runtime::security::selinux::Relabel;
 
 use super::host_config::{BindOptions, HostConfig, MountRequest, TmpfsOptions};
 use super::{ContainerBody, CreateContext};
@@ -14,6 +17,8 @@ use crate::error::HttpError;
 pub(super) struct Mounts {
     pub(super) volumes: Vec<VolumeMount>,
     pub(super) others: Vec<Mount>,
+    /// The targets of the mounts with the mode `z` or `Z`.
+    pub(super) relabel: BTreeMap<String, Relabel>,
 }
 
 /// A mount in the short form, after parsing.
@@ -24,6 +29,7 @@ struct Bind<'a> {
     access: MountAccess,
     propagation: Propagation,
     no_copy: bool,
+    relabel: Option<Relabel>,
 }
 
 fn parse_bind(text: &str) -> Result<Bind<'_>, HttpError> {
@@ -44,12 +50,20 @@ fn parse_bind(text: &str) -> Result<Bind<'_>, HttpError> {
     if parts.len() > 1 && source.is_empty() {
         return Err(invalid(""));
     }
-    let mut bind =
-        Bind { source, target, access: MountAccess::Writable, propagation: Propagation::default(), no_copy: false };
+    let mut bind = Bind {
+        source,
+        target,
+        access: MountAccess::Writable,
+        propagation: Propagation::default(),
+        no_copy: false,
+        relabel: None,
+    };
     for word in mode.split(',').filter(|word| !word.is_empty()) {
         match word {
-            "rw" | "z" | "Z" | "consistent" | "cached" | "delegated" | "default" => {}
+            "rw" | "consistent" | "cached" | "delegated" | "default" => {}
             "ro" => bind.access = MountAccess::ReadOnly,
+            "z" => bind.relabel = Some(Relabel::Shared),
+            "Z" => bind.relabel = Some(Relabel::Private),
             "nocopy" => bind.no_copy = true,
             word => {
                 bind.propagation = parse_propagation(word).ok_or_else(|| invalid(&format!(": invalid mode: {mode}")))?
@@ -83,6 +97,7 @@ pub(super) fn mounts(body: &ContainerBody, context: &CreateContext<'_>) -> Resul
     };
     for text in host.binds.iter().flatten() {
         let bind = parse_bind(text)?;
+        mounts.relabel.extend(bind.relabel.map(|relabel| (targets::clean(bind.target), relabel)));
         if bind.source.starts_with('/') {
             let source = MountSource::Path { path: bind.source.into(), subpath: String::new(), recursive: true };
             let target = bind.target.to_owned();

@@ -163,10 +163,17 @@ fn privileges(part: &pb::Privileges) -> Value {
         profile => json!({"Mode": "custom", "Profile": base64(profile.as_bytes())}),
     };
     let device = |part: &pb::Device| json!({"PathOnHost": part.host_path, "PathInContainer": part.path, "CgroupPermissions": part.access});
+    let label = |name: &str| part.selinux_options.iter().rev().find_map(|option| option.strip_prefix(name));
     let host = |is_shared: bool| is_shared.then_some("host");
     object_or_null(json!({
         "NoNewPrivileges": true_or_null(part.no_new_privileges),
-        "SELinuxContext": part.selinux_disabled.then(|| json!({"Disable": true})),
+        "SELinuxContext": object_or_null(json!({
+            "Disable": true_or_null(part.selinux_disabled),
+            "User": label("user:"),
+            "Role": label("role:"),
+            "Type": label("type:"),
+            "Level": label("level:"),
+        })),
         "Seccomp": seccomp,
         "AppArmor": if part.apparmor == UNCONFINED { json!({"Mode": "disabled"}) } else { Value::Null },
         "AppArmorProfile": if part.apparmor == UNCONFINED { Value::Null } else { text_or_null(&part.apparmor) },

@@ -80,6 +80,9 @@ fn privileges(spec: &ContainerSpec) -> Result<(), Invalid> {
     if !matches!(seccomp.as_str(), "" | UNCONFINED) && !seccomp.trim_start().starts_with('{') {
         return refuse("the seccomp profile", seccomp, "give unconfined, or a profile in Docker's JSON format");
     }
+    if let Some(option) = spec.privileges.selinux_options.iter().find(|option| !is_selinux_option(option)) {
+        return refuse("the SELinux option", option, "write user, role, type, filetype or level, a colon and a name");
+    }
     if *host_uts && !spec.hostname.is_empty() {
         return refuse("the hostname", &spec.hostname, "the container uses the UTS namespace of the node");
     }
@@ -88,6 +91,13 @@ fn privileges(spec: &ContainerSpec) -> Result<(), Invalid> {
         Some(rule) => refuse("a device rule", rule, "write the type, the numbers and the access, as in c 10:200 rwm"),
         None => Ok(()),
     }
+}
+
+fn is_selinux_option(option: &str) -> bool {
+    let (name, value) = option.split_once(':').unwrap_or_default();
+    let signs = if name == "level" { "_-.:," } else { "_-." };
+    let is_plain = value.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c));
+    ["user", "role", "type", "filetype", "level"].contains(&name) && is_plain && (1..=255).contains(&value.len())
 }
 
 fn device(Device { host_path, path, access }: &Device) -> Result<(), Invalid> {
@@ -237,11 +247,12 @@ mod tests {
 
     #[test]
     fn options_that_are_invalid_on_every_node_are_refused() {
-        let cases: [(Edit, &str); 11] = [
+        let cases: [(Edit, &str); 12] = [
             (|spec| spec.sysctls = [("vm.max_map_count".into(), "1".into())].into(), "set it on the nodes"),
             (|spec| spec.ulimits = vec![Ulimit { name: "nofile".into(), soft: -1, hard: 5 }], "soft limit"),
             (|spec| spec.ulimits = vec![Ulimit { name: "files".into(), soft: 1, hard: 1 }], "no such limit"),
             (|spec| spec.dns_search = vec!["a\nnameserver 10.0.0.1".into()], "one word"),
+            (|spec| spec.privileges.selinux_options = vec!["kind:a".into()], "SELinux"),
             (|spec| spec.privileges.apparmor = "strict\0".into(), "AppArmor"),
             (|spec| spec.privileges.seccomp = "profile.json".into(), "JSON"),
             (|spec| spec.privileges.device_rules = vec!["c 10 rwm".into()], "device rule"),

@@ -17,7 +17,7 @@ use super::environment::Environment;
 use super::registry::{Container, ContainerDirs, ContainerRecord, LiveState};
 use super::runtime::Runtime;
 use super::shim_connection::ShimConnection;
-use super::{devices, end, host_setup, limits, log_config, watch};
+use super::{confinement, devices, end, host_setup, limits, log_config, watch};
 use crate::cgroup::{ControlGroup, DeviceAccess, device_access};
 use crate::container::{ContainerId, ContainerSpec, PublishedPort, RuntimeError, command, signal};
 use crate::image::Image;
@@ -162,6 +162,7 @@ impl ContainerBuilder<'_> {
             command: shim_config.command.clone(),
             lease,
             connections,
+            confinement: shim_config.options().confinement(),
             created_ms: watch::now_ms(),
             spec,
         })
@@ -178,6 +179,9 @@ impl ContainerBuilder<'_> {
         device_access: &DeviceAccess,
     ) -> Result<(LiveState, OwnedFd), RuntimeError> {
         self.make_dirs(shim_config)?;
+        if let Some(labels) = &record.confinement.selinux {
+            confinement::label_files(&record.spec, &shim_config.overlay, labels)?;
+        }
         self.runtime.restrict_devices(&self.groups, device_access)?;
         let text = serde_json::to_vec(shim_config).expect("a shim configuration can be written as JSON");
         connection.send_config(&text).map_err(|source| RuntimeError::Shim { id: self.id.clone(), source })?;

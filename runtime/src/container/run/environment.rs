@@ -66,6 +66,7 @@ impl Environment {
         let devices = devices::find(spec)?;
         let network = NetworkFiles::of(&namespaces);
         let hostname = hostname(id, spec, &network)?;
+        let confinement = runtime.choose_confinement(id, spec)?;
         let options = ShimOptions {
             root: RootExtras {
                 mounts: mounts(spec, &namespaces)?,
@@ -75,13 +76,15 @@ impl Environment {
                 has_shared_network: namespaces.network != SharedNamespace::Own,
                 is_system_writable: spec.privileged,
                 shows_system_paths: spec.privileged || spec.show_system_paths,
+                mount_label: confinement.selinux.as_ref().map(|labels| labels.mount.clone()),
             },
             user_groups: spec.groups.clone(),
             // A shared pid namespace already has an init process that reaps zombies.
             has_init: spec.init && namespaces.pid == SharedNamespace::Own,
             no_new_privileges: spec.no_new_privileges,
             filter: filter(spec, capabilities)?,
-            apparmor: apparmor(spec)?,
+            apparmor: confinement.apparmor,
+            process_label: confinement.selinux.as_ref().map(|labels| labels.process.clone()),
             limits: limits(spec)?,
             oom_score_adj: oom_score_adj(spec)?,
             namespaces,
@@ -268,20 +271,6 @@ fn filter(spec: &ContainerSpec, capabilities: CapabilitySet) -> Result<FilterCho
             FilterChoice::Custom(program.map_err(|e| OptionError::Seccomp { reason: e.to_string() })?)
         }
     })
-}
-
-/// Returns the AppArmor profile of the container, if it has one.
-fn apparmor(spec: &ContainerSpec) -> Result<Option<String>, OptionError> {
-    let name = &spec.apparmor;
-    let is_enabled = || fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|text| text.starts_with(b"Y"));
-    let reason = match name.as_str() {
-        "" | "unconfined" => return Ok(None),
-        // The kernel would cut off a name that is too long or contains a control character.
-        _ if name.len() > 255 || name.contains(char::is_control) => "a name has at most 255 printable characters",
-        _ if !is_enabled() => "AppArmor is not enabled in the kernel of this machine; enable it, or remove the option",
-        _ => return Ok(Some(name.clone())),
-    };
-    Err(OptionError::AppArmor { name: name.clone(), reason })
 }
 
 fn limits(spec: &ContainerSpec) -> Result<Vec<ProcessLimit>, OptionError> {

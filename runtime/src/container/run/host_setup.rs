@@ -84,6 +84,7 @@ impl Runtime {
         let mut prepared = self.prepared.lock();
         if prepared.is_none() {
             make_directories(&self.config)?;
+            self.label_images()?;
             self.load_device_rules()?;
         }
         let parents = cgroup::parents(&self.hierarchies, &self.config.cgroup_parent);
@@ -141,7 +142,7 @@ impl Runtime {
         let no_device_control = cgroup::device_control(&parents).is_none();
         let no_device_control = no_device_control
             .then(|| format!("this node cannot run containers: failed to {}", CgroupError::NoDeviceControl));
-        no_device_control.into_iter().chain(dns_warning().map(str::to_owned)).collect()
+        no_device_control.into_iter().chain(dns_warning().map(str::to_owned)).chain(self.security.warning()).collect()
     }
 }
 

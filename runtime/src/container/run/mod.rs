@@ -18,12 +18,14 @@
 //!   clients to the streams of a container, and starts exec programs.
 //! - `limits.rs` limits, pauses and resumes containers. `usage.rs` reads their resource usage and
 //!   their processes.
+//! - `confinement.rs` chooses the AppArmor profile and the SELinux labels.
 //! - `steps.rs` contains functions for callers that stop and remove a container step by step.
 //! - `log_stream.rs` sends the log of a container to a reader. `log_config.rs` checks the options
 //!   for this log.
 
 pub(crate) mod adopt;
 pub(crate) mod backend;
+pub(crate) mod confinement;
 pub(crate) mod create;
 pub(crate) mod devices;
 pub(crate) mod end;

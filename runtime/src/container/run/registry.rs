@@ -15,8 +15,8 @@ use super::environment::HOSTNAME_LENGTH;
 use super::shim_connection::ShimConnection;
 use crate::cgroup::ControlGroup;
 use crate::container::{
-    ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, NetworkMode, PublishedPort, Resources,
-    RuntimeConfig, RuntimeError,
+    Confinement, ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, NetworkMode, PublishedPort,
+    Resources, RuntimeConfig, RuntimeError,
 };
 use crate::network::Lease;
 use crate::shim::protocol::{ProcessId, ShimReply, ShimRequest, file};
@@ -38,6 +38,9 @@ pub(crate) struct ContainerRecord {
     /// The networks that the container had when it was created.
     #[serde(default)]
     pub(crate) connections: Connections,
+    /// The AppArmor profile and the SELinux labels.
+    #[serde(default)]
+    pub(crate) confinement: Confinement,
     pub(crate) created_ms: u64,
 }
 

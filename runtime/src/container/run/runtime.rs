@@ -28,6 +28,7 @@ use crate::image::{Image, ImageStore};
 use crate::logs::{LogItem, LogQuery};
 use crate::network::Network;
 use crate::network::mesh::Mesh;
+use crate::security::disk::SecurityModules;
 use crate::shim::protocol::{Failure, ShimReply, ShimRequest};
 use crate::watchdog;
 
@@ -47,6 +48,8 @@ pub struct Runtime {
     /// The eBPF program with the device rules, if the machine needs it (cgroup v2). It is loaded
     /// when the first container is created.
     pub(crate) device_program: OnceLock<DeviceProgram>,
+    /// AppArmor and SELinux on this machine.
+    pub(super) security: SecurityModules,
     /// Starts shims.
     pub(crate) fork_server: ForkServer,
     /// Number for the name of the next directory in the trash.
@@ -105,6 +108,7 @@ impl Runtime {
             registry: ContainerRegistry::default(),
             prepared: Mutex::default(),
             device_program: OnceLock::new(),
+            security: SecurityModules::detect(Path::new("/")),
             fork_server,
             discarded: AtomicU64::new(0),
             remover,

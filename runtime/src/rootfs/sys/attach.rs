@@ -20,7 +20,8 @@ use super::attributes::make_tree_readonly;
 use super::overlay::mount_overlay;
 use super::{mask, paths, run_step};
 use crate::container::{Mount, MountAccess, MountSource, Propagation};
-use crate::rootfs::{OverlayDirs, RootStep, targets, tmpfs};
+use crate::rootfs::{OverlayDirs, RootExtras, RootStep, targets, tmpfs};
+use crate::security::selinux;
 
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
@@ -71,16 +72,17 @@ impl MountSources {
         Ok(())
     }
 
-    /// Attaches all mounts in the new root. If `is_protected` is true and a mount covers a
-    /// sensitive path, that path is protected again.
+    /// Attaches all mounts in the new root. If a mount covers a protected path, that path is
+    /// protected again.
     ///
     /// # Errors
     /// If a target is protected or cannot be created, or if a system call fails.
-    pub fn attach(self, mounts: &[Mount], is_protected: bool) -> io::Result<()> {
+    pub fn attach(self, extras: &RootExtras) -> io::Result<()> {
+        let (mounts, is_protected) = (&extras.mounts, !extras.shows_system_paths);
         // Open the null device first, because a mount can cover `/dev`.
         let null = if mounts.is_empty() { None } else { Some(openat(CWD, "/dev/null", HANDLE, Mode::empty())?) };
         for (mount, source) in mounts.iter().zip(self.0) {
-            let real = attach(mount, source).map_err(|e| describe(mount, &e))?;
+            let real = attach(mount, source, extras.mount_label.as_deref()).map_err(|e| describe(mount, &e))?;
             for step in targets::protection_of(&real).iter().filter(|_| is_protected) {
                 match (step, &null) {
                     (RootStep::Mask { at }, Some(null)) => mask(at, &descriptor_path(null)),
@@ -164,13 +166,10 @@ fn open_image(layers: &[PathBuf], subpath: &str, scratch: &Path) -> io::Result<O
         return open(only);
     }
     let (upper, work) = (PathBuf::new(), PathBuf::new());
-    mount_overlay(&OverlayDirs {
-        layers: layers.to_vec(),
-        upper,
-        work,
-        is_durable: false,
-        target: scratch.to_owned(),
-    })?;
+    mount_overlay(
+        &OverlayDirs { layers: layers.to_vec(), upper, work, is_durable: false, target: scratch.to_owned() },
+        None,
+    )?;
     let opened = open(scratch);
     unmount(scratch, UnmountFlags::DETACH)?;
     opened
@@ -192,7 +191,7 @@ fn move_tree(tree: &OwnedFd, target: &OwnedFd) -> io::Result<()> {
 }
 
 /// Attaches one mount. Returns the path of the target, with all links resolved.
-fn attach(mount: &Mount, source: Option<OwnedFd>) -> io::Result<String> {
+fn attach(mount: &Mount, source: Option<OwnedFd>, label: Option<&str>) -> io::Result<String> {
     let is_directory = source.as_ref().map_or(Ok(true), is_directory)?;
     let (target, is_new) = paths::open_mount_point(Path::new(&mount.target), is_directory)?;
     let real = fs::read_link(descriptor_path(&target))?.to_string_lossy().into_owned();
@@ -205,7 +204,7 @@ fn attach(mount: &Mount, source: Option<OwnedFd>) -> io::Result<String> {
         return Err(io::Error::other(format!("the source is a {source}, but the container has a {target} there")));
     }
     match (&mount.source, source) {
-        (MountSource::Tmpfs { options }, _) => mount_tmpfs(options, mount.access, &target, is_new)?,
+        (MountSource::Tmpfs { options }, _) => mount_tmpfs(options, mount.access, &target, is_new, label)?,
         (_, Some(tree)) => {
             move_tree(&tree, &target)?;
             restrict(mount, &tree)?;
@@ -225,7 +224,13 @@ fn is_proc_root(source: &OwnedFd) -> io::Result<bool> {
 
 /// Mounts a new tmpfs. If the options contain no mode, the tmpfs gets the mode of its mount point.
 /// *Source:* runc.
-fn mount_tmpfs(options: &str, access: MountAccess, target: &OwnedFd, is_new: bool) -> io::Result<()> {
+fn mount_tmpfs(
+    options: &str,
+    access: MountAccess,
+    target: &OwnedFd,
+    is_new: bool,
+    label: Option<&str>,
+) -> io::Result<()> {
     let mut options = tmpfs::parse(options).map_err(|option| io::Error::other(format!("unknown option {option:?}")))?;
     options
         .flags
@@ -234,7 +239,7 @@ fn mount_tmpfs(options: &str, access: MountAccess, target: &OwnedFd, is_new: boo
         let mode = format!("mode={:o}", fstat(target)?.st_mode & 0o7777);
         options.data = if options.data.is_empty() { mode } else { format!("{},{mode}", options.data) };
     }
-    let data = CString::new(options.data)?;
+    let data = CString::new(selinux::mount_options(&options.data, label))?;
     mount("tmpfs", descriptor_path(target), "tmpfs", options.flags, Some(&*data))
         .map_err(|e| io::Error::other(format!("mount a tmpfs with the options {data:?}: {}", io::Error::from(e))))
 }

@@ -17,13 +17,15 @@ use rustix::process::chdir;
 
 use crate::rootfs::OverlayDirs;
 use crate::rootfs::mounts::supports_lowerdir_append;
+use crate::security::selinux;
 
-/// Mounts the layers on `overlay.target`. May change the working directory.
-pub(super) fn mount_overlay(overlay: &OverlayDirs) -> io::Result<()> {
+/// Mounts the layers on `overlay.target`. `label` is the SELinux label of all files. May change the
+/// working directory.
+pub(super) fn mount_overlay(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
     // Check the version of the kernel instead of trying the new call, because older kernels would
     // log an error each time.
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    if supports_lowerdir_append(&release) { mount_layers(overlay) } else { mount_in_one_call(overlay) }
+    if supports_lowerdir_append(&release) { mount_layers(overlay, label) } else { mount_in_one_call(overlay, label) }
 }
 
 /// Option for a writable layer that will not be mounted again. The kernel then does not sync the
@@ -35,7 +37,7 @@ const VOLATILE: &str = "volatile";
 /// succeed during that time.
 const DURABLE: (&str, &str) = ("index", "off");
 
-fn mount_layers(overlay: &OverlayDirs) -> io::Result<()> {
+fn mount_layers(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
     let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
     // The programs `df` and `mount` show this source, and some programs search for the word
     // `overlay` there.
@@ -51,6 +53,9 @@ fn mount_layers(overlay: &OverlayDirs) -> io::Result<()> {
             false => fsconfig_set_flag(context.as_fd(), VOLATILE)?,
         }
     }
+    if let Some(label) = label {
+        fsconfig_set_string(context.as_fd(), "context", label)?;
+    }
     fsconfig_create(context.as_fd())?;
     let tree = fsmount(context.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
     Ok(move_mount(tree.as_fd(), "", CWD, &overlay.target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
@@ -64,27 +69,28 @@ const OPTIONS_MAX: usize = 4095;
 /// Mounts the overlay on kernels without `lowerdir+`. Layer paths are relative to their common
 /// parent, so that the options fit into 4 KiB. If the options still do not fit, symbolic links give
 /// the layers shorter names.
-fn mount_in_one_call(overlay: &OverlayDirs) -> io::Result<()> {
+fn mount_in_one_call(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
     let parent = overlay.layers.last().and_then(|l| l.parent()).unwrap_or(Path::new("/"));
     chdir(parent)?;
     let short = |layer: &PathBuf| escaped(layer.strip_prefix(parent).unwrap_or(layer));
     let names: Vec<Vec<u8>> = overlay.layers.iter().rev().map(short).collect();
-    let mut options = one_call_options(overlay, &names);
+    let mut options = one_call_options(overlay, &names, label);
     if options.len() > OPTIONS_MAX {
-        options = one_call_options(overlay, &link_layers(overlay)?);
+        options = one_call_options(overlay, &link_layers(overlay)?, label);
     }
     let options = CString::new(options)?;
     Ok(mount("overlay", &overlay.target, "overlay", MountFlags::empty(), Some(options.as_c_str()))?)
 }
 
-fn one_call_options(overlay: &OverlayDirs, layers: &[Vec<u8>]) -> Vec<u8> {
+fn one_call_options(overlay: &OverlayDirs, layers: &[Vec<u8>], label: Option<&str>) -> Vec<u8> {
     let lower = [b"lowerdir=".as_slice(), &layers.join(&b':')].concat();
     if overlay.upper.as_os_str().is_empty() {
         return lower;
     }
     let (upper, work) = (escaped(&overlay.upper), escaped(&overlay.work));
     let durability = if overlay.is_durable { format!("{}={}", DURABLE.0, DURABLE.1) } else { VOLATILE.to_owned() };
-    [durability.as_bytes(), b",", &lower, b",upperdir=", &upper, b",workdir=", &work].concat()
+    [selinux::mount_options(&durability, label).as_bytes(), b",", &lower, b",upperdir=", &upper, b",workdir=", &work]
+        .concat()
 }
 
 /// Creates a symbolic link to each layer, highest layer first, and enters the directory that

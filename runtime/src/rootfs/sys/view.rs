@@ -60,7 +60,7 @@ pub fn mount_root(mut overlay: OverlayDirs, mounts: &[Mount], is_read_only: bool
             (overlay.upper, overlay.work) = (scratch.join("upper"), scratch.join("work"));
         }
         overlay.target = scratch.join("root");
-        enter_root(&overlay).map_err(|error| failed("mount the layers", &error))?;
+        enter_root(&overlay, None).map_err(|error| failed("mount the layers", &error))?;
         for (mount, source) in mounts.iter().zip(sources) {
             source.map_or(Ok(()), |source| attach(mount, &source)).map_err(|error| failed(&mount.target, &error))?;
         }
@@ -131,13 +131,10 @@ fn open_image(layers: &[PathBuf], subpath: &str, scratch: &Path) -> io::Result<O
         return open_source(only, subpath, false);
     }
     let (upper, work) = (PathBuf::new(), PathBuf::new());
-    mount_overlay(&OverlayDirs {
-        layers: layers.to_vec(),
-        upper,
-        work,
-        is_durable: false,
-        target: scratch.to_owned(),
-    })?;
+    mount_overlay(
+        &OverlayDirs { layers: layers.to_vec(), upper, work, is_durable: false, target: scratch.to_owned() },
+        None,
+    )?;
     let source = open_source(scratch, subpath, false);
     unmount(scratch, UnmountFlags::DETACH)?;
     source

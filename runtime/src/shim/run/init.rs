@@ -201,8 +201,9 @@ impl Init {
     }
 
     fn enter_root(&mut self) -> io::Result<()> {
-        self.files = rootfs::sys::make_files(&self.config.overlay.target, &self.config.files)?;
-        rootfs::sys::enter_root(&self.config.overlay)
+        let label = self.config.options().root.mount_label.as_deref();
+        self.files = rootfs::sys::make_files(&self.config.overlay.target, &self.config.files, label)?;
+        rootfs::sys::enter_root(&self.config.overlay, label)
     }
 
     /// Mounts the filesystems and creates devices and directories. Clears the umask during these

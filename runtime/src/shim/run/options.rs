@@ -98,7 +98,7 @@ impl OpenedMounts {
         if let Some(tree) = self.shared_memory {
             attach_tree(&tree, SHARED_MEMORY)?;
         }
-        self.sources.attach(&options.root.mounts, !options.root.shows_system_paths)
+        self.sources.attach(&options.root)
     }
 }
 
@@ -130,14 +130,19 @@ pub(super) fn set_limits(options: &ShimOptions) -> io::Result<()> {
     security::sys::set_limits(options.limits.iter().filter_map(ProcessLimit::for_kernel))
 }
 
-/// Makes the kernel apply the container's AppArmor profile at the next `execve` of this process or
-/// of its children.
+/// Makes the kernel apply the container's AppArmor profile or SELinux label at the next `execve` of
+/// this process or of its children.
 pub(super) fn choose_profile(options: &ShimOptions) -> io::Result<()> {
+    if let Some(label) = &options.process_label {
+        let mut request = File::options().write(true).open("/proc/self/attr/exec")?;
+        let refused = |error| io::Error::other(format!("SELinux does not accept the label {label:?}: {error}"));
+        request.write_all(label.as_bytes()).map_err(refused)?;
+    }
     let Some(name) = &options.apparmor else { return Ok(()) };
     let mut request = File::options().write(true).open("/proc/self/attr/apparmor/exec")?;
     request.write_all(format!("exec {name}").as_bytes()).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => {
-            io::Error::other(format!("this machine has no profile {name:?}; load it with apparmor_parser"))
+            io::Error::other(format!("this machine has no AppArmor profile {name:?}; load it with apparmor_parser"))
         }
         _ => error,
     })

@@ -159,8 +159,15 @@ impl PrivilegesBody {
         let has_credentials = self.credential_spec.values().any(|value| !value.is_empty());
         refuse_if(has_credentials, "CredentialSpec", "only Windows uses it")?;
         let SelinuxBody { disable, user, role, r#type, level } = self.selinux_context;
-        let has_label = [user, role, r#type, level].iter().any(|part| !part.is_empty());
-        refuse_if(has_label, "SELinuxContext", "Skep sets no SELinux labels")?;
+        let parts = [("user", user), ("role", role), ("type", r#type), ("level", level)];
+        let parts = parts.into_iter().filter(|(_, value)| !value.is_empty());
+        let parts: Vec<String> = parts.map(|(name, value)| format!("{name}:{value}")).collect();
+        // Docker's API has no file type and no order. So an update keeps the stored options that
+        // it does not change, and the tasks keep running.
+        let options = &mut privileges.selinux_options;
+        options.retain(|option| option.starts_with("filetype:") || parts.contains(option));
+        let added: Vec<String> = parts.into_iter().filter(|part| !options.contains(part)).collect();
+        options.extend(added);
         privileges.selinux_disabled = disable;
         let modes = [("default", Some("")), (UNCONFINED, Some(UNCONFINED)), ("custom", None)];
         privileges.seccomp = match choice("seccomp mode", &self.seccomp.mode, &modes)? {

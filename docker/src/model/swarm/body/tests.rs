@@ -112,8 +112,8 @@ fn delays_keep_their_nanoseconds() {
 }
 
 #[test]
-fn selinux_label_can_be_disabled() {
-    let privileges = json!({"SELinuxContext": {"Disable": true}});
+fn selinux_options_are_stored() {
+    let privileges = json!({"SELinuxContext": {"Disable": true, "Type": "spc_t", "Level": "s0:c1,c2"}});
     let body = json!({"TaskTemplate": {"ContainerSpec": {"Image": "web", "Privileges": privileges}}});
     assert_eq!(shown(&created(&body))["TaskTemplate"]["ContainerSpec"]["Privileges"], privileges);
 }
@@ -165,7 +165,6 @@ fn unsupported_fields_are_refused() {
     let named = json!([{"NamedResourceSpec": {"Kind": "gpu", "Value": "a"}}]);
     for (body, word) in [
         (container(json!({"Isolation": "hyperv"})), "Isolation"),
-        (container(json!({"Privileges": {"SELinuxContext": {"Level": "s0"}}})), "SELinuxContext"),
         (container(json!({"Privileges": {"CredentialSpec": {"File": "a"}}})), "CredentialSpec"),
         (container(json!({"Mounts": [{"Type": "cluster"}]})), "mount type"),
         (container(json!({"Configs": [{"Runtime": {}}]})), "Runtime"),

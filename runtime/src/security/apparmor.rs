@@ -1,0 +1,37 @@
+//! Defines the default AppArmor profiles. `default.apparmor` has their rules.
+
+/// The profile of a container that does not choose one.
+pub const DEFAULT_PROFILE: &str = "skep-default";
+
+/// The default profile of a container with an init process. The init process executes no program,
+/// so it gets no profile, but the container must be able to send it signals. The permission is
+/// safe, because such a container has its own pid namespace.
+pub const INIT_PROFILE: &str = "skep-default-init";
+
+/// Returns the default profiles in the language of `apparmor_parser`. *Source:* apparmor.d(5).
+#[must_use]
+pub fn default_profiles() -> String {
+    let variants = [(DEFAULT_PROFILE, ""), (INIT_PROFILE, "signal (send) peer=unconfined,")];
+    let text = |(name, rules)| include_str!("default.apparmor").replace("NAME", name).replace("EXTRA_RULES", rules);
+    variants.map(text).concat()
+}
+
+/// Returns whether the kernel's list of profiles contains the default profiles. Each line of the
+/// list has the form `NAME (MODE)`.
+#[must_use]
+pub fn has_default_profiles(list: &str) -> bool {
+    let has = |name: &&str| list.lines().any(|line| line.split(" (").next() == Some(*name));
+    [DEFAULT_PROFILE, INIT_PROFILE].iter().all(has)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_default_profiles_must_be_in_the_kernel() {
+        assert!(has_default_profiles("a (enforce)\nskep-default-init (enforce)\nskep-default (complain)\n"));
+        assert!(!has_default_profiles("skep-default-init (enforce)\n"));
+        assert!(!has_default_profiles(""));
+    }
+}
