@@ -103,6 +103,14 @@ pub enum LogOptionError {
         /// The format.
         format: String,
     },
+    /// The syslog server or the journal does not accept a connection.
+    #[error("connect to {receiver}: {reason}; start it, or choose another log driver")]
+    Unreachable {
+        /// Name and address of the receiver.
+        receiver: String,
+        /// The cause.
+        reason: String,
+    },
     /// The name of the syslog server cannot be resolved.
     #[error("find the syslog server {host}: {reason}")]
     Lookup {

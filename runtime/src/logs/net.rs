@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SendFlags, SocketAddrUnix, SocketFlags, SocketType};
 
 use super::codec::{self, Decoded};
-use super::{LogLine, ReceiverConfig, SyslogServer, journal, syslog};
+use super::{LogLine, LogOptionError, ReceiverConfig, SyslogServer, journal, syslog};
 
 /// Maximum time for which a stalled receiver can block the program. After this time, the receiver
 /// is treated as unavailable.
@@ -24,6 +24,9 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// How long lines are dropped after the receiver has become unavailable. After this time, the shim
 /// tries again with the next line.
 const ABSENCE: Duration = Duration::from_secs(5);
+
+/// Maximum time for which the start of a container waits for one address of a syslog server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Socket of the journal. *Source:* "Native Journal Protocol" of systemd.
 const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
@@ -169,6 +172,23 @@ impl LogReceiver {
             self.flush();
         }
     }
+}
+
+/// Checks that the receiver accepts a connection. A missing UDP server is not noticed.
+///
+/// # Errors
+/// If no address of the receiver works.
+pub fn check_receiver(config: &ReceiverConfig) -> Result<(), LogOptionError> {
+    let wait = |to: &SocketAddr| TcpStream::connect_timeout(to, CONNECT_TIMEOUT).map(OwnedFd::from);
+    let (receiver, connected) = match config {
+        ReceiverConfig::Journald { .. } => (format!("the journal at {JOURNAL_SOCKET}"), connect(config, 0)),
+        ReceiverConfig::Syslog(syslog) => match &syslog.server {
+            SyslogServer::Unix(paths) => (format!("the syslog server at {paths:?}"), connect(config, 0)),
+            SyslogServer::Udp(addresses) => (format!("the syslog server at {addresses:?}"), connect(config, 0)),
+            SyslogServer::Tcp(addresses) => (format!("the syslog server at {addresses:?}"), first(addresses, 0, wait)),
+        },
+    };
+    connected.map(drop).map_err(|error| LogOptionError::Unreachable { receiver, reason: error.to_string() })
 }
 
 /// Connects to the receiver. If the receiver has several addresses, `failures` selects the address

@@ -409,7 +409,11 @@ fn program_continues_if_the_syslog_server_does_not_answer() {
         let runtime = env.open().await;
         let path = env.path().join("log.sock");
         let none = ContainerSpec { log: syslog(&path), ..spec(&["seq", "1", "3000"]) };
-        assert_eq!(run(&runtime, "a", none).await.0.code, 0);
+        let refusal = runtime.create(id("a"), none).await.unwrap_err();
+        assert!(matches!(
+            refusal,
+            RuntimeError::Log { source: skep_runtime::logs::LogOptionError::Unreachable { .. }, .. }
+        ));
         let _stuck = UnixDatagram::bind(&path).unwrap();
         // If the shim waited for the server at each line, this run would reach its time limit.
         let stuck = ContainerSpec { log: syslog(&path), ..spec(&["seq", "1", &scaled(30_000).to_string()]) };

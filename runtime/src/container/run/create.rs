@@ -21,6 +21,7 @@ use super::{confinement, devices, end, host_setup, limits, log_config, watch};
 use crate::cgroup::{ControlGroup, DeviceAccess, device_access};
 use crate::container::{ContainerId, ContainerSpec, PublishedPort, RuntimeError, command, signal};
 use crate::image::Image;
+use crate::logs::net::check_receiver;
 use crate::network::{DEFAULT_NETWORK, Lease};
 use crate::rootfs::{OverlayDirs, targets};
 use crate::shim::options::ShimOptions;
@@ -67,6 +68,9 @@ impl ContainerBuilder<'_> {
         let environment = Environment::new(self.runtime, self.id, &spec, &connections)?;
         let device_access = environment.device_access.clone();
         let shim_config = self.shim_config(&spec, &image, environment)?;
+        if let Some(receiver) = &shim_config.log.receiver {
+            check_receiver(receiver).map_err(|source| RuntimeError::Log { id: self.id.clone(), source })?;
+        }
         let record = self.record(spec, &image, &shim_config, connections)?;
         let (connection, shim_end) = ShimConnection::pair().map_err(|source| self.spawn_failed(source))?;
         self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end).map_err(|source| self.spawn_failed(source))?;
