@@ -115,17 +115,32 @@ fn generic_resource(field: Field<'_>) -> Result<pb::GenericResource> {
     Ok(pb::GenericResource { kind: kind.required_text()?, count, names: Vec::new() })
 }
 
+/// Reads a list of disks. Each item has a path, and a number with the key `unit`.
+fn disk_limits(list: Field<'_>, unit: &'static str) -> Result<std::vec::IntoIter<(String, u64)>> {
+    let mut limits = Vec::new();
+    for item in list.items()? {
+        let fields = item.fields()?;
+        let (path, value) = (fields.get("path"), fields.get(unit));
+        fields.finish()?;
+        value.required_text()?;
+        limits.push((path.required_text()?, value.bytes()?.unwrap_or(0)));
+    }
+    limits.retain(|(_, value)| *value != 0);
+    Ok(limits.into_iter())
+}
+
 /// Returns the cgroup settings that the scheduler does not use.
 pub(super) fn cgroup(service: &Fields<'_>) -> Result<Option<pb::CgroupSettings>> {
     let block_io = service.get("blkio_config").fields()?;
     let blkio_weight = block_io.get("weight").number()?.unwrap_or(0);
-    for key in ["weight_device", "device_read_bps", "device_read_iops", "device_write_bps", "device_write_iops"] {
-        if block_io.get(key).is_set() {
-            return Err(block_io
-                .get(key)
-                .error("is not possible in a stack, because nodes have different disks; use \"weight\""));
-        }
-    }
+    let disks = pb::CgroupSettings {
+        device_weights: disk_limits(block_io.get("weight_device"), "weight")?.collect(),
+        device_read_bps: disk_limits(block_io.get("device_read_bps"), "rate")?.collect(),
+        device_write_bps: disk_limits(block_io.get("device_write_bps"), "rate")?.collect(),
+        device_read_iops: disk_limits(block_io.get("device_read_iops"), "rate")?.collect(),
+        device_write_iops: disk_limits(block_io.get("device_write_iops"), "rate")?.collect(),
+        ..Default::default()
+    };
     block_io.finish()?;
     let swap = service.get("memswap_limit").parsed("a size such as 2g, or -1", |text| {
         if text == "-1" { Some(-1) } else { super::text::bytes(text)?.try_into().ok() }
@@ -137,6 +152,6 @@ pub(super) fn cgroup(service: &Fields<'_>) -> Result<Option<pb::CgroupSettings>>
         memory_swappiness: service.get("mem_swappiness").number()?,
         blkio_weight,
         oom_kill_disable: service.get("oom_kill_disable").flag()?,
-        ..Default::default()
+        ..disks
     }))
 }

@@ -22,7 +22,8 @@ fn names_and_labels_are_the_same_as_in_docker() {
 #[test]
 fn non_swarm_compose_keys_are_converted_to_swarm_settings() {
     let keys = "restart: on-failure:3\ncontainer_name: shop-web\nmem_limit: 1g\ncpu_quota: 50000\nscale: 2\ngpus: [{count: 2}]\n\
-                devices: ['/dev/a:r']\npid: host\nsecurity_opt: ['no-new-privileges:true']\nentrypoint: ''\n\
+                devices: ['/dev/a:r']\npid: host\nsecurity_opt: ['no-new-privileges:true', 'label:type:a_t']\nentrypoint: ''\n\
+                blkio_config: {device_read_bps: [{path: /dev/a, rate: 1k}], weight_device: [{path: /dev/a, weight: 20}]}\n\
                 extra_hosts: {a: ['::1']}\ntmpfs: /run:size=1k,exec\nulimits: {nofile: 5}\npost_start: [{command: a b}]\n\
                 healthcheck: {test: 'true', interval: 1m}\nenvironment: {T: '{{.Other}}', S: '{{.Task.Slot}}'}";
     let stack = stack(&(web(keys) + "  other: {image: o, links: ['web:www']}\n"));
@@ -34,7 +35,9 @@ fn non_swarm_compose_keys_are_converted_to_swarm_settings() {
     assert_eq!(stack.service("web").mode, Some(Mode::Replicated(pb::Replicated { replicas: 2 })));
     assert_eq!((task.generic_reservations[0].kind.as_str(), task.generic_reservations[0].count), ("gpu", 2));
     let privileges = container.privileges.as_ref().unwrap();
-    assert!(privileges.host_pid && privileges.no_new_privileges);
+    assert!(privileges.host_pid && privileges.no_new_privileges && privileges.selinux_options == ["type:a_t"]);
+    let cgroup = container.cgroup.as_ref().unwrap();
+    assert_eq!((cgroup.device_read_bps["/dev/a"], cgroup.device_weights["/dev/a"]), (1024, 20));
     assert_eq!([&privileges.devices[0].path, &privileges.devices[0].access], ["/dev/a", "r"]);
     assert_eq!([&container.command, &container.hosts], [&[""], &["::1 a"]]);
     let tmpfs = container.mounts[0].tmpfs.as_ref().unwrap();

@@ -1,5 +1,6 @@
 //! Parsers for the values of single flags. These files do no I/O.
 
+pub(crate) mod disks;
 pub(crate) mod env;
 pub(crate) mod files;
 pub(crate) mod labels;

@@ -10,6 +10,7 @@ use skep_proto::model::container::{Privileges, UNCONFINED};
 use skep_proto::model::{ContainerSpec, HealthCheck, HealthTest, Hook};
 
 use crate::cli::container::create::{HealthFlags, parse_swap};
+use crate::cli::flags::disks::DiskFlags;
 use crate::cli::flags::labels::labels;
 use crate::cli::flags::words::words;
 use crate::cli::format::units::parse_size;
@@ -103,21 +104,8 @@ struct CgroupFlags {
     /// Length of the period for --cpu-quota (0: 100000)
     #[arg(long, value_name = "MICROSECONDS")]
     cpu_period: Option<u64>,
-    /// Block IO weight for one disk (0 removes the setting)
-    #[arg(long, value_name = "PATH:WEIGHT", value_parser = parse_disk_count)]
-    blkio_weight_device: Vec<(String, u64)>,
-    /// Limit the bytes per second read from a disk (0 removes the setting)
-    #[arg(long, value_name = "PATH:BYTES", value_parser = parse_disk_size)]
-    device_read_bps: Vec<(String, u64)>,
-    /// Limit the bytes per second written to a disk (0 removes the setting)
-    #[arg(long, value_name = "PATH:BYTES", value_parser = parse_disk_size)]
-    device_write_bps: Vec<(String, u64)>,
-    /// Limit the read operations per second of a disk (0 removes the setting)
-    #[arg(long, value_name = "PATH:NUMBER", value_parser = parse_disk_count)]
-    device_read_iops: Vec<(String, u64)>,
-    /// Limit the write operations per second of a disk (0 removes the setting)
-    #[arg(long, value_name = "PATH:NUMBER", value_parser = parse_disk_count)]
-    device_write_iops: Vec<(String, u64)>,
+    #[command(flatten)]
+    disks: DiskFlags,
     /// Suspend a container at its memory limit instead of killing a process
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     oom_kill_disable: Option<bool>,
@@ -248,26 +236,16 @@ impl CgroupFlags {
         set(&mut cgroup.cpu_quota_us, self.cpu_quota);
         set(&mut cgroup.cpu_period_us, self.cpu_period);
         for (limits, given) in [
-            (&mut cgroup.device_weights, &self.blkio_weight_device),
-            (&mut cgroup.device_read_bps, &self.device_read_bps),
-            (&mut cgroup.device_write_bps, &self.device_write_bps),
-            (&mut cgroup.device_read_iops, &self.device_read_iops),
-            (&mut cgroup.device_write_iops, &self.device_write_iops),
+            (&mut cgroup.device_weights, &self.disks.blkio_weight_device),
+            (&mut cgroup.device_read_bps, &self.disks.device_read_bps),
+            (&mut cgroup.device_write_bps, &self.disks.device_write_bps),
+            (&mut cgroup.device_read_iops, &self.disks.device_read_iops),
+            (&mut cgroup.device_write_iops, &self.disks.device_write_iops),
         ] {
             limits.extend(given.iter().cloned());
             limits.retain(|_, value| *value > 0);
         }
     }
-}
-
-fn parse_disk_size(text: &str) -> Result<(String, u64), &'static str> {
-    let read = |(path, size): (&str, &str)| Some((path.to_owned(), parse_size(size).ok()?));
-    text.rsplit_once(':').and_then(read).ok_or("write a device and a size, as in /dev/sda:10m")
-}
-
-fn parse_disk_count(text: &str) -> Result<(String, u64), &'static str> {
-    let read = |(path, count): (&str, &str)| Some((path.to_owned(), count.parse::<u64>().ok()?));
-    text.rsplit_once(':').and_then(read).ok_or("write a device and a number, as in /dev/sda:100")
 }
 
 fn set<T>(place: &mut T, given: Option<T>) {

@@ -118,6 +118,9 @@ pub(crate) struct Isolation {
     pub(crate) devices: Vec<Device>,
     pub(crate) device_cgroup_rules: Option<Vec<String>>,
     pub(crate) ulimits: Vec<Ulimit>,
+    /// The limits for single disks, by the name of their field in the API.
+    #[serde(flatten)]
+    pub(crate) disks: BTreeMap<&'static str, Vec<serde_json::Value>>,
 }
 
 /// The resource limits that the `update` command can change. For a new container, zero and null

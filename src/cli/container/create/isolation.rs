@@ -1,9 +1,13 @@
 //! Flags that control how a container is isolated from the host. This file does no I/O.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
+use serde_json::{Value, json};
 
 use super::body::{Device, Isolation, Ulimit};
 use crate::cli::error::usage;
+use crate::cli::flags::disks::DiskFlags;
 use crate::cli::flags::labels::labels;
 use crate::cli::flags::placement::capability;
 use crate::cli::format::units::parse_size;
@@ -65,6 +69,8 @@ pub(super) struct IsolationFlags {
     /// Ulimit options
     #[arg(long, value_name = "NAME=SOFT[:HARD]")]
     ulimit: Vec<String>,
+    #[command(flatten)]
+    disks: DiskFlags,
 }
 
 impl IsolationFlags {
@@ -93,8 +99,26 @@ impl IsolationFlags {
             devices: self.device.iter().map(|text| device(text)).collect::<anyhow::Result<_>>()?,
             device_cgroup_rules: some(self.device_cgroup_rule.clone()),
             ulimits: self.ulimit.iter().map(|text| ulimit(text)).collect::<anyhow::Result<_>>()?,
+            disks: disk_limits(&self.disks),
         })
     }
+}
+
+/// Returns the fields of the request that limit single disks.
+fn disk_limits(flags: &DiskFlags) -> BTreeMap<&'static str, Vec<Value>> {
+    let mut fields: BTreeMap<_, Vec<Value>> = BTreeMap::new();
+    for (field, unit, limits) in [
+        ("BlkioWeightDevice", "Weight", &flags.blkio_weight_device),
+        ("BlkioDeviceReadBps", "Rate", &flags.device_read_bps),
+        ("BlkioDeviceWriteBps", "Rate", &flags.device_write_bps),
+        ("BlkioDeviceReadIOps", "Rate", &flags.device_read_iops),
+        ("BlkioDeviceWriteIOps", "Rate", &flags.device_write_iops),
+    ] {
+        for (path, value) in limits.iter().filter(|(_, value)| *value != 0) {
+            fields.entry(field).or_default().push(json!({"Path": path, unit: value}));
+        }
+    }
+    fields
 }
 
 /// Returns `None` for an empty list. The API treats a missing list as the default.

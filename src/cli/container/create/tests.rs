@@ -82,10 +82,11 @@ fn skep_and_docker_send_equivalent_requests_to_create_a_container() {
 #[test]
 fn request_contains_the_values_of_all_given_flags() {
     let line = "--name c1 -p 18080:80 -v vol1:/data -e A=b --restart=always --label x=y --memory 64m --cpus .5 \
-                --health-cmd true --health-interval 1s busybox sh -c";
+                --health-cmd true --health-interval 1s --device-read-bps /dev/sda:1k busybox sh -c";
     let sent = body(true, &line.split_whitespace().collect::<Vec<_>>()).unwrap();
     let host = &sent["HostConfig"];
     assert_eq!(host["Binds"], json!(["vol1:/data"]));
+    assert_eq!(host["BlkioDeviceReadBps"], json!([{"Path": "/dev/sda", "Rate": 1024}]));
     assert_eq!(host["PortBindings"], json!({"80/tcp": [{"HostIp": "", "HostPort": "18080"}]}));
     assert_eq!(host["RestartPolicy"], json!({"Name": "always", "MaximumRetryCount": 0}));
     assert_eq!((&host["Memory"], &host["NanoCpus"]), (&json!(67_108_864), &json!(500_000_000)));
