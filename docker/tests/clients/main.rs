@@ -4,9 +4,13 @@
 //! tests as root. They need the `docker` command, either in the `PATH` or unpacked by
 //! `tests/docker/prepare`: `cargo test -p skep-docker --test clients [NAME]`. To try other commands
 //! by hand, start only the API: `cargo test -p skep-docker --test clients serve /tmp/docker.sock`.
+//!
+//! With `SKEP_TEST_DOCKERD=1`, the same tests run against the `dockerd` in the `PATH`. Each call of
+//! `TestEnv::is_skep` marks a place where Skep differs from Docker.
 #![expect(clippy::disallowed_methods, clippy::unwrap_used, reason = "tests touch files and wait; the runner prints")]
 
 mod containers;
+mod dockerd;
 mod execs;
 mod files;
 mod images;

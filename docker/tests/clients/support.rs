@@ -17,6 +17,8 @@ use skep_engine::volume::Volumes;
 use skep_runtime::{Runtime, RuntimeConfig};
 use tokio::net::UnixListener;
 
+use crate::dockerd::{self, Dockerd};
+
 const BUSYBOX: &str = "/usr/bin/busybox";
 const APPLETS: [&str; 13] =
     ["sh", "sleep", "true", "cat", "echo", "test", "id", "ls", "stty", "nc", "env", "hostname", "kill"];
@@ -62,11 +64,16 @@ impl NodeInfo for NoSwarm {
 
 /// The environment of one test.
 pub(crate) struct TestEnv {
-    api: DockerApi,
-    runtime: Arc<Runtime>,
+    daemon: TestDaemon,
     socket: PathBuf,
     root: tempfile::TempDir,
     tokio: tokio::runtime::Runtime,
+}
+
+/// The server behind the socket.
+enum TestDaemon {
+    Skep { api: DockerApi, runtime: Arc<Runtime> },
+    Docker { _process: Dockerd },
 }
 
 impl TestEnv {
@@ -79,6 +86,10 @@ impl TestEnv {
     pub(crate) fn listen(socket: &Path) -> Self {
         let tokio = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let root = tempfile::tempdir().unwrap();
+        if dockerd::is_wanted() {
+            let daemon = TestDaemon::Docker { _process: Dockerd::start(root.path(), socket) };
+            return Self { daemon, socket: socket.to_owned(), root, tokio };
+        }
         let (runtime, config) = tokio.block_on(open(root.path()));
         let api = DockerApi::new(config);
         let _ = std::fs::remove_file(socket);
@@ -92,13 +103,19 @@ impl TestEnv {
                 tokio::spawn(async move { api.serve(stream).await });
             }
         });
-        Self { api, runtime, socket: socket.to_owned(), root, tokio }
+        Self { daemon: TestDaemon::Skep { api, runtime }, socket: socket.to_owned(), root, tokio }
+    }
+
+    /// Returns `false` if the test runs against Docker's own daemon.
+    pub(crate) fn is_skep(&self) -> bool {
+        matches!(self.daemon, TestDaemon::Skep { .. })
     }
 
     /// Calls `start`, which can serve the API in another way, for example over TLS. Returns the
     /// result of `start`.
     pub(crate) fn serve<T>(&self, start: impl AsyncFnOnce(DockerApi) -> T) -> T {
-        self.tokio.block_on(start(self.api.clone()))
+        let TestDaemon::Skep { api, .. } = &self.daemon else { panic!("only Skep has an API in this process") };
+        self.tokio.block_on(start(api.clone()))
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -205,12 +222,19 @@ impl TestEnv {
 
 impl Drop for TestEnv {
     fn drop(&mut self) {
-        let runtime = Arc::clone(&self.runtime);
-        self.tokio.block_on(async {
-            self.api.close().await;
-            self.api.containers().close().await;
-            runtime.purge().await.unwrap();
-        });
+        match &self.daemon {
+            TestDaemon::Skep { api, runtime } => self.tokio.block_on(async {
+                api.close().await;
+                api.containers().close().await;
+                runtime.purge().await.unwrap();
+            }),
+            // The bridges of Docker's networks would remain for the next test.
+            TestDaemon::Docker { .. } => {
+                let ids = String::from_utf8(self.output(&["ps", "--all", "--quiet"]).stdout).unwrap();
+                self.output(&["rm", "--force"].into_iter().chain(ids.lines()).collect::<Vec<_>>());
+                self.output(&["network", "prune", "--force"]);
+            }
+        }
         let _ = std::fs::remove_file(&self.socket);
     }
 }

@@ -48,6 +48,9 @@ fn acceptor(dir: &Path) -> TlsAcceptor {
 }
 
 fn client_needs_a_client_certificate_to_connect_over_tls(env: &TestEnv) {
+    if !env.is_skep() {
+        return println!("SKIP: this test serves the API itself");
+    }
     write_certificates(env.path());
     let acceptor = acceptor(env.path());
     let address = env.serve(async move |api| {
