@@ -7,6 +7,7 @@ mod support;
 mod attacks;
 mod certificates;
 mod docker_swarm;
+mod dual_stack;
 mod environment;
 mod followers;
 mod interrupted_joins;

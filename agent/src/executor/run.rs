@@ -160,7 +160,8 @@ fn machine() -> Result<NodeDescription, ExecError> {
 impl Executor for RuntimeExecutor {
     async fn describe(&self) -> Result<NodeDescription, ExecError> {
         let generic_resources = self.supervisor.settings.units.resources().to_vec();
-        Ok(NodeDescription { data_path_key: self.networks.public_key().await, generic_resources, ..machine()? })
+        let (data_path_key, ipv6_addresses) = (self.networks.public_key().await, self.networks.ipv6_addresses().await);
+        Ok(NodeDescription { data_path_key, ipv6_addresses, generic_resources, ..machine()? })
     }
 
     async fn fetch_image(&self, order: &TaskOrder) -> Result<(), ExecError> {

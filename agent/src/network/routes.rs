@@ -1,7 +1,7 @@
 //! Computes the targets of DNS names, virtual addresses and ingress ports from the network view.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4, SocketAddrV6};
 
 use skep_proto::model::{NetworkContent, ObjectId, PortConfig, Protocol, ServiceId, TaskId};
 use skep_proto::pb;
@@ -16,6 +16,10 @@ use super::view::{NetworkView, addresses};
 pub(super) struct LocalTask {
     /// The address on the bridge of this node.
     pub(super) address: Ipv4Addr,
+    /// The IPv6 address on the same bridge.
+    pub(super) ipv6: Option<Ipv6Addr>,
+    /// The target ports on which the program listens over IPv6.
+    pub(super) ipv6_ports: BTreeSet<(Protocol, u16)>,
     /// The target port for each published port. The values are from the spec with which the task
     /// was created.
     pub(super) targets: BTreeMap<(Protocol, u16), u16>,
@@ -81,13 +85,20 @@ impl NetworkView {
             let target = task.targets.get(&(port.protocol, port.published));
             SocketAddrV4::new(task.address, target.copied().unwrap_or(port.target))
         };
+        let ipv6_backend = |task: &&LocalTask| {
+            let target = backend(task).port();
+            let address = task.ipv6.filter(|_| task.ipv6_ports.contains(&(port.protocol, target)))?;
+            Some(SocketAddrV6::new(address, target, 0, 0))
+        };
+        let chosen = || local.iter().filter(|task| task.is_leaving != has_staying);
         let own = self.data_path.as_ref().map(|own| own.number);
         let targets = self.targets.get(&service).into_iter().flatten();
         let others = targets.filter(|(peer, _)| Some(**peer) != own && self.is_up(**peer));
         IngressPort {
             address: port.bind_address,
             is_local_only: port.local_only,
-            backends: local.iter().filter(|task| task.is_leaving != has_staying).map(backend).collect(),
+            backends: chosen().map(backend).collect(),
+            ipv6_backends: chosen().filter_map(ipv6_backend).collect(),
             peers: others.filter_map(|(peer, tasks)| Some((u16::try_from(*peer).ok()?, *tasks))).collect(),
         }
     }
@@ -251,11 +262,24 @@ mod tests {
         assert_eq!(after.ingress_port(WEB, &PORT, &[]).peers, [(2, 2), (3, 3)]);
     }
 
+    fn local_task(host: u8) -> LocalTask {
+        let (address, ipv6) = ([172, 16, 0, host].into(), format!("fd00::{host}").parse().ok());
+        LocalTask { address, ipv6, ipv6_ports: BTreeSet::new(), targets: BTreeMap::new(), is_leaving: false }
+    }
+
+    #[test]
+    fn ipv6_clients_go_only_to_tasks_that_listen_on_ipv6() {
+        let tcp = LocalTask { ipv6_ports: [(Protocol::Tcp, 80)].into(), ..local_task(2) };
+        let udp = LocalTask { ipv6_ports: [(Protocol::Udp, 80)].into(), ..local_task(3) };
+        let port = view().ingress_port(WEB, &PORT, &[&tcp, &udp, &local_task(4)]);
+        assert_eq!((port.backends.len(), format!("{:?}", port.ipv6_backends)), (3, "[[fd00::2]:80]".to_owned()));
+    }
+
     #[test]
     fn ingress_prefers_a_ready_task_to_a_stopping_task() {
         let targets = BTreeMap::from([((Protocol::Tcp, 8080), 8000)]);
-        let old = LocalTask { address: [172, 16, 0, 2].into(), targets, is_leaving: true };
-        let new = LocalTask { address: [172, 16, 0, 3].into(), targets: BTreeMap::new(), is_leaving: false };
+        let old = LocalTask { targets, is_leaving: true, ..local_task(2) };
+        let new = local_task(3);
         let backends = |local: &[&LocalTask]| format!("{:?}", view().ingress_port(WEB, &PORT, local).backends);
         assert_eq!(backends(&[&old]), "[172.16.0.2:8000]");
         assert_eq!(backends(&[&old, &new]), "[172.16.0.3:80]");

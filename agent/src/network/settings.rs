@@ -1,6 +1,7 @@
 //! Turns the changed parts of the view into settings of the runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv6Addr;
 
 use skep_proto::model::{ObjectId, Protocol, ServiceId, TaskId};
 use skep_proto::pb;
@@ -18,7 +19,8 @@ pub(super) type LocalTasks = BTreeMap<ServiceId, BTreeMap<TaskId, LocalTask>>;
 #[derive(Debug)]
 pub(super) enum TrafficSetting {
     Local(LocalPeer),
-    Peer(u16, Option<Peer>),
+    /// A peer with its IPv6 addresses.
+    Peer(u16, Option<Peer>, Vec<Ipv6Addr>),
     Network(Box<NetworkSpec>, Overlay),
     NetworkLeft(String),
     Service {
@@ -54,7 +56,9 @@ impl GivenSettings {
         }
         let peers =
             changed.peers.iter().filter_map(|number| Some((u16::try_from(*number).ok()?, view.peers.get(number))));
-        settings.extend(peers.map(|(number, known)| TrafficSetting::Peer(number, known.and_then(peer))));
+        settings.extend(
+            peers.map(|(number, known)| TrafficSetting::Peer(number, known.and_then(peer), ipv6_addresses(known))),
+        );
         let networks = &changed.networks | &self.failed;
         settings.extend(networks.into_iter().filter_map(|id| self.network(view, id)));
         let services = changed.services.into_iter().filter(|(network, _)| view.networks.contains_key(network));
@@ -99,6 +103,7 @@ impl GivenSettings {
 fn local_peer(own: &pb::DataPath) -> Option<LocalPeer> {
     let (number, port) = (own.number.try_into().ok()?, own.port.try_into().ok()?);
     let mut ingress = IngressNetwork { mtu: Some(own.ingress_mtu).filter(|mtu| *mtu != 0), ..IngressNetwork::RESERVED };
+    ingress.is_encrypted = own.ingress_encrypted;
     if !own.ingress_subnet.is_empty() {
         (ingress.subnet, ingress.gateway) = (own.ingress_subnet.parse().ok()?, own.ingress_gateway.parse().ok()?);
     }
@@ -107,6 +112,10 @@ fn local_peer(own: &pb::DataPath) -> Option<LocalPeer> {
 
 fn peer(peer: &pb::NetworkPeer) -> Option<Peer> {
     Some(Peer { address: peer.address.parse().ok()?, public_key: peer.public_key.as_slice().try_into().ok() })
+}
+
+fn ipv6_addresses(peer: Option<&pb::NetworkPeer>) -> Vec<Ipv6Addr> {
+    peer.iter().flat_map(|peer| &peer.ipv6_addresses).filter_map(|text| text.parse().ok()).collect()
 }
 
 #[cfg(test)]

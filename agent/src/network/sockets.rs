@@ -14,6 +14,9 @@ const DESCRIPTION_LEN: usize = 72;
 /// The attribute with `struct tcp_info`.
 const INET_DIAG_INFO: u8 = 2;
 const IPPROTO_TCP: u8 = 6;
+const IPPROTO_UDP: u8 = 17;
+/// The state of a UDP socket that is not connected.
+const CLOSE: u8 = 7;
 const LISTEN: u8 = 10;
 /// ESTABLISHED, SYN_RECV, CLOSE_WAIT and LISTEN. In all other states, the program has closed the
 /// socket.
@@ -28,6 +31,8 @@ pub(super) struct TcpSocket {
     pub(super) cookie: u64,
     pub(super) is_listening: bool,
     pub(super) is_loopback: bool,
+    /// Whether the socket is bound to all addresses.
+    pub(super) is_wildcard: bool,
     pub(super) port: u16,
     /// Bytes that the other side has not acknowledged yet.
     pub(super) unsent: u32,
@@ -39,8 +44,19 @@ pub(super) struct TcpSocket {
 
 /// Returns the request for all TCP sockets of one address family.
 pub(super) fn request(family: u8) -> Vec<u8> {
+    request_for(family, IPPROTO_TCP, STATES)
+}
+
+/// Returns the request for the IPv6 sockets that wait for TCP or UDP clients. The answer has the
+/// same form for both protocols.
+pub(super) fn ipv6_listeners(is_udp: bool) -> Vec<u8> {
+    let (protocol, state) = if is_udp { (IPPROTO_UDP, CLOSE) } else { (IPPROTO_TCP, LISTEN) };
+    request_for(FAMILIES[1], protocol, 1 << state)
+}
+
+fn request_for(family: u8, protocol: u8, states: u32) -> Vec<u8> {
     let header = [&72u32.to_ne_bytes()[..], &SOCK_DIAG_BY_FAMILY.to_ne_bytes(), &DUMP.to_ne_bytes(), &[0; 8]].concat();
-    [&header[..], &[family, IPPROTO_TCP, 1 << (INET_DIAG_INFO - 1), 0], &STATES.to_ne_bytes(), &[0; 48]].concat()
+    [&header[..], &[family, protocol, 1 << (INET_DIAG_INFO - 1), 0], &states.to_ne_bytes(), &[0; 48]].concat()
 }
 
 /// Parses one datagram of the kernel's answer, and appends the result to `sockets`. Returns whether
@@ -70,6 +86,7 @@ fn socket(body: &[u8]) -> Option<TcpSocket> {
         cookie: u64::from_ne_bytes(field(body, 44)?),
         is_listening: state == LISTEN,
         is_loopback: address.to_canonical().is_loopback(),
+        is_wildcard: address.is_unspecified(),
         port: u16::from_be_bytes(field(body, 4)?),
         unsent: u32::from_ne_bytes(field(body, 60)?),
         bytes_sent: count(120),
@@ -106,6 +123,12 @@ pub(super) fn arrivals(snmp: &str, with_udp: bool) -> u64 {
     counter("Tcp:", "PassiveOpens").unwrap_or(0) + counter("Udp:", "InDatagrams").filter(|_| with_udp).unwrap_or(0)
 }
 
+/// Returns the number of UDP datagrams that a network namespace has received over IPv6. `snmp6` is
+/// the content of `/proc/net/snmp6` in this namespace.
+pub(super) fn ipv6_datagrams(snmp6: &str) -> u64 {
+    snmp6.lines().find_map(|line| line.strip_prefix("Udp6InDatagrams")?.trim().parse().ok()).unwrap_or(0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -115,5 +138,6 @@ mod tests {
         let snmp =
             "Tcp: ActiveOpens PassiveOpens\nTcp: 5 7\nUdp: InDatagrams NoPorts\nUdp: 20 1\nUdpLite: InDatagrams\n";
         assert_eq!([arrivals(snmp, false), arrivals(snmp, true), arrivals("", true)], [7, 27, 0]);
+        assert_eq!(ipv6_datagrams("Ip6InReceives \t9\nUdp6InDatagrams  \t4\n"), 4);
     }
 }

@@ -114,6 +114,7 @@ fn data_path(state: &State, node: NodeId) -> Option<pb::DataPath> {
         ingress_subnet: subnet.map(|subnet| subnet.cidr.to_string()).unwrap_or_default(),
         ingress_gateway: subnet.map(|subnet| subnet.gateway.to_string()).unwrap_or_default(),
         ingress_mtu: ingress.and_then(NetworkContent::mtu).unwrap_or(0),
+        ingress_encrypted: ingress.is_some_and(NetworkContent::is_encrypted),
         number: state.networks().number(node)?.into(),
         address: state.node(node)?.data_path_address()?.to_string(),
         port: state.cluster()?.spec.overlay.data_path_port.into(),
@@ -124,7 +125,9 @@ fn fact(state: &State, key: SharedFact) -> Change {
     match key {
         SharedFact::Peer(number) => {
             let node = state.networks().peer(number).and_then(|id| state.node(id));
+            let ipv6 = node.iter().flat_map(|node| &node.description.ipv6_addresses);
             Change::Peer(pb::NetworkPeer {
+                ipv6_addresses: ipv6.map(ToString::to_string).collect(),
                 number: number.into(),
                 address: node.and_then(|node| node.data_path_address()).map(|it| it.to_string()).unwrap_or_default(),
                 down: node.is_some_and(|node| node.status.state == NodeState::Down),

@@ -234,8 +234,8 @@ impl NetworkIndex {
         self.update_containers(before, after);
         let [before, after] = [before, after].map(|node| node.filter(|node| node.status.number != 0));
         let facts = |node: &Node| {
-            let key = node.description.data_path_key;
-            (node.status.number, node.data_path_address(), node.status.state == NodeState::Down, key)
+            let (key, ipv6) = (node.description.data_path_key, node.description.ipv6_addresses.clone());
+            (node.status.number, node.data_path_address(), node.status.state == NodeState::Down, key, ipv6)
         };
         if before.map(facts) == after.map(facts) {
             return;

@@ -108,6 +108,10 @@ impl From<&NodeStatus> for pb::NodeStatus {
     }
 }
 
+/// Maximum number of IPv6 addresses in the description of a node. Further addresses are ignored,
+/// because every other node has a rule for each address.
+const IPV6_ADDRESSES_MAX: usize = 16;
+
 impl From<pb::NodeDescription> for NodeDescription {
     fn from(part: pb::NodeDescription) -> Self {
         let platform = part.platform.unwrap_or_default();
@@ -121,6 +125,12 @@ impl From<pb::NodeDescription> for NodeDescription {
             trouble: part.trouble,
             data_path_address: part.data_path_address.parse().ok(),
             data_path_key: part.data_path_key.try_into().ok(),
+            ipv6_addresses: part
+                .ipv6_addresses
+                .iter()
+                .take(IPV6_ADDRESSES_MAX)
+                .filter_map(|text| text.parse().ok())
+                .collect(),
         }
     }
 }
@@ -138,6 +148,7 @@ impl From<&NodeDescription> for pb::NodeDescription {
             generic_resources: part.generic_resources.iter().map(Into::into).collect(),
             data_path_address: optional_text(part.data_path_address),
             data_path_key: part.data_path_key.map(Vec::from).unwrap_or_default(),
+            ipv6_addresses: part.ipv6_addresses.iter().take(IPV6_ADDRESSES_MAX).map(ToString::to_string).collect(),
         }
     }
 }
@@ -208,6 +219,7 @@ mod tests {
                 trouble: "full".into(),
                 data_path_address: Some([10, 0, 0, 1].into()),
                 data_path_key: Some([7; 32]),
+                ipv6_addresses: vec!["2001:db8::1".parse().unwrap()],
                 ..NodeDescription::default()
             },
             status: NodeStatus { since: Moment(9), ..NodeStatus::new(NodeState::Down, "gone", "10.0.0.1") },

@@ -95,7 +95,6 @@ impl NetworkContent {
             () if self.is_attachable => "--attachable",
             () if self.is_internal => "--internal",
             () if self.has_ipv6 || self.subnets.iter().any(|subnet| subnet.cidr.addr().is_ipv6()) => "IPv6 addresses",
-            () if self.is_encrypted() => "encryption",
             () if self.subnets.iter().any(|subnet| subnet.range.is_some()) => "--ip-range",
             () if self.subnets.iter().any(|subnet| !subnet.reserved.is_empty()) => "--aux-address",
             () if self.subnets.iter().any(|subnet| subnet.cidr.prefix_len() > 30) => "a prefix length above 30",

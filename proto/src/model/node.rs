@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 
 use sha2::{Digest, Sha256};
@@ -139,6 +139,9 @@ pub struct NodeDescription {
     pub data_path_address: Option<IpAddr>,
     /// The node's public key for encrypted networks.
     pub data_path_key: Option<[u8; 32]>,
+    /// The routable IPv6 addresses of the machine. If the list is empty, other nodes forward IPv6
+    /// clients to this node over IPv4.
+    pub ipv6_addresses: Vec<Ipv6Addr>,
 }
 
 /// Operating system and architecture.

@@ -23,9 +23,10 @@ pub fn own_lines(hostname: &str, addresses: impl Iterator<Item = IpAddr>, spec: 
 
 /// Returns the addresses of an endpoint that must be listed in `/etc/hosts`. An address on the
 /// gateway network is omitted. Other containers cannot reach such an address, so the container's
-/// name must not resolve to it.
+/// name must not resolve to it. The same applies to an IPv6 address on the default network.
 pub fn named_addresses(endpoint: &Endpoint) -> impl Iterator<Item = IpAddr> {
-    endpoint.addresses().filter(|_| endpoint.network().id != GATEWAY_NETWORK)
+    let (network, has_names) = (endpoint.network(), endpoint.network().has_names());
+    endpoint.addresses().filter(move |address| has_names || (network.id != GATEWAY_NETWORK && address.is_ipv4()))
 }
 
 /// Removes the lines for the addresses of `endpoint` from `text`, and returns the remaining lines.

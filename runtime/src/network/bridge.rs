@@ -32,7 +32,7 @@ pub(crate) const FAMILY_IPV6: u8 = 10;
 
 /// A suffix in the alias of a bridge. The suffix means that Skep has enabled IPv6 forwarding for
 /// this bridge.
-const IPV6_MARK: &str = "; IPv6 forwarding was off";
+pub(crate) const IPV6_MARK: &str = "; IPv6 forwarding was off";
 
 /// The desired state of a bridge.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

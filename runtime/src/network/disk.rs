@@ -78,11 +78,8 @@ pub(super) fn is_forwarding_ipv6() -> bool {
 
 /// Enables IPv6 forwarding for the whole machine. First changes `accept_ra` from 1 to 2 on each
 /// interface. Otherwise, the machine would ignore router advertisements while it forwards packets,
-/// and would lose its default route.
+/// and would lose its default route. A later call changes the interfaces that have the value 1 again.
 pub(super) fn start_forwarding_ipv6<'a>(interfaces: impl Iterator<Item = &'a str>) -> Result<(), NetworkError> {
-    if is_forwarding_ipv6() {
-        return Ok(());
-    }
     for path in interfaces.map(|interface| setting_path("ipv6", interface, "accept_ra")) {
         if fs::read(&path).is_ok_and(|value| value.trim_ascii() == b"1") {
             ignore_missing(write_setting(path, "2"))?;
@@ -135,42 +132,47 @@ fn write_setting(path: PathBuf, wanted: &str) -> Result<(), NetworkError> {
     result.map_err(|source| NetworkError::Setting { path, source })
 }
 
-/// Adds our rules to the FORWARD chain of legacy iptables, if this machine uses legacy iptables and
-/// the program `iptables-legacy` is installed.
+/// The programs of legacy iptables, each with the file that lists its active tables.
+const LEGACY_PROGRAMS: [(&str, &str); 2] =
+    [("iptables-legacy", "ip_tables_names"), ("ip6tables-legacy", "ip6_tables_names")];
+
+/// Adds our rules to the FORWARD chains of legacy iptables, if this machine uses legacy iptables and
+/// its programs are installed.
 pub(super) fn repair_legacy(bridge: &str) -> io::Result<()> {
-    for (check, insert) in legacy_rules("-C", bridge).iter().zip(legacy_rules("-I", bridge)) {
-        if uses_legacy() && !run_legacy(check)? && !run_legacy(&insert)? {
-            return Err(io::Error::other("iptables-legacy refused a rule"));
+    for program in used_legacy_programs() {
+        for (check, insert) in legacy_rules("-C", bridge).iter().zip(legacy_rules("-I", bridge)) {
+            if !run_legacy(program, check)? && !run_legacy(program, &insert)? {
+                return Err(io::Error::other(format!("{program} refused a rule")));
+            }
         }
     }
     Ok(())
 }
 
-/// Removes our rules from the FORWARD chain of legacy iptables. Ignores missing rules.
+/// Removes our rules from the FORWARD chains of legacy iptables. Ignores missing rules.
 pub(super) fn remove_legacy(bridge: &str) -> io::Result<()> {
-    for delete in legacy_rules("-D", bridge) {
-        if uses_legacy() {
-            run_legacy(&delete)?;
+    for program in used_legacy_programs() {
+        for delete in legacy_rules("-D", bridge) {
+            run_legacy(program, &delete)?;
         }
     }
     Ok(())
 }
 
-/// Returns whether legacy iptables is in use in the thread's network namespace. Reads the `/proc`
-/// file of this thread, because other threads can be in another namespace.
-fn uses_legacy() -> bool {
-    fs::read_to_string("/proc/thread-self/net/ip_tables_names").is_ok_and(|names| is_legacy_active(&names))
+/// Returns the programs of legacy iptables that are in use in the thread's network namespace. Reads
+/// the `/proc` files of this thread, because other threads can be in another namespace.
+fn used_legacy_programs() -> impl Iterator<Item = &'static str> {
+    LEGACY_PROGRAMS.into_iter().filter_map(|(program, file)| {
+        let names = fs::read_to_string(format!("/proc/thread-self/net/{file}")).ok()?;
+        is_legacy_active(&names).then_some(program)
+    })
 }
 
-/// Runs `iptables-legacy` and returns whether it succeeded. Also returns `true` if the program is
-/// not installed, because then there is no way to change the rules.
-fn run_legacy(arguments: &[String]) -> io::Result<bool> {
-    let status = Command::new("iptables-legacy")
-        .args(arguments)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .status();
+/// Runs a program of legacy iptables and returns whether it succeeded. Also returns `true` if the
+/// program is not installed, because then there is no way to change the rules.
+fn run_legacy(program: &str, arguments: &[String]) -> io::Result<bool> {
+    let status =
+        Command::new(program).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     match status {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
         other => other.map(|status| status.success()),

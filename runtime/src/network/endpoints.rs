@@ -51,6 +51,22 @@ impl EndpointTable {
         Ok(true)
     }
 
+    /// Gives an existing built-in network the IPv6 subnet of `spec`. Returns whether the network has
+    /// changed.
+    pub(crate) fn add_ipv6(&mut self, spec: &NetworkSpec) -> bool {
+        let network = self.networks.get_mut(&spec.id).filter(|network| !spec.has_names() && network.ipv6.is_none());
+        let Some((network, subnet)) = network.zip(spec.ipv6.as_ref()) else { return false };
+        (network.spec.ipv6, network.ipv6) = (Some(subnet.clone()), Some(AddressPool::new(subnet)));
+        true
+    }
+
+    /// Reverts [`Self::add_ipv6`].
+    pub(crate) fn remove_ipv6(&mut self, id: &str) {
+        if let Some(network) = self.networks.get_mut(id) {
+            (network.spec.ipv6, network.ipv6) = (None, None);
+        }
+    }
+
     /// Sets whether a network stays when it has no endpoints.
     pub(crate) fn keep_network(&mut self, id: &str, is_kept: bool) {
         self.networks.get_mut(id).into_iter().for_each(|network| network.is_kept = is_kept);
@@ -115,9 +131,9 @@ impl EndpointTable {
     }
 
     /// Stores an endpoint that an earlier daemon has leased. Returns whether the endpoint's network
-    /// was unknown until now.
+    /// is new or has changed.
     pub(crate) fn restore(&mut self, id: &ContainerId, endpoint: Endpoint) -> bool {
-        let is_new = !self.networks.contains_key(&endpoint.network().id);
+        let is_new = !self.networks.contains_key(&endpoint.network().id) || self.add_ipv6(endpoint.network());
         self.free(id, &endpoint.network().id);
         let network = self.network(endpoint.network());
         network.ipv4.restore(endpoint.ipv4.into());
@@ -170,8 +186,9 @@ impl EndpointTable {
 impl NodeNetworkEntry {
     /// Leases the IPv6 address and the hardware address of an endpoint.
     fn complete(&mut self, endpoint: &mut Endpoint) -> Result<(), NetworkError> {
-        if let Some(pool) = &mut self.ipv6 {
-            endpoint.ipv6 = Some(take::<16, Ipv6Addr>(pool, endpoint.spec.ipv6.map(IpAddr::V6), &self.spec)?);
+        if let Some(pool) = self.ipv6.as_mut().filter(|_| endpoint.network().ipv6.is_some()) {
+            let wanted = endpoint.spec.ipv6.or(self.spec.own_ipv6(endpoint.ipv4));
+            endpoint.ipv6 = Some(take::<16, Ipv6Addr>(pool, wanted.map(IpAddr::V6), &self.spec)?);
         }
         let is_of_bridge = Bridge::of(&self.spec).is_some_and(|bridge| bridge.mac() == endpoint.mac);
         if is_of_bridge || !self.macs.insert(endpoint.mac) {
@@ -265,6 +282,18 @@ mod tests {
         let specs = [on("a", "10.1.0.1/24"), named, on("c", "10.3.0.1/24")];
         let names: Vec<_> = specs.iter().map(|spec| table.lease(&id(0), spec, &specs).unwrap().interface).collect();
         assert_eq!(names, ["eth1", "eth0", "eth2"]);
+    }
+
+    #[test]
+    fn built_in_network_gives_ipv6_only_to_endpoints_that_ask_for_it() {
+        let plain = on("bridge", "10.9.0.1/24");
+        let dual = EndpointSpec { network: plain.network.clone().with_own_ipv6(), ..plain.clone() };
+        let [mut table, mut restarted] = [(); 2].map(|()| EndpointTable::with_kept(&plain.network));
+        assert!(table.add_ipv6(&dual.network) && !table.add_ipv6(&dual.network));
+        assert_eq!(table.lease(&id(0), &plain, &[]).unwrap().ipv6, None);
+        let endpoint = table.lease(&id(1), &dual, &[]).unwrap();
+        assert_eq!(endpoint.ipv6, "fd73:6b65:a09::a09:3".parse().ok());
+        assert!(restarted.restore(&id(1), endpoint) && restarted.bridges()[0].routes_ipv6());
     }
 
     #[test]

@@ -16,6 +16,7 @@
 
 use std::collections::BTreeSet;
 
+use super::bridge::IPV6_MARK;
 use super::link::Link;
 
 /// Describes the allowed traffic between interfaces that do not belong to Skep. It is needed only
@@ -33,8 +34,8 @@ pub(crate) struct ForeignTraffic {
 /// Prefix of the alias text of a bridge.
 const PREFIX: &str = "skep switched forwarding on; before:";
 
-/// Maximum length of an alias text in the kernel.
-const TEXT_MAX: usize = 255;
+/// Maximum length of an alias text in the kernel, less the room for [`IPV6_MARK`].
+const TEXT_MAX: usize = 255 - IPV6_MARK.len();
 
 /// A wildcard for all interfaces. The wildcard is stored if the list of names is too long for the
 /// alias text. This happens with more than about twenty interfaces.
@@ -49,7 +50,7 @@ pub(crate) fn to_alias(before: &BTreeSet<String>) -> String {
 /// Decodes the interface names from the alias text of a bridge. Returns `None` if Skep has not set
 /// this text.
 pub(crate) fn from_alias(link: &Link) -> Option<BTreeSet<String>> {
-    Some(link.alias.strip_prefix(PREFIX)?.split_whitespace().map(str::to_owned).collect())
+    Some(link.alias.trim_end_matches(IPV6_MARK).strip_prefix(PREFIX)?.split_whitespace().map(str::to_owned).collect())
 }
 
 #[cfg(test)]
@@ -61,7 +62,8 @@ mod tests {
         for names in [&[][..], &["eth1"], &["eth1", "wg0"]] {
             let before: BTreeSet<String> = names.iter().map(|name| (*name).to_owned()).collect();
             let bridge = Link { alias: to_alias(&before), ..Link::default() };
-            assert_eq!(from_alias(&bridge), Some(before));
+            let marked = Link { alias: to_alias(&before) + IPV6_MARK, ..Link::default() };
+            assert_eq!([from_alias(&bridge), from_alias(&marked)], [Some(before.clone()), Some(before)]);
         }
         assert_eq!(from_alias(&Link::default()), None);
         let many = Link { alias: to_alias(&(10..40).map(|n| format!("interface{n}")).collect()), ..Link::default() };

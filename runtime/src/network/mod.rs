@@ -70,6 +70,10 @@
 //! the kernel cannot translate between IPv4 and IPv6. So the daemon itself accepts the IPv6
 //! connections and copies their data (`run/relay.rs`). These connections end when the daemon stops.
 //!
+//! **IPv6 on the built-in networks** is turned on at the first use ([`Network::use_ipv6`]), and
+//! stays on until the daemon ends. Only the endpoints that ask for it get an IPv6 address. So other
+//! containers start as fast as before, and a machine without IPv6 never forwards IPv6 packets.
+//!
 //! **Firewalls that drop by default.** With `bridge-nf-call-iptables`, even frames between two
 //! ports of the bridge pass the machine's FORWARD chain. If this chain drops packets, no other
 //! table can accept these packets. So two rules are added to this chain (see `firewall`). No other
@@ -97,6 +101,7 @@ mod error;
 mod firewall;
 mod firewalld;
 mod forwarding;
+mod ipv6;
 mod link;
 pub mod mesh;
 mod net;

@@ -6,6 +6,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::NetworkError;
+use super::ipv6::IPV6_MTU_MIN;
 
 /// Id and name of the default network. A container is on this network if its spec lists no network.
 pub const DEFAULT_NETWORK: &str = "bridge";
@@ -19,9 +20,8 @@ pub(super) const BRIDGE_PREFIX: &str = "sk-";
 /// Maximum length of an interface name in bytes. *Source:* `IFNAMSIZ` in `linux/if.h`.
 const INTERFACE_NAME_MAX: usize = 15;
 
-/// Limits for the MTU. *Source:* RFC 791 (IPv4) and RFC 8200 (IPv6).
+/// Limits for the MTU. *Source:* RFC 791.
 const MTU_MIN: u32 = 68;
-const MTU_MIN_IPV6: u32 = 1280;
 const MTU_MAX: u32 = 65_535;
 
 /// A network.
@@ -194,7 +194,7 @@ impl NetworkSpec {
     }
 
     fn problem(&self) -> Option<String> {
-        let mtu_min = if self.ipv6.is_some() { MTU_MIN_IPV6 } else { MTU_MIN };
+        let mtu_min = if self.ipv6.is_some() { IPV6_MTU_MIN } else { MTU_MIN };
         if !self.ipv4.net.addr().is_ipv4() || self.ipv6.as_ref().is_some_and(|subnet| subnet.net.addr().is_ipv4()) {
             return Some("a subnet has the wrong address family".to_owned());
         }

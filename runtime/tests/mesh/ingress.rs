@@ -1,7 +1,7 @@
 //! Tests ingress ports, which accept connections on every machine.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpListener, TcpStream};
 use std::time::Duration;
 
 use skep_runtime::Protocol;
@@ -22,7 +22,8 @@ fn publish(machines: &[&Machine], backends: &[&Container], options: &IngressPort
             backends.iter().partition(|c| c.endpoint.peer == u16::from(machine.number));
         let (backends, peers) =
             (own.iter().map(|c| c.backend()).collect(), others.iter().map(|c| (c.endpoint.peer, 1)));
-        let port = IngressPort { backends, peers: peers.collect(), ..options.clone() };
+        let ipv6_backends = own.iter().filter_map(|c| Some(SocketAddrV6::new(c.gateway_ipv6?, 80, 0, 0))).collect();
+        let port = IngressPort { backends, ipv6_backends, peers: peers.collect(), ..options.clone() };
         machine.change(|mesh| {
             [Protocol::Tcp, Protocol::Udp].into_iter().for_each(|p| mesh.set_port(p, 8080, Some(port.clone())))
         });
@@ -48,6 +49,40 @@ fn ingress_preserves_the_client_address() {
             wait_for_udp(&socket, ipv4(entry), 8080, "11 sees 10.92.0.99");
         }
         assert_eq!(examine(&three).repairs, []);
+    }
+}
+
+#[test]
+fn ingress_preserves_the_address_of_an_ipv6_client() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let both = [&one, &two];
+    for (machine, peer) in [(&one, &two), (&two, &one)] {
+        let addresses = peer.namespace.inside(|| peer.mesh.ipv6_addresses());
+        machine.namespace.run("ip6tables -P FORWARD DROP");
+        machine.change(|mesh| mesh.set_peer_ipv6(peer.number.into(), addresses));
+    }
+    let (dual, plain, socket) = (one.start_with_ipv6(11), one.start(12), udp_socket());
+    let expect = |answer: &str| {
+        wait_for(answer, || ask(ipv6(2), 8080).is_ok_and(|found| found == answer));
+        echo(&open(ipv6(2), 8080).unwrap().1);
+        wait_for_udp(&socket, ipv6(2), 8080, answer);
+    };
+    // A backend without IPv6 gets the clients from the relay of its own machine.
+    for address in [Some(ipv6(2)), None] {
+        for (backend, answer) in [(&plain, "12 sees 10.98.255.1"), (&dual, "11 sees fd92::63")] {
+            publish(&both, &[backend], &IngressPort { address, ..IngressPort::default() });
+            expect(answer);
+            assert_eq!(is_refused(ask(ipv6(1), 8080)), address.is_some());
+        }
+    }
+    for client in [&one.namespace, &two.namespace, &dual.namespace] {
+        assert!([1, 2].iter().all(|entry| client.ask(ipv6(*entry), 8080).unwrap().starts_with("11 sees fd")));
+    }
+    assert!(two.namespace.ask(Ipv6Addr::LOCALHOST, 8080).unwrap().starts_with("11 sees"));
+    assert_eq!(examine(&one).repairs, []);
+    for damage in ["ip link del sk0-in", "ip -6 rule del pref 100", "ip -6 route flush table 23387"] {
+        one.namespace.run(damage);
+        expect("11 sees fd92::63");
     }
 }
 
@@ -160,7 +195,7 @@ fn ingress_moves_to_another_subnet_and_mtu() {
     publish(&[&one, &two], &[&a], &IngressPort::default());
     let (subnet, gateway) = ("10.11.0.0/24".parse().unwrap(), [10, 11, 0, 1].into());
     for machine in [&one, &two] {
-        let local = machine.local(IngressNetwork { subnet, gateway, mtu: Some(1200) });
+        let local = machine.local(IngressNetwork { subnet, gateway, mtu: Some(1200), is_encrypted: false });
         machine.change(|mesh| mesh.set_local(local));
     }
     wait_for("an answer", || ask(ipv4(2), 8080).is_ok_and(|answer| answer == "11 sees 10.92.0.99"));

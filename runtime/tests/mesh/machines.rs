@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
 use std::process::Command;
 use std::sync::Arc;
@@ -200,21 +200,31 @@ impl Machine {
     }
 
     pub(crate) fn start_with(&self, host: u8, is_encrypted: bool) -> Container {
+        self.start_on(self.network.gateway_network(), host, is_encrypted)
+    }
+
+    /// Starts a container that also has an IPv6 address on the gateway network.
+    pub(crate) fn start_with_ipv6(&self, host: u8) -> Container {
+        assert!(self.namespace.inside(|| self.network.use_ipv6()));
+        self.start_on(self.network.gateway_network().with_own_ipv6(), host, false)
+    }
+
+    fn start_on(&self, gateway: NetworkSpec, host: u8, is_encrypted: bool) -> Container {
         let (id, namespace) = (ContainerId::new(format!("c{host}")).unwrap(), Namespace::new());
         let addresses @ [IpAddr::V4(ipv4), IpAddr::V6(ipv6)] = overlay_addresses(host) else { unreachable!() };
-        let gateway = self.namespace.inside(|| {
+        let (gateway, gateway_ipv6) = self.namespace.inside(|| {
             let network = self.set_overlay(is_encrypted);
             let overlay = EndpointSpec { network, ipv4: Some(ipv4), ipv6: Some(ipv6), ..EndpointSpec::default() };
-            let gateway = EndpointSpec { network: self.network.gateway_network(), ..EndpointSpec::default() };
+            let gateway = EndpointSpec { network: gateway, ..EndpointSpec::default() };
             let endpoints = self.network.lease_endpoints(&id, &[overlay, gateway]).unwrap();
             self.network.attach_endpoints(&id, namespace.0.as_fd(), &endpoints).unwrap();
             self.mesh.attach(&id, namespace.0.as_fd(), &[OVERLAY.into()]).unwrap();
-            endpoints[1].ipv4
+            (endpoints[1].ipv4, endpoints[1].ipv6)
         });
         namespace.inside(|| serve(host));
         let endpoint =
             OverlayEndpoint { addresses: addresses.into(), hardware: hardware_address(ipv4), peer: self.number.into() };
-        Container { namespace, endpoint, gateway }
+        Container { namespace, endpoint, gateway, gateway_ipv6 }
     }
 }
 
@@ -230,6 +240,7 @@ pub(crate) struct Container {
     pub(crate) endpoint: OverlayEndpoint,
     /// The container's address on the gateway network.
     pub(crate) gateway: Ipv4Addr,
+    pub(crate) gateway_ipv6: Option<Ipv6Addr>,
 }
 
 impl Container {

@@ -3,6 +3,7 @@
 
 use std::fs::OpenOptions;
 use std::io::Write;
+use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,7 +79,7 @@ impl NodeNetworks {
     pub(crate) async fn restore(&self, running: Vec<TaskId>) {
         self.0.attachments.restore(&self.0.runtime.list());
         for task in running {
-            self.add_local(task);
+            self.add_local(task).await;
         }
         let stored = std::fs::read(&*self.0.path.lock()).ok().and_then(|bytes| read_view(&bytes));
         if let Some(stored) = stored {
@@ -157,6 +158,11 @@ impl NodeNetworks {
         self.blocking(|shared| shared.runtime.mesh().public_key()).await
     }
 
+    /// Returns the IPv6 addresses that the other nodes must know.
+    pub(crate) async fn ipv6_addresses(&self) -> Vec<Ipv6Addr> {
+        self.blocking(|shared| shared.runtime.mesh().ipv6_addresses()).await
+    }
+
     /// Runs a function that may wait for the kernel or for the lock of the mesh.
     pub(super) async fn blocking<T: Send + 'static>(
         &self,
@@ -220,7 +226,10 @@ impl SharedNetworks {
         let (mesh, names, network) = (self.runtime.mesh(), self.runtime.names(), self.runtime.network());
         match setting {
             TrafficSetting::Local(local) => mesh.set_local(local),
-            TrafficSetting::Peer(number, peer) => mesh.set_peer(number, peer),
+            TrafficSetting::Peer(number, peer, ipv6) => {
+                mesh.set_peer(number, peer);
+                mesh.set_peer_ipv6(number, ipv6);
+            }
             TrafficSetting::Network(spec, overlay) => {
                 let spec = self.with_mtu(*spec, overlay.is_encrypted);
                 mesh.set_overlay(&spec.id, Some(overlay));

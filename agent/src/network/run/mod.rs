@@ -3,6 +3,7 @@
 
 mod apply;
 mod containers;
+mod listeners;
 mod probe;
 mod tasks;
 

@@ -1,6 +1,7 @@
 //! Inspects the sockets of a running container.
 #![expect(clippy::disallowed_methods, reason = "driver: reads /proc and enters a network namespace")]
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -8,6 +9,7 @@ use std::sync::Arc;
 
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use skep_proto::model::Protocol;
 
 use crate::network::sockets::{self, FAMILIES, TcpSocket};
 
@@ -42,21 +44,40 @@ impl SocketProbe {
     /// process has ended.
     pub(super) fn arrivals(pid: u32, with_udp: bool) -> Option<u64> {
         let snmp = std::fs::read_to_string(format!("/proc/{pid}/net/snmp")).ok()?;
-        Some(sockets::arrivals(&snmp, with_udp))
+        let snmp6 = with_udp.then(|| std::fs::read_to_string(format!("/proc/{pid}/net/snmp6")).unwrap_or_default());
+        Some(sockets::arrivals(&snmp, with_udp) + snmp6.as_deref().map_or(0, sockets::ipv6_datagrams))
     }
 
     /// Returns the TCP sockets. Returns `None` if the process has ended, or if the kernel does not
     /// describe them.
     pub(super) async fn sockets(&self) -> Option<Vec<TcpSocket>> {
         let probe = self.clone();
-        tokio::task::spawn_blocking(move || probe.read_sockets()).await.ok()?
+        tokio::task::spawn_blocking(move || probe.read_sockets(&FAMILIES.map(sockets::request))).await.ok()?
     }
 
-    fn read_sockets(&self) -> Option<Vec<TcpSocket>> {
+    /// Returns the `ports` on which a socket accepts clients at every IPv6 address. A port is missing
+    /// if the kernel does not describe its sockets.
+    pub(super) async fn ipv6_ports(&self, mut ports: BTreeSet<(Protocol, u16)>) -> BTreeSet<(Protocol, u16)> {
+        let probe = self.clone();
+        let read = move || {
+            let mut found = BTreeSet::new();
+            for protocol in [Protocol::Tcp, Protocol::Udp] {
+                if ports.iter().any(|(wanted, _)| *wanted == protocol) {
+                    let all = probe.read_sockets(&[sockets::ipv6_listeners(protocol == Protocol::Udp)]);
+                    found.extend(all.iter().flatten().filter(|it| it.is_wildcard).map(|it| (protocol, it.port)));
+                }
+            }
+            ports.retain(|port| found.contains(port));
+            ports
+        };
+        tokio::task::spawn_blocking(read).await.unwrap_or_default()
+    }
+
+    fn read_sockets(&self, requests: &[Vec<u8>]) -> Option<Vec<TcpSocket>> {
         std::fs::metadata(format!("/proc/{}/ns/net", self.pid)).ok()?;
         let (mut found, mut buffer) = (Vec::new(), vec![0; DATAGRAM_LEN_MAX]);
-        for family in FAMILIES {
-            rustix::net::send(&*self.socket, &sockets::request(family), SendFlags::empty()).ok()?;
+        for request in requests {
+            rustix::net::send(&*self.socket, request, SendFlags::empty()).ok()?;
             loop {
                 let (length, _) = rustix::net::recv(&*self.socket, &mut buffer[..], RecvFlags::empty()).ok()?;
                 if !sockets::read_answer(&buffer[..length], &mut found)? {

@@ -1,6 +1,6 @@
 //! Connects a task to its networks and ingress ports, and drains the task before it stops.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_proto::model::network::overlays;
@@ -11,6 +11,7 @@ use skep_runtime::{ContainerInfo, ContainerSpec};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::apply::{NodeNetworks, SharedNetworks};
+use super::listeners::Ipv6Listeners;
 use super::probe::SocketProbe;
 use crate::executor::container::{container_id, published, runtime_protocol, service_id, task_id};
 use crate::network::drain::{OpenRequests, rest_of_grace};
@@ -77,11 +78,26 @@ impl NodeNetworks {
         let texts: Vec<String> =
             ingress.iter().map(|port| format!("{}:{}/{}", port.published, port.target, port.protocol)).collect();
         spec.labels.insert(PORTS_LABEL.to_owned(), texts.join(","));
-        if !spec.endpoints.is_empty() && spec.endpoints.iter().all(|endpoint| endpoint.network.is_internal) {
-            let network = self.0.runtime.network().gateway_network();
-            spec.endpoints.push(EndpointSpec { network, ..EndpointSpec::default() });
-        }
+        self.add_port_endpoint(spec).await;
         Ok(())
+    }
+
+    /// Adds the interface at which a task gets the connections of its ingress ports. The interface
+    /// has an IPv6 address if the node has IPv6.
+    async fn add_port_endpoint(&self, spec: &mut ContainerSpec) {
+        if spec.namespaces.network != NetworkMode::Bridge {
+            return;
+        }
+        let refuses_ipv6 = spec.sysctls.iter().any(|(name, value)| name.ends_with("disable_ipv6") && value != "0");
+        let has_ipv6 = !refuses_ipv6 && self.blocking(|shared| shared.runtime.network().use_ipv6()).await;
+        let networks = self.0.runtime.network();
+        let network = match (spec.endpoints.is_empty(), has_ipv6) {
+            (true, true) => networks.default_network().with_own_ipv6(),
+            (true, false) => return,
+            (false, true) => networks.gateway_network().with_own_ipv6(),
+            (false, false) => networks.gateway_network(),
+        };
+        spec.endpoints.push(EndpointSpec { network, ..EndpointSpec::default() });
     }
 
     /// Waits until a started task listens on one of its published TCP ports. Then adds the task to
@@ -93,19 +109,26 @@ impl NodeNetworks {
         if let Some(pid) = info.pid.filter(|_| !ports.is_empty()) {
             let _ = timeout(LISTEN_TIME_MAX, listens(pid, &ports)).await;
         }
-        if self.add_local(task) {
+        if self.add_local(task).await {
             self.apply().await;
         }
     }
 
     /// Records a running task. Returns whether its service has ingress ports.
-    pub(super) fn add_local(&self, task: TaskId) -> bool {
+    pub(super) async fn add_local(&self, task: TaskId) -> bool {
         let Ok(info) = self.0.runtime.inspect(&container_id(&self.0.runtime, task)) else { return false };
         let Some((service, address)) = service_id(&info).zip(info.address).filter(|_| info.exit.is_none()) else {
             return false;
         };
-        let local = LocalTask { address, targets: targets(&info), is_leaving: false };
-        self.edit_local(service, |tasks| drop(tasks.insert(task, local)))
+        let ipv6 = info.endpoints.iter().find(|endpoint| endpoint.ipv4 == address).and_then(|endpoint| endpoint.ipv6);
+        let mut local =
+            LocalTask { address, ipv6, ipv6_ports: BTreeSet::new(), targets: targets(&info), is_leaving: false };
+        let listeners = Ipv6Listeners::open(&mut local, info.pid).await;
+        let has_ports = self.edit_local(service, |tasks| drop(tasks.insert(task, local)));
+        if let Some(listeners) = listeners {
+            listeners.follow(self.clone(), service, task);
+        }
+        has_ports
     }
 
     /// Stops sending connections to a task that has ended, has failed or is not ready.

@@ -164,7 +164,13 @@ impl ApplyContext<'_> {
         if self.state.feature_level() >= crate::feature::WORKLOADS {
             return description;
         }
-        NodeDescription { data_path_address: None, data_path_key: None, generic_resources: Vec::new(), ..description }
+        NodeDescription {
+            data_path_address: None,
+            data_path_key: None,
+            ipv6_addresses: Vec::new(),
+            generic_resources: Vec::new(),
+            ..description
+        }
     }
 
     /// Marks two kinds of services as changed: services that have tasks on this node, and all

@@ -248,8 +248,11 @@ fn with_gateway(
     container: &ContainerSpec,
 ) -> Vec<EndpointSpec> {
     let networks = existing.iter().map(Endpoint::network).chain(specs.iter().map(|spec| &spec.network));
+    let wants_ipv6 = networks.clone().any(|network| network.ipv6.is_some() && !network.is_internal);
     if needs_gateway(networks, !container.ports.is_empty()) {
-        specs.push(EndpointSpec { network: network.gateway_network(), ..EndpointSpec::default() });
+        let gateway = network.gateway_network();
+        let network = if wants_ipv6 && network.use_ipv6() { gateway.with_own_ipv6() } else { gateway };
+        specs.push(EndpointSpec { network, ..EndpointSpec::default() });
     }
     specs
 }

@@ -21,11 +21,16 @@
 //! sender in the conntrack zone of the connection, and routes the answers back to that sender. So
 //! the backend sees the address of the client.
 //!
-//! **Encryption.** The devices of encrypted overlays send their packets through one WireGuard
-//! tunnel (`run/tunnel.rs`), between link-local IPv6 addresses. The kernel binds such a device to
-//! the tunnel in both directions, and removes the device together with the tunnel. So unencrypted
-//! packets can neither leave nor arrive, even without firewall rules. IPsec would depend on such
-//! rules.
+//! **IPv6 clients** (`run/ipv6.rs`) take the same way between peers that have IPv6. The kernel cannot
+//! translate between the IP versions. So the daemon relays a client to IPv4 if the backends do not
+//! listen on IPv6, or if their peer has no IPv6. The peer with the backends decides the first case,
+//! so no other peer must know on which addresses a backend listens.
+//!
+//! **Encryption.** The ingress network can be encrypted like an overlay. The devices of encrypted
+//! networks send their packets through one WireGuard tunnel (`run/tunnel.rs`), between link-local
+//! IPv6 addresses. The kernel binds such a device to the tunnel in both directions, and removes the
+//! device together with the tunnel. So unencrypted packets can neither leave nor arrive, even
+//! without firewall rules. IPsec would depend on such rules.
 //!
 //! **Invariants**
 //! - VXLAN packets are accepted only from the kernel of a peer, and not from the peer's users or

@@ -1,13 +1,14 @@
 //! Defines the values that describe the desired state of the mesh. Also computes names and
 //! addresses from these values.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::ops::Range;
 
 use ipnet::Ipv4Net;
 
 use crate::container::Protocol;
 use crate::network::NetworkConfig;
+use crate::network::ipv6::own_address;
 
 /// The standard UDP port of VXLAN. *Source:* RFC 7348.
 pub const DEFAULT_PORT: u16 = 4789;
@@ -63,13 +64,19 @@ pub struct IngressNetwork {
     /// Upper limit for the MTU in bytes. The MTU is lower if the network between the peers needs
     /// that.
     pub mtu: Option<u32>,
+    /// Whether the packets use the encrypted tunnel.
+    pub is_encrypted: bool,
 }
 
 impl IngressNetwork {
     /// The default. The subnet is in the reserved range 240.0.0.0/4, so it does not overlap the
     /// networks of the operator. Linux routes this range like any other range.
-    pub const RESERVED: Self =
-        Self { subnet: Ipv4Net::new_assert(Ipv4Addr::new(247, 90, 0, 0), 15), gateway: ANSWER_HOP.0, mtu: None };
+    pub const RESERVED: Self = Self {
+        subnet: Ipv4Net::new_assert(Ipv4Addr::new(247, 90, 0, 0), 15),
+        gateway: ANSWER_HOP.0,
+        mtu: None,
+        is_encrypted: false,
+    };
 
     /// Returns the address of a peer on the ingress device. Peer N has the Nth address of the
     /// subnet, not counting the gateway.
@@ -146,6 +153,9 @@ pub struct IngressPort {
     pub is_local_only: bool,
     /// The backends on this machine.
     pub backends: Vec<SocketAddrV4>,
+    /// The IPv6 addresses of the `backends` that listen on IPv6. If the list is empty, the daemon
+    /// relays IPv6 clients to the `backends`.
+    pub ipv6_backends: Vec<SocketAddrV6>,
     /// The other peers that have backends. Each pair is (peer number, number of backends). These
     /// peers get connections only if this machine has no backend.
     pub peers: Vec<(u16, u32)>,
@@ -155,6 +165,16 @@ pub struct IngressPort {
 pub(super) fn ingress_hardware(peer: u16) -> Hardware {
     let [high, low] = peer.to_be_bytes();
     [2, 0x5b, 0, 0, high, low]
+}
+
+/// Returns the IPv6 address of a peer's ingress device. Peer 0 gives the address of the subnet.
+pub(super) fn ingress_ipv6(peer: u16) -> Ipv6Addr {
+    own_address(IngressNetwork::RESERVED.subnet.addr(), peer.into())
+}
+
+/// Returns the IPv6 address of [`ANSWER_HOP`].
+pub(super) fn answer_hop_ipv6() -> Ipv6Addr {
+    own_address(IngressNetwork::RESERVED.subnet.addr(), 0x1_0001)
 }
 
 /// Returns the address of a peer inside the encrypted tunnel.
@@ -231,8 +251,11 @@ mod tests {
 
     #[test]
     fn ingress_addresses_skip_the_gateway() {
-        let network =
-            IngressNetwork { subnet: "10.11.0.0/29".parse().unwrap(), gateway: [10, 11, 0, 2].into(), mtu: None };
+        let network = IngressNetwork {
+            subnet: "10.11.0.0/29".parse().unwrap(),
+            gateway: [10, 11, 0, 2].into(),
+            ..IngressNetwork::RESERVED
+        };
         assert_eq!([1, 2, 5].map(|peer| network.address(peer).octets()[3]), [1, 3, 6]);
         assert_eq!(IngressNetwork::RESERVED.address(u16::MAX), Ipv4Addr::new(247, 90, 255, 255));
     }

@@ -3,7 +3,9 @@
 
 use std::net::IpAddr;
 
-use super::model::{ANSWER_HOP, ANSWER_MARK, LocalPeer, address_from, octets};
+use super::model::{ANSWER_HOP, ANSWER_MARK, LocalPeer, address_from, answer_hop_ipv6, ingress_ipv6, octets};
+use super::tables::layout::IpVersion;
+use crate::network::ipv6::PREFIX_LEN;
 use crate::network::netlink::wire::{
     AF_INET, IFA_ADDRESS, IFA_LOCAL, NLM_F_CREATE, NLM_F_EXCL, RT_TABLE_MAIN, RTA_DST, RTA_GATEWAY, RTA_OIF,
     RTM_GETADDR, RTM_GETROUTE, RTM_NEWADDR, RTM_NEWROUTE, RTN_UNICAST, RTPROT_BOOT,
@@ -18,8 +20,11 @@ const RTM_DELRULE: u16 = 33;
 const IFA_F_NODAD: u8 = 0x2;
 const RT_SCOPE_LINK: u8 = 253;
 const RTNH_F_ONLINK: u32 = 4;
+const RTM_DELROUTE: u16 = 25;
+const RTA_PRIORITY: u16 = 6;
 const RTA_PREFSRC: u16 = 7;
 const RTA_TABLE: u16 = 15;
+const FRA_SRC: u16 = 2;
 const FRA_IIFNAME: u16 = 3;
 const FRA_PRIORITY: u16 = 6;
 const FRA_FWMARK: u16 = 10;
@@ -27,14 +32,17 @@ const FRA_TABLE: u16 = 15;
 const FRA_FWMASK: u16 = 16;
 const FR_ACT_TO_TBL: u8 = 1;
 
-/// The multicast groups that report changes of links, neighbours, IPv4 and IPv6 addresses, IPv4
-/// routes and IPv4 rules.
-pub(super) const NOTIFICATIONS: u32 = 0x1 | 0x4 | 0x10 | 0x100 | 0x40 | 0x80;
+/// The multicast groups that report changes of links and neighbours, and of the addresses, routes
+/// and rules of both IP versions.
+pub(super) const NOTIFICATIONS: u32 = 0x1 | 0x4 | 0x10 | 0x100 | 0x40 | 0x400 | 0x80 | 0x4_0000;
+
+/// The metric that the kernel gives to the route of an IPv6 address.
+const SUBNET_METRIC: u32 = 256;
 
 /// Number of the routing table for answers to other peers.
 const ANSWER_TABLE: u32 = 0x5b5b;
 
-/// Priority of the first of our two routing rules.
+/// Priority of the first of our routing rules.
 const RULE_PRIORITY: u32 = 99;
 
 /// With these flags, a request fails with "file exists" if the object is already there.
@@ -91,40 +99,80 @@ fn address_request((kind, flags): (u16, u16), device: u32, address: IpAddr, pref
     Message::new(kind, flags, &head, &Attributes::new().bytes(IFA_LOCAL, &bytes).bytes(IFA_ADDRESS, &bytes))
 }
 
+/// Returns whether a notification is about an IPv6 route that is not a unicast route. The kernel
+/// adds such a route for each new interface.
+pub(super) fn is_automatic_route(kind: u16, body: &[u8]) -> bool {
+    [RTM_NEWROUTE, RTM_DELROUTE].contains(&kind) && body.first() == Some(&AF_INET6) && body.get(7) != Some(&RTN_UNICAST)
+}
+
+/// Returns the address of this machine on the ingress device, and the prefix length.
+pub(super) fn ingress_address(version: IpVersion, local: LocalPeer) -> (IpAddr, u8) {
+    match version {
+        IpVersion::V4 => (local.ingress.address(local.number).into(), local.ingress.subnet.prefix_len()),
+        IpVersion::V6 => (ingress_ipv6(local.number).into(), PREFIX_LEN),
+    }
+}
+
 /// Returns the requests that add the missing address and routes of the ingress device. Each request
 /// comes with a description.
-pub(super) fn ingress_routes(device: u32, name: &str, local: LocalPeer) -> [(&'static str, Message); 5] {
-    let (network, prefix_len) = (local.ingress.subnet.network(), local.ingress.subnet.prefix_len());
-    let own = local.ingress.address(local.number);
+pub(super) fn ingress_routes(
+    version: IpVersion,
+    device: u32,
+    name: &str,
+    local: LocalPeer,
+) -> Vec<(&'static str, Message)> {
+    let (own, prefix_len) = ingress_address(version, local);
     let route = |prefix_len, scope, flags: u32, list: Attributes| {
-        let head = [AF_INET, prefix_len, 0, 0, RT_TABLE_MAIN, RTPROT_BOOT, scope, RTN_UNICAST];
+        let head = [family(own), prefix_len, 0, 0, RT_TABLE_MAIN, RTPROT_BOOT, scope, RTN_UNICAST];
         Message::new(RTM_NEWROUTE, IF_MISSING, &[&head[..], &flags.to_ne_bytes()].concat(), &list.u32(RTA_OIF, device))
     };
-    let peers = Attributes::new().bytes(RTA_DST, &network.octets()).bytes(RTA_PREFSRC, &own.octets());
-    let answers = Attributes::new().bytes(RTA_GATEWAY, &ANSWER_HOP.0.octets()).u32(RTA_TABLE, ANSWER_TABLE);
-    let [arriving, marked] = rules(RTM_NEWRULE, IF_MISSING, name);
-    [
-        ("the address", add_address(device, own.into(), prefix_len)),
+    let list = Attributes::new();
+    let (peers, hop) = match version {
+        IpVersion::V4 => {
+            let peers = list.bytes(RTA_DST, &local.ingress.subnet.network().octets());
+            (peers.bytes(RTA_PREFSRC, &octets(own)), IpAddr::V4(ANSWER_HOP.0))
+        }
+        IpVersion::V6 => {
+            let peers = list.bytes(RTA_DST, &ingress_ipv6(0).octets());
+            (peers.u32(RTA_PRIORITY, SUBNET_METRIC), IpAddr::V6(answer_hop_ipv6()))
+        }
+    };
+    let answers = Attributes::new().bytes(RTA_GATEWAY, &octets(hop)).u32(RTA_TABLE, ANSWER_TABLE);
+    let mut requests = vec![
+        ("the address", add_address(device, own, prefix_len)),
         ("the route to the other machines", route(prefix_len, RT_SCOPE_LINK, 0, peers)),
         ("the route for answers", route(0, 0, RTNH_F_ONLINK, answers)),
-        ("the routing rule for arriving packets", arriving),
-        ("the routing rule for answers", marked),
-    ]
+    ];
+    requests.extend(rules(version, (RTM_NEWRULE, IF_MISSING), name));
+    requests
 }
 
 /// Returns the requests that remove the routing rules. The routes disappear with the device.
-pub(super) fn delete_rules(name: &str) -> [Message; 2] {
-    rules(RTM_DELRULE, 0, name)
+pub(super) fn delete_rules(version: IpVersion, name: &str) -> Vec<Message> {
+    rules(version, (RTM_DELRULE, 0), name).into_iter().map(|(_, request)| request).collect()
 }
 
-/// Returns the requests for two routing rules. The first rule selects the main table for packets
-/// from the ingress device. The second rule selects [`ANSWER_TABLE`] for all other marked packets.
-/// The first rule is needed because packets from the ingress device also get a mark, to pass the
-/// reverse path filter.
-fn rules(kind: u16, flags: u16, name: &str) -> [Message; 2] {
-    let arriving = Attributes::new().text(FRA_IIFNAME, name).u32(FRA_TABLE, RT_TABLE_MAIN.into());
+/// Returns the requests for the routing rules, each with a description.
+/// 1. Packets from the ingress device use the main table. This rule is needed because these packets
+///    also get a mark, to pass the reverse path filter.
+/// 2. All other marked packets use [`ANSWER_TABLE`].
+/// 3. IPv6 packets from the ingress address use this table, too. The relay needs a route before its
+///    answers get their mark, and the main table may have no route to the client.
+fn rules(version: IpVersion, (kind, flags): (u16, u16), name: &str) -> Vec<(&'static str, Message)> {
+    let family = if version == IpVersion::V4 { AF_INET } else { AF_INET6 };
+    let rule = |place: u32, source_len: u8, table: u32, list: Attributes| {
+        let head = [family, 0, source_len, 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
+        Message::new(kind, flags, &head, &list.u32(FRA_TABLE, table).u32(FRA_PRIORITY, RULE_PRIORITY + place))
+    };
+    let arriving = Attributes::new().text(FRA_IIFNAME, name);
     let marked = Attributes::new().u32(FRA_FWMARK, ANSWER_MARK.0).u32(FRA_FWMASK, ANSWER_MARK.1);
-    let head = [AF_INET, 0, 0, 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
-    [(arriving, RULE_PRIORITY), (marked.u32(FRA_TABLE, ANSWER_TABLE), RULE_PRIORITY + 1)]
-        .map(|(list, priority)| Message::new(kind, flags, &head, &list.u32(FRA_PRIORITY, priority)))
+    let mut rules = vec![
+        ("the routing rule for arriving packets", rule(0, 0, RT_TABLE_MAIN.into(), arriving)),
+        ("the routing rule for answers", rule(1, 0, ANSWER_TABLE, marked)),
+    ];
+    if version == IpVersion::V6 {
+        let relayed = Attributes::new().bytes(FRA_SRC, &ingress_ipv6(0).octets());
+        rules.push(("the routing rule for the relay", rule(2, PREFIX_LEN, ANSWER_TABLE, relayed)));
+    }
+    rules
 }

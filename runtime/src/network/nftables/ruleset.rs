@@ -129,8 +129,9 @@ fn masquerade_rules(bridge: &Bridge, subnet: IpNet) -> Vec<Rule> {
     if !bridge.is_closed && !bridge.keeps_source_address {
         rules.push(Rule::MasqueradeOut { bridge: name(), subnet });
     }
-    if !bridge.is_closed && subnet.addr().is_ipv4() {
-        rules.extend([Rule::MasqueradeBack { bridge: name(), subnet }, Rule::MasqueradeLoopback { bridge: name() }]);
+    if !bridge.is_closed {
+        rules.push(Rule::MasqueradeBack { bridge: name(), subnet });
+        rules.extend(subnet.addr().is_ipv4().then(|| Rule::MasqueradeLoopback { bridge: name() }));
     }
     rules
 }

@@ -175,7 +175,8 @@ impl Bridges {
     /// forwarding if Skep enabled it and no remaining network needs it.
     fn remove_unwanted(&mut self, links: &mut Vec<Link>) -> Result<(), NetworkError> {
         let is_ours = |link: &Link| bridge::belongs_to(link, &self.main);
-        let has_mark = links.iter().any(|link| is_ours(link) && bridge::has_ipv6_mark(link));
+        let has_mark =
+            links.iter().any(|link| (is_ours(link) || link.name == self.main) && bridge::has_ipv6_mark(link));
         if self.wanted.iter().any(Bridge::routes_ipv6) {
             self.was_ipv6_off.get_or_insert_with(|| has_mark || !disk::is_forwarding_ipv6());
         } else if self.was_ipv6_off.take().unwrap_or(has_mark) {
@@ -205,7 +206,8 @@ impl Bridges {
         let whole = disk::is_forwarding("all");
         self.before =
             if whole { None } else { Some(self.before.take().unwrap_or_else(|| self.find_forwarding_links())) };
-        let text = self.before.as_ref().map(forwarding::to_alias).unwrap_or_default();
+        let mark = if self.restricts_ipv6() { bridge::IPV6_MARK } else { "" };
+        let text = self.before.as_ref().map(forwarding::to_alias).unwrap_or_default() + mark;
         let bridge = self.others.iter_mut().find(|link| link.name == self.main);
         if let Some(bridge) = bridge.filter(|bridge| bridge.alias != text) {
             bridge.alias.clone_from(&text);
@@ -238,7 +240,7 @@ impl Bridges {
     /// router.
     pub(super) fn enable_forwarding(&self) -> Result<(), NetworkError> {
         let names = || self.others.iter().map(|link| link.name.as_str()).chain(["default"]);
-        if self.was_ipv6_off.is_some() {
+        if self.restricts_ipv6() || (self.was_ipv6_off.is_some() && !disk::is_forwarding_ipv6()) {
             disk::start_forwarding_ipv6(names())?;
         }
         if self.before.is_none() {

@@ -1,7 +1,9 @@
 //! Reads and changes the interfaces, addresses and routes in the namespace of the daemon.
 
 use std::io;
+use std::net::{IpAddr, Ipv6Addr};
 
+use super::super::ipv6::{IPV6_MTU_MIN, is_routable};
 use super::super::link::{self, Link};
 use super::super::net::Socket;
 use super::super::netlink::Message;
@@ -35,6 +37,25 @@ impl MachineLinks {
     pub(super) fn change(&mut self, action: &'static str, bridge: &str, message: &Message) -> Result<(), NetworkError> {
         let done = self.socket().and_then(|socket| socket.request(message));
         done.map_err(|source| NetworkError::Bridge { action, bridge: bridge.to_owned(), source })
+    }
+
+    /// Returns the routable IPv6 addresses of the interfaces that do not belong to Skep, in
+    /// ascending order. The list is empty if the MTU of the bridges is too small for IPv6.
+    pub(super) fn ipv6_addresses(&mut self) -> Result<Vec<Ipv6Addr>, NetworkError> {
+        let mut found = Vec::new();
+        for (index, address) in self.list(&bridge::list_all_addresses(), bridge::parse_any_address)? {
+            let IpAddr::V6(address) = address else { continue };
+            if is_routable(address) {
+                let link = self.socket().and_then(|socket| socket.get(&link::get_index(index), link::parse));
+                let link = link.map_err(|source| NetworkError::ReadLinks { source })?;
+                found.extend(link.filter(|link| link.group != bridge::GROUP).map(|_| address));
+            }
+        }
+        if !found.is_empty() && self.mtu().is_some_and(|mtu| mtu < IPV6_MTU_MIN) {
+            found.clear();
+        }
+        found.sort_unstable();
+        Ok(found)
     }
 
     /// Returns the MTU of the route to the Internet, or `None` if there is no such route.

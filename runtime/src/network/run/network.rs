@@ -1,6 +1,6 @@
 //! The public methods of this component, which manage networks, endpoints and published ports.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::BorrowedFd;
 
 use ipnet::{IpNet, Ipv4Net};
@@ -116,6 +116,34 @@ impl Network {
     /// If the kernel refuses a change.
     pub fn allow_forwarding(&self, interface: &str) -> Result<(), NetworkError> {
         self.state.lock().allow_forwarding(interface)
+    }
+
+    /// Returns the routable IPv6 addresses of the machine. The list is empty if containers cannot
+    /// use IPv6 on this machine.
+    #[must_use]
+    pub fn ipv6_addresses(&self) -> Vec<Ipv6Addr> {
+        if self.state.lock().has_ipv6_failed {
+            return Vec::new();
+        }
+        MachineLinks::default().ipv6_addresses().unwrap_or_default()
+    }
+
+    /// Turns on IPv6 for the default network, and the forwarding of IPv6 packets, if the machine
+    /// has IPv6. Returns whether endpoints can use [`NetworkSpec::with_own_ipv6`].
+    #[must_use]
+    pub fn use_ipv6(&self) -> bool {
+        if self.state.lock().has_ipv6() {
+            return true;
+        }
+        if self.ipv6_addresses().is_empty() {
+            return false;
+        }
+        let mut state = self.state.lock();
+        if let Err(error) = state.add_network(&self.default_network().with_own_ipv6()) {
+            tracing::warn!(?error, "tasks get no IPv6 addresses until the daemon restarts; IPv6 clients are relayed");
+            state.has_ipv6_failed = true;
+        }
+        state.has_ipv6()
     }
 
     /// Returns the destinations of the machine's routes, except for default routes.

@@ -7,6 +7,7 @@ use std::os::fd::BorrowedFd;
 use super::super::bridge::Bridge;
 use super::super::conntrack::StaleConnections;
 use super::super::endpoints::EndpointTable;
+use super::super::ipv6::IPV6_MTU_MIN;
 use super::super::nftables::anti_spoofing::PortAddress;
 use super::super::ports::{PortKey, Ports, Publication, port_keys};
 use super::super::{Endpoint, GATEWAY_NETWORK, NetworkDriver, NetworkError, NetworkSpec, disk};
@@ -22,6 +23,8 @@ pub(super) struct NetworkState {
     pub(super) endpoints: EndpointTable,
     pub(super) ports: Ports,
     pub(super) reserved: ReservedPorts,
+    /// Whether an attempt to turn on IPv6 for the default network has failed.
+    pub(super) has_ipv6_failed: bool,
     /// The bridge of the default network. This bridge exists whenever any other network exists.
     main: Bridge,
     bridges: Bridges,
@@ -45,6 +48,7 @@ impl NetworkState {
             endpoints: EndpointTable::with_kept(&config.default_network()),
             ports: Ports::default(),
             reserved: ReservedPorts::default(),
+            has_ipv6_failed: false,
             main: Bridge::with_gateway(config.bridge_name.clone(), config.bridge_address),
             bridges: Bridges::new(config.bridge_name.clone()),
             links: Links::default(),
@@ -62,12 +66,18 @@ impl NetworkState {
     /// Computes the desired bridges after a change of the networks.
     fn update_bridges(&mut self) {
         let bridges = self.endpoints.bridges();
+        if let Some(main) = bridges.iter().find(|bridge| bridge.name == self.main.name) {
+            self.main = main.clone();
+        }
         self.table.set_bridges(bridges.clone());
         self.bridges.want(bridges);
     }
 
     /// Creates a network and its rules. The call is cheap if the node already has the network.
     pub(super) fn add_network(&mut self, spec: &NetworkSpec) -> Result<(), NetworkError> {
+        if self.endpoints.add_ipv6(spec) {
+            return self.start_ipv6(spec);
+        }
         if !self.endpoints.add_network(spec)? {
             return self.prepare();
         }
@@ -88,6 +98,25 @@ impl NetworkState {
             let _ = self.remove_unused_networks();
         }
         created
+    }
+
+    /// Creates the address and the rules for the new IPv6 subnet of a built-in network. After an
+    /// error, the network continues with IPv4 only.
+    fn start_ipv6(&mut self, spec: &NetworkSpec) -> Result<(), NetworkError> {
+        self.update_bridges();
+        let started = self.repair().and_then(|()| self.bridges.take_failure(Some(&spec.bridge())));
+        if started.is_err() {
+            self.endpoints.remove_ipv6(&spec.id);
+            self.update_bridges();
+            // Return the original error, even if the cleanup fails, too.
+            let _ = self.repair();
+        }
+        started
+    }
+
+    /// Returns whether new endpoints on the default network can have IPv6.
+    pub(super) fn has_ipv6(&self) -> bool {
+        self.main.routes_ipv6() && self.bridges.found(&self.main.name).is_some_and(|found| found.mtu >= IPV6_MTU_MIN)
     }
 
     /// Removes the networks that have no endpoints and are not kept.

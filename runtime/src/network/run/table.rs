@@ -296,7 +296,9 @@ impl Table {
             self.change_firewall(AF_INET, wanted.iter().cloned().collect(), &unwanted)?;
         }
         let with_ipv6 = self.bridges.iter().filter(|bridge| bridge.subnets.len() > 1);
-        let with_ipv6: Vec<String> = with_ipv6.map(|bridge| bridge.name.clone()).collect();
+        let routes_ipv6 = self.bridges.iter().any(Bridge::routes_ipv6);
+        let allowed = self.allowed.iter().filter(|_| routes_ipv6);
+        let with_ipv6: Vec<String> = with_ipv6.map(|bridge| &bridge.name).chain(allowed).cloned().collect();
         if !with_ipv6.is_empty() || !unwanted.is_empty() {
             let chains = self.list(&snapshot::list_chains().with_family(FAMILY_IPV6), snapshot::parse_chain)?;
             if firewall::has_forward_chain(&chains) {

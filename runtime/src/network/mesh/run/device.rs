@@ -163,11 +163,9 @@ impl VxlanDevice {
             socket.request(&device::place(link.index, mtu, bridge))?;
             damage = damage.or(Some("the device had another bridge or MTU"));
         }
-        if bridge != 0 {
-            // Some machines disable IPv6 for all interfaces, and the kernel then refuses the entries
-            // of IPv6 addresses. Ignore errors, because an overlay without IPv6 does not need this.
-            let _ = enable_ipv6(&self.name);
-        }
+        // Some machines disable IPv6 for all interfaces, and the kernel then refuses the entries of
+        // IPv6 addresses. Ignore errors, because a network without IPv6 does not need this.
+        let _ = enable_ipv6(&self.name);
         if bridge != 0 && (damage.is_some() || !link.up) {
             socket.request(&device::without_learning(link.index))?;
         }

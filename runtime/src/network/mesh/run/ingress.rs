@@ -1,38 +1,33 @@
-//! Manages the ingress device, its routes and its two tables.
-#![expect(clippy::disallowed_methods, reason = "driver: owns the settings files of the ingress device")]
+//! Manages the ingress device, its routes and its tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use super::super::device::{DeviceRole, DeviceSpec};
 use super::super::entry::{EntryKey, Remote};
 use super::super::model::{
-    ANSWER_HOP, INGRESS_VNI, IngressNetwork, LocalPeer, MeshNames, Peer, PortId, ingress_hardware,
+    ANSWER_HOP, INGRESS_VNI, IngressNetwork, MeshNames, Peer, PortId, ingress_hardware, ingress_ipv6,
 };
 use super::super::tables::content::TableContent;
 use super::super::tables::ingress;
-use super::super::tables::layout::TableFamily;
-use super::super::tables::listing::Tally;
+use super::super::tables::layout::{IpVersion, TableFamily};
 use super::super::{MeshError, MeshPart, routing};
 use super::device::{LinkAccess, VxlanDevice};
+use super::ipv6::Ipv6Ingress;
 use super::overlays::PeerRoute;
 use super::pass::{Depth, PartStatus, Pass};
-use super::ports::IngressPorts;
+use super::ports::{IngressPeers, IngressPorts};
+use super::routes::IngressRoutes;
 use super::table::{KernelTable, WantedTable};
 use super::underlay::Underlay;
 use crate::network::Network;
 use crate::network::bridge::GROUP;
-use crate::network::net::{Socket, is_missing};
+use crate::network::ipv6::IPV6_MTU_MIN;
+use crate::network::net::Socket;
 
-/// Kernel settings of the device. The first setting lets programs on this machine reach other peers
-/// through 127.0.0.1. The second setting makes the reverse path filter use the route for answers.
-const SETTINGS: [&str; 2] = ["route_localnet", "src_valid_mark"];
-
-/// Names for two parts of the ingress. These names appear in log messages and reports.
-const ROUTES: &str = "ingress routes";
+/// The name of the forwarding as it appears in log messages and reports.
 const FORWARDING: &str = "ingress forwarding";
 
 /// The ingress of this machine.
@@ -47,11 +42,9 @@ pub(super) struct Ingress {
     addresses: IngressNetwork,
     main: (KernelTable, TableContent),
     answers: (KernelTable, TableContent),
-    /// The index of the device for which the routes were set up. The index 0 means that the routes
-    /// were removed. `None` means that the state of the routes is unknown.
-    routed: Option<u32>,
-    routes: PartStatus,
-    network: Arc<Network>,
+    routes: IngressRoutes,
+    ipv6: Ipv6Ingress,
+    pub(super) network: Arc<Network>,
     /// Whether `network` was asked to forward the packets of the device.
     is_forwarding: bool,
     forwarding: PartStatus,
@@ -64,7 +57,7 @@ impl Ingress {
         device.entries.set("", [(EntryKey::Neighbour(hop.into()), Remote { hardware, peer: None })].into());
         let table = |family| (KernelTable::new(family, names.table("ingress")), TableContent::default());
         let (main, answers) = (table(TableFamily::Ip), table(TableFamily::Netdev));
-        let (ports, routes, forwarding) = Default::default();
+        let (ports, forwarding) = Default::default();
         Self {
             ports,
             device,
@@ -72,8 +65,8 @@ impl Ingress {
             addresses: IngressNetwork::RESERVED,
             main,
             answers,
-            routed: None,
-            routes,
+            routes: IngressRoutes::new(IpVersion::V4, names.ingress_device()),
+            ipv6: Ipv6Ingress::new(names),
             network,
             is_forwarding: false,
             forwarding,
@@ -84,7 +77,7 @@ impl Ingress {
     pub(super) fn clear(&mut self, names: &MeshNames) {
         let new = Self::new(names, Arc::clone(&self.network));
         let old = std::mem::replace(self, new);
-        (self.main.0, self.answers.0) = (old.main.0, old.answers.0);
+        (self.main.0, self.answers.0, self.ipv6.table.0) = (old.main.0, old.answers.0, old.ipv6.table.0);
     }
 
     /// Moves this machine and all peers to the addresses of another ingress network.
@@ -93,36 +86,44 @@ impl Ingress {
             return;
         }
         peers.iter().for_each(|(number, peer)| self.set_peer(*number, peer.address, false));
-        (self.addresses, self.routed) = (addresses, None);
+        self.addresses = addresses;
+        self.routes.forget();
         peers.iter().for_each(|(number, peer)| self.set_peer(*number, peer.address, true));
     }
 
     /// Adds or removes the device entries and the table elements for a peer.
     pub(super) fn set_peer(&mut self, number: u16, address: IpAddr, is_peer: bool) {
         let inner = self.addresses.address(number);
-        ingress::set_peer([&mut self.main.1, &mut self.answers.1], number, address, inner, is_peer);
+        ingress::set_peer([&mut self.main.1, &mut self.ipv6.table.1, &mut self.answers.1], number, is_peer);
+        ingress::set_peer_address(&mut self.main.1, address, inner.into(), is_peer);
         let remote = Remote { hardware: ingress_hardware(number), peer: Some(number) };
         let keys = [EntryKey::Forward(remote.hardware), EntryKey::Neighbour(inner.into())];
         let entries: BTreeMap<_, _> = keys.into_iter().filter(|_| is_peer).map(|key| (key, remote)).collect();
         self.device.entries.set(&number.to_string(), entries);
     }
 
+    /// Replaces the real IPv6 addresses of a peer.
+    pub(super) fn set_peer_ipv6(&mut self, number: u16, addresses: Vec<Ipv6Addr>) {
+        if self.ipv6.set_peer(number, addresses, &mut self.device.entries) {
+            self.ports.touch_all();
+        }
+    }
+
     pub(super) fn is_suspect(&mut self) -> bool {
-        self.main.0.is_suspect() || self.answers.0.is_suspect()
+        self.main.0.is_suspect() || self.answers.0.is_suspect() || self.ipv6.table.0.is_suspect()
     }
 
     /// Returns the reason why a port does not work.
     pub(super) fn problem(&self, id: PortId) -> Option<&String> {
-        let shared =
-            [self.main.0.problem(), self.device.problem(), self.routes.problem.as_ref(), self.answers.0.problem()];
+        let shared = [self.main.0.problem(), self.device.problem(), self.routes.problem(), self.answers.0.problem()];
         self.ports.problem(id).or_else(|| shared.into_iter().flatten().next()).or(self.forwarding.problem.as_ref())
     }
 
     pub(super) fn report(&self) -> impl Iterator<Item = MeshPart> {
-        let routes = self.routes.report(ROUTES.into(), None);
+        let (routes, ipv6) = (self.routes.report(), [self.ipv6.routes.report(), self.ipv6.table.0.report()]);
         let forwarding = self.forwarding.report(FORWARDING.into(), None);
         let shared = [self.device.report(None), routes, forwarding, self.main.0.report(), self.answers.0.report()];
-        shared.into_iter().flatten().chain(self.ports.report())
+        shared.into_iter().chain(ipv6).flatten().chain(self.ports.report())
     }
 
     /// Updates all parts. The main table is created before the device, because the table restricts
@@ -135,14 +136,11 @@ impl Ingress {
         pass: &mut Pass<'_>,
     ) {
         let (name, local, mtu) = (self.device.name().to_owned(), underlay.local, underlay.ingress_mtu());
-        let locate = |peer: u16| (route.locate)(peer).map(|_| local.ingress.address(peer));
-        let udp = self.ports.update(&mut self.main.1, locate, pass);
-        self.is_used |= !self.ports.is_empty();
-        let is_needed = self.is_used || route.transport != Ok(None);
-        let changes = self.main.1.take_changes();
-        let (contents, changes) = (&[&self.main.1], &[&changes]);
-        let layout = is_needed.then(|| ingress::layout(&name, local.ingress.address(local.number), mtu));
-        self.main.0.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
+        if self.is_used || !self.ports.is_empty() {
+            self.ipv6.turn_on(&self.network, pass.depth >= Depth::Devices || access.notices.has_routing);
+        }
+        self.ipv6.update_entries(mtu >= IPV6_MTU_MIN, &mut self.device.entries);
+        let mut udp = self.update_ports(underlay, route, pass);
 
         let transport = route.transport.and_then(|transport| match transport {
             Some(_) if !self.main.0.is_installed() => Err("the table for published ports"),
@@ -153,7 +151,14 @@ impl Ingress {
         let before = self.device.index();
         self.device.update(spec.map_err(|missing| MeshError::Dependency { missing }), route.locate, access, pass);
         self.update_answers(before, pass);
-        self.update_routes(local, access, pass);
+        self.routes.update(self.device.index(), local, access, pass);
+        let had_ipv6 = self.ipv6.routes.is_installed();
+        let device = self.device.index().filter(|_| self.ipv6.wants_routes());
+        self.ipv6.routes.update(device, local, access, pass);
+        if had_ipv6 != self.ipv6.routes.is_installed() {
+            self.ports.touch_all();
+            udp.extend(self.update_ports(underlay, route, pass));
+        }
         if self.is_used && !self.is_forwarding && self.device.index().is_some() {
             let allowed = self.network.allow_forwarding(self.device.name());
             self.is_forwarding = allowed.is_ok();
@@ -162,6 +167,35 @@ impl Ingress {
         if let Err(error) = self.delete_stale_flows(&udp, access.socket) {
             tracing::warn!(%error, "UDP flows to removed backends cannot be deleted");
         }
+    }
+
+    /// Updates the ports and the two main tables. Returns the UDP ports whose rules have changed.
+    fn update_ports(&mut self, underlay: &Underlay, route: &PeerRoute<'_>, pass: &mut Pass<'_>) -> BTreeSet<u16> {
+        let (name, local, mtu) = (self.device.name(), underlay.local, underlay.ingress_mtu());
+        // The content is moved out for a moment, because `locate` reads the other IPv6 parts.
+        let mut ipv6_content = std::mem::take(&mut self.ipv6.table.1);
+        let locate = |version: IpVersion, peer: u16| {
+            (route.locate)(peer)?;
+            match version {
+                IpVersion::V4 => Some(IpAddr::V4(local.ingress.address(peer))),
+                IpVersion::V6 => self.ipv6.locate(peer).map(IpAddr::V6),
+            }
+        };
+        let own_ipv6 = self.ipv6.routes.is_installed().then(|| ingress_ipv6(local.number));
+        let peers = IngressPeers { locate: &locate, own_ipv6 };
+        let udp = self.ports.update([&mut self.main.1, &mut ipv6_content], &peers, pass);
+        self.ipv6.table.1 = ipv6_content;
+        self.is_used |= !self.ports.is_empty();
+        let (has_ipv4, has_ipv6) = (self.is_used || route.transport != Ok(None), self.ipv6.is_on());
+        for ((table, content), version, is_needed) in
+            [(&mut self.main, IpVersion::V4, has_ipv4), (&mut self.ipv6.table, IpVersion::V6, has_ipv6)]
+        {
+            let changes = content.take_changes();
+            let (contents, changes) = (&[&*content], &[&changes]);
+            let layout = is_needed.then(|| ingress::layout(name, routing::ingress_address(version, local).0, mtu));
+            table.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
+        }
+        udp
     }
 
     /// Updates the table for answers. `before` is the old index of the device. A new device needs a
@@ -178,28 +212,6 @@ impl Ingress {
         table.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
     }
 
-    fn update_routes(&mut self, local: LocalPeer, access: &mut LinkAccess<'_>, pass: &mut Pass<'_>) {
-        let (index, name) = (self.device.index().unwrap_or(0), self.device.name().to_owned());
-        let is_known = self.routed == Some(index);
-        let is_suspect = pass.depth >= Depth::Devices || access.notices.has_routing || access.notices.has_link(&name);
-        if is_known && (index == 0 || !is_suspect) {
-            return;
-        }
-        let added = if index == 0 {
-            remove_rules(access.socket, &name)
-        } else {
-            add_routes(access.socket, index, &name, local)
-        };
-        self.routed = added.is_ok().then_some(index);
-        let result = added.map(|(wanted, missing)| {
-            self.routes.tally = Tally { wanted, found: wanted - missing.len(), foreign: 0 };
-            if is_known && !missing.is_empty() {
-                pass.repaired(ROUTES, format!("missing: {}", missing.join(", ")));
-            }
-        });
-        pass.finish(ROUTES, &mut self.routes, result.map_err(|source| MeshError::Device { name, source }));
-    }
-
     /// Deletes the stale UDP flows to `ports` on this machine. A flow is stale if it does not lead
     /// to a current target, for example because it began before the port was published.
     fn delete_stale_flows(&mut self, ports: &BTreeSet<u16>, socket: &mut Socket) -> io::Result<()> {
@@ -208,56 +220,10 @@ impl Ingress {
         }
         let own = socket.list(&routing::list_addresses(), routing::parse_address)?;
         self.main.0.delete_flows(|flow| {
-            let (called, SocketAddr::V4(reached)) = (flow.called, flow.reached) else { return false };
+            let called = flow.called;
             ports.contains(&called.port())
                 && (called.ip().is_loopback() || own.iter().any(|(_, address)| *address == called.ip()))
-                && !self.ports.udp_targets(called.port()).contains(&reached)
+                && !self.ports.is_current(flow)
         })
     }
-}
-
-/// Adds the address, the routes, the routing rules and the settings of the device. Returns the
-/// number of these objects, and a description of each object that was missing.
-fn add_routes(socket: &mut Socket, index: u32, name: &str, local: LocalPeer) -> io::Result<(usize, Vec<&'static str>)> {
-    remove_old_addresses(socket, index, local)?;
-    let requests = routing::ingress_routes(index, name, local);
-    let mut missing = Vec::new();
-    for (description, request) in &requests {
-        match socket.request(request) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            added => added.map(|()| missing.push(*description))?,
-        }
-    }
-    for setting in SETTINGS {
-        let path = Path::new("/proc/sys/net/ipv4/conf").join(name).join(setting);
-        if std::fs::read(&path)?.trim_ascii() != b"1" {
-            std::fs::write(&path, "1")?;
-            missing.push(setting);
-        }
-    }
-    Ok((requests.len() + SETTINGS.len(), missing))
-}
-
-/// Removes the addresses of an earlier ingress network from the device. Their routes disappear
-/// with them.
-fn remove_old_addresses(socket: &mut Socket, index: u32, local: LocalPeer) -> io::Result<()> {
-    let own = (IpAddr::V4(local.ingress.address(local.number)), local.ingress.subnet.prefix_len());
-    for (device, address, prefix_len) in socket.list(&routing::list_addresses(), routing::parse_address_with_prefix)? {
-        if device == index && address.is_ipv4() && (address, prefix_len) != own {
-            socket.request(&routing::delete_address(index, address, prefix_len))?;
-        }
-    }
-    Ok(())
-}
-
-/// Removes the routing rules. The return value has the same meaning as in [`add_routes`].
-fn remove_rules(socket: &mut Socket, name: &str) -> io::Result<(usize, Vec<&'static str>)> {
-    for request in routing::delete_rules(name) {
-        match socket.request(&request) {
-            // `EOPNOTSUPP` means that the kernel does not support routing rules.
-            Err(error) if is_missing(&error) || error.raw_os_error() == Some(libc::EOPNOTSUPP) => {}
-            removed => removed?,
-        }
-    }
-    Ok((0, Vec::new()))
 }

@@ -2,6 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "driver: its thread ends when the mesh is dropped")]
 
 use std::io;
+use std::net::Ipv6Addr;
 use std::os::fd::BorrowedFd;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -18,6 +19,7 @@ use super::state::MeshState;
 use super::table::KernelTable;
 use crate::container::{ContainerId, Protocol};
 use crate::network::Network;
+use crate::network::ipv6::IPV6_MTU_MIN;
 use crate::network::net::Socket;
 use crate::network::sys::{self, Family};
 
@@ -66,6 +68,20 @@ impl Mesh {
     /// two peers works only if both peers know each other.
     pub fn set_peer(&self, number: u16, peer: Option<Peer>) {
         self.change().set_peer(number, peer);
+    }
+
+    /// Sets the result of [`Self::ipv6_addresses`] on a peer. The kernel forwards IPv6 clients only
+    /// to peers that have an address.
+    pub fn set_peer_ipv6(&self, number: u16, addresses: Vec<Ipv6Addr>) {
+        self.change().ingress.set_peer_ipv6(number, addresses);
+    }
+
+    /// Returns the IPv6 addresses of this machine. The list is empty if this machine cannot get IPv6
+    /// connections from its peers.
+    #[must_use]
+    pub fn ipv6_addresses(&self) -> Vec<Ipv6Addr> {
+        let state = self.0.state.lock();
+        if state.underlay().ingress_mtu() < IPV6_MTU_MIN { Vec::new() } else { state.ingress.network.ipv6_addresses() }
     }
 
     /// Sets an overlay, or removes it with its endpoints and balancers.

@@ -12,6 +12,7 @@
 
 mod device;
 mod ingress;
+mod ipv6;
 mod key;
 mod mesh;
 mod notices;
@@ -19,6 +20,7 @@ mod overlays;
 mod pass;
 mod ports;
 mod probe;
+mod routes;
 mod state;
 mod table;
 mod tunnel;

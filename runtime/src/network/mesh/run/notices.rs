@@ -6,7 +6,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 use super::super::entry::{self, KernelEntry, RTM_DELNEIGH, RTM_NEWNEIGH};
-use super::super::routing::NOTIFICATIONS;
+use super::super::routing::{NOTIFICATIONS, is_automatic_route};
 use crate::network::netlink::replies;
 use crate::network::netlink::wire::{RTM_DELLINK, RTM_NEWLINK};
 use crate::network::{link, sys};
@@ -46,7 +46,7 @@ impl Notices {
                 let value = entry.value.filter(|_| kind == RTM_NEWNEIGH);
                 self.entries.entry(entry.device).or_default().push(KernelEntry { value, ..entry });
             }
-            _ => self.has_routing = true,
+            _ => self.has_routing |= !is_automatic_route(kind, body),
         }
     }
 }

@@ -3,14 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 
 use rustix::net::Shutdown;
 
+use super::super::flows::Flow;
 use super::super::model::{IngressPort, PortId};
 use super::super::tables::content::TableContent;
 use super::super::tables::ingress::{self, PortRules};
+use super::super::tables::layout::IpVersion;
 use super::super::tables::listing::Tally;
 use super::super::{MeshError, MeshPart};
 use super::pass::{PartStatus, Pass};
@@ -41,8 +43,20 @@ struct PortState {
     address: Option<IpAddr>,
     ipv4: Held,
     ipv6: Held,
-    rules: Option<PortRules>,
+    /// The relay for connections from other peers, if the port has one IPv6 address. That address
+    /// usually belongs to another peer, so this relay listens on the ingress address.
+    for_peers: Held,
+    /// The rules for IPv4 and for IPv6.
+    rules: [Option<PortRules>; 2],
     status: PartStatus,
+}
+
+/// Describes how this machine reaches its peers over the ingress device.
+pub(super) struct IngressPeers<'a> {
+    /// Returns the ingress address of a peer, or `None` if the peer cannot get connections.
+    pub(super) locate: &'a dyn Fn(IpVersion, u16) -> Option<IpAddr>,
+    /// The IPv6 address of the device, if the device has one.
+    pub(super) own_ipv6: Option<Ipv6Addr>,
 }
 
 /// All ingress ports.
@@ -79,52 +93,82 @@ impl IngressPorts {
         self.by_id.iter().filter_map(|(id, state)| state.status.report(part(*id), None))
     }
 
-    /// Returns the destinations for new flows to a UDP port.
-    pub(super) fn udp_targets(&self, port: u16) -> &[SocketAddrV4] {
-        let rules = self.by_id.get(&(Protocol::Udp, port)).and_then(|state| state.rules.as_ref());
-        rules.map_or(&[], |rules| &rules.targets)
+    /// Returns whether a flow to a UDP port still leads to a current target. An IPv6 flow without
+    /// targets is current if it leads to the relay.
+    pub(super) fn is_current(&self, flow: Flow) -> bool {
+        let state = self.by_id.get(&(Protocol::Udp, flow.called.port()));
+        let rules = state.and_then(|state| state.rules[usize::from(flow.called.is_ipv6())].as_ref());
+        let targets: &[SocketAddr] = rules.map_or(&[], |rules| &rules.targets);
+        targets.contains(&flow.reached) || (flow.called.is_ipv6() && targets.is_empty() && flow.reached == flow.called)
     }
 
-    /// Reserves the changed ports, and writes their rules to `content`. Returns the UDP ports whose
-    /// rules have changed.
+    /// Reserves the changed ports, and writes their rules to the `contents` for IPv4 and IPv6.
+    /// Returns the UDP ports whose rules have changed.
     pub(super) fn update(
         &mut self,
-        content: &mut TableContent,
-        locate: impl Fn(u16) -> Option<Ipv4Addr>,
+        mut contents: [&mut TableContent; 2],
+        peers: &IngressPeers<'_>,
         pass: &mut Pass<'_>,
     ) -> BTreeSet<u16> {
         let mut udp = BTreeSet::new();
         for id in std::mem::take(&mut self.changed) {
             let mut state = self.by_id.remove(&id).unwrap_or_default();
-            let rules = state.wanted.clone().map(|port| {
-                let targets = ingress::targets(id.1, &port, &locate);
-                let reserved = state.reserve(id, port.address, &targets, &mut self.relay);
-                if reserved.is_err() {
-                    self.changed.insert(id);
-                    pass.needs_retry = true;
+            let rules = match state.wanted.clone() {
+                Some(port) => self.reserve(&mut state, (id, &port), peers, pass),
+                None => [None, None],
+            };
+            for (place, version) in [IpVersion::V4, IpVersion::V6].into_iter().enumerate() {
+                let (old, new) = (state.rules[place].as_ref(), rules[place].as_ref());
+                if old != new {
+                    ingress::set_port(&mut *contents[place], version, id, old, new);
+                    udp.extend((id.0 == Protocol::Udp).then_some(id.1));
                 }
-                // A missing address is not an error. The address may belong to another peer, or
-                // this machine may get the address later.
-                let is_elsewhere = matches!(reserved, Err(NetworkError::NoAddress { .. }));
-                state.status.tally =
-                    Tally { wanted: usize::from(!is_elsewhere), found: reserved.is_ok().into(), foreign: 0 };
-                pass.finish(
-                    &part(id),
-                    &mut state.status,
-                    if is_elsewhere { Ok(()) } else { reserved.map_err(MeshError::from) },
-                );
-                let address = ipv4_address(port.address).filter(|_| !matches!(state.ipv4, Held::No));
-                PortRules { address, is_served: !port.is_local_only && !port.backends.is_empty(), targets }
-            });
-            if rules != state.rules {
-                ingress::set_port(content, id, state.rules.as_ref(), rules.as_ref());
-                udp.extend((id.0 == Protocol::Udp).then_some(id.1));
             }
-            if rules.is_some() {
+            if state.wanted.is_some() {
                 self.by_id.insert(id, PortState { rules, ..state });
             }
         }
         udp
+    }
+
+    /// Reserves a port, and returns its rules for IPv4 and IPv6.
+    fn reserve(
+        &mut self,
+        state: &mut PortState,
+        (id, port): (PortId, &IngressPort),
+        peers: &IngressPeers<'_>,
+        pass: &mut Pass<'_>,
+    ) -> [Option<PortRules>; 2] {
+        let [ipv4, ipv6] = [IpVersion::V4, IpVersion::V6]
+            .map(|version| ingress::targets(version, id.1, port, |peer| (peers.locate)(version, peer)));
+        let is_served = !port.is_local_only && !port.backends.is_empty();
+        let has_ipv6 = id.0 != Protocol::Sctp && port.address.is_none_or(|address| address.is_ipv6());
+        let has_one_address = port.address.is_some_and(|address| !address.is_unspecified());
+        let inner = peers.own_ipv6.filter(|_| has_ipv6 && has_one_address && is_served);
+        // The order matters: a socket for all addresses conflicts with a socket for one address.
+        if inner.is_none() {
+            state.for_peers = Held::No;
+        }
+        let reserved = state.reserve(id, port.address, &ipv4, &mut self.relay);
+        let relayed = inner.map_or(Ok(()), |own| state.for_peers.relay(id, own.into(), &ipv4, &mut self.relay));
+        if reserved.is_err() || relayed.is_err() {
+            self.changed.insert(id);
+            pass.needs_retry = true;
+        }
+        // A missing address is not an error. The address may belong to another peer, or this
+        // machine may get the address later.
+        let is_elsewhere = matches!(reserved, Err(NetworkError::NoAddress { .. }));
+        state.status.tally = Tally { wanted: usize::from(!is_elsewhere), found: reserved.is_ok().into(), foreign: 0 };
+        let result = if is_elsewhere { relayed } else { reserved.and(relayed) };
+        pass.finish(&part(id), &mut state.status, result.map_err(MeshError::from));
+
+        let address = ipv4_address(port.address).filter(|_| !matches!(state.ipv4, Held::No)).map(IpAddr::V4);
+        let ipv4 = PortRules { address, is_served, is_relayed: false, targets: ipv4 };
+        let address = Some(port.address.unwrap_or(Ipv6Addr::UNSPECIFIED.into()));
+        let address = address.filter(|_| !matches!(state.ipv6, Held::No));
+        let relay = if has_one_address { &state.for_peers } else { &state.ipv6 };
+        let is_relayed = is_served && matches!(relay, Held::Relayed(_));
+        [Some(ipv4), has_ipv6.then_some(PortRules { address, is_served, is_relayed, targets: ipv6 })]
     }
 }
 
@@ -133,7 +177,7 @@ impl PortState {
         &mut self,
         id: PortId,
         address: Option<IpAddr>,
-        targets: &[SocketAddrV4],
+        targets: &[SocketAddr],
         relay: &mut Relay,
     ) -> Result<(), NetworkError> {
         if std::mem::replace(&mut self.address, address) != address {
@@ -145,36 +189,39 @@ impl PortState {
         match (address.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), id.0) {
             (IpAddr::V4(_), _) => Ok(()),
             (_, Protocol::Sctp) => address.map_or(Ok(()), |address| Err(NetworkError::NoSctp { address, port: id.1 })),
-            (address, _) => self.relay(id, address, targets, relay),
+            (address, _) => self.ipv6.relay(id, address, targets, relay),
         }
     }
+}
 
-    /// Relays connections from IPv6 clients to the targets. Without a target, connections are
+impl Held {
+    /// Relays connections from IPv6 clients to the IPv4 targets. Without a target, connections are
     /// refused.
     fn relay(
         &mut self,
         id: PortId,
         address: IpAddr,
-        targets: &[SocketAddrV4],
+        targets: &[SocketAddr],
         relay: &mut Relay,
     ) -> Result<(), NetworkError> {
-        let backends: Vec<_> =
-            targets.iter().map(|target| PortBackend { address: *target.ip(), port: target.port() }).collect();
-        match &self.ipv6 {
-            Held::Relayed(port) if !backends.is_empty() => port.set_backends(backends),
-            Held::Closed { .. } if backends.is_empty() => {}
+        let backend =
+            |target: &SocketAddr| Some(PortBackend { address: ipv4_address(Some(target.ip()))?, port: target.port() });
+        let backends: Vec<_> = targets.iter().filter_map(backend).collect();
+        match &*self {
+            Self::Relayed(port) if !backends.is_empty() => port.set_backends(backends),
+            Self::Closed { .. } if backends.is_empty() => {}
             _ => {
-                self.ipv6 = Held::No;
-                self.ipv6 = match open(id, address)? {
+                *self = Self::No;
+                *self = match open(id, address)? {
                     Some(socket) if !backends.is_empty() => {
                         let served = relay.start().and_then(|()| relay.serve(id.0, socket, backends));
-                        Held::Relayed(served.map_err(|source| NetworkError::Relay { source })?)
+                        Self::Relayed(served.map_err(|source| NetworkError::Relay { source })?)
                     }
                     socket => {
                         // After the shutdown, a TCP socket stops listening but keeps its port. For
                         // a UDP socket, the call returns an error, which is ignored.
                         let _ = socket.as_ref().map(|socket| rustix::net::shutdown(socket, Shutdown::Read));
-                        Held::Closed { _socket: socket }
+                        Self::Closed { _socket: socket }
                     }
                 };
             }

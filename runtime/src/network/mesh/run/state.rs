@@ -194,9 +194,9 @@ impl MeshState {
         let encrypted = self.update_tunnel(&underlay, transport, access, pass);
         let (peers, local, tunnel) = (&self.peers, self.local, &self.tunnel);
         let clear = PeerRoute { transport, locate: &|peer| locate(peers, local, peer) };
-        self.ingress.update(&underlay, &clear, access, pass);
         let inside = |peer| tunnel.has_peer(peer).then(|| tunnel_address(peer).into());
         let encrypted = PeerRoute { transport: encrypted, locate: &inside };
+        self.ingress.update(&underlay, if local.ingress.is_encrypted { &encrypted } else { &clear }, access, pass);
         self.overlays.update_devices(&[clear, encrypted], access, pass);
         self.overlays.update_clients(pass);
         if !is_connected {
@@ -213,7 +213,7 @@ impl MeshState {
         access: &mut LinkAccess<'_>,
         pass: &mut Pass<'_>,
     ) -> Result<Option<Transport>, &'static str> {
-        let is_needed = self.overlays.specs().any(|overlay| overlay.is_encrypted);
+        let is_needed = self.local.ingress.is_encrypted || self.overlays.specs().any(|overlay| overlay.is_encrypted);
         let spec = clear.ok().flatten().filter(|_| is_needed).map(|outer| TunnelSpec {
             number: self.local.number,
             listen: SocketAddr::new(outer.source, self.local.tunnel_port()),
@@ -256,7 +256,9 @@ impl MeshState {
 
     fn update_guard(&mut self, underlay: Option<&Underlay>, pass: &mut Pass<'_>) {
         let (table, content) = &mut self.guard;
-        guard::set_vni(content, INGRESS_VNI, false, true);
+        for is_encrypted in [false, true] {
+            guard::set_vni(content, INGRESS_VNI, is_encrypted, is_encrypted == self.local.ingress.is_encrypted);
+        }
         let changes = content.take_changes();
         let (contents, changes) = (&[&*content], &[&changes]);
         let layout =
@@ -294,10 +296,12 @@ impl MeshState {
         for (&peer, &Peer { address, .. }) in peers.filter(|(_, peer)| peer.address != local.address) {
             let wanted_size = underlay.ingress_mtu();
             let path = PeerPath { peer, address, port: local.port, is_encrypted: false, wanted_size, passed_size: 0 };
-            if has_ports || any.contains(&peer) {
+            // The test packets for the unencrypted path need an unencrypted ingress device.
+            if !local.ingress.is_encrypted && (has_ports || any.contains(&peer)) {
                 paths.push((path.clone(), SocketAddr::from((local.ingress.address(peer), 0))));
             }
-            if let Some(tunnel) = self.tunnel.index().filter(|_| encrypted.contains(&peer)) {
+            let uses_tunnel = encrypted.contains(&peer) || (local.ingress.is_encrypted && has_ports);
+            if let Some(tunnel) = self.tunnel.index().filter(|_| uses_tunnel) {
                 let (port, wanted_size) = (local.tunnel_port(), underlay.tunnel_mtu());
                 let target = SocketAddrV6::new(tunnel_address(peer), 0, 0, tunnel);
                 paths.push((PeerPath { port, is_encrypted: true, wanted_size, ..path }, target.into()));

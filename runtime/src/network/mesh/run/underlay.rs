@@ -6,14 +6,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::super::device::Transport;
 use super::super::model::{LocalPeer, vxlan_overhead};
 use super::super::routing;
+use crate::network::ipv6::IPV6_MTU_MIN;
 use crate::network::net::Socket;
 use crate::network::{bridge, link};
 
 /// The MTU of Ethernet. This value is used if no interface leads to other machines.
 const USUAL_MTU: u32 = 1500;
-
-/// The smallest MTU with which an interface can use IPv6. *Source:* RFC 8200.
-const IPV6_MTU_MIN: u32 = 1280;
 
 /// Name of the loopback interface. Its MTU is ignored, because it does not apply to packets for
 /// other machines.
@@ -76,7 +74,8 @@ impl Underlay {
 
     /// Returns the MTU of the ingress device.
     pub(super) fn ingress_mtu(&self) -> u32 {
-        self.clear_mtu().min(self.local.ingress.mtu.unwrap_or(u32::MAX))
+        let largest = if self.local.ingress.is_encrypted { self.encrypted_mtu() } else { self.clear_mtu() };
+        largest.min(self.local.ingress.mtu.unwrap_or(u32::MAX))
     }
 
     /// Returns the MTU for unencrypted devices.

@@ -124,8 +124,11 @@ fn keep_places(old: &[Bytes], values: Vec<Bytes>) -> Vec<Bytes> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::layout::IpVersion;
     use super::*;
     use proptest::prelude::*;
+
+    const BACKENDS: Set = Set::PortBackends(IpVersion::V4);
 
     fn values(numbers: impl IntoIterator<Item = u8>) -> Vec<Bytes> {
         numbers.into_iter().map(|number| vec![number]).collect()
@@ -134,9 +137,9 @@ mod tests {
     #[test]
     fn removing_a_value_from_a_list_changes_only_two_set_elements() {
         let mut content = TableContent::default();
-        content.put_list(Set::PortBackends, b"web", values(0..200));
+        content.put_list(BACKENDS, b"web", values(0..200));
         content.take_changes();
-        assert_eq!(content.put_list(Set::PortBackends, b"web", values(1..200)), 200);
+        assert_eq!(content.put_list(BACKENDS, b"web", values(1..200)), 200);
         assert_eq!(content.take_changes().elements.len(), 2);
     }
 
@@ -153,8 +156,8 @@ mod tests {
         fn writing_a_list_replaces_all_old_values(lists in prop::collection::vec(prop::collection::vec(0_u8..6, 0..9), 1..5)) {
             let mut content = TableContent::default();
             for mut numbers in lists {
-                content.put_list(Set::PortBackends, b"web", values(numbers.clone()));
-                let mut found = content.list(Set::PortBackends, b"web");
+                content.put_list(BACKENDS, b"web", values(numbers.clone()));
+                let mut found = content.list(BACKENDS, b"web");
                 found.sort();
                 numbers.sort_unstable();
                 prop_assert_eq!(content.elements.values().map(BTreeMap::len).sum::<usize>(), numbers.len());

@@ -13,11 +13,14 @@
 //!
 //! Each port has a chain with one rule, which distributes connections over the port's backends by
 //! round robin.
+//!
+//! Each IP version has its own main table. In the IPv6 table, a port without targets has no chain.
+//! Its connections then reach the socket of the relay, which passes them on over IPv4.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use super::super::model::{ANSWER_MARK, IngressPort, PortId, ingress_hardware};
+use super::super::model::{ANSWER_MARK, IngressPort, PortId, ingress_hardware, octets};
 use super::content::{Bytes, TableContent};
 use super::layout::{
     ChainHook, DSTNAT, FILTER, FORWARD, INPUT, IpVersion, MANGLE, MeshChain, OUTPUT, POSTROUTING, PREROUTING, RAW,
@@ -25,13 +28,11 @@ use super::layout::{
 };
 use super::rule::{
     Compare, DESTINATION_HARDWARE, DESTINATION_PORT, DIRECTION, ICMP, INPUT_NAME, MARK, MeshRule, OUTPUT_NAME,
-    PROTOCOL, PacketField, SOURCE_HARDWARE, STATE, TCP, UDP, destination, rule, source,
+    PROTOCOL, PacketField, SOURCE_HARDWARE, STATE, TCP, UDP, destination, interface_bytes, rule, source,
 };
 use crate::container::Protocol;
 use crate::network::error::protocol_name;
 
-const SOURCE: PacketField = source(IpVersion::V4);
-const DESTINATION: PacketField = destination(IpVersion::V4);
 const PORT: [PacketField; 2] = [PROTOCOL, DESTINATION_PORT];
 const ICMP_TYPE: PacketField = PacketField::Header(2, 0, 1);
 const ECHO_REQUEST: u8 = 8;
@@ -39,61 +40,100 @@ const ECHO_REQUEST: u8 = 8;
 /// The states of connections that are established, or related to an established one.
 const KNOWN: u32 = 0x6;
 
-/// Size of the headers of IPv4 and TCP in bytes.
-const HEADERS: u32 = 40;
-
 /// Maximum number of entries for one peer in the target list of a port. A peer normally has one
 /// entry for each of its backends. If a peer has more backends than this maximum, the shares of all
 /// peers are scaled down.
 const SHARES_MAX: u32 = 8;
 
-/// Returns the layout of the main table. `own` is the ingress address of this machine.
-pub(crate) fn layout(device: &str, own: Ipv4Addr, mtu: u32) -> TableLayout {
+/// The rules of the main table that differ between the IP versions. They come before the common
+/// rules of their chains.
+struct VersionRules {
+    zone: Vec<MeshRule>,
+    arriving: Vec<MeshRule>,
+    leaving: Vec<MeshRule>,
+    input: Vec<MeshRule>,
+    masquerade: Vec<MeshRule>,
+    /// Size of the headers of IP and TCP in bytes.
+    headers: u32,
+}
+
+fn ipv4_rules(device: &str) -> VersionRules {
+    let (source, destination) = (source(IpVersion::V4), destination(IpVersion::V4));
+    let from_peer = || rule().interface(INPUT_NAME, device);
+    VersionRules {
+        zone: vec![
+            from_peer().loopback(source).discard(),
+            from_peer().loopback(destination).discard(),
+            // Test packets (ICMP echo) come from the peer itself, and not from a client. So they get
+            // no conntrack zone, and their answers take the normal route.
+            from_peer().equal(PROTOCOL, &[ICMP]).equal(ICMP_TYPE, &[ECHO_REQUEST]).accept(),
+        ],
+        // Other machines must not reach a port that is published on 127.0.0.1.
+        arriving: vec![rule().loopback(destination).accept()],
+        leaving: Vec::new(),
+        input: vec![from_peer().equal(PROTOCOL, &[ICMP]).accept()],
+        masquerade: vec![rule().interface(OUTPUT_NAME, device).loopback(source).masquerade()],
+        headers: 40,
+    }
+}
+
+fn ipv6_rules(device: &str, own: IpAddr) -> VersionRules {
+    // The kernel does not forward packets with loopback or link-local addresses. So the relay serves
+    // these clients.
+    let is_local = |field| [rule().equal(field, &Ipv6Addr::LOCALHOST.octets()), rule().link_local(field)];
+    let sides = [source(IpVersion::V6), destination(IpVersion::V6)];
+    let relayed: Vec<MeshRule> = sides.into_iter().flat_map(is_local).map(MeshRule::accept).collect();
+    let to_own = || rule().sent_to(Compare::Equal, own);
+    VersionRules {
+        zone: Vec::new(),
+        arriving: relayed.clone(),
+        leaving: relayed,
+        input: vec![
+            to_own().interface(INPUT_NAME, device).load(&PORT).within(Set::Relayed).accept(),
+            // Only peers may reach the relay at the ingress address.
+            to_own().load(&[INPUT_NAME]).compare(Compare::Different, &interface_bytes(device)).discard(),
+        ],
+        masquerade: Vec::new(),
+        headers: 60,
+    }
+}
+
+/// Returns the layout of the main table for the IP version of `own`. `own` is the ingress address of
+/// this machine.
+pub(crate) fn layout(device: &str, own: IpAddr, mtu: u32) -> TableLayout {
+    let version = IpVersion::of(own);
+    let VersionRules { mut zone, mut arriving, mut leaving, mut input, mut masquerade, headers } =
+        if own.is_ipv4() { ipv4_rules(device) } else { ipv6_rules(device, own) };
     let from_peer = || rule().interface(INPUT_NAME, device);
     let to_peer = || rule().interface(OUTPUT_NAME, device);
     let mark = |rule: MeshRule| rule.load(&[PacketField::Zone]).map(Set::Marks).store(MARK);
-    let zone = vec![
-        from_peer().loopback(SOURCE).discard(),
-        from_peer().loopback(DESTINATION).discard(),
-        // Test packets (ICMP echo) come from the peer itself, and not from a client. So they get no
-        // conntrack zone, and their answers take the normal route.
-        from_peer().equal(PROTOCOL, &[ICMP]).equal(ICMP_TYPE, &[ECHO_REQUEST]).accept(),
-        from_peer().load(&[SOURCE_HARDWARE]).map(Set::Zones).store(PacketField::Zone),
-    ];
+    zone.push(from_peer().load(&[SOURCE_HARDWARE]).map(Set::Zones).store(PacketField::Zone));
+    let address_and_port = [destination(version), PROTOCOL, DESTINATION_PORT];
     let dispatch = [
-        rule().for_this_machine().load(&[DESTINATION, PROTOCOL, DESTINATION_PORT]).dispatch(Set::OneAddress),
+        rule().for_this_machine().load(&address_and_port).dispatch(Set::OneAddress(version)),
         rule().for_this_machine().load(&PORT).dispatch(Set::AnyAddress),
     ];
-    let mut arriving = vec![
-        from_peer().sent_to(Compare::Equal, own.into()).load(&PORT).dispatch(Set::Served),
-        from_peer().accept(),
-        // Other machines must not reach a port that is published on 127.0.0.1.
-        rule().loopback(DESTINATION).accept(),
-    ];
+    arriving.extend([from_peer().sent_to(Compare::Equal, own).load(&PORT).dispatch(Set::Served), from_peer().accept()]);
     arriving.extend(dispatch.clone());
-    let input = vec![
-        from_peer().any_bit(STATE, &KNOWN.to_ne_bytes()).accept(),
-        from_peer().equal(PROTOCOL, &[ICMP]).accept(),
-        from_peer().reset(),
-        from_peer().discard(),
-    ];
+    leaving.extend(dispatch);
+    let known = from_peer().any_bit(STATE, &KNOWN.to_ne_bytes());
+    input.extend([known.accept(), from_peer().reset(), from_peer().discard()]);
     let forward = vec![
         // Limit the TCP segment size, because many networks drop the ICMP errors that report a
         // smaller MTU.
-        to_peer().limit_segments(u16::try_from(mtu.saturating_sub(HEADERS)).unwrap_or(u16::MAX)),
+        to_peer().limit_segments(u16::try_from(mtu.saturating_sub(headers)).unwrap_or(u16::MAX)),
         rule().translated().accept(),
         to_peer().discard(),
         from_peer().discard(),
     ];
-    let masquerade = vec![
-        // Masquerade packets that go back to the sending peer, because a peer drops packets that
-        // have its own address as the source.
-        to_peer().load(&[SOURCE, DESTINATION]).within(Set::Returning).masquerade(),
-        to_peer().loopback(SOURCE).masquerade(),
-    ];
-    let sets = [Set::Zones, Set::Marks, Set::Returning, Set::AnyAddress, Set::OneAddress, Set::Served];
+    // Masquerade packets that go back to the sending peer, because a peer cannot answer packets that
+    // have its own address as the source.
+    let returning = to_peer().load(&[source(version), destination(version)]).within(Set::Returning(version));
+    masquerade.push(returning.masquerade());
+    let sets = [Set::Zones, Set::Marks, Set::AnyAddress, Set::Served];
+    let with_addresses = [Set::Returning(version), Set::OneAddress(version), Set::PortBackends(version)];
     TableLayout {
-        sets: sets.into_iter().chain([Set::PortBackends]).collect(),
+        sets: sets.into_iter().chain(with_addresses).chain(own.is_ipv6().then_some(Set::Relayed)).collect(),
         chains: [
             ("set_zone", MeshChain::hooked(PREROUTING, RAW, zone)),
             ("set_mark", MeshChain::hooked(PREROUTING, MANGLE, vec![mark(rule())])),
@@ -101,7 +141,7 @@ pub(crate) fn layout(device: &str, own: Ipv4Addr, mtu: u32) -> TableLayout {
             // direction, and must stay on this machine.
             ("mark_own_answers", MeshChain::hooked(OUTPUT, REROUTE, vec![mark(rule().equal(DIRECTION, &[1]))])),
             ("prerouting", MeshChain::hooked(PREROUTING, DSTNAT, arriving)),
-            ("output", MeshChain::hooked(OUTPUT, DSTNAT, dispatch.into())),
+            ("output", MeshChain::hooked(OUTPUT, DSTNAT, leaving)),
             ("input", MeshChain::hooked(INPUT, FILTER, input)),
             ("forward", MeshChain::hooked(FORWARD, FILTER, forward)),
             ("postrouting", MeshChain::hooked(POSTROUTING, SRCNAT, masquerade)),
@@ -121,22 +161,22 @@ pub(crate) fn answers_layout(device: &str) -> TableLayout {
     TableLayout { sets: [Set::Hardware].into(), chains: [("answers", chain)].into() }
 }
 
-/// Adds or removes the set elements for a peer in both tables. `inner` is the peer's ingress
-/// address.
-pub(crate) fn set_peer(
-    [main, answers]: [&mut TableContent; 2],
-    number: u16,
-    address: IpAddr,
-    inner: Ipv4Addr,
-    is_peer: bool,
-) {
+/// Adds or removes the set elements for a peer in both main tables and in the table for answers.
+pub(crate) fn set_peer([ipv4, ipv6, answers]: [&mut TableContent; 3], number: u16, is_peer: bool) {
     let hardware = ingress_hardware(number).to_vec();
     let (zone, mark) = (number.to_ne_bytes().to_vec(), (ANSWER_MARK.0 | u32::from(number)).to_ne_bytes().to_vec());
-    main.put(Set::Zones, hardware.clone(), is_peer.then(|| zone.clone()));
-    main.put(Set::Marks, zone, is_peer.then(|| mark.clone()));
+    for main in [ipv4, ipv6] {
+        main.put(Set::Zones, hardware.clone(), is_peer.then(|| zone.clone()));
+        main.put(Set::Marks, zone.clone(), is_peer.then(|| mark.clone()));
+    }
     answers.put(Set::Hardware, mark, is_peer.then_some(hardware));
-    if let IpAddr::V4(address) = address {
-        main.include(Set::Returning, [address.octets(), inner.octets()].concat(), is_peer);
+}
+
+/// Adds or removes a real address of a peer. `inner` is the peer's ingress address. Does nothing if
+/// the two addresses have different IP versions.
+pub(crate) fn set_peer_address(main: &mut TableContent, address: IpAddr, inner: IpAddr, is_peer: bool) {
+    if address.is_ipv4() == inner.is_ipv4() {
+        main.include(Set::Returning(IpVersion::of(inner)), [octets(address), octets(inner)].concat(), is_peer);
     }
 }
 
@@ -144,54 +184,73 @@ pub(crate) fn set_peer(
 /// it should get a larger share. `locate` returns the ingress address of a peer. Peers without an
 /// address get no connections.
 pub(crate) fn targets(
+    version: IpVersion,
     published: u16,
     port: &IngressPort,
-    locate: impl Fn(u16) -> Option<Ipv4Addr>,
-) -> Vec<SocketAddrV4> {
+    locate: impl Fn(u16) -> Option<IpAddr>,
+) -> Vec<SocketAddr> {
     if port.is_local_only || !port.backends.is_empty() {
-        return port.backends.clone();
+        return match version {
+            IpVersion::V4 => port.backends.iter().copied().map(SocketAddr::V4).collect(),
+            IpVersion::V6 => port.ipv6_backends.iter().copied().map(SocketAddr::V6).collect(),
+        };
     }
     let usable = port.peers.iter().filter(|(_, count)| *count > 0);
-    let counts: BTreeMap<Ipv4Addr, u32> = usable.filter_map(|(peer, count)| Some((locate(*peer)?, *count))).collect();
+    let counts: BTreeMap<IpAddr, u32> = usable.filter_map(|(peer, count)| Some((locate(*peer)?, *count))).collect();
     let unit = counts.values().max().map_or(1, |most| most.div_ceil(SHARES_MAX));
     let rounds = (0..SHARES_MAX).flat_map(|round| counts.iter().filter(move |(_, count)| count.div_ceil(unit) > round));
-    rounds.map(|(address, _)| SocketAddrV4::new(*address, published)).collect()
+    rounds.map(|(address, _)| SocketAddr::new(*address, published)).collect()
 }
 
-/// Describes the rules that are needed for one port.
+/// Describes the rules that are needed for one port and one IP version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PortRules {
-    /// The address on which the port answers. 0.0.0.0 means all addresses. `None` means no address.
-    pub(crate) address: Option<Ipv4Addr>,
+    /// The address on which the port answers. The unspecified address means all addresses. `None`
+    /// means no address.
+    pub(crate) address: Option<IpAddr>,
     /// Whether other peers may send connections to this port.
     pub(crate) is_served: bool,
-    pub(crate) targets: Vec<SocketAddrV4>,
+    /// Whether the relay accepts the connections from other peers.
+    pub(crate) is_relayed: bool,
+    pub(crate) targets: Vec<SocketAddr>,
 }
 
 /// Replaces the rules of a port. `None` means that the port has no rules.
-pub(crate) fn set_port(content: &mut TableContent, id: PortId, old: Option<&PortRules>, new: Option<&PortRules>) {
+pub(crate) fn set_port(
+    content: &mut TableContent,
+    version: IpVersion,
+    id: PortId,
+    old: Option<&PortRules>,
+    new: Option<&PortRules>,
+) {
     let (key, chain) = (port_key(id), format!("{}-{}", protocol_name(id.0), id.1));
+    content.include(Set::Relayed, key.clone(), new.is_some_and(|rules| rules.is_relayed));
+    let new = new.filter(|rules| version == IpVersion::V4 || !rules.targets.is_empty());
     for (rules, value) in [(old, None), (new, Some(chain.clone().into_bytes()))] {
         let Some(rules) = rules else { continue };
         match rules.address {
-            Some(Ipv4Addr::UNSPECIFIED) => content.put(Set::AnyAddress, key.clone(), value.clone()),
-            Some(address) => content.put(Set::OneAddress, [&address.octets()[..], &key].concat(), value.clone()),
+            Some(address) if address.is_unspecified() => content.put(Set::AnyAddress, key.clone(), value.clone()),
+            Some(address) => {
+                content.put(Set::OneAddress(version), [octets(address), key.clone()].concat(), value.clone())
+            }
             None => {}
         }
         content.put(Set::Served, key.clone(), value.filter(|_| rules.is_served));
     }
-    let encode = |target: &SocketAddrV4| [&target.ip().octets()[..], &target.port().to_be_bytes(), &[0, 0]].concat();
-    content.put_list(Set::PortBackends, &key, new.iter().flat_map(|rules| &rules.targets).map(encode).collect());
-    content.put_chain(chain, new.map(|rules| choose(id.0, rules.targets.len())));
+    let encode = |target: &SocketAddr| [&octets(target.ip())[..], &target.port().to_be_bytes(), &[0, 0]].concat();
+    let values = new.iter().flat_map(|rules| &rules.targets).map(encode).collect();
+    content.put_list(Set::PortBackends(version), &key, values);
+    content.put_chain(chain, new.map(|rules| choose(version, id.0, rules.targets.len())));
 }
 
-fn choose(protocol: Protocol, targets: usize) -> MeshRule {
+fn choose(version: IpVersion, protocol: Protocol, targets: usize) -> MeshRule {
     match (u32::try_from(targets).unwrap_or(u32::MAX), protocol) {
         (0, Protocol::Tcp) => rule().reset(),
-        (0, _) => rule().refuse(IpVersion::V4),
+        (0, _) => rule().refuse(version),
         (count, _) => {
             let key = [PROTOCOL, DESTINATION_PORT, PacketField::Counter(count)];
-            rule().equal(PROTOCOL, &[protocol_number(protocol)]).load(&key).map(Set::PortBackends).translate_with_port()
+            let chosen = rule().equal(PROTOCOL, &[protocol_number(protocol)]).load(&key);
+            chosen.map(Set::PortBackends(version)).translate_with_port(version)
         }
     }
 }
@@ -214,8 +273,8 @@ mod tests {
     use super::*;
 
     fn shares(port: &IngressPort) -> Vec<u8> {
-        let locate = |peer: u16| (peer != 9).then(|| Ipv4Addr::from_bits(peer.into()));
-        targets(80, port, locate).iter().map(|target| target.ip().octets()[3]).collect()
+        let locate = |peer: u16| (peer != 9).then(|| IpAddr::from(u32::from(peer).to_be_bytes()));
+        targets(IpVersion::V4, 80, port, locate).iter().map(|target| octets(target.ip())[3]).collect()
     }
 
     #[test]
@@ -233,18 +292,31 @@ mod tests {
     }
 
     #[test]
+    fn ipv6_port_without_targets_is_left_to_the_relay() {
+        let (id, mut content) = ((Protocol::Tcp, 80), TableContent::default());
+        let (address, targets) = (Some(Ipv6Addr::UNSPECIFIED.into()), vec!["[fd00::7]:80".parse().unwrap()]);
+        let old = PortRules { address, is_served: true, is_relayed: true, targets };
+        set_port(&mut content, IpVersion::V6, id, None, Some(&old));
+        assert_eq!(content.chains.len(), 1);
+        set_port(&mut content, IpVersion::V6, id, Some(&old), Some(&PortRules { targets: vec![], ..old.clone() }));
+        assert_eq!((content.elements.keys().collect::<Vec<_>>(), content.chains.len()), (vec![&Set::Relayed], 0));
+    }
+
+    #[test]
     fn old_entries_are_removed_when_a_port_moves_to_another_address() {
         let (id, mut content) = ((Protocol::Udp, 53), TableContent::default());
         let old = PortRules {
-            address: Some(Ipv4Addr::UNSPECIFIED),
+            address: Some([0, 0, 0, 0].into()),
             is_served: true,
+            is_relayed: false,
             targets: vec!["172.29.0.7:53".parse().unwrap()],
         };
-        let new = PortRules { address: Some([127, 0, 0, 1].into()), is_served: false, targets: vec![] };
-        set_port(&mut content, id, None, Some(&old));
-        set_port(&mut content, id, Some(&old), Some(&new));
-        assert_eq!(content.elements.keys().collect::<Vec<_>>(), [&Set::OneAddress]);
-        set_port(&mut content, id, Some(&new), None);
+        let new =
+            PortRules { address: Some([127, 0, 0, 1].into()), is_served: false, is_relayed: false, targets: vec![] };
+        set_port(&mut content, IpVersion::V4, id, None, Some(&old));
+        set_port(&mut content, IpVersion::V4, id, Some(&old), Some(&new));
+        assert_eq!(content.elements.keys().collect::<Vec<_>>(), [&Set::OneAddress(IpVersion::V4)]);
+        set_port(&mut content, IpVersion::V4, id, Some(&new), None);
         assert!(content.elements.is_empty() && content.chains.is_empty());
     }
 }

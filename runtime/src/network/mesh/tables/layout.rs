@@ -15,6 +15,8 @@ pub(crate) enum TableFamily {
     Ip = 2,
     /// Frames of one device.
     Netdev = 5,
+    /// IPv6 packets.
+    Ip6 = 10,
 }
 
 impl TableFamily {
@@ -24,6 +26,7 @@ impl TableFamily {
             Self::Inet => "inet",
             Self::Ip => "ip",
             Self::Netdev => "netdev",
+            Self::Ip6 => "ip6",
         }
     }
 }
@@ -85,16 +88,18 @@ pub(crate) enum Set {
     Marks,
     /// Maps the packet mark of a peer to its hardware address.
     Hardware,
-    /// Contains one pair for each peer: the peer's real address and the peer's ingress address.
-    Returning,
+    /// Contains pairs of a peer's real address and the same peer's ingress address.
+    Returning(IpVersion),
     /// Maps a port to its chain. Contains the ports that are published on all addresses.
     AnyAddress,
     /// Maps a port to its chain. Contains the ports that are published on one address.
-    OneAddress,
+    OneAddress(IpVersion),
     /// Maps a port to its chain. Contains the ports that accept connections from other peers.
     Served,
+    /// The ports at which the relay accepts connections from other peers.
+    Relayed,
     /// Maps the pair (port, index) to the address and port of a backend.
-    PortBackends,
+    PortBackends(IpVersion),
     /// Maps the pair (virtual address, index) to the address of a backend.
     Backends(IpVersion),
     /// The virtual addresses with this number of backends.
@@ -110,11 +115,12 @@ impl Set {
             Self::Zones => "zones".into(),
             Self::Marks => "marks".into(),
             Self::Hardware => "hardware".into(),
-            Self::Returning => "returning".into(),
+            Self::Returning(_) => "returning".into(),
             Self::AnyAddress => "ports".into(),
-            Self::OneAddress => "address_ports".into(),
+            Self::OneAddress(_) => "address_ports".into(),
             Self::Served => "served".into(),
-            Self::PortBackends => "backends".into(),
+            Self::Relayed => "relayed".into(),
+            Self::PortBackends(_) => "backends".into(),
             Self::Backends(version) => format!("backends{}", version as u8),
             Self::Virtual(version, count) => format!("virtual{}_with_{count}", version as u8),
         }
@@ -134,10 +140,13 @@ impl Set {
             Self::Zones => (HARDWARE, Some(ZONE)),
             Self::Marks => (ZONE, Some(NUMBER)),
             Self::Hardware => (NUMBER, Some(HARDWARE)),
-            Self::Returning => (joined(&[IPV4, IPV4]), None),
+            Self::Returning(version) => (joined(&[version.address(), version.address()]), None),
+            Self::Relayed => (joined(&[PROTOCOL, PORT]), None),
             Self::AnyAddress | Self::Served => (joined(&[PROTOCOL, PORT]), Some(VERDICT)),
-            Self::OneAddress => (joined(&[IPV4, PROTOCOL, PORT]), Some(VERDICT)),
-            Self::PortBackends => (joined(&[PROTOCOL, PORT, NUMBER]), Some(joined(&[IPV4, PORT]))),
+            Self::OneAddress(version) => (joined(&[version.address(), PROTOCOL, PORT]), Some(VERDICT)),
+            Self::PortBackends(version) => {
+                (joined(&[PROTOCOL, PORT, NUMBER]), Some(joined(&[version.address(), PORT])))
+            }
             Self::Backends(version) => (joined(&[version.address(), NUMBER]), Some(version.address())),
         }
     }

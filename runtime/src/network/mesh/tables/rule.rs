@@ -81,6 +81,13 @@ pub(super) fn rule() -> MeshRule {
     MeshRule::default()
 }
 
+/// Returns the name of an interface as the kernel loads it.
+pub(super) fn interface_bytes(name: &str) -> Vec<u8> {
+    let mut bytes = name.as_bytes().to_vec();
+    bytes.resize(16, 0);
+    bytes
+}
+
 fn numbers<const N: usize>(list: [(u16, u32); N]) -> Attributes {
     list.into_iter().fold(Attributes::new(), |all, (kind, number)| all.be32(kind, number))
 }
@@ -176,9 +183,7 @@ impl MeshRule {
 
     /// Matches if the field contains the name of this interface.
     pub(super) fn interface(self, field: PacketField, name: &str) -> Self {
-        let mut bytes = name.as_bytes().to_vec();
-        bytes.resize(16, 0);
-        self.equal(field, &bytes)
+        self.equal(field, &interface_bytes(name))
     }
 
     /// Matches packets of one IP version.
@@ -195,6 +200,12 @@ impl MeshRule {
     /// Matches if the field contains an address in 127.0.0.0/8.
     pub(super) fn loopback(self, field: PacketField) -> Self {
         self.load(&[field]).mask(&[255, 0, 0, 0]).compare(Compare::Equal, &[127, 0, 0, 0])
+    }
+
+    /// Matches if the field contains an address in `fe80::/10`.
+    pub(super) fn link_local(self, field: PacketField) -> Self {
+        let bytes = |first: u16| (u128::from(first) << 112).to_be_bytes();
+        self.load(&[field]).mask(&bytes(0xffc0)).compare(Compare::Equal, &bytes(0xfe80))
     }
 
     /// Matches packets to an address of this machine.
@@ -263,9 +274,11 @@ impl MeshRule {
         self.then("nat", &numbers([(1, 1), (2, family(version).into()), (3, DATA)]))
     }
 
-    /// Translates the destination to the loaded IPv4 address and port.
-    pub(super) fn translate_with_port(self) -> Self {
-        self.then("nat", &numbers([(1, 1), (2, family(IpVersion::V4).into()), (3, DATA), (5, 9)]))
+    /// Translates the destination to the loaded address and port.
+    pub(super) fn translate_with_port(self, version: IpVersion) -> Self {
+        // The port follows the address, in the second word or in the second register.
+        let port = if version == IpVersion::V4 { 9 } else { DATA + 1 };
+        self.then("nat", &numbers([(1, 1), (2, family(version).into()), (3, DATA), (5, port)]))
     }
 
     pub(super) fn masquerade(self) -> Self {

@@ -1,0 +1,69 @@
+//! Finds the ports on which a task listens over IPv6.
+//!
+//! The kernel can pass an IPv6 client only to a program that listens on IPv6. Many programs listen
+//! only on 0.0.0.0, and their IPv6 clients need the relay. The kernel does not report new sockets,
+//! so the agent reads the sockets regularly. Until it finds a socket, the relay serves the clients.
+#![expect(clippy::disallowed_methods, reason = "driver: each loop ends when its task gets no more connections")]
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use skep_proto::model::{Protocol, ServiceId, TaskId};
+
+use super::apply::NodeNetworks;
+use super::probe::SocketProbe;
+use crate::network::routes::LocalTask;
+
+/// The first and the longest pause between two reads. Programs open most sockets at their start.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// Reads the IPv6 sockets of one task.
+#[derive(Debug)]
+pub(super) struct Ipv6Listeners {
+    probe: SocketProbe,
+    /// The target ports of the task.
+    ports: BTreeSet<(Protocol, u16)>,
+}
+
+impl Ipv6Listeners {
+    /// Reads the sockets for the first time, and stores the result in `task`. Returns `None` if the
+    /// task has no IPv6 address or no ingress port.
+    pub(super) async fn open(task: &mut LocalTask, pid: Option<u32>) -> Option<Self> {
+        let pid = pid.filter(|_| task.ipv6.is_some() && !task.targets.is_empty())?;
+        let ports: BTreeSet<_> = task.targets.iter().map(|((protocol, _), target)| (*protocol, *target)).collect();
+        let probe = SocketProbe::open(pid).await?;
+        task.ipv6_ports = probe.ipv6_ports(ports.clone()).await;
+        Some(Self { probe, ports })
+    }
+
+    /// Keeps the IPv6 ports of a local task up to date, until the task is no longer a local task.
+    pub(super) fn follow(self, networks: NodeNetworks, service: ServiceId, task: TaskId) {
+        tokio::spawn(async move {
+            let mut pause = PAUSE_MIN;
+            loop {
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(PAUSE_MAX);
+                let found = self.probe.ipv6_ports(self.ports.clone()).await;
+                match networks.set_ipv6_ports(service, task, found) {
+                    Some(true) => networks.apply_soon(),
+                    Some(false) => {}
+                    None => return,
+                }
+            }
+        });
+    }
+}
+
+impl NodeNetworks {
+    /// Stores the IPv6 ports of a local task, and returns whether they have changed. Returns `None`
+    /// for an unknown task.
+    fn set_ipv6_ports(&self, service: ServiceId, task: TaskId, ports: BTreeSet<(Protocol, u16)>) -> Option<bool> {
+        let mut wanted = self.0.wanted.lock();
+        let known = &mut wanted.local.get_mut(&service)?.get_mut(&task)?.ipv6_ports;
+        let is_changed = *known != ports;
+        *known = ports;
+        wanted.view.changed.ports.extend(is_changed.then_some(service));
+        Some(is_changed)
+    }
+}
