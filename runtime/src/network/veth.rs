@@ -111,13 +111,14 @@ pub(crate) fn delete(name: &str) -> Message {
 /// Returns the request that sets the alias and the `group` of the host end, connects the host end
 /// to the bridge, and brings the host end up. The host end gets no IPv6 address. With an address,
 /// the host end would send router solicitations and multicast listener reports to all other
-/// containers.
-pub(crate) fn join_bridge(index: u32, (bridge, group): (u32, u32), alias: &str) -> Message {
+/// containers. The kernel refuses this setting for an interface that has no IPv6 at all.
+pub(crate) fn join_bridge(index: u32, (bridge, group): (u32, u32), alias: &str, has_ipv6: bool) -> Message {
     let quiet = Attributes::new().u8(IFLA_INET6_ADDR_GEN_MODE, IN6_ADDR_GEN_MODE_NONE);
     let families = Attributes::new().nest(AF_INET6, &quiet);
     let attributes = Attributes::new().bytes(IFLA_IFALIAS, alias.as_bytes());
     let attributes = attributes.u32(IFLA_GROUP, group).u32(IFLA_MASTER, bridge);
-    Message::new(RTM_NEWLINK, 0, &link::header(index, true), &attributes.nest(IFLA_AF_SPEC, &families))
+    let attributes = if has_ipv6 { attributes.nest(IFLA_AF_SPEC, &families) } else { attributes };
+    Message::new(RTM_NEWLINK, 0, &link::header(index, true), &attributes)
 }
 
 /// Returns the request that allows the bridge to send a frame back through the port on which the

@@ -115,9 +115,17 @@ impl Links {
         index: u32,
         (name, bridge): (&str, FoundBridge),
     ) -> Result<(), NetworkError> {
-        let join = veth::join_bridge(index, (bridge.index, anti_spoofing::group(name)), &veth::alias(name, id));
-        let socket = self.kernel.socket();
-        let joined = socket.and_then(|s| s.request(&join).and_then(|()| s.request(&veth::enable_hairpin(index))));
+        let (place, alias) = ((bridge.index, anti_spoofing::group(name)), veth::alias(name, id));
+        let joined = self.kernel.socket().and_then(|socket| {
+            match socket.request(&veth::join_bridge(index, place, &alias, true)) {
+                // An interface has no IPv6 if its MTU is below 1280, or if the kernel has none.
+                Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {
+                    socket.request(&veth::join_bridge(index, place, &alias, false))?;
+                }
+                other => other?,
+            }
+            socket.request(&veth::enable_hairpin(index))
+        });
         joined.map_err(failed("connect the interface", id))
     }
 
