@@ -16,6 +16,7 @@ mod joining;
 mod leaving;
 mod locking;
 mod managers;
+mod networks;
 mod nodes;
 mod outages;
 mod overlays;

@@ -1,0 +1,52 @@
+//! Tests the networks of a swarm with five nodes, in the situations that have caused outages in
+//! other orchestrators. `docs/outages.md` lists these situations.
+//!
+//! The start of five nodes is expensive, so all scenarios share one swarm ([`lab`]). The test prints
+//! the name and the duration of each scenario. Two variables change it for runs by hand:
+//! - `SKEP_TEST_REQUEST_SECONDS` is the duration of the long requests during the update.
+//! - `SKEP_TEST_OLD_BINARY` is the path of an older `skep`. The swarm starts with this version, and
+//!   is upgraded in the second scenario.
+
+mod churn;
+mod faults;
+mod lab;
+mod probe;
+mod updates;
+
+use std::time::Instant;
+
+use crate::support::can_run;
+use lab::Lab;
+
+/// Runs scenarios one after the other.
+macro_rules! run_scenarios {
+    ($lab:ident: $($scenario:path),+ $(,)?) => {$(
+        eprintln!("scenario {}", stringify!($scenario));
+        let begun = Instant::now();
+        $scenario(&mut $lab);
+        eprintln!("  passed after {:.1?}", begun.elapsed());
+    )+};
+}
+
+#[test]
+fn networks_of_five_nodes_survive_known_outages() {
+    if !can_run() {
+        return;
+    }
+    let mut lab = Lab::new();
+    run_scenarios!(lab: faults::disconnected_node_causes_no_duplicate_task_or_address);
+    // From now on, a slow restart of a daemon must not move its tasks.
+    lab.skep("swarm update --dispatcher-heartbeat 30s");
+    run_scenarios!(lab:
+        updates::encrypted_network_works_during_an_upgrade_of_the_nodes,
+        updates::rolling_update_loses_no_request_and_moves_udp_flows,
+        faults::deleted_kernel_objects_are_restored,
+        faults::traffic_continues_while_all_daemons_hang,
+        faults::records_forget_drained_killed_and_rebooted_tasks,
+        churn::new_task_resolves_its_own_names_immediately,
+        churn::stack_can_be_deployed_and_removed_a_hundred_times,
+        // The last two scenarios do not restore the swarm.
+        faults::large_transfers_work_with_a_small_mtu,
+        churn::ten_thousand_tasks_leak_no_address,
+    );
+}
