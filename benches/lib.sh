@@ -55,7 +55,12 @@ pss_kib() { awk '/^Pss:/ { print $2 }' "/proc/$1/smaps_rollup"; }
 # timestamps: last_running_ms SERVICE DOCKER-COMMAND...
 last_running_ms() {
   local service=$1; shift
-  "$@" inspect --format '{{.Status.Timestamp}}' $("$@" service ps -q "$service") |
+  last_timestamp_ms "$@" inspect $("$@" service ps -q "$service")
+}
+
+# Prints the latest status timestamp of Docker's tasks: last_timestamp_ms DOCKER-COMMAND... inspect TASK...
+last_timestamp_ms() {
+  "$@" --format '{{.Status.Timestamp}}' |
     sed -E 's/^([0-9-]+) ([0-9:.]+).*/\1T\2Z/' | while read -r at; do date -d "$at" +%s%3N; done | sort -n | tail -n 1
 }
 
