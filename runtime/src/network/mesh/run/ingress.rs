@@ -12,7 +12,7 @@ use super::super::model::{
 };
 use super::super::tables::content::TableContent;
 use super::super::tables::ingress;
-use super::super::tables::layout::{IpVersion, TableFamily};
+use super::super::tables::layout::{IpVersion, LayoutCache, TableFamily};
 use super::super::{MeshError, MeshPart, routing};
 use super::device::{LinkAccess, VxlanDevice};
 use super::ipv6::Ipv6Ingress;
@@ -41,6 +41,8 @@ pub(super) struct Ingress {
     /// The network for which the entries and the table elements of the peers were computed.
     addresses: IngressNetwork,
     main: (KernelTable, TableContent),
+    /// The layouts of the tables for IPv4 and IPv6, by the address of this machine and the MTU.
+    layouts: [LayoutCache<(IpAddr, u32)>; 2],
     answers: (KernelTable, TableContent),
     routes: IngressRoutes,
     ipv6: Ipv6Ingress,
@@ -64,6 +66,7 @@ impl Ingress {
             is_used: false,
             addresses: IngressNetwork::RESERVED,
             main,
+            layouts: [LayoutCache::new(), LayoutCache::new()],
             answers,
             routes: IngressRoutes::new(IpVersion::V4, names.ingress_device()),
             ipv6: Ipv6Ingress::new(names),
@@ -187,12 +190,12 @@ impl Ingress {
         self.ipv6.table.1 = ipv6_content;
         self.is_used |= !self.ports.is_empty();
         let (has_ipv4, has_ipv6) = (self.is_used || route.transport != Ok(None), self.ipv6.is_on());
-        for ((table, content), version, is_needed) in
-            [(&mut self.main, IpVersion::V4, has_ipv4), (&mut self.ipv6.table, IpVersion::V6, has_ipv6)]
-        {
+        let tables = [(&mut self.main, IpVersion::V4, has_ipv4), (&mut self.ipv6.table, IpVersion::V6, has_ipv6)];
+        for (((table, content), version, is_needed), cache) in tables.into_iter().zip(&mut self.layouts) {
             let changes = content.take_changes();
             let (contents, changes) = (&[&*content], &[&changes]);
-            let layout = is_needed.then(|| ingress::layout(name, routing::ingress_address(version, local).0, mtu));
+            let own = routing::ingress_address(version, local).0;
+            let layout = is_needed.then(|| cache.get((own, mtu), || ingress::layout(name, own, mtu)));
             table.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
         }
         udp

@@ -11,6 +11,7 @@ use super::super::claims::Claims;
 use super::super::device::{DeviceRole, DeviceSpec, Transport, VXLAN};
 use super::super::model::{MeshNames, Overlay};
 use super::super::tables::content::{ContentChanges, TableContent};
+use super::super::tables::layout::LayoutCache;
 use super::super::tables::{balancer, guard};
 use super::super::{MeshError, MeshPart};
 use super::device::{self, LinkAccess, Locate, VxlanDevice};
@@ -177,6 +178,8 @@ impl Overlays {
     /// Sends the changes of each overlay's virtual addresses to the containers on that overlay.
     pub(super) fn update_clients(&mut self, pass: &mut Pass<'_>) {
         let changed = self.take_changes();
+        // Containers on the same overlays have the same layout.
+        let mut layouts = LayoutCache::new();
         for (id, client) in &mut self.clients {
             let own: Vec<_> = client.network_ids.iter().filter_map(|network| changed.get(network)).collect();
             if own.is_empty()
@@ -198,7 +201,7 @@ impl Overlays {
             if !was_waiting && !client.stale.is_empty() {
                 self.waiting.push_back(id.clone());
             }
-            let layout = balancer::layout(&contents);
+            let layout = layouts.get(client.network_ids.clone(), || balancer::layout(&contents));
             client.table.update(Some(WantedTable { layout, contents: &contents, changes: &changes }), pass);
         }
     }

@@ -11,7 +11,7 @@ use super::super::model::{
 };
 use super::super::tables::content::TableContent;
 use super::super::tables::guard;
-use super::super::tables::layout::TableFamily;
+use super::super::tables::layout::{LayoutCache, TableFamily};
 use super::super::{MeshError, MeshRepair, MeshReport, PeerPath};
 use super::device::LinkAccess;
 use super::ingress::Ingress;
@@ -50,6 +50,7 @@ pub(super) struct MeshState {
     pub(super) ingress: Ingress,
     pub(super) tunnel: Tunnel,
     pub(super) guard: (KernelTable, TableContent),
+    guard_layout: LayoutCache<(LocalPeer, bool)>,
     pub(super) is_complete: bool,
     /// Whether the desired state may have changed since the last pass.
     pub(super) is_changed: bool,
@@ -75,6 +76,7 @@ impl MeshState {
             tunnel: Tunnel::new(names.tunnel_device(), key_file),
             ingress: Ingress::new(&names, network),
             guard: (KernelTable::new(TableFamily::Inet, names.table("vxlan")), TableContent::default()),
+            guard_layout: LayoutCache::new(),
             names,
             is_complete: false,
             is_changed: false,
@@ -261,8 +263,10 @@ impl MeshState {
         }
         let changes = content.take_changes();
         let (contents, changes) = (&[&*content], &[&changes]);
-        let layout =
-            underlay.map(|found| guard::layout(found.local, found.is_own_address, &self.names.tunnel_device()));
+        let layout = underlay.map(|&Underlay { local, is_own_address, .. }| {
+            let build = || guard::layout(local, is_own_address, &self.names.tunnel_device());
+            self.guard_layout.get((local, is_own_address), build)
+        });
         table.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
     }
 

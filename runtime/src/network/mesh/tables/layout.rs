@@ -207,3 +207,20 @@ impl TableLayout {
         self.sets.iter().copied()
     }
 }
+
+/// Keeps the last layout of a table. Each pass of the mesh needs the layout, and encoding its rules
+/// takes longer than the rest of a pass without changes.
+#[derive(Debug)]
+pub(crate) struct LayoutCache<K>(Option<(K, TableLayout)>);
+
+impl<K: PartialEq> LayoutCache<K> {
+    pub(crate) const fn new() -> Self {
+        Self(None)
+    }
+
+    /// Returns the layout for `key`, which must contain all arguments of `build` that can change.
+    pub(crate) fn get(&mut self, key: K, build: impl FnOnce() -> TableLayout) -> TableLayout {
+        self.0.take_if(|(known, _)| *known != key);
+        self.0.get_or_insert_with(|| (key, build())).1.clone()
+    }
+}
