@@ -48,6 +48,15 @@ pub trait Executor: Send + Sync + 'static {
     /// left.
     async fn prepare(&self, order: &TaskOrder) -> Result<(), ExecError>;
 
+    /// Runs the pre-start steps of a prepared task that have not succeeded yet. The agent drops the
+    /// call if the task is no longer wanted.
+    ///
+    /// # Errors
+    /// If a step has failed.
+    async fn run_pre_start_steps(&self, _task: TaskId) -> Result<(), ExecError> {
+        Ok(())
+    }
+
     /// Starts a prepared task.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! Runs the examples of `docs/stacks.md`.
+//! Runs the examples of `docs/stacks.md`, and a stack with pre-start steps.
 
 use std::fs;
 
@@ -81,4 +81,50 @@ fn services_and_secrets_of_a_stack_are_updated_together() {
     assert_eq!(states, ["completed", "completed", "rolled back", "completed", "completed"]);
     machine.skep(&["stack", "rm", "--timeout", "2m", "accounts"]).ok();
     assert_eq!(machine.skep(&["secret", "ls", "-q"]).ok(), "");
+}
+
+/// A stack in which `once` runs its step as a job, and `each` runs two steps in its task.
+const PRE_START_STACK: &str = r#"
+x-quick: &quick {update_config: {monitor: 1ms}, rollback_config: {monitor: 1ms}}
+services:
+  once:
+    image: busybox
+    command: sleep 1000
+    stop_grace_period: 0s
+    pre_start: [{command: echo migrated}]
+    deploy: {<<: *quick, replicas: 2}
+  each:
+    image: busybox
+    command: [sh, -c, "cat /data/copy; exec sleep 1000"]
+    stop_grace_period: 0s
+    volumes: [/data]
+    configs: [note]
+    pre_start:
+      - command: [sh, -c, "cat /note > /data/copy"]
+      - command: [sh, -c, "echo checked; exit CODE"]
+    deploy: *quick
+configs:
+  note: {content: "prepared\n"}
+"#;
+
+#[test]
+fn pre_start_steps_run_before_their_services() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = machine(&network);
+    let deploy = |code: &str| {
+        let file = PRE_START_STACK.replace("CODE", code);
+        machine.skep_with(&["stack", "deploy", "-c", "-", "--timeout", "2m", "app"], file.as_bytes())
+    };
+    let logs = |service: &str| machine.skep(&["service", "logs", "--raw", service]).ok();
+    deploy("0").ok();
+    assert_eq!(logs("app_once-pre-start-1"), "migrated\n");
+    wait_for("the output of the task", SOON, || (logs("app_each") == "checked\nprepared\n").then_some(()));
+
+    let sentence = deploy("7").refused(3);
+    assert!(sentence.contains("pre-start step 2 failed: it exited with 7: checked"), "{sentence}");
+    machine.skep(&["stack", "rm", "--timeout", "2m", "app"]).ok();
+    wait_for("all containers to be removed", SOON, || machine.skep(&["ps", "-aq"]).ok().is_empty().then_some(()));
 }

@@ -1,7 +1,9 @@
 //! An executor that runs tasks as containers of the engine.
 
 mod images;
+mod pre_start;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,8 +19,7 @@ use skep_proto::pb;
 use skep_runtime::container::LogTarget;
 use skep_runtime::image::parse_reference;
 use skep_runtime::logs::{self, LogQuery, Stream};
-use skep_runtime::{ContainerStatus, Runtime, RuntimeError};
-use tokio_stream::wrappers::ReceiverStream;
+use skep_runtime::{ContainerId, ContainerStatus, Runtime, RuntimeError};
 use tonic::transport::Channel;
 
 use super::container::{container_id, exited, recovered, spec, started, task_id};
@@ -85,15 +86,18 @@ impl RuntimeExecutor {
         let name = spec.name.clone();
         let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
         self.supervisor.configure(&mut config, order, &self.hostname()?)?;
-        let _choice = self.supervisor.settings.units.give_to(order, &self.runtime, &mut config.spec).await?;
+        let steps =
+            pre_start::containers(order, &mut config, &self.hostname()?).map_err(|error| invalid(Box::new(error)))?;
+        let choice = self.supervisor.settings.units.give_to(order, &self.runtime, &mut config.spec).await?;
         let request = NewContainer { name, id: Some(order.task.container_id()), config, is_transient: true };
-        let created = self.containers.create(request).await;
-        created.map(drop).map_err(|error| container_failed("create the container", error))
+        self.containers.create(request).await.map_err(|error| container_failed("create the container", error))?;
+        drop(choice);
+        self.create_steps(order.task, steps).await
     }
 
-    async fn remove_container(&self, task: TaskId) -> Result<(), ExecError> {
+    async fn remove_container(&self, id: &ContainerId) -> Result<(), ExecError> {
         let request = RemoveRequest { force: true, volumes: true };
-        match self.containers.remove(container_id(&self.runtime, task).as_str(), request).await {
+        match self.containers.remove(id.as_str(), request).await {
             Ok(()) | Err(ContainerError::NotFound { .. }) => Ok(()),
             Err(error) => Err(container_failed("remove the container", error)),
         }
@@ -171,17 +175,24 @@ impl Executor for RuntimeExecutor {
             let mounted = ContainerSpec { image: mount.source.clone(), ..ContainerSpec::default() };
             self.fetch_one_image(order.task, &mounted).await?;
         }
+        for step in container.pre_start.iter().filter(|step| !step.image.is_empty()) {
+            self.fetch_one_image(order.task, &container.of_step(step)).await?;
+        }
         self.supervisor.fetch_files(order).await
     }
 
     async fn prepare(&self, order: &TaskOrder) -> Result<(), ExecError> {
         let creating = async {
-            self.remove_container(order.task).await?;
+            self.remove_containers(order.task).await?;
             self.create(order).await
         };
         let created = creating.await;
         self.supervisor.created(order.task, created.is_ok());
         created
+    }
+
+    async fn run_pre_start_steps(&self, task: TaskId) -> Result<(), ExecError> {
+        self.run_steps(task).await
     }
 
     async fn start(&self, task: TaskId) -> Result<Started, ExecError> {
@@ -225,19 +236,20 @@ impl Executor for RuntimeExecutor {
     /// container already has a process that waits for the start. This process ends when the
     /// container is removed.
     async fn stop(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
+        self.stop_steps(task, grace).await?;
         let rest = self.networks.drain(task, grace).await;
         let exit = self.stop_program(task, rest).await?;
         // A container that was never started holds its generic resources until it is removed.
         // Remove it now, because it has no logs to keep.
         if self.runtime.inspect(&container_id(&self.runtime, task)).is_ok_and(|info| is_unstarted_with_units(&info)) {
-            self.remove_container(task).await?;
+            self.remove_container(&container_id(&self.runtime, task)).await?;
         }
         Ok(exit)
     }
 
     async fn remove(&self, task: TaskId) -> Result<(), ExecError> {
         self.networks.close_ports(task);
-        self.remove_container(task).await?;
+        self.remove_containers(task).await?;
         self.supervisor.remove(task)
     }
 
@@ -277,6 +289,7 @@ impl Executor for RuntimeExecutor {
 
     async fn recover(&self) -> Result<Vec<(TaskId, Recovered)>, ExecError> {
         self.supervisor.recover();
+        self.remove_abandoned_steps().await;
         let all = self.runtime.list().into_iter().filter_map(|info| Some((task_id(&info)?, recovered(info))));
         let all: Vec<_> = all.map(|(task, found)| (task, self.supervisor.complete(task, found))).collect();
         let running = all.iter().filter(|(_, found)| matches!(found, Recovered::Running(_) | Recovered::Starting(_)));
@@ -293,9 +306,14 @@ impl Executor for RuntimeExecutor {
             let source = "its service has the log driver none, so its output is not stored".into();
             return Err(ExecError { action: "read the container's log", kind: FaultKind::Task, source });
         }
-        let lines = self.runtime.logs(&container_id(&self.runtime, task), query(options));
-        let lines = lines.map_err(|error| failed("read the container's log", error))?;
-        Ok(ReceiverStream::new(lines).map(|item| Ok(log_item(item))).boxed())
+        let open = |id: &ContainerId| self.runtime.logs(id, query(options));
+        let mut all: VecDeque<_> = self.steps(task).iter().filter_map(|id| open(id).ok()).collect();
+        match open(&container_id(&self.runtime, task)) {
+            Ok(lines) => all.push_back(lines),
+            Err(error) if all.is_empty() => return Err(failed("read the container's log", error)),
+            Err(_) => {}
+        }
+        Ok(pre_start::joined_logs(all).map(|item| Ok(log_item(item))).boxed())
     }
 }
 

@@ -343,7 +343,7 @@ fn unhealthy(health: &HealthState) -> String {
 }
 
 /// Appends the last line of a command's output to `text`.
-fn with_output(text: String, output: &str) -> String {
+pub(super) fn with_output(text: String, output: &str) -> String {
     match output.lines().map(str::trim).rfind(|line| !line.is_empty()) {
         Some(line) => format!("{text}: {}", line.chars().take(OUTPUT_SHOWN).collect::<String>()),
         None => text,

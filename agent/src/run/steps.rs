@@ -78,6 +78,11 @@ impl Steps {
             Err(fault) => TaskInput::Started(Err(fault)),
         };
         self.spawn(task, input, async move {
+            tokio::select! {
+                biased;
+                done = executor.run_pre_start_steps(task) => done?,
+                () = cancelled.cancelled() => return Err(cancellation("run the pre-start steps")),
+            }
             let started = executor.start(task).await?;
             tokio::select! {
                 biased;

@@ -97,7 +97,7 @@ fn environment(field: Field<'_>) -> Result<Vec<String>> {
 
 /// Escapes `{{` unless the text is a valid swarm template. Many programs have their own template
 /// syntax in environment variables, and `docker compose` does not change such values.
-fn escape_braces(text: &str) -> String {
+pub(super) fn escape_braces(text: &str) -> String {
     if pieces(text).is_ok() { text.to_owned() } else { text.replace("{{", "{{\"{{\"}}") }
 }
 
@@ -164,17 +164,21 @@ fn log_driver(field: Field<'_>) -> Result<Option<pb::LogDriver>> {
 }
 
 fn hooks(field: Field<'_>) -> Result<Vec<pb::Hook>> {
-    let hook = |item: Field<'_>| {
+    let read = |item: Field<'_>| {
         let fields = item.fields()?;
-        let hook = pb::Hook {
-            command: fields.get("command").words()?,
-            user: fields.get("user").text()?,
-            dir: fields.get("working_dir").text()?,
-            env: environment(fields.get("environment"))?,
-            privileged: fields.get("privileged").flag()?,
-        };
+        let hook = hook(&fields)?;
         fields.finish()?;
         if hook.command.is_empty() { Err(item.error("needs \"command\"")) } else { Ok(hook) }
     };
-    field.items()?.into_iter().map(hook).collect()
+    field.items()?.into_iter().map(read).collect()
+}
+
+pub(super) fn hook(fields: &Fields<'_>) -> Result<pb::Hook> {
+    Ok(pb::Hook {
+        command: fields.get("command").words()?,
+        user: fields.get("user").text()?,
+        dir: fields.get("working_dir").text()?,
+        env: environment(fields.get("environment"))?,
+        privileged: fields.get("privileged").flag()?,
+    })
 }

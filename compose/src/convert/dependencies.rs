@@ -1,4 +1,4 @@
-//! Converts `depends_on` and `links`, which decide the order in which new services start.
+//! Converts `depends_on`, `links` and `volumes_from` to the order in which new services start.
 
 use std::collections::BTreeSet;
 
@@ -28,9 +28,12 @@ impl Converter<'_> {
                 all.push(pb::Dependency { service: self.known_service(key, field)?, condition, optional });
             }
         }
+        let mut started: Vec<String> = self.volume_sources(service)?.into_iter().map(|source| source.service).collect();
         for link in service.get("links").items()? {
             let text = link.text()?;
-            let service = self.known_service(text.split_once(':').map_or(&text, |(key, _)| key), link)?;
+            started.push(self.known_service(text.split_once(':').map_or(&text, |(key, _)| key), link)?);
+        }
+        for service in started {
             if !all.iter().any(|dependency| dependency.service == service) {
                 all.push(pb::Dependency { service, condition: Started.into(), optional: false });
             }
@@ -89,6 +92,6 @@ pub(super) fn check_cycles(fields: &[Fields<'_>], services: &[pb::StackService])
     let Some(cycle) = find_cycle(services) else { return Ok(()) };
     let keys: Vec<&str> = cycle.iter().map(|position| fields[*position].own.key).collect();
     let first = &fields[cycle[0]];
-    let field = first.get("depends_on").or(first.get("links"));
+    let field = first.get("depends_on").or(first.get("links")).or(first.get("volumes_from"));
     Err(field.error(format!("has a cycle: {}; remove one of these dependencies", keys.join(" -> "))))
 }

@@ -22,15 +22,9 @@ const WITHOUT_EFFECT: [(&str, &str); 10] = [
 ];
 
 /// Keys that are refused, each with advice for the user.
-const REFUSED: [(&str, &str); 10] = [
+const REFUSED: [(&str, &str); 8] = [
     ("provider", "run the provider yourself, and pass its address in \"environment\""),
     ("models", "run the model server as a service, and pass its address in \"environment\""),
-    (
-        "pre_start",
-        "make each step a service with \"deploy: {mode: replicated-job}\", and name it in \"depends_on\" with the \
-         condition service_completed_successfully",
-    ),
-    ("volumes_from", "name the same volumes in \"volumes\" of both services"),
     ("volume_driver", "set \"driver\" for the volume in the top-level \"volumes\""),
     ("cgroup_parent", "remove it, or start the daemon with --cgroup-parent"),
     ("cpu_rt_period", "remove it, and use \"cpus\" or \"cpu_shares\""),

@@ -18,10 +18,12 @@ mod mounts;
 mod networks;
 mod objects;
 mod ports;
+mod pre_start;
 mod privileges;
 mod resources;
 mod stack;
 mod text;
+mod volumes_from;
 
 pub(crate) use field::Field;
 pub use stack::Stack;

@@ -112,7 +112,15 @@ impl Converter<'_> {
         for item in field.items()? {
             let fields = item.fields()?;
             let (source, target) = (fields.get("source"), fields.get("target"));
+            let extension = fields.get("x-skep").fields()?;
+            let on_change = extension.get("on_change");
+            let (roll, signal) =
+                on_change.parsed("nothing, roll, signal or signal:NAME", reaction)?.unwrap_or_default();
+            extension.finish()?;
+            let reacts = roll || !signal.is_empty();
             let reference = pb::FileReference {
+                roll,
+                signal,
                 target: target.or(source).text()?,
                 uid: fields.get("uid").text()?,
                 gid: fields.get("gid").text()?,
@@ -124,9 +132,29 @@ impl Converter<'_> {
             let (name, version) = split_version(&name).ok_or_else(|| {
                 item.place.error(format!("{name:?} has no valid version; write NAME@NUMBER with a number from 1"))
             })?;
+            if reacts && version != 0 {
+                return Err(on_change.error(format!("contradicts the fixed version of {name}; remove one of them")));
+            }
+            if on_change.is_set() && !roll && !self.is_external(field.key, &source.text()?) {
+                let message = format!(
+                    "\"on_change\" applies only to `skep {} update`; a deploy with new content replaces the tasks",
+                    field.key.trim_end_matches('s')
+                );
+                self.remarks.notice(on_change.place, message);
+            }
             references.push(pb::FileReference { name: name.to_owned(), version, ..reference });
         }
         Ok(references)
+    }
+}
+
+/// Reads `on_change`. Returns whether a new version replaces the tasks, and the signal that it sends.
+fn reaction(text: &str) -> Option<(bool, String)> {
+    match text {
+        "nothing" => Some((false, String::new())),
+        "roll" => Some((true, String::new())),
+        "signal" => Some((false, "SIGHUP".to_owned())),
+        _ => text.strip_prefix("signal:").filter(|name| !name.is_empty()).map(|name| (false, name.to_owned())),
     }
 }
 

@@ -71,6 +71,12 @@ impl Converter<'_> {
         Ok(declaration.spec.name.clone())
     }
 
+    /// Returns whether the stack uses an object that it does not create.
+    pub(super) fn is_external(&self, section: &str, key: &str) -> bool {
+        let declaration = self.declared.objects.get(&(section.to_owned(), key.to_owned()));
+        declaration.is_some_and(|declaration| declaration.spec.content.is_none())
+    }
+
     /// Returns the objects that the stack must create.
     pub(super) fn used_objects(&mut self) -> Result<Vec<pb::ObjectSpec>> {
         let mut used = BTreeMap::new();

@@ -84,10 +84,16 @@ impl<'a> Converter<'a> {
         dependencies::check_cycles(&fields, &services)?;
         dependencies::check_health_conditions(&fields, &services)?;
         self.end_awaited_services(&fields, &mut services)?;
+        self.add_volumes_from(&fields, &mut services)?;
         for (service, fields) in services.iter().zip(&fields) {
             let checked = service.spec.clone().map(ServiceSpec::try_from).transpose();
             checked.map_err(|error| fields.own.error(format!("is not valid: failed to {error}")))?;
         }
+        let mut jobs = Vec::new();
+        for (service, fields) in services.iter_mut().zip(&fields) {
+            jobs.extend(self.pre_start(fields.get("pre_start"), service)?);
+        }
+        services.extend(jobs);
         Ok(pb::StackSpec { name: project.name.clone(), services, objects: self.used_objects()? })
     }
 
@@ -127,6 +133,8 @@ impl<'a> Converter<'a> {
         extension::apply(self, service.get("x-skep"), (&mut spec, &mut task))?;
         spec.task = Some(task);
         let dependencies = self.dependencies(service)?;
+        // This key is converted when all services are complete.
+        service.get("pre_start");
         deploy.finish()?;
         service.finish()?;
         Ok(pb::StackService { spec: Some(spec), dependencies })

@@ -32,7 +32,7 @@ impl Expander<'_> {
             pairs_to_map(service.get_mut(key))?;
         }
         pairs_to_map(service.get_mut("deploy").and_then(|deploy| deploy.get_mut("labels")))?;
-        for key in ["post_start", "pre_stop"] {
+        for key in ["pre_start", "post_start", "pre_stop"] {
             children(service, key).into_iter().try_for_each(|hook| pairs_to_map(hook.get_mut("environment")))?;
         }
         for key in ["dns", "dns_search", "tmpfs", "env_file", "label_file"] {

@@ -41,7 +41,7 @@ impl Loader<'_> {
         }
         for service in document.get_mut("services").map(YamlNode::children_mut).unwrap_or_default() {
             inherit_variables(service, variables);
-            for key in ["post_start", "pre_stop"] {
+            for key in ["pre_start", "post_start", "pre_stop"] {
                 for hook in service.get_mut(key).map(YamlNode::children_mut).unwrap_or_default() {
                     inherit_variables(hook, variables);
                 }

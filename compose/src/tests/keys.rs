@@ -131,3 +131,61 @@ fn external_secret_can_have_a_fixed_version() {
     assert_eq!((file.name.as_str(), file.version, file.target.as_str()), ("pw", 3, "key"));
     assert!(try_stack(&[("compose.yaml", &text("pw@0"))]).is_err());
 }
+
+#[test]
+fn pre_start_steps_of_a_single_task_run_in_this_task() {
+    let stack = stack(&web("pre_start: [{command: a b, environment: [TAG]}, {image: tools}]"));
+    let steps = &stack.container("web").pre_start;
+    let first = steps[0].hook.as_ref().unwrap();
+    assert_eq!((first.command.join(" "), first.env.concat()), ("a b".to_owned(), "TAG=2".to_owned()));
+    assert_eq!((steps[1].image.as_str(), stack.spec.services.len()), ("tools", 1));
+}
+
+#[test]
+fn pre_start_steps_for_several_tasks_become_jobs() {
+    let keys = "scale: 2\nuser: app\nentrypoint: serve\nports: [80]\nlabels: [proxy=yes]\ndepends_on: [db]\n\
+                pre_start: [{command: migrate}, {image: tools}, {command: warm, per_replica: true}]";
+    let stack = stack(&(web(keys) + "  db: {image: db}\n"));
+    let waits = |service: &pb::StackService| {
+        let names: Vec<&str> = service.dependencies.iter().map(|other| &other.service[5..]).collect();
+        format!("{}: {}", &service.name()[5..], names.join(" "))
+    };
+    let mut order: Vec<String> = stack.spec.services.iter().map(waits).collect();
+    order.sort();
+    assert_eq!(
+        order,
+        [
+            "db: ",
+            "web-pre-start-1: db",
+            "web-pre-start-2: db web-pre-start-1",
+            "web: db web-pre-start-1 web-pre-start-2"
+        ]
+    );
+    let [first, second] = ["web-pre-start-1", "web-pre-start-2"].map(|key| stack.container(key));
+    assert_eq!([&first.image, &first.user, &second.image, &second.user], ["web", "app", "tools", ""]);
+    assert!(first.args == ["migrate"] && first.command.is_empty() && !first.labels.contains_key("proxy"));
+    assert!(stack.task("web-pre-start-1").networks[0].aliases.is_empty());
+    assert!(stack.service("web-pre-start-1").ports.is_empty());
+    assert_eq!(stack.container("web").pre_start.len(), 1);
+}
+
+#[test]
+fn volumes_from_copies_the_mounts_of_other_services() {
+    let others = "  x: {image: x, volumes_from: [y]}\n  y: {image: y, volumes: ['data:/data', '/srv:/srv'], tmpfs: /tmp}\n\
+                  volumes: {data: {}}\n";
+    let text = web("volumes: ['/own:/srv']\nvolumes_from: ['x:ro']") + others;
+    let stack = stack(&text);
+    let mounts: Vec<_> = stack.container("web").mounts.iter().map(|it| (it.source.as_str(), it.read_only)).collect();
+    assert_eq!(mounts, [("/own", false), ("shop_data", true)]);
+    let error = try_stack(&[("compose.yaml", &text.replace("data:/data", "/data"))]).unwrap_err().to_string();
+    assert!(error.contains("cannot share /data, which belongs only to a task of shop_y"), "{error}");
+}
+
+#[test]
+fn service_chooses_its_reaction_to_a_new_version_of_a_secret() {
+    let keys = "secrets: [{source: a, x-skep: {on_change: roll}}, {source: b, x-skep: {on_change: 'signal:USR1'}}]";
+    let stack = stack(&(web(keys) + "secrets: {a: {external: true}, b: {content: x}}\n"));
+    let reactions: Vec<_> = stack.container("web").secrets.iter().map(|it| (it.roll, it.signal.as_str())).collect();
+    assert_eq!(reactions, [(true, ""), (false, "USR1")]);
+    assert!(stack.notices()[0].contains("applies only to `skep secret update`"), "{:?}", stack.notices());
+}

@@ -20,7 +20,8 @@ const USERS_MAX: usize = 4;
 /// Returns whether a container names the image with this registry digest.
 fn uses(container: &ContainerSpec, digest: &str) -> bool {
     let mounted = container.mounts.iter().filter(|mount| mount.kind == MountKind::Image).map(|mount| &mount.source);
-    let mut names = [&container.image_digest, &container.image].into_iter().chain(mounted);
+    let steps = container.pre_start.iter().map(|step| &step.image);
+    let mut names = [&container.image_digest, &container.image].into_iter().chain(mounted).chain(steps);
     names.any(|name| name.rsplit_once('@').is_some_and(|(_, named)| named == digest))
 }
 

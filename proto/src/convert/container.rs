@@ -7,7 +7,9 @@ use std::sync::LazyLock;
 use super::error::ConvertError;
 use super::fields::{each, in_range, span, span_ms};
 use crate::model::ContainerSpec;
-use crate::model::container::{CgroupSettings, Device, HealthCheck, HealthTest, Hook, LogDriver, Privileges, Ulimit};
+use crate::model::container::{
+    CgroupSettings, Device, HealthCheck, HealthTest, Hook, LogDriver, PreStartStep, Privileges, Ulimit,
+};
 use crate::pb;
 
 impl TryFrom<pb::ContainerSpec> for ContainerSpec {
@@ -56,6 +58,7 @@ impl TryFrom<pb::ContainerSpec> for ContainerSpec {
             log_driver: LogDriver { name, options },
             post_start: spec.post_start.into_iter().map(Into::into).collect(),
             pre_stop: spec.pre_stop.into_iter().map(Into::into).collect(),
+            pre_start: spec.pre_start.into_iter().map(Into::into).collect(),
         })
     }
 }
@@ -102,6 +105,7 @@ impl From<&ContainerSpec> for pb::ContainerSpec {
             log_driver: unless_default(pb::LogDriver { name, options }),
             post_start: spec.post_start.iter().cloned().map(Into::into).collect(),
             pre_stop: spec.pre_stop.iter().cloned().map(Into::into).collect(),
+            pre_start: spec.pre_start.iter().cloned().map(Into::into).collect(),
         }
     }
 }
@@ -264,6 +268,18 @@ impl From<Hook> for pb::Hook {
     }
 }
 
+impl From<pb::PreStartStep> for PreStartStep {
+    fn from(pb::PreStartStep { image, hook }: pb::PreStartStep) -> Self {
+        Self { image, hook: hook.unwrap_or_default().into() }
+    }
+}
+
+impl From<PreStartStep> for pb::PreStartStep {
+    fn from(PreStartStep { image, hook }: PreStartStep) -> Self {
+        Self { image, hook: Some(hook.into()) }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -308,6 +324,7 @@ mod tests {
             privileges: Privileges { host_pid: true, devices: vec![device], ..Privileges::default() },
             cgroup: CgroupSettings { memory_swappiness: Some(0), blkio_weight: 10, ..CgroupSettings::default() },
             log_driver: LogDriver { name: "none".into(), ..LogDriver::default() },
+            pre_start: vec![PreStartStep { image: "tools".into(), hook: hook.clone() }],
             post_start: vec![hook.clone()],
             pre_stop: vec![hook, Hook::default()],
             ..ContainerSpec::default()

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::file::FileReference;
+use super::file::{FileReference, OnChange};
 use super::mount::Mount;
 use super::object::ObjectKind;
 
@@ -86,7 +86,14 @@ pub struct ContainerSpec {
     pub post_start: Vec<Hook>,
     /// Commands that run before the stop signal, within the stop grace period.
     pub pre_stop: Vec<Hook>,
+    /// Programs that run one after the other before the program starts. The task fails if one of
+    /// them fails.
+    pub pre_start: Vec<PreStartStep>,
 }
+
+/// Maximum number of pre-start steps of a task. Each step has a container while the task is
+/// prepared. A spec with more steps is refused.
+pub const PRE_START_STEPS_MAX: usize = 16;
 
 /// Docker's default stop grace period.
 pub const STOP_GRACE_DEFAULT: Duration = Duration::from_secs(10);
@@ -130,6 +137,7 @@ impl Default for ContainerSpec {
             log_driver: LogDriver::default(),
             post_start: Vec::new(),
             pre_stop: Vec::new(),
+            pre_start: Vec::new(),
         }
     }
 }
@@ -145,6 +153,39 @@ impl ContainerSpec {
     pub fn files_mut(&mut self) -> impl Iterator<Item = (ObjectKind, &mut FileReference)> {
         let secrets = self.secrets.iter_mut().map(|file| (ObjectKind::Secret, file));
         secrets.chain(self.configs.iter_mut().map(|file| (ObjectKind::Config, file)))
+    }
+
+    /// Returns the container of a pre-start step. It has the files, the variables and the isolation
+    /// of this container, but not its labels, hooks and health check. *Source:* Compose
+    /// Specification.
+    #[must_use]
+    pub fn of_step(&self, PreStartStep { image, hook }: &PreStartStep) -> Self {
+        let mut step = Self {
+            command: Vec::new(),
+            args: hook.command.clone(),
+            env: self.env.iter().chain(&hook.env).cloned().collect(),
+            labels: BTreeMap::new(),
+            health: HealthCheck { test: HealthTest::None, ..HealthCheck::default() },
+            tty: false,
+            open_stdin: false,
+            post_start: Vec::new(),
+            pre_stop: Vec::new(),
+            pre_start: Vec::new(),
+            ..self.clone()
+        };
+        if !image.is_empty() {
+            // The other image may not know the user and the groups of this container.
+            (step.image_digest, step.user, step.groups) = Default::default();
+            step.image.clone_from(image);
+        }
+        for (field, text) in [(&mut step.user, &hook.user), (&mut step.dir, &hook.dir)] {
+            if !text.is_empty() {
+                field.clone_from(text);
+            }
+        }
+        step.privileges.privileged |= hook.privileged;
+        step.files_mut().for_each(|(_, file)| file.on_change = OnChange::Nothing);
+        step
     }
 }
 
@@ -291,4 +332,13 @@ pub struct Hook {
     pub env: Vec<String>,
     /// Whether the program has all capabilities.
     pub privileged: bool,
+}
+
+/// A program that runs to its end in a container of its own, before the program of a task starts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PreStartStep {
+    /// Image reference. Empty for the image of the task.
+    pub image: String,
+    /// The program. Its command replaces the command of the image, but not the entrypoint.
+    pub hook: Hook,
 }

@@ -47,6 +47,7 @@ impl DangerousOption {
         let (container, privileges) = (&task.container, &task.container.privileges);
         let has_privileged_hook = container.post_start.iter().chain(&container.pre_stop).any(|hook| hook.privileged);
         privileges.privileged
+            || container.pre_start.iter().any(|step| step.hook.privileged)
             || match self {
                 Self::Privileged => {
                     let has_profile = !privileges.seccomp.is_empty() || !privileges.apparmor.is_empty();

@@ -65,7 +65,7 @@ pub use cluster::{
     BACKDATE, Cluster, ClusterEpoch, ClusterSpec, FeatureLevel, PAST_ROOTS_MAX, RaftTiming, Rotation, SnapshotSettings,
 };
 pub use constraint::{Constraint, ConstraintError, Operand, label_of};
-pub use container::{HealthCheck, HealthTest, Hook};
+pub use container::{HealthCheck, HealthTest, Hook, PreStartStep};
 pub use disconnect::OnDisconnect;
 pub use file::{FileReference, OnChange};
 pub use grant::{Grant, GrantError};

@@ -259,7 +259,7 @@ impl ObjectContent {
         };
         match bytes {
             0 => Err(ObjectError::Empty { kind }),
-            _ if bytes > max => Err(ObjectError::TooLarge { kind, bytes, max }),
+            _ if bytes > max => Err(ObjectError::TooLarge { kind, max }),
             _ => Ok(()),
         }
     }
@@ -300,12 +300,10 @@ pub enum ObjectError {
         kind: ObjectKind,
     },
     /// The content is too large.
-    #[error("create the {kind}: its content has {bytes} bytes, and at most {max} are possible")]
+    #[error("create the {kind}: its content is too large; at most {max} bytes are possible")]
     TooLarge {
         /// The kind of object.
         kind: ObjectKind,
-        /// Size in bytes.
-        bytes: usize,
         /// Maximum size in bytes.
         max: usize,
     },

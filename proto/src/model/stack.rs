@@ -13,6 +13,10 @@ pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 /// The service label that contains the image name as written in the Compose file. *Source:* Docker.
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";
 
+/// The label of a job that runs a `pre_start` step once for another service. The value is the name
+/// of that service.
+pub const PRE_START_LABEL: &str = "skep.stack.pre-start-of";
+
 /// Maximum number of revisions in the history of a stack. Older ones are dropped.
 pub const REVISIONS_MAX: usize = 10;
 
@@ -81,6 +85,14 @@ impl StackContent {
     pub fn dependencies_of(&self, service: ServiceId) -> Option<&[pb::Dependency]> {
         let id = service.to_bytes();
         self.rollout.waiting.iter().find(|waiting| waiting.id == id).map(|waiting| &waiting.dependencies[..])
+    }
+
+    /// Returns the pre-start jobs of a service, if the update of the service is still waiting for
+    /// them.
+    #[must_use]
+    pub fn jobs_before_update_of(&self, service: ServiceId) -> Option<&[pb::Dependency]> {
+        let id = service.to_bytes();
+        self.rollout.deferred.iter().find(|waiting| waiting.id == id).map(|waiting| &waiting.dependencies[..])
     }
 
     /// Drops the oldest revisions until the history is within its limits.

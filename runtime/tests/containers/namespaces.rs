@@ -208,6 +208,8 @@ fn container_cannot_share_a_namespace_of_an_ended_container() {
     with_env(async |env| {
         let runtime = env.open().await;
         runtime.create(id("a"), spec(&["true"])).await.unwrap();
+        runtime.start(&id("a")).await.unwrap();
+        runtime.wait(&id("a")).await.unwrap();
         let shared = |name| Namespaces { network: NetworkMode::Container(id(name)), ..Namespaces::default() };
         for name in ["a", "b", "ghost"] {
             let error = runtime.create(id("b"), with_namespaces(shared(name), "true")).await.unwrap_err().to_string();

@@ -38,7 +38,7 @@ pub(super) fn options(lines: &mut Vec<String>, task: &Value) {
         list(&spec[heading]).for_each(|item| fields(&mut shown, item, labels));
         section(lines, heading, shown.into_iter());
     }
-    for (heading, part) in [("Post Start", "PostStart"), ("Pre Stop", "PreStop")] {
+    for (heading, part) in [("Pre Start", "PreStart"), ("Post Start", "PostStart"), ("Pre Stop", "PreStop")] {
         section(lines, heading, list(&spec[part]).map(|hook| format!(" {}", text(&hook["Command"]))));
     }
     let mut driver = Vec::new();

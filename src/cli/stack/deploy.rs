@@ -135,6 +135,9 @@ async fn follow(daemon: &Daemon, name: &str, applied: &pb::StackPlan, flags: &Wa
     for orphan in applied.steps.iter().filter(|step| step.action() == pb::StackAction::Orphan) {
         print_to_stderr(&format!("NOTICE: the service {} is not in the files; --prune removes it", orphan.name))?;
     }
+    for step in applied.steps.iter().filter(|step| !step.notice.is_empty()) {
+        print_to_stderr(&format!("NOTICE: {}", step.notice))?;
+    }
     if flags.detach { Ok(Exit::Done) } else { wait::converge(daemon, name, applied, flags).await }
 }
 

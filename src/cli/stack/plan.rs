@@ -42,6 +42,7 @@ pub(super) fn describe(stack: &Stack, plan: &pb::StackPlan) -> String {
         } else if step.action() == StackAction::Orphan {
             lines.push(format!("  keep service {}, which is not in the files; --prune removes it", step.name));
         }
+        lines.extend((!step.notice.is_empty()).then(|| format!("! {}", step.notice)));
     }
     let count = |actions: &[StackAction]| plan.steps.iter().filter(|step| actions.contains(&step.action())).count();
     lines.push(format!(

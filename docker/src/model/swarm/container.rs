@@ -65,6 +65,7 @@ fn extensions(spec: &pb::ContainerSpec) -> Value {
         "Domainname": text_or_null(&spec.domainname),
         "ShmSize": number_or_null(spec.shm_bytes),
         "Cgroup": spec.cgroup.as_ref().map_or(Value::Null, cgroup),
+        "PreStart": each_or_null(&spec.pre_start, pre_start_step),
         "PostStart": each_or_null(&spec.post_start, hook),
         "PreStop": each_or_null(&spec.pre_stop, hook),
     })
@@ -205,6 +206,12 @@ fn cgroup(part: &pb::CgroupSettings) -> Value {
         "CpuPeriod": number_or_null(part.cpu_period_us),
         "OomKillDisable": true_or_null(part.oom_kill_disable),
     }))
+}
+
+fn pre_start_step(part: &pb::PreStartStep) -> Value {
+    let mut step = hook(&part.hook.clone().unwrap_or_default());
+    step["Image"] = text_or_null(&part.image);
+    step
 }
 
 fn hook(part: &pb::Hook) -> Value {

@@ -7,8 +7,8 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::control::ReplyStream;
-use super::service::{PROGRESS_MAX, pause_after, with_producer};
-use crate::api::stack::progress::stack_progress;
+use super::service::{PROGRESS_MAX, with_producer};
+use crate::api::stack::progress::{pause_after_check, stack_progress};
 use crate::api::stack::{StackTransaction, deploy, rollback};
 use crate::api::{ApiError, lookup};
 use crate::store::{ProposeError, Refusal, State, Store, Topics, Transaction};
@@ -93,7 +93,10 @@ async fn send_progress(store: Store, name: String, out: mpsc::Sender<Result<pb::
             place.send(Ok(progress.clone()));
             sent = Some(progress);
         }
-        pause_after(begun.elapsed()).await;
+        let pause = pause_after_check(&store.read(), begun.elapsed());
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
         drop(tokio::time::timeout(PROGRESS_PERIOD, subscription.changed()).await);
     }
 }

@@ -9,6 +9,7 @@ use skep_proto::pb::{self, StackOrigin, StackState};
 
 use super::draft::{StackDraft, belongs_to, change_of, outcome, removal, services_of};
 use super::objects::{KINDS, NAME_LABEL};
+use super::pre_start::due_updates;
 use super::progress::{failure, is_satisfied, stored_progress};
 use super::rollback::restore;
 use crate::store::{Change, State};
@@ -52,6 +53,7 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
         return StackAdvance::default();
     }
     let ids = stack.rollout.watched.iter().filter_map(|id| ServiceId::from_bytes(id).ok());
+    let ids = ids.filter(|id| stack.jobs_before_update_of(*id).is_none());
     let watched = ids.filter_map(|id| state.service(id)).filter(|service| !service.removing);
     let watched: Vec<(&Service, pb::ServiceProgress)> =
         watched.map(|service| (&**service, stored_progress(state, service))).collect();
@@ -71,11 +73,19 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
         let exists = watched.iter().any(|(service, _)| service.id.to_bytes() == waiting.id);
         exists && !waiting.dependencies.iter().all(|dependency| is_satisfied(state, dependency))
     });
+    let mut changes = match due_updates(state, (stack, &mut rollout), now) {
+        Ok(updates) => updates,
+        Err(message) if is_deploying => {
+            return handle_failure(StackDraft::new(state, name, seed), (object, stack), message, now);
+        }
+        Err(_) => return StackAdvance::default(),
+    };
     if rollout != stack.rollout {
-        return StackAdvance::of(change_of(object, pb::StackChange { rollout: Some(rollout), ..Default::default() }));
+        changes.push(change_of(object, pb::StackChange { rollout: Some(rollout), ..Default::default() }));
+        return StackAdvance { changes, ..StackAdvance::default() };
     }
-    let has_converged =
-        failed.is_none() && rollout.waiting.is_empty() && watched.iter().all(|(_, progress)| progress.converged);
+    let is_waiting = !rollout.waiting.is_empty() || !rollout.deferred.is_empty();
+    let has_converged = failed.is_none() && !is_waiting && watched.iter().all(|(_, progress)| progress.converged);
     // A failed revision counts as completed only if the services now work with the specs of this
     // revision. It does not count if a later `service update` has repaired the services.
     let has_own_specs = || {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use skep_proto::convert::required;
-use skep_proto::model::stack::{NAMESPACE_LABEL, find_cycle, is_same_image_name, stack_of};
+use skep_proto::model::stack::{NAMESPACE_LABEL, PRE_START_LABEL, find_cycle, is_same_image_name, stack_of};
 use skep_proto::model::{Moment, Seed, ServiceId, ServiceName, ServiceSpec};
 use skep_proto::pb;
 
@@ -31,9 +31,22 @@ pub fn deploy(
     checked.map_err(|problem| ApiError::Stack { action: "deploy", name: spec.name.clone(), problem })?;
     draft.rollout.rolls_back = !request.no_rollback;
     let names = draft.put_objects(&spec.objects);
+    let (mut valid, mut specs) = (Vec::new(), Vec::new());
     for service in &spec.services {
+        match draft.requested_spec(service, &names) {
+            Ok(spec) => {
+                valid.push(service);
+                specs.push(spec);
+            }
+            Err(error) => draft.refuse(service.name(), &error),
+        }
+    }
+    draft.renew_pre_start_jobs(&mut specs);
+    let jobs = specs.iter().filter(|spec| spec.labels.contains_key(PRE_START_LABEL));
+    let jobs: BTreeSet<&str> = jobs.map(|spec| spec.name.as_str()).collect();
+    for (service, spec) in valid.into_iter().zip(&specs) {
         let login = request.registry_logins.get(service.name()).cloned();
-        if let Err(error) = draft.put_requested(service, &names, login) {
+        if let Err(error) = draft.put_requested(spec, (&service.dependencies, &jobs), login) {
             draft.refuse(service.name(), &error);
         }
     }
@@ -76,12 +89,8 @@ impl StackDraft<'_> {
         }
     }
 
-    fn put_requested(
-        &mut self,
-        service: &pb::StackService,
-        names: &ObjectNames,
-        login: Option<pb::RegistryLogin>,
-    ) -> Result<(), ApiError> {
+    /// Checks and completes the spec of a service.
+    fn requested_spec(&mut self, service: &pb::StackService, names: &ObjectNames) -> Result<ServiceSpec, ApiError> {
         let mut spec = required(service.spec.clone(), "service of a stack", "spec")?;
         spec.labels.insert(NAMESPACE_LABEL.to_owned(), self.name.to_owned());
         let mut spec = ServiceSpec::try_from(spec)?;
@@ -93,12 +102,26 @@ impl StackDraft<'_> {
         validate::service(&spec)?;
         self.resolve_objects(&mut spec, names)?;
         validate::hostnames(&spec, self.state.nodes().map(AsRef::as_ref))?;
+        Ok(spec)
+    }
+
+    /// Plans to create or update a service. `jobs` contains the names of all pre-start jobs.
+    fn put_requested(
+        &mut self,
+        spec: &ServiceSpec,
+        (dependencies, jobs): (&[pb::Dependency], &BTreeSet<&str>),
+        login: Option<pb::RegistryLogin>,
+    ) -> Result<(), ApiError> {
+        let live = self.live.get(&spec.name.folded()).copied();
         let id = self.put_service(spec.clone());
         let is_new = live.is_none_or(|live| live.id != id || self.state.is_held_by_stack(live));
-        if is_new && !service.dependencies.is_empty() {
-            self.hold(id, &service.dependencies);
+        if !is_new {
+            let own_jobs = dependencies.iter().filter(|other| jobs.contains(other.service.as_str()));
+            self.defer_update(id, own_jobs.cloned().collect());
+        } else if !dependencies.is_empty() {
+            self.hold(id, dependencies);
         }
-        if let Some(change) = login_change(id, &spec, login)? {
+        if let Some(change) = login_change(id, spec, login)? {
             self.add(Stage::Logins, change);
         }
         Ok(())

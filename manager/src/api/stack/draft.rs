@@ -10,6 +10,7 @@ use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{Mode, Moment, Object, ObjectId, Protocol, PublishMode, Seed, Service, ServiceId, ServiceSpec};
 use skep_proto::pb::{self, StackAction, StackOrigin, StackState};
 
+use super::progress::pause_notice;
 use crate::store::{Change, FileError, NetworkRefusal, Refusal, State};
 
 /// Maximum number of changes that are listed in the summary of a revision.
@@ -50,7 +51,9 @@ pub(super) struct StackDraft<'a> {
     /// The services that the stack has after the change. The key is the name in lower case.
     pub(super) wanted: BTreeMap<String, (ServiceId, ServiceSpec)>,
     pub(super) rollout: pb::StackRollout,
-    changes: Vec<(Stage, Change)>,
+    pub(super) changes: Vec<(Stage, Change)>,
+    /// The updates that the stack loop makes later. The plan only checks them.
+    pub(super) deferred: Vec<(Stage, Change)>,
     plan: pb::StackPlan,
 }
 
@@ -78,8 +81,8 @@ impl<'a> StackDraft<'a> {
     pub(super) fn new(state: &'a State, name: &'a str, seed: Seed) -> Self {
         let live = services_of(state, name).filter(|service| !service.removing);
         let live = live.map(|service| (service.spec.name.folded(), service)).collect();
-        let (wanted, rollout, changes, plan) = Default::default();
-        Self { state, name, seed, live, wanted, rollout, changes, plan }
+        let (wanted, rollout, changes, deferred, plan) = Default::default();
+        Self { state, name, seed, live, wanted, rollout, changes, deferred, plan }
     }
 
     /// Returns the stack's history, or `None` if the stack has no services. `docker stack rm`
@@ -95,7 +98,7 @@ impl<'a> StackDraft<'a> {
 
     pub(super) fn step(&mut self, kind: &str, name: &str, action: StackAction) {
         let (kind, name) = (kind.to_owned(), name.to_owned());
-        self.plan.steps.push(pb::StackStep { kind, name, action: action.into(), before: None, after: None });
+        self.plan.steps.push(pb::StackStep { kind, name, action: action.into(), ..Default::default() });
     }
 
     /// Records a problem. `message` must fit after the words "failed to".
@@ -122,6 +125,9 @@ impl<'a> StackDraft<'a> {
             None => (self.create_service(before, &spec), before.map_or(StackAction::Create, |_| StackAction::Replace)),
         };
         self.step("service", &name, action);
+        if let (Some(step), Some(live)) = (self.plan.steps.last_mut(), before.filter(|live| live.id == id)) {
+            step.notice = pause_notice(live, &spec).unwrap_or_default();
+        }
         if let Some(step) = self.plan.steps.last_mut().filter(|_| action != StackAction::Keep) {
             (step.before, step.after) = (before.map(|live| (&live.spec).into()), Some((&spec).into()));
             self.rollout.watched.push(id.to_bytes());
@@ -224,13 +230,21 @@ impl<'a> StackDraft<'a> {
         self.plan.revision = newest.map_or(0, |newest| newest.number);
         let is_noted = |(stage, _): &(Stage, Change)| *stage != Stage::Logins;
         let waiting = history.map_or(&[][..], |stack| &stack.rollout.waiting);
-        self.plan.changes = self.changes.iter().any(is_noted) || waiting != self.rollout.waiting || ended.is_some();
+        let defers = !self.deferred.is_empty() || history.is_some_and(|stack| !stack.rollout.deferred.is_empty());
+        self.plan.changes =
+            self.changes.iter().any(is_noted) || waiting != self.rollout.waiting || defers || ended.is_some();
         if undone.is_some() && !self.plan.changes {
             self.plan.revision = 0;
         }
         let now = Moment(revision.created_at);
         let record = self.plan.changes.then(|| self.record(revision, ended));
         self.changes.sort_by_key(|(stage, _)| *stage);
+        if !self.deferred.is_empty() {
+            self.deferred.sort_by_key(|(stage, _)| *stage);
+            let all: Vec<Change> =
+                self.changes.iter().chain(&self.deferred).map(|(_, change)| change.clone()).collect();
+            self.check_changes(&all, now);
+        }
         let changes: Vec<Change> = self.changes.drain(..).map(|(_, change)| change).chain(record).collect();
         if self.plan.changes {
             self.check_changes(&changes, now);

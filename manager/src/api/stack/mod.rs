@@ -12,6 +12,7 @@
 //!   the old one stays while the history refers to it. The history contains no data of secrets.
 //! - **Dependencies.** A deploy creates all services at once, to reserve their names and ports.
 //!   The orchestrator gives a new service no tasks while the stack's object lists it as waiting.
+//!   An existing service waits only for its pre-start jobs, and keeps its old spec until then.
 //! - **Crash and leader change.** The loop in [`run`] finishes each deploy from the stored state.
 //!   It releases the waiting services, records the result, and starts a rollback if needed. So a
 //!   deploy continues without its client.
@@ -19,12 +20,14 @@
 //!   request. It also judges services by the same progress reports that users see.
 //!
 //! [`draft`] collects the changes, [`objects`] matches networks, secrets and configs, [`progress`]
-//! judges the services, and [`advance`] makes the decisions of the loop.
+//! judges the services, [`pre_start`] orders the pre-start jobs, and [`advance`] makes the
+//! decisions of the loop.
 
 pub mod advance;
 pub mod deploy;
 mod draft;
 mod objects;
+mod pre_start;
 pub mod progress;
 pub mod rollback;
 pub mod run;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use skep_proto::model::stack::NAMESPACE_LABEL;
-use skep_proto::model::{Object, ObjectError, ObjectId, ObjectKind, ObjectSpec, ServiceSpec};
+use skep_proto::model::{Object, ObjectError, ObjectId, ObjectKind, ObjectSpec, OnChange, ServiceSpec};
 use skep_proto::pb::object_spec::Content;
 use skep_proto::pb::{self, StackAction};
 
@@ -135,6 +135,10 @@ impl StackDraft<'_> {
         for (kind, file) in spec.task.container.files_mut() {
             let (id, name) = self.resolve(kind, &file.name, (&service, names));
             (file.id, file.name) = (Some(id), name);
+            // The store adds this version, too. Without it, the spec would always seem to differ.
+            if file.on_change == OnChange::Roll {
+                file.version.get_or_insert(self.state.object(kind, id).map_or(1, |object| object.versions.newest()));
+            }
         }
         network::resolve_with(self.state, spec, |name| Ok(self.resolve(ObjectKind::Network, name, (&service, names)).0))
     }

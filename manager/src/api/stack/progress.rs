@@ -1,11 +1,30 @@
 //! Finds out which services of a stack have failed, and which are still waiting.
 
-use skep_proto::model::Service;
+use std::time::Duration;
+
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{self, Service, ServiceSpec};
 use skep_proto::pb::{self, DependencyCondition, UpdateState};
 
 use super::draft::services_of;
 use crate::api::service_progress::service_progress;
 use crate::store::{LeaderState, State};
+
+/// The pause after a check of a stack is the time of this check, multiplied by this factor. The pause
+/// limits the load during a very large deploy, because a check reads all tasks of the stack.
+const PAUSE_FACTOR: u32 = 10;
+
+/// Upper limit for the time that a check needs for one service or task.
+const ITEM_COST_MAX: Duration = Duration::from_micros(5);
+
+/// Returns the pause after a check that took `cost`. On a busy machine, most of this time can be a
+/// wait for the processor. So the size of the cluster limits the pause, too.
+#[must_use]
+pub fn pause_after_check(state: &State, cost: Duration) -> Duration {
+    let items = u32::try_from(state.task_count() + state.services().count()).unwrap_or(u32::MAX);
+    let cost = cost.min(ITEM_COST_MAX.saturating_mul(items));
+    if cost < Duration::from_millis(1) { Duration::ZERO } else { cost * PAUSE_FACTOR }
+}
 
 /// Returns the progress of a stack for a client.
 #[must_use]
@@ -15,12 +34,15 @@ pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> 
         let mut progress = service_progress(state, leader_state, service.id);
         progress.slots.retain(|slot| !slot.error.is_empty());
         progress.slots.truncate(1);
-        let dependencies = stack.and_then(|stack| stack.dependencies_of(service.id)).unwrap_or_default();
+        let jobs = stack.and_then(|stack| stack.jobs_before_update_of(service.id));
+        // The service still has its old spec, so its state says nothing about the deploy.
+        progress.converged &= jobs.is_none();
+        let dependencies = jobs.or_else(|| stack?.dependencies_of(service.id)).unwrap_or_default();
         let unmet = dependencies.iter().filter(|dependency| !is_satisfied(state, dependency));
         pb::StackServiceProgress {
             name: service.spec.name.to_string(),
             waits_for: unmet.map(|dependency| dependency.service.clone()).collect(),
-            failure: failure(&progress, true).unwrap_or_default(),
+            failure: failure(&progress, true).filter(|_| jobs.is_none()).unwrap_or_default(),
             progress: Some(progress),
         }
     };
@@ -67,7 +89,9 @@ fn late_failure(progress: &pb::ServiceProgress) -> Option<String> {
 /// Returns whether a service that has this dependency may start.
 pub(super) fn is_satisfied(state: &State, dependency: &pb::Dependency) -> bool {
     let Some(service) = state.service_by_name(&dependency.service) else { return true };
-    if state.is_held_by_stack(service) {
+    let stack = stack_of(&service.spec.labels).and_then(|name| state.stack(name));
+    let is_deferred = stack.is_some_and(|(_, stack)| stack.jobs_before_update_of(service.id).is_some());
+    if is_deferred || state.is_held_by_stack(service) {
         return false;
     }
     let progress = stored_progress(state, service);
@@ -78,4 +102,21 @@ pub(super) fn is_satisfied(state: &State, dependency: &pb::Dependency) -> bool {
         DependencyCondition::Completed => progress.converged && progress.running == 0,
     };
     is_met || (dependency.optional && failure(&progress, false).is_some())
+}
+
+/// Says what a deploy does with an update that a failure has paused, if `spec` has the same tasks
+/// as this update. Any change of the service starts the update again, even if it only undoes a
+/// `service scale`. The deploy cannot succeed otherwise, and the user must not be surprised by it.
+pub(super) fn pause_notice(live: &Service, spec: &ServiceSpec) -> Option<String> {
+    let (name, update) = (&spec.name, live.update_status.as_ref()?);
+    let has_failed = update.replaces && update.state == model::UpdateState::Paused && update.failure.is_some();
+    (has_failed && live.spec.task == spec.task).then(|| {
+        if live.spec == *spec {
+            format!(
+                "the failed update of service {name} stays paused; `skep service update --resume {name}` tries it again"
+            )
+        } else {
+            format!("the update of service {name} has failed and is paused; this change starts it again")
+        }
+    })
 }

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::advance::{StackAdvance, abandoned, advance, give_up};
+use super::progress::pause_after_check;
 use crate::store::{Change, ChangedObjects, ProposeError, Refusal, State, Store, Topics, Transaction};
 use crate::sys;
 
@@ -18,11 +19,6 @@ const CHECK_PERIOD: Duration = Duration::from_secs(30);
 
 /// Delay after a proposal that has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-
-/// The pause after a round is the planning time of the round, multiplied by this factor. The pause
-/// limits the load during a very large deploy, because planning reads all tasks of the changed
-/// services.
-const PAUSE_FACTOR: u32 = 10;
 
 /// Runs the loop until this manager loses leadership or `stop` is cancelled.
 pub async fn run(store: Store, stop: CancellationToken) {
@@ -77,8 +73,9 @@ async fn run_round(store: &Store, changed: &ChangedObjects) -> Result<(), Propos
         let removals = abandoned(&store.read(), sys::now());
         propose_each(store, removals).await?;
     }
-    if cost >= Duration::from_millis(1) {
-        sleep(cost * PAUSE_FACTOR).await;
+    let pause = pause_after_check(&store.read(), cost);
+    if !pause.is_zero() {
+        sleep(pause).await;
     }
     result
 }

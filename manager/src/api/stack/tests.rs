@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use prost::Message;
-use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL, REVISIONS_MAX};
+use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL, PRE_START_LABEL, REVISIONS_MAX};
 use skep_proto::model::{DesiredState, ObjectId, ObjectKind, Protocol, PublishMode, Service, ServiceName, TaskState};
 use skep_proto::pb::object_spec::Content;
 use skep_proto::pb::{self, StackState};
@@ -301,6 +301,65 @@ fn deploy_fails_if_a_dependency_fails_after_its_monitor_time() {
         assert_eq!(world.stack_states(), [wanted]);
         assert_eq!(world.running_images().len(), usize::from(end == TaskState::Complete));
     }
+}
+
+/// Returns a request in which the service `web` has the pre-start job `step`.
+fn with_pre_start_job(image: &str) -> pb::DeployStackRequest {
+    let job = edited(service("step", "tools"), |spec| {
+        spec.labels.insert(PRE_START_LABEL.to_owned(), "web".to_owned());
+        let once = pb::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+        spec.mode = Some(pb::service_spec::Mode::ReplicatedJob(once));
+        spec.job = Some(pb::JobSettings { backoff_limit: Some(0), ..Default::default() });
+        spec.task.as_mut().unwrap().restart.as_mut().unwrap().set_condition(pb::RestartCondition::OnFailure);
+    });
+    let condition = pb::DependencyCondition::Completed.into();
+    let dependencies = vec![pb::Dependency { service: "step".to_owned(), condition, optional: false }];
+    let request = request(vec![pb::StackService { dependencies, ..service("web", image) }, job]);
+    pb::DeployStackRequest { no_rollback: true, ..request }
+}
+
+#[test]
+fn service_keeps_its_old_tasks_until_its_pre_start_job_has_succeeded() {
+    let end_job = |world: &mut World, state| {
+        world.report(world.running(world.named("step").id)[0].id, state);
+        world.run_stack(20);
+    };
+    let mut world = world();
+    world.deploy(&with_pre_start_job("v1"));
+    assert_eq!(world.running_images(), ["step=tools"]);
+    end_job(&mut world, TaskState::Complete);
+    assert!(!world.stack_plan(&with_pre_start_job("v1")).plan.changes);
+
+    for (end, wanted) in [(TaskState::Failed, "web=v1"), (TaskState::Complete, "web=v2")] {
+        world.deploy(&with_pre_start_job("v2"));
+        assert_eq!(world.running_images(), ["step=tools", "web=v1"]);
+        end_job(&mut world, end);
+        assert_eq!(world.running_images(), [wanted]);
+    }
+    assert_eq!(world.stack_states(), [StackState::Completed, StackState::Failed, StackState::Completed]);
+    assert!(!world.stack_plan(&with_pre_start_job("v2")).plan.changes);
+}
+
+#[test]
+fn plan_says_what_happens_to_a_failed_update() {
+    let mut world = world();
+    let deploy = |web| pb::DeployStackRequest { no_rollback: true, ..request(vec![web]) };
+    world.deploy(&deploy(service("web", "v1")));
+    world.deploy(&deploy(service("web", "bad")));
+    let mut notice = |web| world.stack_plan(&deploy(web)).plan.steps.remove(0).notice;
+    assert!(notice(service("web", "bad")).contains("stays paused"));
+    let scaled = edited(service("web", "bad"), |spec| spec.mode = pb::ServiceSpec::from(&replicated(2)).mode);
+    assert!(notice(scaled).ends_with("this change starts it again"));
+    assert_eq!(notice(service("web", "v2")), "");
+}
+
+#[test]
+fn secret_that_rolls_its_service_is_no_change_of_the_stack() {
+    let (mut world, mut request) = (world(), with_secret("one", "v1"));
+    let web = request.spec.as_mut().unwrap().services[0].spec.as_mut().unwrap();
+    web.task.as_mut().unwrap().container.as_mut().unwrap().secrets[0].roll = true;
+    world.deploy(&request);
+    assert_eq!(world.stack_plan(&request).changes, []);
 }
 
 #[test]

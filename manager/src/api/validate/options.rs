@@ -1,11 +1,13 @@
 //! Checks the kernel options, logging options and hooks of a container. The node checks them again,
 //! because only the node knows some facts, such as which devices exist.
 
-use skep_proto::model::container::{CgroupSettings, Device, Hook, LogDriver, Privileges, UNCONFINED, Ulimit};
+use skep_proto::model::container::{
+    CgroupSettings, Device, Hook, LogDriver, PRE_START_STEPS_MAX, Privileges, UNCONFINED, Ulimit,
+};
 use skep_proto::model::{ContainerSpec, HealthTest, TaskSpec};
 
 use super::at_most;
-use super::container::{no_zero, refuse, user};
+use super::container::{container, no_zero, refuse, user};
 use super::invalid::Invalid;
 use crate::limits::{DISKS_MAX, HOOKS_MAX};
 
@@ -42,6 +44,8 @@ pub(super) fn options(task: &TaskSpec) -> Result<(), Invalid> {
     cpu_quota(&spec.cgroup, task.limits.nano_cpus)?;
     disk_limits(&spec.cgroup)?;
     log_driver(&spec.log_driver)?;
+    at_most("pre-start steps", spec.pre_start.len(), PRE_START_STEPS_MAX)?;
+    spec.pre_start.iter().try_for_each(|step| container(&spec.of_step(step)))?;
     at_most("hooks", spec.post_start.len() + spec.pre_stop.len(), HOOKS_MAX)?;
     spec.post_start.iter().chain(&spec.pre_stop).try_for_each(hook)
 }

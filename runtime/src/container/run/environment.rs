@@ -150,13 +150,18 @@ fn namespaces(runtime: &Runtime, spec: &ContainerSpec) -> Result<SharedNamespace
 /// Returns the namespace of the container `id`, so that a new container can share it. If this is
 /// the namespace of the machine, returns [`SharedNamespace::Host`]. So the restrictions for host
 /// namespaces also apply to the new container.
+///
+/// The network and the IPC namespace are complete before the program starts, so a created container
+/// can share them, too.
 fn namespace_of(
     runtime: &Runtime,
     kind: &'static str,
     name: &str,
     id: &ContainerId,
 ) -> Result<SharedNamespace, OptionError> {
-    let running = runtime.registry.get(id).ok().filter(|c| c.status() == ContainerStatus::Running);
+    let can_share =
+        |status| status == ContainerStatus::Running || (status == ContainerStatus::Created && name != "pid");
+    let running = runtime.registry.get(id).ok().filter(|c| can_share(c.status()));
     let process = running.and_then(|container| container.live_state.lock().init);
     let not_running = || OptionError::NotRunning { kind, id: id.clone() };
     let process = process.ok_or_else(not_running)?;

@@ -1,0 +1,237 @@
+//! Runs the pre-start steps of a task.
+//!
+//! Each step has a container, which shares the network and the mounts of the task's container. All
+//! these containers are created when the task is prepared, because the secrets are mounted only
+//! then. Their states are the only record of the progress. So a restarted daemon continues with the
+//! right step, and runs no step twice.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use futures_util::{Stream, stream};
+use skep_engine::container::{ContainerConfig, ContainerError, HealthCheck, HealthTest, NewContainer, StopRequest};
+use skep_proto::chain::chain;
+use skep_proto::model::container::PRE_START_STEPS_MAX;
+use skep_proto::model::template::TemplateError;
+use skep_proto::model::{PreStartStep, TaskId};
+use skep_runtime::container::{NamespaceMode, NetworkMode, StdinMode};
+use skep_runtime::logs::{LogItem, LogQuery};
+use skep_runtime::{ContainerId, ContainerInfo, ContainerStatus};
+use tokio::sync::mpsc::Receiver;
+
+use super::{RuntimeExecutor, container_failed};
+use crate::executor::container::container_id;
+use crate::executor::supervisor::with_output;
+use crate::executor::template::expand;
+use crate::order::{FaultKind, TaskOrder};
+use crate::sys::ExecError;
+
+/// The label of a task's container that contains the number of its steps. With this number, a lost
+/// container of a step fails the task instead of being skipped.
+const COUNT_LABEL: &str = "skep.pre-start-steps";
+
+/// Returns the id of a step's container.
+fn step_id(task: TaskId, number: usize) -> ContainerId {
+    ContainerId::new(format!("pre-{number}-{task}")).expect("the text is short, and has only a-z, 0-9 and '-'")
+}
+
+/// Returns the task to which the container of a step belongs.
+fn task_of_step(id: &ContainerId) -> Option<TaskId> {
+    id.as_str().strip_prefix("pre-")?.split_once('-')?.1.parse().ok()
+}
+
+fn step_count(info: &ContainerInfo) -> usize {
+    info.spec.labels.get(COUNT_LABEL).and_then(|text| text.parse().ok()).unwrap_or(0).min(PRE_START_STEPS_MAX)
+}
+
+/// Returns the containers of a task's steps, and records their number in `own`, the task's container.
+pub(super) fn containers(
+    order: &TaskOrder,
+    own: &mut ContainerConfig,
+    hostname: &str,
+) -> Result<Vec<NewContainer>, TemplateError> {
+    let steps = &order.template.spec.container.pre_start;
+    own.spec.labels.remove(COUNT_LABEL);
+    let all = steps.iter().zip(1..).map(|step| container(order, own, step, hostname)).collect();
+    if !steps.is_empty() {
+        own.spec.labels.insert(COUNT_LABEL.to_owned(), steps.len().to_string());
+    }
+    all
+}
+
+fn container(
+    order: &TaskOrder,
+    own: &ContainerConfig,
+    (step, number): (&PreStartStep, usize),
+    hostname: &str,
+) -> Result<NewContainer, TemplateError> {
+    let wanted = order.template.spec.container.of_step(step);
+    let main = ContainerId::new(order.task.container_id()).expect("the id has only digits and letters");
+    let mut config = ContainerConfig {
+        volumes: Vec::new(),
+        volumes_from: vec![main.to_string()],
+        health: Some(HealthCheck { test: HealthTest::None, ..HealthCheck::default() }),
+        ..own.clone()
+    };
+    let spec = &mut config.spec;
+    spec.name = format!("{}.pre-start-{number}", spec.name);
+    if !step.image.is_empty() {
+        spec.image = wanted.image;
+    }
+    (spec.entrypoint, spec.args, spec.groups) = (wanted.command, wanted.args, wanted.groups);
+    [spec.user, spec.workdir] = [wanted.user, wanted.dir].map(|text| Some(text).filter(|text| !text.is_empty()));
+    (spec.privileged, spec.terminal, spec.stdin) = (wanted.privileges.privileged, false, StdinMode::Null);
+    for variable in &step.hook.env {
+        spec.env.push(expand(variable, order, hostname)?);
+    }
+    // A proxy that reads the labels of containers must not take the step for the service.
+    spec.labels.retain(|key, _| key.starts_with("com.docker."));
+    // The step gets all these settings with the network of the task's container.
+    (spec.endpoints, spec.ports, spec.hosts) = Default::default();
+    (spec.dns, spec.dns_search, spec.dns_options) = Default::default();
+    // With the IPC namespace, the step also gets the SELinux labels that the task's files have.
+    (spec.sysctls, spec.relabel) = Default::default();
+    if spec.namespaces.ipc == NamespaceMode::Own {
+        spec.namespaces.ipc = NamespaceMode::Container(main.clone());
+    }
+    spec.namespaces.network = NetworkMode::Container(main);
+    let (name, id) = (spec.name.clone(), Some(step_id(order.task, number).to_string()));
+    Ok(NewContainer { name, id, config, is_transient: true })
+}
+
+impl RuntimeExecutor {
+    /// Returns the ids of the existing containers of a task's steps, in the order of the steps.
+    pub(super) fn steps(&self, task: TaskId) -> Vec<ContainerId> {
+        let ids = (1..=PRE_START_STEPS_MAX).map(|number| step_id(task, number));
+        ids.filter(|id| self.runtime.inspect(id).is_ok()).collect()
+    }
+
+    /// Creates the containers of the steps. After an error, the task has no container at all.
+    pub(super) async fn create_steps(&self, task: TaskId, steps: Vec<NewContainer>) -> Result<(), ExecError> {
+        for (step, number) in steps.into_iter().zip(1_usize..) {
+            if let Err(error) = self.containers.create(step).await {
+                self.remove_containers(task).await?;
+                let error = container_failed("create the container of a pre-start step", error);
+                let source = format!("pre-start step {number} cannot run: {}", error.fault().reason).into();
+                return Err(ExecError { source, ..error });
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the steps that have not ended yet, one after the other.
+    pub(super) async fn run_steps(&self, task: TaskId) -> Result<(), ExecError> {
+        let unstarted =
+            self.runtime.inspect(&container_id(&self.runtime, task)).ok().filter(|info| info.started_ms.is_none());
+        for number in 1..=unstarted.as_ref().map_or(0, step_count) {
+            if let Err(why) = self.run_step(&step_id(task, number)).await {
+                let source = format!("pre-start step {number} failed: {why}").into();
+                return Err(ExecError { action: "run the pre-start steps", kind: FaultKind::Task, source });
+            }
+        }
+        Ok(())
+    }
+
+    async fn run_step(&self, id: &ContainerId) -> Result<(), String> {
+        let info = self.runtime.inspect(id).map_err(|error| chain(&error).to_string())?;
+        if info.status == ContainerStatus::Created {
+            self.containers.start(id.as_str()).await.map_err(|error| chain(&error).to_string())?;
+        }
+        let exit = self.runtime.wait(id).await.map_err(|error| chain(&error).to_string())?;
+        match exit.error {
+            Some(error) => Err(error),
+            None if exit.code == 0 => Ok(()),
+            None if exit.oom_killed => Err("it used more memory than its limit".to_owned()),
+            None => Err(with_output(format!("it exited with {}", exit.code), &self.last_line(id).await)),
+        }
+    }
+
+    async fn last_line(&self, id: &ContainerId) -> String {
+        let query = LogQuery { tail: Some(1), since_ms: 0, until_ms: 0, follow: false, stdout: true, stderr: true };
+        let Ok(mut lines) = self.runtime.logs(id, query) else { return String::new() };
+        match lines.recv().await {
+            Some(LogItem::Line(line)) => String::from_utf8_lossy(&line.bytes).into_owned(),
+            _ => String::new(),
+        }
+    }
+
+    /// Stops the step that runs, if the task's program has not started. Removes the containers that
+    /// will never start, because they hold the secrets and the addresses of the task. The other
+    /// steps stay for their logs.
+    pub(super) async fn stop_steps(&self, task: TaskId, grace: Duration) -> Result<(), ExecError> {
+        let main = container_id(&self.runtime, task);
+        if self.runtime.inspect(&main).is_ok_and(|info| info.started_ms.is_some() || step_count(&info) == 0) {
+            return Ok(());
+        }
+        for id in self.steps(task) {
+            if self.runtime.inspect(&id).is_ok_and(|info| info.status == ContainerStatus::Created) {
+                self.remove_container(&id).await?;
+                continue;
+            }
+            match self.containers.stop(id.as_str(), StopRequest { signal: None, timeout: Some(grace) }).await {
+                Ok(_) | Err(ContainerError::NotFound { .. }) => {}
+                Err(error) => return Err(container_failed("stop a pre-start step", error)),
+            }
+        }
+        self.remove_container(&main).await
+    }
+
+    /// Removes the containers of a task's steps, and then the task's own container.
+    pub(super) async fn remove_containers(&self, task: TaskId) -> Result<(), ExecError> {
+        for id in self.steps(task) {
+            self.remove_container(&id).await?;
+        }
+        self.remove_container(&container_id(&self.runtime, task)).await
+    }
+
+    /// Removes the steps of tasks that have no container. After a restart of the daemon, the agent
+    /// may no longer know these tasks.
+    pub(super) async fn remove_abandoned_steps(&self) {
+        let is_abandoned = |task| self.runtime.inspect(&container_id(&self.runtime, task)).is_err();
+        for info in self.runtime.list() {
+            if task_of_step(&info.id).is_some_and(is_abandoned)
+                && let Err(error) = self.remove_container(&info.id).await
+            {
+                tracing::warn!(container.id = %info.id, error = %chain(&error), "a pre-start step cannot be removed");
+            }
+        }
+    }
+}
+
+/// Joins the logs of containers that run one after the other. Returns the existing lines of all
+/// logs, then one [`LogItem::CaughtUp`] if a log is followed, and then the new lines.
+pub(super) fn joined_logs(logs: VecDeque<Receiver<LogItem>>) -> impl Stream<Item = LogItem> + Send {
+    stream::unfold((logs, VecDeque::<Receiver<LogItem>>::new()), |(mut behind, mut followed)| async move {
+        while let Some(mut log) = behind.pop_front() {
+            match log.recv().await {
+                Some(line @ LogItem::Line(_)) => {
+                    behind.push_front(log);
+                    return Some((line, (behind, followed)));
+                }
+                Some(LogItem::CaughtUp) => followed.push_back(log),
+                None => {}
+            }
+            if behind.is_empty() && !followed.is_empty() {
+                return Some((LogItem::CaughtUp, (behind, followed)));
+            }
+        }
+        loop {
+            match followed.front_mut()?.recv().await {
+                Some(item) => return Some((item, (behind, followed))),
+                None => drop(followed.pop_front()),
+            }
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn container_of_a_step_is_recognized_by_its_id() {
+        let task = TaskId::new(7);
+        let own = ContainerId::new(task.container_id()).unwrap();
+        assert_eq!([step_id(task, 12), own].each_ref().map(task_of_step), [Some(task), None]);
+    }
+}

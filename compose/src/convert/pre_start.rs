@@ -1,0 +1,124 @@
+//! Converts `pre_start`: programs that must succeed before a service starts.
+//!
+//! A step with `per_replica: true` runs in each task. So does every step of a service with only one
+//! task, because the step then finds the volumes of the task's node. Any other step must run once
+//! for all tasks, so it becomes a job of the stack, and the service depends on this job.
+
+use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL, PRE_START_LABEL};
+use skep_proto::model::{ContainerSpec, PreStartStep, RestartPolicy, ServiceName, UpdateConfig};
+use skep_proto::pb;
+use skep_proto::pb::service_spec::Mode;
+
+use super::container::{escape_braces, hook};
+use super::field::Field;
+use super::stack::Converter;
+use crate::remark::Result;
+
+impl Converter<'_> {
+    /// Adds the steps to a service. Returns the jobs of the steps that run once.
+    pub(super) fn pre_start(
+        &mut self,
+        field: Field<'_>,
+        service: &mut pb::StackService,
+    ) -> Result<Vec<pb::StackService>> {
+        let Some(spec) = &mut service.spec else { return Ok(Vec::new()) };
+        let (mut jobs, mut in_task) = (Vec::new(), Vec::new());
+        for item in field.items()? {
+            let (step, is_per_replica) = step(item)?;
+            let has_mount = |kind: pb::MountKind| mounts(spec).any(|mount| mount.kind() == kind);
+            if is_per_replica && has_mount(pb::MountKind::Tmpfs) {
+                self.remarks
+                    .notice(item.place, "this step has its own tmpfs; use a volume for files that the service needs");
+            }
+            if is_per_replica || has_one_task(spec) {
+                in_task.push(step);
+                continue;
+            }
+            if !in_task.is_empty() {
+                return Err(
+                    item.error("has a step for the whole service after a step with \"per_replica\"; move it up")
+                );
+            }
+            if has_mount(pb::MountKind::Volume) || has_mount(pb::MountKind::Bind) {
+                let message = "this step runs once, so it reaches the volumes of only one node; with \"per_replica: true\", \
+                               it runs for each task";
+                self.remarks.notice(item.place, message);
+            }
+            let job = self.job(spec, (&PreStartStep::from(step), jobs.len() + 1), item)?;
+            let condition = pb::DependencyCondition::Completed.into();
+            let dependency = pb::Dependency { service: job.name.clone(), condition, optional: false };
+            jobs.push(pb::StackService { spec: Some(job), dependencies: service.dependencies.clone() });
+            service.dependencies.push(dependency);
+        }
+        spec.task.get_or_insert_default().container.get_or_insert_default().pre_start = in_task;
+        Ok(jobs)
+    }
+
+    /// Returns the job that runs a step once. The job fails with its first task.
+    fn job(
+        &mut self,
+        owner: &pb::ServiceSpec,
+        (step, number): (&PreStartStep, usize),
+        item: Field<'_>,
+    ) -> Result<pb::ServiceSpec> {
+        let name = format!("{}-pre-start-{number}", owner.name);
+        ServiceName::new(&name).map_err(|error| item.place.error(format!("failed to {error}")))?;
+        if let Some(other) = self.places.insert(name.clone(), item.place.clone()) {
+            return Err(item.error(format!("gets the name {name}, like the service in {other}; rename that service")));
+        }
+        let task = owner.task.clone().unwrap_or_default();
+        let container = ContainerSpec::try_from(task.container.unwrap_or_default());
+        let mut container = container.map_err(|error| item.place.error(format!("failed to {error}")))?.of_step(step);
+        container.labels.insert(NAMESPACE_LABEL.to_owned(), self.project.name.clone());
+        let mut labels = container.labels.clone();
+        labels.insert(IMAGE_LABEL.to_owned(), container.image.clone());
+        labels.insert(PRE_START_LABEL.to_owned(), owner.name.clone());
+        let mut restart = pb::RestartPolicy::from(&RestartPolicy::default());
+        restart.set_condition(pb::RestartCondition::OnFailure);
+        let pb::Placement { constraints, platforms, preferred, .. } = task.placement.unwrap_or_default();
+        let without_aliases = |network: pb::NetworkAttachment| pb::NetworkAttachment { aliases: Vec::new(), ..network };
+        let task = pb::TaskSpec {
+            container: Some((&container).into()),
+            networks: task.networks.into_iter().map(without_aliases).collect(),
+            limits: task.limits,
+            reservations: Some(pb::Resources::default()),
+            restart: Some(restart),
+            placement: Some(pb::Placement { constraints, platforms, preferred, ..Default::default() }),
+            ..Default::default()
+        };
+        Ok(pb::ServiceSpec {
+            name,
+            labels,
+            task: Some(task),
+            mode: Some(Mode::ReplicatedJob(pb::ReplicatedJob { max_concurrent: 1, total_completions: 1 })),
+            job: Some(pb::JobSettings { backoff_limit: Some(0), ..Default::default() }),
+            update: Some((&UpdateConfig::default()).into()),
+            ..Default::default()
+        })
+    }
+}
+
+/// Returns a step, and whether it runs for each replica.
+fn step(item: Field<'_>) -> Result<(pb::PreStartStep, bool)> {
+    let fields = item.fields()?;
+    let (image, mut hook) = (fields.get("image").text()?, hook(&fields)?);
+    let is_per_replica = fields.get("per_replica").flag()?;
+    fields.finish()?;
+    if image.is_empty() && hook.command.is_empty() {
+        return Err(item.error("needs \"command\" or \"image\" in each step"));
+    }
+    hook.env = hook.env.iter().map(|line| escape_braces(line)).collect();
+    Ok((pb::PreStartStep { image, hook: Some(hook) }, is_per_replica))
+}
+
+fn has_one_task(spec: &pb::ServiceSpec) -> bool {
+    match spec.mode {
+        Some(Mode::Replicated(pb::Replicated { replicas })) => replicas <= 1 && spec.autoscale.is_none(),
+        Some(Mode::ReplicatedJob(job)) => job.total_completions <= 1,
+        _ => false,
+    }
+}
+
+fn mounts(spec: &pb::ServiceSpec) -> impl Iterator<Item = &pb::Mount> {
+    spec.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.mounts)
+}

@@ -1,0 +1,96 @@
+//! Runs the pre-start jobs of a service before the service gets a new spec.
+//!
+//! A pre-start job is a job of the stack with the label [`PRE_START_LABEL`]. Its service depends on
+//! it, so a new service waits like any other. The update of an existing service is deferred: the
+//! deploy stores the new spec only in its revision, and the stack loop applies it later. So the old
+//! tasks are restarted and moved as usual while the job runs.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+use ring::digest::{SHA256, digest};
+use skep_proto::model::stack::{PRE_START_LABEL, StackContent};
+use skep_proto::model::{Moment, RunState, Service, ServiceId, ServiceSpec};
+use skep_proto::pb;
+
+use super::draft::{StackDraft, keep_scaled_replicas};
+use super::progress::is_satisfied;
+use crate::store::{Change, State};
+
+/// The label of a pre-start job that contains a hash of its service's tasks. So the job changes,
+/// and runs again, whenever a deploy replaces these tasks.
+const HASH_LABEL: &str = "skep.stack.pre-start-hash";
+
+impl StackDraft<'_> {
+    /// Changes the specs of the pre-start jobs that must run again: those whose service gets new
+    /// tasks, and those whose last run has failed.
+    pub(super) fn renew_pre_start_jobs(&self, specs: &mut [ServiceSpec]) {
+        let positions: BTreeMap<String, usize> = specs.iter().map(|spec| spec.name.to_string()).zip(0..).collect();
+        for position in 0..specs.len() {
+            let owner = specs[position].labels.get(PRE_START_LABEL).and_then(|name| positions.get(name));
+            let Some(hash) = owner.map(|owner| task_hash(&specs[*owner])) else { continue };
+            let job = &mut specs[position];
+            job.labels.insert(HASH_LABEL.to_owned(), hash);
+            if self.live.get(&job.name.folded()).is_some_and(|live| live.spec == *job && has_failed(live)) {
+                job.task.force_update = job.task.force_update.wrapping_add(1);
+            }
+        }
+    }
+
+    /// Defers the update of a service if some of its dependencies are pre-start jobs.
+    pub(super) fn defer_update(&mut self, id: ServiceId, jobs: Vec<pb::Dependency>) {
+        if jobs.is_empty() {
+            return;
+        }
+        let is_update = |change: &Change| matches!(change, Change::UpdateService { service, .. } if *service == id);
+        let Some(position) = self.changes.iter().position(|(_, change)| is_update(change)) else { return };
+        let update = self.changes.remove(position);
+        self.deferred.push(update);
+        self.rollout.deferred.push(pb::WaitingService { id: id.to_bytes(), dependencies: jobs });
+    }
+}
+
+fn task_hash(spec: &ServiceSpec) -> String {
+    let mut task = pb::ServiceSpec::from(spec).task.unwrap_or_default();
+    // `service update --force` changes this counter outside of a deploy.
+    task.force_update = 0;
+    let hash = digest(&SHA256, &task.encode_to_vec());
+    format!("{:016x}", hash.as_ref().iter().take(8).fold(0_u64, |all, byte| (all << 8) | u64::from(*byte)))
+}
+
+fn has_failed(job: &Service) -> bool {
+    job.job_status.as_ref().and_then(|status| status.runs.last()).is_some_and(|run| run.state == RunState::Failed)
+}
+
+/// Returns the deferred updates whose jobs have succeeded, and removes them from `rollout`.
+///
+/// # Errors
+/// If the store would refuse an update, for example because another service has taken its port in
+/// the meantime. The error is a sentence for the history of the stack.
+pub(super) fn due_updates(
+    state: &State,
+    (stack, rollout): (&StackContent, &mut pb::StackRollout),
+    now: Moment,
+) -> Result<Vec<Change>, String> {
+    let mut due = BTreeMap::new();
+    rollout.deferred.retain(|waiting| {
+        let service = ServiceId::from_bytes(&waiting.id).ok().and_then(|id| state.service(id));
+        let Some(service) = service.filter(|service| !service.removing) else { return false };
+        let is_due = waiting.dependencies.iter().all(|job| is_satisfied(state, job));
+        due.extend(is_due.then_some((service.spec.name.as_str(), &**service)));
+        !is_due
+    });
+    let Some(newest) = stack.revisions.last().filter(|_| !due.is_empty()) else { return Ok(Vec::new()) };
+    let snapshot = pb::StackSnapshot::decode(newest.snapshot.clone());
+    let mut changes = Vec::new();
+    for spec in snapshot.map_err(|error| format!("its revision cannot be read: {error}"))?.services {
+        let Some(live) = due.get(spec.name.as_str()).copied() else { continue };
+        let mut spec = ServiceSpec::try_from(spec).map_err(|error| format!("an update has failed to {error}"))?;
+        keep_scaled_replicas(Some(live), &mut spec);
+        changes.push(Change::UpdateService { service: live.id, if_version: live.meta.version, spec: Box::new(spec) });
+    }
+    match state.dry_run(&changes, now).first() {
+        Some((_, refusal)) => Err(format!("an update after a pre-start job has failed to {refusal}")),
+        None => Ok(changes),
+    }
+}
