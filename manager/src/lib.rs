@@ -29,6 +29,7 @@
 //! - [`feature`]: feature levels. They let managers of two versions work together.
 //! - [`balance`]: the moves that rebalance the tasks of a service.
 //! - [`limits`]: limits on input from outside.
+//! - [`rate_limit`]: limits on how often each caller may cause work.
 //! - [`proof`]: proofs that a manager has the state of the cluster.
 //! - [`sys`]: the clock and random numbers, for the files that do I/O.
 //!
@@ -55,6 +56,7 @@ pub mod net;
 pub mod orchestrator;
 pub mod proof;
 pub mod raft;
+pub mod rate_limit;
 pub mod run;
 pub mod scheduler;
 pub mod status;

@@ -35,6 +35,17 @@ pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 /// KB, and each certificate of a chain has 1 to 2 KB.
 pub const HANDSHAKE_BYTES_MAX: usize = 16 << 10;
 
+/// Cost of a handshake that fails or shows no certificate. Each address has a cost counter, which
+/// decreases as time passes. While the counter is above [`ALLOWANCE`], new handshakes of this
+/// address wait. This cost allows a burst of 200 handshakes, and then 20 a second. A joining machine
+/// needs two. A handshake with a certificate resets the counter.
+pub const HANDSHAKE_PRICE: Duration = Duration::from_millis(50);
+
+/// Maximum time that a handshake waits because of [`HANDSHAKE_PRICE`]. A node can have the same
+/// address as an attacker, and it must still connect within its time limit of two seconds. An
+/// attacker with many connections gets one handshake a second for each connection.
+pub const HANDSHAKE_DELAY_MAX: Duration = Duration::from_secs(1);
+
 /// Maximum number of connections without a certificate. Only a joining machine needs such a
 /// connection, for less than a second. At the limit, a new connection evicts the oldest connection
 /// of the address that has the most connections.

@@ -1,6 +1,6 @@
 //! Decides which images a node may get from other nodes, which nodes it asks, and when.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use skep_proto::model::{ContainerSpec, Moment, MountKind, NodeId, Task, TaskId, TaskState};
 use skep_proto::pb;
@@ -8,8 +8,9 @@ use skep_proto::pb;
 use super::AccessError;
 use super::rules::OwnTask;
 use crate::limits::{
-    ALLOWANCE, IMAGE_COPIES_MAX, IMAGE_COPIES_PER_NODE_MAX, IMAGE_REQUEST_PRICE, IMAGE_SEARCH_MAX, IMAGE_SOURCES_MAX,
+    IMAGE_COPIES_MAX, IMAGE_COPIES_PER_NODE_MAX, IMAGE_REQUEST_PRICE, IMAGE_SEARCH_MAX, IMAGE_SOURCES_MAX,
 };
+use crate::rate_limit::RateLimit;
 use crate::store::State;
 
 /// Maximum number of image sources that are nodes which have run a task with the image. The list of
@@ -70,8 +71,7 @@ pub fn sources(state: &State, task: &Task, digest: &str) -> Vec<NodeId> {
 pub struct CopyLimits {
     /// The receiving node of each running image transfer.
     running: Vec<NodeId>,
-    /// For each node, the time at which its recent calls no longer count against the rate limit.
-    clear_at: BTreeMap<NodeId, Moment>,
+    calls: RateLimit<NodeId>,
 }
 
 impl CopyLimits {
@@ -80,13 +80,7 @@ impl CopyLimits {
     /// # Errors
     /// If the node has made too many calls.
     pub fn admit(&mut self, node: NodeId, now: Moment) -> Result<(), AccessError> {
-        let clear_at = self.clear_at.entry(node).or_default();
-        *clear_at = (*clear_at).clamp(now, now + ALLOWANCE);
-        if clear_at.since(now) + IMAGE_REQUEST_PRICE > ALLOWANCE {
-            return Err(AccessError::TooManyCopies);
-        }
-        *clear_at = *clear_at + IMAGE_REQUEST_PRICE;
-        Ok(())
+        self.calls.admit(node, now, IMAGE_REQUEST_PRICE).then_some(()).ok_or(AccessError::TooManyCopies)
     }
 
     /// Records that `node` is receiving an image, until [`Self::end`] is called.

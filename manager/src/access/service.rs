@@ -24,11 +24,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::AccessError;
-use super::attachment::AttachmentRate;
 use super::images::CopyLimits;
 use super::rules::{OwnTask, denies_privileges, file_changes, target};
 use crate::caller::{Caller, ForwardedBy};
-use crate::limits::{NETWORK_REPORT_BYTES_MAX, NETWORK_REPORT_TIME_MAX, TUNNEL_ACCEPT_TIME_MAX, TUNNELS_MAX};
+use crate::limits::{
+    ATTACHMENT_PRICE, NETWORK_REPORT_BYTES_MAX, NETWORK_REPORT_TIME_MAX, TUNNEL_ACCEPT_TIME_MAX, TUNNELS_MAX,
+};
+use crate::rate_limit::RateLimit;
 use crate::store::{Change, Store, Topics, Transaction};
 use crate::sys;
 
@@ -50,7 +52,7 @@ pub struct AccessService {
     stop: CancellationToken,
     permits: Arc<Semaphore>,
     tunnels: Arc<Mutex<TunnelTable>>,
-    attachments: Arc<Mutex<AttachmentRate>>,
+    attachments: Arc<Mutex<RateLimit<NodeId>>>,
     copies: Arc<Mutex<CopyLimits>>,
 }
 
@@ -283,7 +285,11 @@ impl TaskAccess for AccessService {
         request: Request<pb::AttachmentRequest>,
     ) -> Result<Response<pb::AttachmentReply>, Status> {
         let node = self.calling_node(&request)?;
-        self.attachments.lock().admit(node, sys::now())?;
+        self.attachments
+            .lock()
+            .admit(node, sys::now(), ATTACHMENT_PRICE)
+            .then_some(())
+            .ok_or(AccessError::TooFrequent)?;
         let wanted = super::attachment::attachment(&self.store.read(), request.into_inner())?;
         let changes = vec![Change::SetAttachment(node, Box::new(wanted.clone()))];
         self.store.propose(Transaction { changes, at: sys::now() }).await.map_err(AccessError::Write)?;

@@ -14,18 +14,22 @@
 //!   for connections without a certificate, and for connections of nodes. So clients without a
 //!   certificate cannot use up the connections of nodes. Each kind of connection has its own time
 //!   limits. [`crate::limits`] has the numbers.
+//! - **Too many handshakes.** If an address makes many handshakes without a certificate, its next
+//!   handshakes must wait.
 //! - **Crash.** Connections break, and clients reconnect.
 //! - **Why not use the accept loop of the gRPC library?** Certificates must change without closing
 //!   the port, and the limits depend on the certificate.
 //!
 //! Files: [`tls`] (TLS configuration), [`run`] (the accept loop), [`connection_table`] (which
 //! connection must end if there are too many), [`connection_permit`] (permits for connections),
-//! [`meter`] (the size limit of a handshake), [`client`] (connections to other managers).
+//! [`handshake_limit`] (the rate limit on handshakes), [`meter`] (the size limit of a handshake),
+//! [`client`] (connections to other managers).
 
 pub mod client;
 pub mod connection_permit;
 pub mod connection_table;
 pub mod error;
+pub mod handshake_limit;
 pub mod meter;
 pub mod run;
 pub mod tls;

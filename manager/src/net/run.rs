@@ -23,6 +23,7 @@ use tower::{Service, ServiceExt};
 use super::connection_permit::{ConnectionPermit, SharedConnectionTable};
 use super::connection_table::{ConnectionLimits, network};
 use super::error::NetError;
+use super::handshake_limit::HandshakeLimit;
 use super::meter::Metered;
 use super::tls::TlsSlot;
 use crate::caller::{Caller, CertifiedNode, PeerAddress};
@@ -82,6 +83,7 @@ type TlsConnection = TlsStream<Metered<TcpStream>>;
 struct ConnectionContext<S> {
     tls: TlsSlot,
     service: S,
+    handshake_limit: HandshakeLimit,
     handshakes: SharedConnectionTable<IpAddr>,
     anonymous: SharedConnectionTable<IpAddr>,
     nodes: SharedConnectionTable<NodeId>,
@@ -115,6 +117,7 @@ impl<S: RequestHandler> Listener<S> {
         let context = ConnectionContext {
             tls: self.tls,
             service: self.service,
+            handshake_limit: HandshakeLimit::default(),
             handshakes: SharedConnectionTable::new("handshakes", limits.handshakes, limits.handshakes),
             anonymous: SharedConnectionTable::new(
                 "connections without a certificate",
@@ -193,7 +196,7 @@ async fn run_handshakes<S: RequestHandler>(
         tokio::select! {
             () = context.stop.cancelled() => return,
             next = incoming.recv() => match next {
-                Some(next) => handshakes.push(run_handshake(next, &context.tls)),
+                Some(next) => handshakes.push(run_handshake(next, &context.tls, &context.handshake_limit)),
                 None => return,
             },
             Some(done) = handshakes.next() => {
@@ -210,10 +213,11 @@ async fn run_handshakes<S: RequestHandler>(
 async fn run_handshake(
     next: Incoming,
     tls: &TlsSlot,
+    limit: &HandshakeLimit,
 ) -> Option<(TlsConnection, (SocketAddr, ConnectionPermit<IpAddr>))> {
     let Incoming { stream, from, permit } = next;
     let tls = tokio::select! {
-        tls = handshake(stream, tls) => tls?,
+        tls = handshake(stream, network(from.ip()), tls, limit) => tls?,
         () = permit.displaced() => return None,
     };
     Some((tls, (from, permit)))
@@ -230,6 +234,7 @@ async fn serve<S: RequestHandler>(
     let connection = Connection { tls, caller, from, calls: watch::Sender::default() };
     match caller {
         Caller::Node(CertifiedNode { node, .. }) | Caller::Expired(CertifiedNode { node, .. }) => {
+            context.handshake_limit.clear(network(from.ip()));
             let new_permit = context.nodes.acquire(node);
             drop(permit);
             connection.serve(&node_builder(), &context, new_permit.displaced()).await;
@@ -249,29 +254,26 @@ async fn serve<S: RequestHandler>(
     }
 }
 
-async fn handshake(stream: TcpStream, tls: &TlsSlot) -> Option<TlsConnection> {
+async fn handshake(stream: TcpStream, from: IpAddr, tls: &TlsSlot, limit: &HandshakeLimit) -> Option<TlsConnection> {
     // Send small messages without delay, because a caller waits for each of them.
     let _ = stream.set_nodelay(true);
     let accepting = async {
         // Wait for the first byte, so that no TLS session is created for a client that sends
         // nothing.
         stream.readable().await?;
+        let delay = limit.delay(from);
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
         tls.acceptor().accept(Metered::new(stream, HANDSHAKE_BYTES_MAX)).await
     };
-    match timeout(HANDSHAKE_TIME_MAX, accepting).await {
-        Ok(Ok(mut tls)) => {
-            tls.get_mut().0.lift();
-            Some(tls)
-        }
-        Ok(Err(error)) => {
-            tracing::debug!(%error, "handshake failed");
-            None
-        }
-        Err(_) => {
-            tracing::debug!("handshake took too long");
-            None
-        }
+    let result = timeout(HANDSHAKE_TIME_MAX, accepting).await.unwrap_or_else(|late| Err(late.into()));
+    if !result.as_ref().is_ok_and(|tls| tls.get_ref().1.peer_certificates().is_some()) {
+        limit.charge(from);
     }
+    let mut tls = result.inspect_err(|error| tracing::debug!(%error, "handshake failed")).ok()?;
+    tls.get_mut().0.lift();
+    Some(tls)
 }
 
 /// Waits until the connection has had no call for [`ANONYMOUS_IDLE_MAX`].

@@ -1,5 +1,4 @@
-//! Tests of workers that send too much data. These workers have valid certificates. They must not
-//! harm other nodes or administrators.
+//! Tests of clients that send too much data. They must not harm other nodes or administrators.
 
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use skep_proto::pb::manager_message::Message as FromManager;
 
 use super::client::{Agent, NodeCredentials, World, hello};
 use super::services::{create, replicated};
+use crate::limits::{ALLOWANCE, HANDSHAKE_PRICE};
 
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 
@@ -126,4 +126,19 @@ async fn node_with_too_many_messages_does_not_delay_other_nodes() {
     assert_eq!(refused, "");
     assert_ne!(hostname(&world, attacker.id), LAST.to_string());
     assert_eq!(world.store.read().node(attacker.id).unwrap().status.state, NodeState::Ready);
+}
+
+#[tokio::test]
+async fn handshakes_without_a_certificate_are_slowed_down() {
+    const COUNT: u32 = 260;
+    let world = World::new(LONG_HEARTBEAT).await;
+    let begun = tokio::time::Instant::now();
+    for _ in 0..COUNT {
+        let mut ca = pb::ca_client::CaClient::new(world.connect(None).await);
+        ca.get_root(pb::GetRootRequest {}).await.unwrap();
+    }
+    // The last handshake does not wait for its own price, and the clock has a limited resolution.
+    let least = HANDSHAKE_PRICE * (COUNT - 2) - ALLOWANCE;
+    assert!(begun.elapsed() >= least, "{:?}", begun.elapsed());
+    world.open_session(&world.join().await).await;
 }

@@ -1,0 +1,48 @@
+//! Slows down the handshakes of an address that makes many connections without a certificate.
+//!
+//! A handshake is the most expensive work that a client without a certificate can cause. The
+//! manager learns only at the end of a handshake whether the client has a certificate. So it counts
+//! finished handshakes, and delays the next ones of the same address.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::limits::{HANDSHAKE_DELAY_MAX, HANDSHAKE_PRICE};
+use crate::rate_limit::RateLimit;
+use crate::sys::Clock;
+
+/// The rate limit on handshakes. All connections share it.
+#[derive(Clone, Debug)]
+pub struct HandshakeLimit {
+    addresses: Arc<Mutex<RateLimit<IpAddr>>>,
+    clock: Clock,
+}
+
+impl Default for HandshakeLimit {
+    fn default() -> Self {
+        Self { addresses: Arc::default(), clock: Clock::start() }
+    }
+}
+
+impl HandshakeLimit {
+    /// Returns how long a new handshake of this address must wait.
+    #[must_use]
+    pub fn delay(&self, address: IpAddr) -> Duration {
+        self.addresses.lock().delay(&address, self.clock.now())
+    }
+
+    /// Counts a handshake that has failed, or whose client has no certificate.
+    pub fn charge(&self, address: IpAddr) {
+        self.addresses.lock().charge(address, self.clock.now(), HANDSHAKE_PRICE, HANDSHAKE_DELAY_MAX);
+    }
+
+    /// Resets the count of an address from which a node has connected. A machine connects with its
+    /// certificate as soon as it has joined. So thousands of machines behind one address can join
+    /// without a delay.
+    pub fn clear(&self, address: IpAddr) {
+        self.addresses.lock().clear(&address);
+    }
+}
