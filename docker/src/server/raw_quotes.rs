@@ -1,8 +1,9 @@
 //! Accepts quotation marks in a URL, as in `curl -g '/tasks?filters={"service":["web"]}'`.
 //!
 //! Docker accepts such a URL, but hyper refuses it. So the marks are percent-encoded before hyper
-//! reads them. Only the first line of a connection is changed, because only hyper knows where later
-//! requests begin.
+//! reads them. Only request lines may change, so this module follows the requests of a connection.
+//! It stops at a chunked body and at a call that can hijack the connection. All later data then
+//! stays unchanged.
 
 use std::io::{self, IoSlice};
 use std::os::fd::BorrowedFd;
@@ -14,34 +15,97 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::client::ClientStream;
 
-/// A connection whose first line has `%22` in place of each quotation mark.
+/// Parts of the paths of all calls that can hijack a connection without an `Upgrade` header.
+const HIJACKING_PATHS: [&str; 2] = ["/attach", "/exec/"];
+
+/// The part of a request to which the next byte belongs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RequestPart {
+    Line,
+    /// `body` is the length of the body, or `None` if the end of the request is unknown.
+    Headers { body: Option<usize> },
+    Body { left: usize },
+    Unknown,
+}
+
+impl RequestPart {
+    /// Returns the part that follows this complete line of a request's head.
+    fn after_line(self, line: &[u8]) -> Self {
+        let line = String::from_utf8_lossy(line).trim().to_ascii_lowercase();
+        let Self::Headers { body } = self else {
+            let can_hijack = HIJACKING_PATHS.iter().any(|path| line.contains(path));
+            return if line.is_empty() { self } else { Self::Headers { body: (!can_hijack).then_some(0) } };
+        };
+        match line.split_once(':') {
+            None => body.map_or(Self::Unknown, Self::body),
+            Some(("content-length", length)) => Self::Headers { body: body.and(length.trim().parse().ok()) },
+            Some(("transfer-encoding" | "upgrade", _)) => Self::Headers { body: None },
+            Some(_) => self,
+        }
+    }
+
+    fn body(left: usize) -> Self {
+        if left == 0 { Self::Line } else { Self::Body { left } }
+    }
+}
+
+/// A connection whose request lines have `%22` in place of each quotation mark.
 pub(super) struct QuoteEncoder<S> {
     stream: S,
-    is_in_first_line: bool,
+    part: RequestPart,
+    /// The unfinished line of a head. Its length is limited, because hyper refuses long heads.
+    line: Vec<u8>,
     /// Encoded data that the caller has not read yet.
     pending: Bytes,
 }
 
 impl<S> QuoteEncoder<S> {
     pub(super) fn new(stream: S) -> Self {
-        Self { stream, is_in_first_line: true, pending: Bytes::new() }
+        Self { stream, part: RequestPart::Line, line: Vec::new(), pending: Bytes::new() }
     }
 
     /// Returns the encoded form of the next data of the connection, or `None` if nothing changes.
     fn encode(&mut self, data: &[u8]) -> Option<Bytes> {
-        if !self.is_in_first_line {
+        let (mut encoded, mut copied, mut at) = (Vec::new(), 0, 0);
+        while at < data.len() {
+            let is_request_line = self.part == RequestPart::Line;
+            let end = at + self.advance(&data[at..]);
+            if is_request_line {
+                for quote in (at..end).filter(|index| data[*index] == b'"') {
+                    encoded.extend_from_slice(&data[copied..quote]);
+                    encoded.extend_from_slice(b"%22");
+                    copied = quote + 1;
+                }
+            }
+            at = end;
+        }
+        if encoded.is_empty() {
             return None;
         }
-        let end = data.iter().position(|byte| *byte == b'\n');
-        self.is_in_first_line = end.is_none();
-        let (line, rest) = data.split_at(end.unwrap_or(data.len()));
-        if !line.contains(&b'"') {
-            return None;
-        }
-        let parts: Vec<&[u8]> = line.split(|byte| *byte == b'"').collect();
-        let mut encoded: Vec<u8> = parts.join("%22".as_bytes());
-        encoded.extend_from_slice(rest);
+        encoded.extend_from_slice(&data[copied..]);
         Some(encoded.into())
+    }
+
+    /// Reads `data` up to the end of the current line or body. Returns the number of bytes read.
+    fn advance(&mut self, data: &[u8]) -> usize {
+        match self.part {
+            RequestPart::Unknown => data.len(),
+            RequestPart::Body { left } => {
+                let count = left.min(data.len());
+                self.part = RequestPart::body(left - count);
+                count
+            }
+            RequestPart::Line | RequestPart::Headers { .. } => {
+                let end = data.iter().position(|byte| *byte == b'\n');
+                let count = end.map_or(data.len(), |end| end + 1);
+                self.line.extend_from_slice(&data[..count]);
+                if end.is_some() {
+                    self.part = self.part.after_line(&self.line);
+                    self.line.clear();
+                }
+                count
+            }
+        }
     }
 }
 
@@ -104,14 +168,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_quotes_in_the_first_line_are_encoded() {
-        let sent = "POST /a?b={\"c\":[\"\"]} HTTP/1.1\r\nA: \"b\"\r\n\r\n{\"d\":1}";
-        for size in [1, 2, 13, 100] {
+    async fn only_quotes_in_request_lines_are_encoded() {
+        // An apostrophe stands for a quotation mark that must be encoded.
+        let cases = [
+            "GET /a?b={'c':['']} HTTP/1.1\r\nA: \"b\"\r\n\r\n\r\nGET /a?'b' HTTP/1.1\r\n\r\n",
+            "POST /a?' HTTP/1.1\r\nContent-Length: 8\r\n\r\n{\"d\":\n1}GET /a?' HTTP/1.1\r\n\r\n",
+            "POST /a?' HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\r\n\"\r\n0\r\n\r\nGET /\"",
+            "GET /a?' HTTP/1.1\r\nUpgrade: tcp\r\nContent-Length: 0\r\n\r\necho \"a\"\n",
+            "POST /containers/a/attach HTTP/1.1\r\n\r\necho \"a\"\n",
+            "POST /exec/a/start HTTP/1.1\r\nContent-Length: 2\r\n\r\n{}echo \"a\"\n",
+        ];
+        for (case, size) in cases.into_iter().flat_map(|case| [1, 2, 13, 200].map(|size| (case, size))) {
+            let sent = case.replace('\'', "\"");
             let (mut stream, mut buffer, mut read) = (QuoteEncoder::new(sent.as_bytes()), vec![0; size], Vec::new());
             while let count @ 1.. = stream.read(&mut buffer).await.unwrap() {
                 read.extend_from_slice(&buffer[..count]);
             }
-            assert_eq!(String::from_utf8(read).unwrap(), sent.replacen('"', "%22", 4), "{size}");
+            assert_eq!(String::from_utf8(read).unwrap(), case.replace('\'', "%22"), "{size}");
         }
     }
 }
