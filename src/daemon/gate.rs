@@ -19,7 +19,7 @@ const SERVICES: [&str; 3] =
     [control_server::SERVICE_NAME, authority_server::SERVICE_NAME, tunnels_server::SERVICE_NAME];
 
 /// The future that returns the response of a call.
-type ResponseFuture = Pin<Box<dyn Future<Output = Result<http::Response<Body>, Infallible>> + Send>>;
+pub(super) type ResponseFuture = Pin<Box<dyn Future<Output = Result<http::Response<Body>, Infallible>> + Send>>;
 
 /// Forwards calls to the manager of this node. The manager may start and stop while the socket
 /// stays open. If only the leader can answer a call, the manager forwards the call to the leader.
@@ -84,7 +84,8 @@ pub(crate) fn is_call_of(service: &str, path: &str) -> bool {
     path.strip_prefix('/').and_then(|path| path.strip_prefix(service)).is_some_and(|rest| rest.starts_with('/'))
 }
 
-fn refuse(status: Status) -> ResponseFuture {
+/// Returns a response that contains only this status.
+pub(super) fn refuse(status: Status) -> ResponseFuture {
     Box::pin(std::future::ready(Ok(status.into_http())))
 }
 

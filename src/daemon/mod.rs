@@ -21,6 +21,7 @@
 //! [`disk`] stores the settings of the swarm. [`run`] starts and stops everything.
 
 pub(crate) mod address;
+mod deadline;
 pub(crate) mod disk;
 pub(crate) mod docker;
 pub(crate) mod gate;

@@ -33,6 +33,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 
 use super::address::{self, AddressCandidate};
+use super::deadline::with_deadline;
 use super::docker::{SwarmInfo, guest_api};
 use super::gate::{Gate, is_call_of};
 use super::membership::{Membership, MembershipConfig, STOP_TIME_MAX};
@@ -341,12 +342,13 @@ async fn serve(socket: UnixListener, local: LocalService, gate: Gate, stop: Canc
 /// Answers the calls of one client. After `stop`, only the calls in progress continue.
 async fn serve_connection(stream: UnixStream, local: LocalServer<LocalService>, gate: Gate, stop: CancellationToken) {
     let service = service_fn(move |request: hyper::Request<Incoming>| {
-        let request = request.map(Body::new);
-        if is_call_of(local_server::SERVICE_NAME, request.uri().path()) {
-            tower::Service::call(&mut local.clone(), request)
-        } else {
-            gate.call(request)
-        }
+        with_deadline(request.map(Body::new), |request| {
+            if is_call_of(local_server::SERVICE_NAME, request.uri().path()) {
+                tower::Service::call(&mut local.clone(), request)
+            } else {
+                gate.call(request)
+            }
+        })
     });
     let mut builder = http2::Builder::new(TokioExecutor::new());
     // Only root can connect, and the Docker API shares one connection among all its clients. So
