@@ -23,8 +23,12 @@ const HIJACKING_PATHS: [&str; 2] = ["/attach", "/exec/"];
 enum RequestPart {
     Line,
     /// `body` is the length of the body, or `None` if the end of the request is unknown.
-    Headers { body: Option<usize> },
-    Body { left: usize },
+    Headers {
+        body: Option<usize>,
+    },
+    Body {
+        left: usize,
+    },
     Unknown,
 }
 

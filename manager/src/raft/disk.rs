@@ -8,7 +8,7 @@ pub(super) mod snapshot;
 pub(super) mod wal;
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::Write;
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -54,6 +54,19 @@ pub(super) struct RaftDir {
     pub(super) is_resumed: bool,
     /// Keeps the directory locked.
     _lock: DirLock,
+    #[cfg(all(test, feature = "trials"))]
+    pub(super) hook: Option<FileCallHook>,
+}
+
+/// A function that runs before each [`RaftDir::call`]. A test uses it to pause or fail the call.
+#[cfg(all(test, feature = "trials"))]
+pub(super) struct FileCallHook(pub(super) Box<dyn Fn() -> io::Result<()> + Send + Sync>);
+
+#[cfg(all(test, feature = "trials"))]
+impl std::fmt::Debug for FileCallHook {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("FileCallHook")
+    }
 }
 
 /// The data keys, and the node key that encrypts the data keys in the key file.
@@ -77,8 +90,40 @@ impl RaftDir {
         let lock = lock(&path.join("lock"))?;
         let key_ring = Mutex::new(KeyRing { keys: Arc::new(key::open(path, node_key)?), node_key: node_key.cloned() });
         let member = read_member(path)?.map_or_else(|| create_member(path, mode), Ok)?;
-        snapshot::delete_unfinished(&path.join("snap"))?;
-        Ok(Self { path: path.to_owned(), member, key_ring, is_resumed: mode == StartMode::Resume, _lock: lock })
+        let dir = Self {
+            path: path.to_owned(),
+            member,
+            key_ring,
+            is_resumed: mode == StartMode::Resume,
+            _lock: lock,
+            #[cfg(all(test, feature = "trials"))]
+            hook: None,
+        };
+        snapshot::delete_unfinished(&dir)?;
+        Ok(dir)
+    }
+
+    /// Makes one file call for a new snapshot or for the cleanup after it. An error contains the
+    /// action and the path.
+    fn call<T>(&self, action: &'static str, path: &Path, call: impl FnOnce() -> io::Result<T>) -> Result<T, RaftError> {
+        #[cfg(all(test, feature = "trials"))]
+        if let Some(FileCallHook(hook)) = &self.hook {
+            hook().map_err(RaftError::file(action, path))?;
+        }
+        call().map_err(RaftError::file(action, path))
+    }
+
+    /// Deletes a file. A missing file is not an error.
+    fn delete(&self, path: &Path) -> Result<(), RaftError> {
+        self.call("delete", path, || match fs::remove_file(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            result => result,
+        })
+    }
+
+    /// Does the same as [`sync_dir`], as a [`Self::call`].
+    fn sync(&self, dir: &Path) -> Result<(), RaftError> {
+        self.call("sync", dir, || File::open(dir)?.sync_all())
     }
 
     /// Returns the path of the directory.
@@ -136,7 +181,7 @@ fn read_member(dir: &Path) -> Result<Option<MemberIdentity>, RaftError> {
     let path = dir.join("member");
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(RaftError::File { action: "read", path, source }),
     };
     let member = text.trim_end().split_once(' ').and_then(|(origin, id)| {

@@ -30,8 +30,8 @@ pub(in super::super) struct LoadedSnapshot {
     pub(in super::super) bytes: u64,
 }
 
-/// Writes a snapshot, syncs it, and returns its size. After an error, no file remains. If a
-/// snapshot from another manager replaces the state during the write, this function returns an
+/// Writes a snapshot, syncs it, and returns its size. After an error, no incomplete file remains.
+/// If a snapshot from another manager replaces the state during the write, this function returns an
 /// error. The file would otherwise contain only a part of the old state.
 pub(in super::super) fn write(
     dir: &RaftDir,
@@ -39,11 +39,10 @@ pub(in super::super) fn write(
     reader: SnapshotReader,
 ) -> Result<u64, RaftError> {
     let temporary = dir.snap().join(name(metadata.index)).with_extension("tmp");
-    let written = write_file(dir, &temporary, metadata, reader);
-    let bytes = written.inspect_err(|_| drop(fs::remove_file(&temporary)))?;
-    let path = temporary.with_extension("snap");
-    fs::rename(&temporary, &path).map_err(RaftError::file("rename", &temporary))?;
-    sync_dir(&dir.snap())?;
+    let rename = || dir.call("rename", &temporary, || fs::rename(&temporary, temporary.with_extension("snap")));
+    let written = write_file(dir, &temporary, metadata, reader).and_then(|bytes| rename().map(|()| bytes));
+    let bytes = written.inspect_err(|_| drop(dir.delete(&temporary)))?;
+    dir.sync(&dir.snap())?;
     Ok(bytes)
 }
 
@@ -53,23 +52,23 @@ fn write_file(
     metadata: &SnapshotMetadata,
     reader: SnapshotReader,
 ) -> Result<u64, RaftError> {
-    let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path);
-    let file = file.map_err(RaftError::file("create", path))?;
+    let create = || OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path);
+    let file = dir.call("create", path, create)?;
     let header = SnapshotHeader { index: metadata.index, salt: random() };
     let key = dir.keys().file_key(&header.salt);
     let chunks = reader.map(|chunk| Ok(Frame::Chunk(chunk.map_err(RaftError::SnapshotReplaced)?)));
     let frames = std::iter::once(Ok(Frame::Metadata(metadata.clone()))).chain(chunks).chain([Ok(Frame::End)]);
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, &file);
-    out.write_all(&header.encode()).map_err(RaftError::file("write", path))?;
+    dir.call("write", path, || out.write_all(&header.encode()))?;
     let mut bytes = HEADER_LEN;
     for (ordinal, content) in (0..).zip(frames) {
         let framed = seal_frame(ordinal, &content?, &key);
         bytes += framed.len();
-        out.write_all(&framed).map_err(RaftError::file("write", path))?;
+        dir.call("write", path, || out.write_all(&framed))?;
     }
-    out.flush().map_err(RaftError::file("write", path))?;
+    dir.call("write", path, || out.flush())?;
     drop(out);
-    file.sync_all().map_err(RaftError::file("sync", path))?;
+    dir.call("sync", path, || file.sync_all())?;
     Ok(bytes as u64)
 }
 
@@ -88,20 +87,20 @@ pub(in super::super) fn read_newest(dir: &RaftDir) -> Result<Option<LoadedSnapsh
 /// Deletes all complete snapshots before this index. Keeps unfinished files, because they may still
 /// be in use.
 pub(in super::super) fn delete_older(dir: &RaftDir, index: u64) -> Result<(), RaftError> {
-    delete(&dir.snap(), |name| index_of(name).is_some_and(|there| there < index))
+    delete(dir, |name| index_of(name).is_some_and(|there| there < index))
 }
 
 /// Deletes the unfinished files that remain after a crash.
-pub(super) fn delete_unfinished(snap: &Path) -> Result<(), RaftError> {
-    delete(snap, |name| index_of(name).is_none())
+pub(super) fn delete_unfinished(dir: &RaftDir) -> Result<(), RaftError> {
+    delete(dir, |name| index_of(name).is_none())
 }
 
-fn delete(snap: &Path, is_deleted: impl Fn(&str) -> bool) -> Result<(), RaftError> {
-    for name in list(snap)?.iter().filter(|name| is_deleted(name)) {
-        let path = snap.join(name);
-        fs::remove_file(&path).map_err(RaftError::file("delete", &path))?;
+fn delete(dir: &RaftDir, is_deleted: impl Fn(&str) -> bool) -> Result<(), RaftError> {
+    let snap = dir.snap();
+    for name in list(&snap)?.iter().filter(|name| is_deleted(name)) {
+        dir.delete(&snap.join(name))?;
     }
-    sync_dir(snap)
+    dir.sync(&snap)
 }
 
 /// Renames a completely received snapshot file to its final name.

@@ -57,7 +57,6 @@ struct ActiveSegment {
 /// The write-ahead log.
 #[derive(Debug)]
 pub(in super::super) struct Wal {
-    dir: PathBuf,
     closed: Vec<ClosedSegment>,
     active: ActiveSegment,
     /// Ordinal of the next record.
@@ -124,14 +123,7 @@ impl Wal {
         let sequence = recovered.files.last().map_or(0, |file| file.header.sequence + 1);
         let mut reserve = Reserve::open(&dir.wal());
         let active = ActiveSegment::create(dir, sequence, recovered.next_ordinal, &mut reserve)?;
-        Ok(Self {
-            dir: dir.wal(),
-            closed: recovered.closed,
-            active,
-            next_ordinal: recovered.next_ordinal,
-            buffer: Vec::new(),
-            reserve,
-        })
+        Ok(Self { closed: recovered.closed, active, next_ordinal: recovered.next_ordinal, buffer: Vec::new(), reserve })
     }
 
     /// Returns whether the log has used up its reserve because the disk is full. The caller may
@@ -201,13 +193,14 @@ impl Wal {
     /// Deletes the oldest log files if a durable snapshot contains all their entries. The caller
     /// must first append a record after that snapshot. Otherwise this member's current Raft term
     /// and its vote in that term could be lost. The oldest file is deleted first, so a crash leaves
-    /// no gap in the log.
-    pub(in super::super) fn compact(&mut self, snapshot_index: u64) -> Result<(), RaftError> {
+    /// no gap in the log. After an error, the next call continues with the same file.
+    pub(in super::super) fn compact(&mut self, dir: &RaftDir, snapshot_index: u64) -> Result<(), RaftError> {
         let covered = self.closed.iter().take_while(|file| file.last_index <= snapshot_index).count();
-        for file in self.closed.drain(..covered) {
-            fs::remove_file(&file.path).map_err(RaftError::file("delete", &file.path))?;
+        for _ in 0..covered {
+            dir.delete(&self.closed[0].path)?;
+            self.closed.remove(0);
         }
-        if covered > 0 { sync_dir(&self.dir) } else { Ok(()) }
+        if covered > 0 { dir.sync(&dir.wal()) } else { Ok(()) }
     }
 }
 

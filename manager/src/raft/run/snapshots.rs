@@ -143,7 +143,8 @@ impl RaftDriver {
 
     /// Deletes the log files and snapshots that were replaced by a durable snapshot.
     pub(super) fn delete_old_files(&mut self, index: u64) {
-        let deleted = self.io.wal.compact(index).and_then(|()| snapshot::delete_older(&self.io.dir, index));
+        let deleted =
+            self.io.wal.compact(&self.io.dir, index).and_then(|()| snapshot::delete_older(&self.io.dir, index));
         if let Err(error) = deleted {
             self.snapshot_failed(&error);
         }
@@ -163,3 +164,7 @@ fn write(dir: &RaftDir, metadata: &SnapshotMetadata, state: SnapshotReader) -> R
     let bytes = std::panic::catch_unwind(writing).unwrap_or(Err(RaftError::Panicked))?;
     Ok(WrittenSnapshot { metadata: metadata.clone(), index: metadata.index, bytes })
 }
+
+#[cfg(test)]
+#[cfg(feature = "trials")]
+mod tests;

@@ -194,7 +194,7 @@ fn compaction_keeps_files_with_entries_after_the_snapshot() {
         wal.append(&dir, &record(index)).unwrap();
         wal.start_new_file(&dir).unwrap();
     }
-    wal.compact(2).unwrap();
+    wal.compact(&dir, 2).unwrap();
     assert_eq!(wal.files(), 3);
     drop((wal, dir));
     let dir = RaftDir::open(temp.path(), StartMode::Create, None).unwrap();
