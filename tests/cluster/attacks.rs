@@ -2,6 +2,13 @@
 //!
 //! To add an attack, write a function that attacks until it is stopped, and a test that passes this
 //! function to [`AttackTest::assert_withstands`].
+//!
+//! During an attack, `service ls` may take twice its normal time. Two measures make this comparison
+//! reliable on a small, busy machine:
+//! - A real attacker has its own processors. So during the measurement, the attacker gets only the
+//!   processor time that nothing else needs. Only the work of the managers can slow down a command.
+//! - A round measures the normal time, and then the time during the attack. Other programs can
+//!   disturb one round, so the test fails only if all rounds fail for [`ROUNDS_TIME_MAX`].
 
 mod nodes;
 mod unauthenticated;
@@ -10,11 +17,13 @@ mod wire;
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
+use std::process::Command;
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
+use nix::unistd::{Pid, gettid};
 use skep_agent::identity::{Identity, disk};
 use skep_agent::vault::Vault;
 use tokio_util::sync::CancellationToken;
@@ -22,8 +31,15 @@ use tokio_util::sync::CancellationToken;
 use crate::support::swarm::{Swarm, statuses};
 use crate::support::{Machine, SKEP, SOON, TestNetwork, can_run, wait_for, write_script};
 
-/// How long an attack continues after it has reached its full strength.
+/// How long the first round of an attack continues after it has reached its full strength. A node
+/// that the attack cuts off counts as down within this time.
 const ATTACK: Duration = Duration::from_secs(8);
+
+/// Time after which the test starts no more rounds.
+const ROUNDS_TIME_MAX: Duration = Duration::from_secs(180);
+
+/// Minimum number of commands in a measurement. The managers answer them in turn.
+const SAMPLES_MIN: usize = 21;
 
 /// Maximum additional memory that a manager may use during an attack. Partly read requests need at
 /// most 32 MB. The rest is for about ten thousand in-flight calls.
@@ -33,16 +49,10 @@ const GROWTH_MAX: u64 = 64 << 20;
 /// reach it.
 const FILES: usize = 2_048;
 
-/// A response time below this limit is always acceptable. The limit is high, because attackers and
-/// managers share the processors of one machine.
-const QUICK: Duration = Duration::from_secs(1);
-
 /// Three managers and a worker. The worker is the last machine. No other test runs at the same time,
 /// because an attack uses all processors, and the test measures the time of commands.
 pub(crate) struct AttackTest {
     pub(crate) swarm: Swarm,
-    /// Median time of `service ls` without an attack.
-    normal: Duration,
 }
 
 /// The target of an attack.
@@ -50,14 +60,15 @@ pub(crate) struct AttackTest {
 pub(crate) struct Target {
     /// The addresses of the managers, with the leader first.
     pub(crate) managers: Vec<SocketAddr>,
-    full_strength: mpsc::Sender<()>,
+    /// Gets the id of the attacker's thread.
+    full_strength: mpsc::Sender<Pid>,
 }
 
 impl Target {
     /// Reports that the attack has reached its full strength. Every attacker must call this,
     /// because the checks start only then.
     pub(crate) fn report_full_strength(&self) {
-        let _ = self.full_strength.send(());
+        let _ = self.full_strength.send(gettid());
     }
 }
 
@@ -67,31 +78,64 @@ impl AttackTest {
             machine.serve_metrics();
             limit_files(machine, &format!("-n {FILES}"));
         });
-        let mut times = Vec::new();
-        for _ in 0..5 {
-            times.extend(swarm.machines[..3].iter().map(list_services));
-        }
-        Self { swarm, normal: median(times) }
+        Self { swarm }
     }
 
-    /// Runs an attack from another machine. During the attack, all nodes must stay ready. Every
-    /// manager must answer fast and must not use much more memory. `meanwhile` runs once during the
-    /// attack.
+    /// Runs an attack from another machine. During the attack, all nodes must stay ready. The
+    /// managers must answer within twice their normal time, and must not use much more memory.
+    /// `meanwhile` runs once during the attack.
     pub(crate) fn assert_withstands<A>(&mut self, attack: A, meanwhile: impl FnOnce(&mut Swarm))
     where
-        A: AsyncFnOnce(Target) + Send + 'static,
+        A: AsyncFn(Target) + Sync,
     {
-        let before: Vec<u64> = self.managers().iter().map(memory).collect();
-        let end = CancellationToken::new();
-        let (attacker, full_strength) = self.attack(attack, end.clone());
-        full_strength.recv_timeout(SOON).expect("the attack must reach its full strength");
         let begun = Instant::now();
-        meanwhile(&mut self.swarm);
-        let (mut times, mut grown) = (Vec::new(), 0);
-        while begun.elapsed() < ATTACK || times.is_empty() {
-            for (manager, before) in self.managers().iter().zip(&before) {
+        let mut is_fast = self.round(&attack, ATTACK, meanwhile);
+        while !is_fast {
+            assert!(begun.elapsed() < ROUNDS_TIME_MAX, "in every round, the attack has doubled the time of a command");
+            is_fast = self.round(&attack, ATTACK / 4, |_| {});
+        }
+    }
+
+    /// Measures the normal time of a command, and then runs the attack for at least `length`.
+    /// Returns whether the median time during the attack is at most twice the normal one.
+    fn round<A>(&mut self, attack: &A, length: Duration, meanwhile: impl FnOnce(&mut Swarm)) -> bool
+    where
+        A: AsyncFn(Target) + Sync,
+    {
+        let (normal, _) = self.measure(Instant::now());
+        let before: Vec<u64> = self.managers().iter().map(memory).collect();
+        let (full_strength, reached) = mpsc::channel();
+        let target = Target { managers: self.addresses(), full_strength };
+        let (network, end) = (File::open(self.swarm.network.namespace()).unwrap(), CancellationToken::new());
+        let (attacked, peaks) = thread::scope(|scope| {
+            scope.spawn(|| {
+                setns(network, CloneFlags::CLONE_NEWNET).unwrap();
+                let tokio = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+                let _ = tokio.block_on(end.run_until_cancelled(attack(target)));
+            });
+            let _end = end.clone().drop_guard();
+            let attacker = reached.recv_timeout(SOON).expect("the attack must reach its full strength");
+            let until = Instant::now() + length;
+            meanwhile(&mut self.swarm);
+            set_policy(attacker, "--idle");
+            let measured = self.measure(until);
+            set_policy(attacker, "--other");
+            measured
+        });
+        let grown = peaks.iter().zip(before).map(|(peak, before)| peak.saturating_sub(before)).max().unwrap();
+        eprintln!("`service ls` took {normal:?} before the attack, {attacked:?} in it; managers grew by {grown} bytes");
+        assert!(grown < GROWTH_MAX, "a manager grew by {grown} bytes");
+        attacked <= normal * 2
+    }
+
+    /// Runs commands at least until this time, and checks that all nodes stay ready. Returns the
+    /// median time of `service ls`, and the highest memory use of each manager.
+    fn measure(&self, until: Instant) -> (Duration, [u64; 3]) {
+        let (mut times, mut peaks) = (Vec::new(), [0; 3]);
+        while Instant::now() < until || times.len() < SAMPLES_MIN {
+            for (manager, peak) in self.managers().iter().zip(&mut peaks) {
                 times.push(list_services(manager));
-                grown = grown.max(memory(manager).saturating_sub(*before));
+                *peak = memory(manager).max(*peak);
             }
             let nodes = statuses(&self.managers()[0]);
             let is_ready = |machine: &Machine| {
@@ -100,14 +144,8 @@ impl AttackTest {
             };
             assert!(self.swarm.machines.iter().all(is_ready), "a node was lost: {nodes:?}");
         }
-        end.cancel();
-        attacker.join().expect("the attacker ends without a panic");
-        let (median, allowed) = (median(times), (self.normal * 2).max(QUICK));
-        let medians =
-            format!("the median of `service ls` was {:?} before the attack and {median:?} during it", self.normal);
-        eprintln!("{medians}; {allowed:?} is allowed; managers grew by {grown} bytes");
-        assert!(median <= allowed, "{medians}");
-        assert!(grown < GROWTH_MAX, "a manager grew by {grown} bytes");
+        times.sort();
+        (times[times.len() / 2], peaks)
     }
 
     /// Lets a new node join with the token for this role, and then stops the node. Returns the id
@@ -125,25 +163,19 @@ impl AttackTest {
         &self.swarm.machines[..3]
     }
 
-    /// Runs an attack on its own thread, in the network between the machines.
-    fn attack<A>(&self, attack: A, end: CancellationToken) -> (thread::JoinHandle<()>, mpsc::Receiver<()>)
-    where
-        A: AsyncFnOnce(Target) + Send + 'static,
-    {
-        let leader = self.swarm.leader();
-        let mut managers: Vec<SocketAddr> =
+    /// Returns the addresses of the managers, with the leader first.
+    fn addresses(&self) -> Vec<SocketAddr> {
+        let mut addresses: Vec<SocketAddr> =
             self.managers().iter().map(|manager| format!("{}:2377", manager.address).parse().unwrap()).collect();
-        managers.swap(0, leader);
-        let network = File::open(self.swarm.network.namespace()).unwrap();
-        let (full_strength, reached) = mpsc::channel();
-        let attacker = thread::spawn(move || {
-            setns(network, CloneFlags::CLONE_NEWNET).unwrap();
-            let tokio = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            let target = Target { managers, full_strength };
-            let _ = tokio.block_on(end.run_until_cancelled(attack(target)));
-        });
-        (attacker, reached)
+        addresses.swap(0, self.swarm.leader());
+        addresses
     }
+}
+
+/// Sets the scheduling policy of a thread. `policy` is an option of `chrt`.
+fn set_policy(thread: Pid, policy: &str) {
+    let output = Command::new("chrt").args([policy, "--pid", "0", &thread.to_string()]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
 
 /// Makes the machine run `ulimit` with these arguments before the daemon starts.
@@ -158,11 +190,6 @@ fn list_services(manager: &Machine) -> Duration {
     let begun = Instant::now();
     manager.skep(&["service", "ls"]).ok();
     begun.elapsed()
-}
-
-fn median(mut times: Vec<Duration>) -> Duration {
-    times.sort();
-    times[times.len() / 2]
 }
 
 /// Returns the anonymous memory of the machine's daemon in bytes.
@@ -212,7 +239,7 @@ fn refused_calls_are_not_written_to_the_raft_log() {
     let (digest, _) = token.rsplit_once('-').unwrap();
     let wrong = format!("{digest}-0000000000000000000000000");
     let before = test.swarm.machines[leader].applied_index();
-    test.assert_withstands(async |target| unauthenticated::refused_calls(target, wrong).await, |_| {});
+    test.assert_withstands(async |target| unauthenticated::refused_calls(target, &wrong).await, |_| {});
     let written = test.swarm.machines[leader].applied_index() - before;
     eprintln!("{written} entries were written");
     assert!(written < 30, "{written} entries were written");

@@ -34,7 +34,8 @@ pub(super) async fn silent_connections(target: Target) {
 
 /// Opens connections as fast as possible, completes the TLS handshake, and sends nothing more.
 pub(super) async fn silent_tls_connections(target: Target) {
-    hold(target, 1_000, connect).await;
+    // With its low limit on files, each manager keeps about 14 of these connections open.
+    hold(target, 150, connect).await;
 }
 
 /// Opens connections in an endless loop, and keeps the newest connections open. The attack reaches
@@ -93,7 +94,7 @@ fn unfinished(rest: Bytes) -> impl hyper::body::Body<Data = Bytes, Error = Infal
 
 /// Makes calls that the managers refuse, on several connections: joins with a wrong token or
 /// without a token, withdrawals of unknown joins, and a call that needs a certificate.
-pub(super) async fn refused_calls(target: Target, wrong_token: String) {
+pub(super) async fn refused_calls(target: Target, wrong_token: &str) {
     target.report_full_strength();
     let attempt = || (0..2).flat_map(|_| uuid::Uuid::new_v4().into_bytes()).collect::<Vec<u8>>();
     let join = |token: &str, attempt| {
@@ -110,7 +111,7 @@ pub(super) async fn refused_calls(target: Target, wrong_token: String) {
                 ),
                 ("/skep.v1.Ca/Join", join("", attempt())),
                 ("/skep.v1.Ca/Join", join("", Vec::new())),
-                ("/skep.v1.Ca/Join", join(&wrong_token, Vec::new())),
+                ("/skep.v1.Ca/Join", join(wrong_token, Vec::new())),
                 ("/skep.v1.Control/ListTasks", Vec::new()),
             ];
             for (path, message) in calls {
