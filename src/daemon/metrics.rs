@@ -47,6 +47,8 @@ pub(crate) struct NodeMetrics {
 pub(crate) struct ClusterSample {
     /// Whether this manager is the leader.
     pub leader: bool,
+    /// The current Raft term.
+    pub term: u64,
     /// Raft index of the last applied entry.
     pub applied_index: u64,
     /// Number of nodes, by state.
@@ -64,6 +66,7 @@ pub(crate) fn page(sample: &NodeMetrics) -> String {
     family(&mut text, "skep_node_containers", "Containers on this node by status.", "status", &sample.containers);
     let Some(cluster) = &sample.cluster else { return text };
     single(&mut text, "skep_manager_leader", "Whether this manager leads.", u64::from(cluster.leader));
+    single(&mut text, "skep_raft_term", "Raft term, which rises with each election.", cluster.term);
     single(&mut text, "skep_raft_applied_index", "Last log entry applied.", cluster.applied_index);
     single(&mut text, "skep_manager_services", "Services.", cluster.services);
     family(&mut text, "skep_manager_nodes", "Nodes by state.", "state", &cluster.nodes);

@@ -1,5 +1,9 @@
-//! Tests the upgrade of a running swarm to a version with a newer feature level. A daemon with
-//! `--feature-level-max 1` behaves like the older version.
+//! Tests the upgrade of a running swarm from the previous feature level to the newest one. A daemon
+//! with `--feature-level-max` behaves like the older version.
+//!
+//! The test does not check the length of pauses, because it depends on the load of the machine. Two
+//! other checks show that the swarm keeps its quorum. First, writes succeed while each manager is
+//! down. Second, only the stop of a leader causes an election.
 
 use std::process::Command;
 use std::sync::Mutex;
@@ -7,23 +11,42 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use skep_manager::feature::NEWEST;
+
 use crate::support::swarm::{Swarm, voters};
 use crate::support::{Machine, SKEP, SOON, can_run, wait_for, wait_for_value};
 
-const OLD_VERSION: [&str; 2] = ["--feature-level-max", "1"];
+/// The feature level of the old version.
+const OLD_LEVEL: u32 = NEWEST.0 - 1;
+
+/// Number of elections that a busy machine may cause. It is lower than the number of restarts, so
+/// the test fails if each restart causes one more election.
+const EXTRA_ELECTIONS_MAX: u64 = 3;
 
 /// Pause between two writes. It leaves processor time for the daemons.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
 
+/// Selects the new or the old version for the next start of the daemon.
+fn install(machine: &mut Machine, is_old: bool) {
+    machine.options = is_old.then(|| format!("--feature-level-max={OLD_LEVEL}")).into_iter().collect();
+    machine.serve_metrics();
+}
+
 /// Restarts the daemon as the new or the old version.
 fn replace(machine: &mut Machine, is_old: bool) {
     machine.stop();
-    machine.options = if is_old { OLD_VERSION.map(str::to_owned).to_vec() } else { Vec::new() };
+    install(machine, is_old);
     machine.start();
 }
 
-fn create_config(machine: &Machine, name: &str) -> crate::support::CommandResult {
-    machine.skep_with(&["config", "create", name, "-"], b"content")
+/// Makes a change that needs the newest feature level.
+fn create_network(machine: &Machine, name: &str) -> crate::support::CommandResult {
+    machine.skep(&["network", "create", "--driver", "overlay", name])
+}
+
+/// Returns the highest Raft term of the managers.
+fn term(swarm: &Swarm) -> u64 {
+    swarm.machines[..3].iter().map(|manager| manager.metric("skep_raft_term")).max().unwrap()
 }
 
 /// Stops the writes at the end of the test, even if the test has failed.
@@ -74,36 +97,42 @@ impl Load {
 
 /// Restarts one manager with the old or the new version. The swarm must acknowledge a write while
 /// the manager is down, which proves that the swarm has a quorum. The swarm must acknowledge
-/// another write after the restart.
-fn replace_manager(swarm: &mut Swarm, load: &Load, index: usize, is_old: bool) {
+/// another write after the restart. Returns whether the manager was the leader.
+fn replace_manager(swarm: &mut Swarm, load: &Load, index: usize, is_old: bool) -> bool {
+    let was_leader = swarm.leader() == index;
     let machine = &mut swarm.machines[index];
     machine.stop();
     load.wait_for_write("a write while a manager is down");
-    machine.options = if is_old { OLD_VERSION.map(str::to_owned).to_vec() } else { Vec::new() };
+    install(machine, is_old);
     machine.start();
     wait_for("the manager to answer", SOON, || (machine.skep(&["node", "ls"]).code == 0).then_some(()));
     swarm.wait_until("all managers to vote", |lines| voters(lines) == 3);
     load.wait_for_write("a write after the manager has returned");
+    was_leader
 }
 
 /// Upgrades three managers and then two workers. One manager is downgraded in between.
 fn upgrade(swarm: &mut Swarm, load: &Load) {
     load.wait_for_write("a write before the upgrade");
-    replace_manager(swarm, load, 0, false);
-    replace_manager(swarm, load, 1, false);
-    create_config(&swarm.machines[0], "early").refused(1);
-    replace_manager(swarm, load, 1, true);
-    replace_manager(swarm, load, 1, false);
-    replace_manager(swarm, load, 2, false);
+    let (first_term, mut stopped_leaders) = (term(swarm), 0);
+    for (index, is_old) in [(0, false), (1, false), (1, true), (1, false), (2, false)] {
+        // At least one manager still has the old version.
+        create_network(&swarm.machines[0], "early").refused(1);
+        stopped_leaders += u64::from(replace_manager(swarm, load, index, is_old));
+    }
     wait_for("the new feature level", SOON, || {
-        let result = create_config(&swarm.machines[1], "late");
-        (result.code == 0 || result.err.contains("is taken")).then_some(())
+        let result = create_network(&swarm.machines[1], "late");
+        (result.code == 0 || result.err.contains("already exists")).then_some(())
     });
     for worker in &mut swarm.machines[3..] {
         replace(worker, false);
         load.wait_for_write("a write after a worker has returned");
     }
     swarm.wait_until("all nodes to be ready", |lines| lines.iter().filter(|line| line.contains(" Ready")).count() == 5);
+    let elections = term(swarm) - first_term;
+    let counts = format!("{stopped_leaders} stops of a leader caused {elections} elections");
+    eprintln!("{counts}");
+    assert!(elections <= stopped_leaders + EXTRA_ELECTIONS_MAX, "{counts}");
 }
 
 #[test]
@@ -111,8 +140,7 @@ fn acknowledged_changes_survive_a_rolling_upgrade() {
     if !can_run() {
         return;
     }
-    let old = |machine: &mut Machine| machine.options = OLD_VERSION.map(str::to_owned).to_vec();
-    let mut swarm = Swarm::with(3, 2, old);
+    let mut swarm = Swarm::with(3, 2, |machine| install(machine, true));
     // A stopped node counts as down after a few seconds. Fill all nodes, so that no task can move
     // to another node.
     let full = ["--replicas", "5", "--replicas-max-per-node", "1", "skep/hello"];
@@ -121,8 +149,10 @@ fn acknowledged_changes_survive_a_rolling_upgrade() {
     let before = containers(&swarm);
     assert_eq!(before.iter().map(Vec::len).sum::<usize>(), 5);
 
-    let refused = create_config(&swarm.machines[0], "early").refused(1);
-    assert!(refused.contains("feature level 1") && refused.contains("on all managers"), "{refused}");
+    swarm.machines[0].skep_with(&["config", "create", "old", "-"], b"content").ok();
+    let refused = create_network(&swarm.machines[0], "early").refused(1);
+    let level = format!("feature level {OLD_LEVEL}");
+    assert!(refused.contains(&level) && refused.contains("on all managers"), "{refused}");
 
     let socket = |manager: &Machine| format!("unix://{}", manager.run_dir().join("skep.sock").display());
     let sockets: Vec<String> = swarm.machines[..3].iter().map(socket).collect();
@@ -141,12 +171,14 @@ fn acknowledged_changes_survive_a_rolling_upgrade() {
     let services = swarm.machines[1].column(&["service", "ls"], "{{.Name}}");
     let lost: Vec<_> = written.iter().map(|(name, _)| name).filter(|name| !services.contains(name)).collect();
     assert!(lost.is_empty(), "acknowledged writes are gone: {lost:?}");
+    assert_eq!(swarm.machines[1].column(&["config", "ls"], "{{.Name}}"), ["old"]);
     wait_for_value("the containers without a restart", before, || containers(&swarm));
 
     // A manager with the old version can no longer be a member. Its error message must say why.
     replace(&mut swarm.machines[2], true);
     let reason = swarm.machines[2].skep(&["node", "ls"]).refused(1);
-    assert!(reason.contains("feature level 3") && reason.contains("install the newer version"), "{reason}");
+    let level = format!("feature level {NEWEST}");
+    assert!(reason.contains(&level) && reason.contains("install the newer version"), "{reason}");
     replace(&mut swarm.machines[2], false);
     swarm.wait_until("all managers to vote", |lines| voters(lines) == 3);
 }

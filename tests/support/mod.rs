@@ -296,10 +296,15 @@ impl Machine {
     /// Returns the index of the last log entry that this manager has applied. The daemon must serve
     /// its metrics.
     pub(crate) fn applied_index(&self) -> u64 {
-        wait_for("the applied index in the metrics", SOON, || {
+        self.metric("skep_raft_applied_index")
+    }
+
+    /// Returns the value of a metric without labels. The daemon must serve its metrics.
+    pub(crate) fn metric(&self, name: &str) -> u64 {
+        wait_for(name, SOON, || {
             let page = self.run(&["busybox", "wget", "-qO-", &format!("http://{METRICS}/metrics")]).stdout;
             let page = String::from_utf8_lossy(&page);
-            page.lines().find_map(|line| line.strip_prefix("skep_raft_applied_index "))?.parse().ok()
+            page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?.parse().ok()
         })
     }
 
@@ -498,11 +503,41 @@ impl Drop for Machine {
             let _ = child.kill();
             let _ = child.wait();
         }
-        let mut down = in_namespace(&self.name, &[SKEP, "down", "--force"]);
+        let mut down = in_namespace(&self.name, &[SKEP, "down", "--force", "--volumes"]);
         down.arg("--data-dir").arg(self.data_dir()).arg("--run-dir").arg(self.run_dir());
         let _ = down.arg("--cgroup-parent").arg(&self.name).output();
+        remove_cgroups(&self.name);
         let _ = Command::new("ip").args(["netns", "del", &self.name]).output();
     }
+}
+
+/// Kills the processes in the cgroup `parent` of each hierarchy, and removes the cgroups. `skep
+/// down` cannot do this if the test has damaged or replaced the directories of the daemon.
+fn remove_cgroups(parent: &str) {
+    let root = Path::new("/sys/fs/cgroup");
+    let hierarchies = fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
+    let parents: Vec<PathBuf> = hierarchies.chain([root.to_owned()]).map(|dir| dir.join(parent)).collect();
+    let begun = Instant::now();
+    // Killed processes need a moment to end. This function must not panic, because it also runs
+    // after a failed test.
+    while parents.iter().filter(|dir| !remove_cgroup(dir)).count() > 0 && begun.elapsed() < SOON {
+        thread::sleep(PAUSE_MIN);
+    }
+}
+
+/// Tries once to remove a cgroup with its children and processes. Returns whether it is gone.
+fn remove_cgroup(dir: &Path) -> bool {
+    let Ok(entries) = fs::read_dir(dir) else { return true };
+    for child in entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
+        remove_cgroup(&child);
+    }
+    // With cgroup v1, a frozen process does not end.
+    let _ = fs::write(dir.join("freezer.state"), "THAWED");
+    let pids = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
+    for pid in pids.lines().filter_map(|line| line.parse().ok()).filter(|pid: &i32| *pid > 0) {
+        let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
+    }
+    fs::remove_dir(dir).is_ok()
 }
 
 /// Returns a command that runs in a network namespace. The command does not use `ip netns exec`,

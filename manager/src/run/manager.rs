@@ -247,6 +247,12 @@ impl Manager {
         self.raft.leadership().borrow().is_leader
     }
 
+    /// Returns the current Raft term. Each election starts a new term.
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.raft.leadership().borrow().term
+    }
+
     /// Returns the Raft group as this manager sees it.
     #[must_use]
     pub fn group(&self) -> Group {

@@ -66,8 +66,8 @@ impl Membership {
         let MembershipState::Active(active) = &*state else { return None };
         let manager = active.manager.as_ref()?;
         let seen = manager.store().read();
-        let mut sample =
-            ClusterSample { leader: manager.leads(), applied_index: seen.index(), ..ClusterSample::default() };
+        let (leader, term) = (manager.leads(), manager.term());
+        let mut sample = ClusterSample { leader, term, applied_index: seen.index(), ..ClusterSample::default() };
         seen.services().for_each(|_| sample.services += 1);
         seen.nodes().for_each(|node| *sample.nodes.entry(node_state_name(node.status.state)).or_default() += 1);
         seen.tasks().for_each(|task| *sample.tasks.entry(task.status.state.name()).or_default() += 1);
