@@ -3,7 +3,8 @@
 //! functions.
 
 use skep_proto::model::{
-    Availability, Moment, Node, NodeId, NodeState, Placement, Revision, Service, ServiceId, Slot, Task, TaskState,
+    Availability, DesiredState, Moment, Node, NodeId, NodeState, Placement, Revision, Service, ServiceId, Slot, Task,
+    TaskId, TaskState,
 };
 
 use super::state::State;
@@ -90,20 +91,48 @@ impl State {
         rooms.min().unwrap_or(u64::MAX)
     }
 
-    /// Returns the node that stores the volumes of a slot. Returns `None` if that node rejected the
-    /// slot's first task, because the volumes then contain no data.
+    /// Returns the node that stores the volumes of a slot. Returns `None` if that node rejected all
+    /// tasks of the slot, because the volumes then contain no data.
     #[must_use]
     pub fn volume_node(&self, service: &Service, slot: Slot) -> Option<NodeId> {
+        self.volume_node_without(service, slot, None)
+    }
+
+    /// Does the same as [`State::volume_node`], but ignores one task.
+    pub(super) fn volume_node_without(&self, service: &Service, slot: Slot, ignored: Option<TaskId>) -> Option<NodeId> {
         let Slot::Replica(number) = slot else { return None };
         let found = service.placement_status.volume_nodes.get(&number)?;
         let never_ran = |task: &Task| task.status.state == TaskState::Rejected && task.status.running_since.is_none();
-        (!self.task(found.first_task).is_some_and(never_ran)).then_some(found.node)
+        // The next task can be assigned before the managers learn that the first task was rejected.
+        let may_have_run = |task: &Task| {
+            let is_there = task.node == Some(found.node) && task.status.state >= TaskState::Assigned;
+            is_there && Some(task.id) != ignored && !never_ran(task)
+        };
+        let is_empty =
+            self.task(found.first_task).is_some_and(never_ran) && !self.slot(service.id, slot).any(may_have_run);
+        (!is_empty).then_some(found.node)
+    }
+
+    /// Returns the node of the task that has used the volumes just before a waiting task. This is
+    /// not the recorded node if the slot began to move, and its old node returned in time.
+    fn previous_volume_node(&self, service: &Service, task: &Task) -> Option<NodeId> {
+        let Slot::Replica(number) = task.slot else { return None };
+        service.placement_status.volume_nodes.get(&number)?;
+        let is_placed =
+            |other: &&Task| other.status.state >= TaskState::Assigned && other.desired != DesiredState::Remove;
+        let previous = match task.replaces {
+            Some(id) => self.task(id)?,
+            None => self.slot(service.id, task.slot).filter(is_placed).last()?,
+        };
+        let has_data =
+            previous.status.running_since.is_some() && service.revision_of(previous)?.task.has_slot_volumes();
+        previous.node.filter(|_| has_data)
     }
 
     /// Returns the node on which a waiting task must run because the volumes of its slot are there.
     #[must_use]
     pub fn volume_binding(&self, service: &Service, task: &Task) -> Option<VolumeBinding> {
-        let id = self.volume_node(service, task.slot)?;
+        let id = self.previous_volume_node(service, task).or_else(|| self.volume_node(service, task.slot))?;
         let spec = &service.revision_of(task).filter(|revision| revision.task.has_slot_volumes())?.task;
         let away_since = match self.node(id) {
             Some(node) if node.status.state == NodeState::Down => Some(node.status.since.max(task.meta.created_at)),

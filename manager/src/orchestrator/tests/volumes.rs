@@ -103,3 +103,35 @@ fn slot_is_not_bound_to_a_node_that_rejected_its_first_task() {
     world.report(world.head(service, 1).id, TaskState::Rejected);
     assert_eq!(bound(&world), None);
 }
+
+#[test]
+fn late_rejection_of_the_first_task_does_not_separate_a_slot_from_its_data() {
+    let (mut world, service) = start(0, None);
+    world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 1 });
+    world.plan_all(service);
+    world.schedule_once();
+    let (first, node) = (world.head(service, 1).id, world.head(service, 1).node);
+    world.update(service, |spec| spec.task.force_update += 1);
+    world.plan_all(service);
+    world.schedule_once();
+    assert_ne!(world.head(service, 1).id, first);
+    world.report(first, TaskState::Rejected);
+    assert_eq!(world.state.volume_node(world.service(service), Slot::Replica(1)), node);
+}
+
+#[test]
+fn slot_keeps_its_data_if_its_node_returns_before_the_moved_task_runs() {
+    let (mut world, service) = start(1, Some(Duration::ZERO));
+    let old = world.first_node(service);
+    world.set_node_state(old, NodeState::Down);
+    world.plan_all(service);
+    world.schedule_once();
+    assert_ne!(world.first_node(service), old);
+    world.set_node_state(old, NodeState::Ready);
+    world.plan_all(service);
+    world.settle_with_scheduler(service);
+    assert_eq!(world.first_node(service), old);
+    world.report(world.head(service, 1).id, TaskState::Failed);
+    world.settle_with_scheduler(service);
+    assert_eq!(world.first_node(service), old);
+}

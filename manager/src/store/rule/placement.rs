@@ -71,7 +71,7 @@ impl ApplyContext<'_> {
             let Some(service) = state.service(id).filter(has_volumes) else { continue };
             for task in handles.iter().map(|handle| state.tasks.get(*handle)) {
                 let (Slot::Replica(number), Some(node)) = (task.slot, task.node) else { continue };
-                if state.volume_node(service, task.slot) != Some(node) {
+                if state.volume_node_without(service, task.slot, Some(task.id)) != Some(node) {
                     let after = changed.entry(id).or_insert_with(|| Service::clone(service));
                     after.placement_status.volume_nodes.insert(number, VolumeNode { node, first_task: task.id });
                 }
