@@ -219,3 +219,20 @@ fn code_contains_no_todo_comments() {
     }
     report(&problems);
 }
+
+/// The rules 1 to 57 of Docker Swarm's behavior concern tasks, updates, restarts, nodes, scheduling
+/// and jobs. CONTRIBUTING.md says where the numbers come from.
+#[test]
+fn each_swarm_rule_about_services_is_cited_by_a_test() {
+    let mut cited = Vec::new();
+    for path in source_folders().chain([root().join("tests")]).flat_map(|folder| rust_files(&folder)) {
+        let text = fs::read_to_string(&path).unwrap();
+        for line in text.lines().filter_map(|line| line.trim_start().strip_prefix("/// Swarm rule")) {
+            let rules = line.split(['.', ':']).next().unwrap_or_default();
+            cited.extend(rules.split([' ', ',']).map(str::to_owned));
+        }
+    }
+    let rules = (1..=57).map(|number| number.to_string()).chain(["27b".to_owned()]);
+    let missing: Vec<String> = rules.filter(|rule| !cited.contains(rule)).map(|rule| format!("rule {rule}")).collect();
+    report(&missing);
+}

@@ -101,7 +101,8 @@ impl AllocatorPass {
 
 #[cfg(test)]
 mod tests {
-    use skep_proto::model::PublishMode;
+    use proptest::prelude::*;
+    use skep_proto::model::{PublishMode, ServiceName};
 
     use super::*;
     use crate::fixture::{World, port, replicated};
@@ -134,12 +135,39 @@ mod tests {
         let mut world = World::new(1);
         for name in ["a", "b"] {
             let mut spec = replicated(1);
-            spec.name = skep_proto::model::ServiceName::new(name).unwrap();
+            spec.name = ServiceName::new(name).unwrap();
             spec.ports = vec![port(80, 0, PublishMode::Ingress)];
             let service = world.create(spec);
             allocate(&mut world);
             assert_eq!(world.service(service).ports[0].published, 30_000);
             world.remove(service);
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        /// Each service has a number of ports to allocate, and may ask for a fixed port in the
+        /// allocator's range.
+        #[test]
+        fn one_pass_gives_all_services_different_ports(services in prop::collection::vec((0u16..4, any::<bool>()), 1..8)) {
+            let mut world = World::new(1);
+            for (number, &(count, has_fixed)) in (0u16..).zip(&services) {
+                let mut spec = replicated(1);
+                spec.name = ServiceName::new(format!("s{number}")).unwrap();
+                spec.ports = (0..count).map(|target| port(80 + target, 0, PublishMode::Ingress)).collect();
+                spec.ports.extend(has_fixed.then(|| port(443, 30_000 + 2 * number, PublishMode::Ingress)));
+                world.create(spec);
+            }
+            let mut pass = AllocatorPass::new(&world.state, None);
+            while let Some((_, plan)) = pass.next_plan(&world.state, world.now) {
+                world.commit(plan.transaction.as_slice());
+            }
+            prop_assert_eq!(services_without_ports(&world.state).count(), 0);
+            let ports = world.state.services().flat_map(|service| &service.ports);
+            let numbers: BTreeSet<u16> = ports.map(|port| port.published).filter(|number| *number != 0).collect();
+            let wanted = services.iter().map(|(count, has_fixed)| usize::from(*count) + usize::from(*has_fixed));
+            prop_assert_eq!(numbers.len(), wanted.sum::<usize>());
         }
     }
 }

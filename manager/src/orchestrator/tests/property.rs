@@ -9,7 +9,7 @@ use skep_proto::model::{
 };
 
 use crate::api::rollout;
-use crate::fixture::{World, spec};
+use crate::fixture::{World, node_id, spec};
 
 /// An event that affects a service.
 #[derive(Clone, Debug)]
@@ -148,7 +148,58 @@ fn recover(world: &mut World, service: ServiceId) {
     }
 }
 
+/// Returns the number of running tasks on each of the three nodes.
+fn tasks_per_node(world: &World, service: ServiceId) -> [usize; 3] {
+    [1, 2, 3].map(|node| world.running(service).iter().filter(|task| task.node == Some(node_id(node))).count())
+}
+
 proptest! {
+    /// Swarm rule 7.
+    #[test]
+    fn scaling_down_evens_out_the_nodes(before in prop::array::uniform3(0u32..6), target in 0u32..15) {
+        let (mut world, service) = start((Mode::Replicated { replicas: 0 }, RestartCondition::Any, None));
+        let mut replicas = 0;
+        for (only, count) in (1..).zip(before) {
+            for node in 1..=3 {
+                world.set_availability(node, if node == only { Availability::Active } else { Availability::Pause });
+            }
+            replicas += count;
+            apply_event(&mut world, service, &Event::Scale(replicas));
+            world.settle(service);
+        }
+        recover(&mut world, service);
+        let before = tasks_per_node(&world, service);
+        apply_event(&mut world, service, &Event::Scale(target.min(replicas)));
+        world.settle(service);
+        let after = tasks_per_node(&world, service);
+        prop_assert_eq!(after.iter().sum::<usize>(), usize::try_from(target.min(replicas)).unwrap());
+        let most = after.into_iter().max().unwrap();
+        for (had, has) in before.into_iter().zip(after) {
+            prop_assert!(has == had || (has < had && has + 1 >= most), "{before:?} became {after:?}");
+        }
+    }
+
+    /// Swarm rule 16.
+    #[test]
+    fn update_never_stops_more_tasks_than_its_parallelism(
+        (replicas, parallelism) in (1u32..7, 1u32..4),
+        events in prop::collection::vec(event(), 1..60),
+    ) {
+        let (mut world, service) = start((Mode::Replicated { replicas }, RestartCondition::Any, None));
+        world.update(service, |spec| spec.update.parallelism = parallelism);
+        world.settle(service);
+        apply_event(&mut world, service, &Event::Force);
+        let is_harmless = |event: &&Event| {
+            matches!(event, Event::Plan | Event::Place | Event::Agents | Event::Force | Event::StartFirst(_))
+        };
+        for event in events.iter().filter(is_harmless) {
+            apply_event(&mut world, service, event);
+            let runs = |tasks: &[&Task]| tasks.iter().any(|task| task.status.state == TaskState::Running);
+            let running = wanted(&world, service).iter().filter(|(_, tasks)| runs(tasks)).count();
+            prop_assert!(u32::try_from(running).unwrap() + parallelism >= replicas, "only {running} tasks run");
+        }
+    }
+
     #[test]
     fn slot_has_at_most_one_unstarted_task(kind in modes(), events in prop::collection::vec(event(), 1..60)) {
         let (mut world, service) = start(kind);
