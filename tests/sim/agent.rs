@@ -16,6 +16,7 @@ use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as ToManager;
 use skep_proto::pb::manager_message::Message as FromManager;
 
+use super::check;
 use super::context::SimContext;
 use super::executor::{FakeExecutor, StepOutcome};
 use super::net::Packet;
@@ -41,7 +42,7 @@ pub(crate) struct AgentDaemon {
     pub(crate) machine: NodeMachine,
     pub(crate) networks: NetworkView,
     time: SteadyTime,
-    conn: Option<ConnId>,
+    pub(crate) conn: Option<ConnId>,
     /// The agent has sent its last message on this stream.
     is_stream_finished: bool,
     list_in_write: Option<Vec<u8>>,
@@ -215,9 +216,7 @@ impl SimAgent {
                 NodeEffect::ReportRefused(_) => {}
                 NodeEffect::InvalidAssignments(error) => panic!("the assignments are invalid: {error}"),
                 NodeEffect::Prepare(order) => self.executor.prepare(ctx, order),
-                // A cancelled step may still succeed. So the simulated executor ignores the
-                // cancellation.
-                NodeEffect::CancelStep(_) => {}
+                NodeEffect::CancelStep(task) => self.executor.cancel(ctx, task),
                 NodeEffect::Start(task) => self.executor.start(ctx, task),
                 NodeEffect::Wait(task) => self.executor.wait(ctx, task),
                 NodeEffect::Stop(task, grace) => self.executor.stop(ctx, task, grace),
@@ -241,6 +240,7 @@ impl SimAgent {
         {
             let states = reported_states(&report);
             ctx.log(format_args!("agent {index}: report {} of {} tasks: {states:?}", report.seq, report.tasks.len()));
+            ctx.record_verdict(check::invariant_task_runs_only_after_its_health_check(&self.executor.healthy, &states));
             daemon.sent_reports.insert(report.seq, states);
             send_message(ctx, daemon, ToManager::Report(report));
         }
@@ -303,10 +303,20 @@ impl SimAgent {
         self.run_machine(ctx, |machine, now| machine.written(now, !failed))
     }
 
-    pub(crate) fn finish_step(&mut self, ctx: &mut SimContext, step: u64) -> Vec<Observation> {
-        let Some((task, input, outcome)) = self.executor.finish_step(ctx, step) else { return Vec::new() };
-        ctx.log(format_args!("agent {}: task {task}: {}", self.index, describe_input(&input)));
-        let mut observations = self.run_machine(ctx, |machine, now| machine.step(now, task, input));
+    /// Finishes a step of the executor. `files` are the secrets and configs that the managers have
+    /// sent for this step.
+    pub(crate) fn finish_step(
+        &mut self,
+        ctx: &mut SimContext,
+        step: u64,
+        files: Option<Vec<pb::TaskFile>>,
+    ) -> Vec<Observation> {
+        let Some((task, input, outcome)) = self.executor.finish_step(ctx, step, files) else { return Vec::new() };
+        let mut observations = Vec::new();
+        if let Some(input) = input {
+            ctx.log(format_args!("agent {}: task {task}: {}", self.index, describe_input(&input)));
+            observations = self.run_machine(ctx, |machine, now| machine.step(now, task, input));
+        }
         observations.extend((outcome == StepOutcome::Started).then_some(Observation::TaskStarted(task)));
         observations
     }

@@ -84,18 +84,19 @@ impl Simulation {
                 }
             }
             request => {
-                let change = requests::change(&request, &store.read(), &group, self.managers[manager].wall(&self.ctx));
-                self.propose_change(manager, number, change);
+                let now = self.managers[manager].wall(&self.ctx);
+                let changes = requests::changes(&mut self.ctx, &request, (&store.read(), &group), now);
+                self.propose_changes(manager, number, changes);
             }
         }
     }
 
-    fn propose_change(&mut self, manager: usize, number: u64, change: Result<Change, ApiAnswer>) {
+    fn propose_changes(&mut self, manager: usize, number: u64, changes: Result<Vec<Change>, ApiAnswer>) {
         let at = self.managers[manager].wall(&self.ctx);
-        match change {
-            Ok(change) => {
+        match changes {
+            Ok(changes) => {
                 self.user.proposed.insert(number);
-                let transaction = Transaction { changes: vec![change], at };
+                let transaction = Transaction { changes, at };
                 self.managers[manager].propose(&mut self.ctx, ProposalOwner::UserChange(number), vec![transaction]);
             }
             Err(answer) => {

@@ -3,9 +3,11 @@
 use std::collections::VecDeque;
 use std::fmt::{Arguments, Write};
 
+use super::check::{Verdict, Violation};
 use super::net::Net;
 use super::queue::{EventQueue, SimEvent};
 use super::rng::SimRng;
+use super::scenarios::Scenarios;
 use super::time::Micros;
 
 /// Maximum number of lines that the event log keeps. This is enough to see the cause of a
@@ -51,6 +53,9 @@ pub(crate) struct SimContext {
     pub(crate) net: Net,
     pub(crate) event_log: EventLog,
     pub(crate) faults: FaultSettings,
+    pub(crate) scenarios: Scenarios,
+    /// The first violation of an invariant. It ends the run.
+    pub(crate) violation: Option<Violation>,
 }
 
 impl EventLog {
@@ -61,6 +66,11 @@ impl EventLog {
 }
 
 impl SimContext {
+    /// Records the result of a check.
+    pub(crate) fn record_verdict(&mut self, verdict: Verdict) {
+        self.violation = self.violation.take().or(verdict.err());
+    }
+
     /// Schedules an event after a delay.
     pub(crate) fn schedule_in(&mut self, delay: Micros, event: SimEvent) {
         self.schedule_at(self.now + delay, event);

@@ -1,8 +1,11 @@
 //! Passes each event to the part of the simulation that handles it.
 
 use skep_manager::feature::NEWEST;
+use skep_proto::pb;
+use skep_proto::pb::manager_message::Message as FromManager;
 
 use super::manager::TermId;
+use super::net::Packet;
 use super::queue::{ProposalOwner, ProposalResult, Side, SimEvent};
 use super::simulation::Simulation;
 use super::time::Micros;
@@ -24,6 +27,7 @@ impl Simulation {
                     agent.executor.end_program(&mut self.ctx, task);
                 }
             }
+            SimEvent::FollowFiles(agent, task) => self.follow_files(agent, task),
             SimEvent::StartAgent(agent) => {
                 let observations = self.agents[agent].start(&mut self.ctx);
                 self.check_observations(agent, observations);
@@ -120,14 +124,15 @@ impl Simulation {
             SimEvent::ExitReported(agent, incarnation, _) => (agent, incarnation),
             _ => return,
         };
-        let agent = &mut self.agents[index];
-        if agent.incarnation != incarnation {
+        if self.agents[index].incarnation != incarnation {
             return;
         }
+        let files = if let SimEvent::StepFinished(.., step) = event { self.fetch_files(index, step) } else { None };
+        let agent = &mut self.agents[index];
         let observations = match event {
             SimEvent::AgentTimer(..) => agent.handle_timer(&mut self.ctx),
             SimEvent::TaskListWritten(..) => agent.finish_write(&mut self.ctx),
-            SimEvent::StepFinished(.., step) => agent.finish_step(&mut self.ctx, step),
+            SimEvent::StepFinished(.., step) => agent.finish_step(&mut self.ctx, step, files),
             SimEvent::ExitReported(.., task) => agent.handle_exit(&mut self.ctx, task),
             _ => return,
         };
@@ -142,6 +147,7 @@ impl Simulation {
                 };
                 let Some(packet) = self.ctx.receive(id, side) else { return };
                 if side == Side::Agent {
+                    self.check_network_changes(agent, &packet);
                     let observations = self.agents[agent].receive_packet(&mut self.ctx, id, packet);
                     self.check_observations(agent, observations);
                 } else if self.managers[manager].daemon.is_none() {
@@ -161,6 +167,17 @@ impl Simulation {
                 self.managers[manager].handle_disconnect(&mut self.ctx, id);
             }
             _ => {}
+        }
+    }
+
+    /// Checks the network changes that an agent receives.
+    fn check_network_changes(&mut self, agent: usize, packet: &Packet) {
+        let Packet::FromManager(message) = packet else { return };
+        if let Some(FromManager::Assignments(pb::Assignments { networks: Some(page), .. })) = &message.message {
+            self.ctx.scenarios.count("network changes sent");
+            let verdict =
+                self.checker.networks.invariant_networks_never_reach_each_other(self.agents[agent].node, page);
+            self.record_verdict(verdict);
         }
     }
 

@@ -10,7 +10,8 @@ use std::time::Duration;
 use skep_agent::order::{Exited, Fault, FaultKind, Recovered, Started, TaskOrder};
 use skep_agent::task::TaskInput;
 use skep_proto::model::disconnect::WATCHDOG_DELAY;
-use skep_proto::model::{ServiceId, TaskId};
+use skep_proto::model::{HealthTest, ServiceId, TaskId};
+use skep_proto::pb;
 use skep_runtime::Watchdog;
 use skep_runtime::watchdog::WatchdogAction;
 
@@ -39,11 +40,22 @@ pub(crate) enum Phase {
 pub(crate) struct FakeContainer {
     pub(crate) phase: Phase,
     image: String,
+    has_health_check: bool,
+    /// The secrets and configs.
+    pub(crate) files: Vec<pb::TaskFile>,
     /// Set if the task is a single writer: no other task of its slot may run at the same time.
     pub(crate) single: Option<SingleWriter>,
     /// Uptime at which the watchdog kills the container. Set after the watchdog has sent the stop
     /// signal.
     kill_at: Option<Duration>,
+}
+
+impl FakeContainer {
+    /// Returns a running container with these files, for the tests of invariants.
+    pub(crate) fn running_with(files: Vec<pb::TaskFile>) -> Self {
+        let image = STEADY.to_owned();
+        Self { phase: Phase::Running, image, has_health_check: false, files, single: None, kill_at: None }
+    }
 }
 
 /// The slot of a single writer, and the watchdog of its container.
@@ -57,6 +69,8 @@ pub(crate) struct SingleWriter {
 enum ExecutorStep {
     Prepare(Box<TaskOrder>),
     Start,
+    /// The second part of a start, which waits for the first result of the health check.
+    AwaitHealth,
     Stop,
     Remove,
 }
@@ -78,6 +92,10 @@ pub(crate) struct FakeExecutor {
     steps: BTreeMap<u64, (TaskId, ExecutorStep)>,
     steps_started: u64,
     awaited: BTreeSet<TaskId>,
+    /// The tasks whose start the agent has cancelled.
+    cancelled: BTreeSet<TaskId>,
+    /// The started tasks that have passed their health check, or have none.
+    pub(crate) healthy: BTreeSet<TaskId>,
     pub(crate) clock: BootClock,
     /// Uptime at which the agent last refreshed the watchdogs.
     pub(crate) watchdog_refreshed_at: Option<Duration>,
@@ -93,6 +111,8 @@ impl FakeExecutor {
             steps,
             steps_started: 0,
             awaited,
+            cancelled: BTreeSet::new(),
+            healthy: BTreeSet::new(),
             clock: BootClock::default(),
             watchdog_refreshed_at: None,
         }
@@ -111,6 +131,23 @@ impl FakeExecutor {
     pub(crate) fn start(&mut self, ctx: &mut SimContext, task: TaskId) {
         let delay = ctx.rng.delay(10 * MS, SECOND);
         self.schedule_step(ctx, task, ExecutorStep::Start, delay);
+    }
+
+    /// Ends the wait for a health check. Other steps may succeed although they were cancelled, so
+    /// they just continue.
+    pub(crate) fn cancel(&mut self, ctx: &mut SimContext, task: TaskId) {
+        self.cancelled.insert(task);
+        let waits =
+            self.steps.iter().find(|(_, (own, step))| *own == task && matches!(step, ExecutorStep::AwaitHealth));
+        if let Some((step, _)) = waits {
+            ctx.schedule_in(MS, SimEvent::StepFinished(self.agent, self.incarnation, *step));
+        }
+    }
+
+    /// Returns the task of a step if the step needs secrets or configs.
+    pub(crate) fn task_that_needs_files(&self, step: u64) -> Option<TaskId> {
+        let (task, ExecutorStep::Prepare(order)) = self.steps.get(&step)? else { return None };
+        order.template.spec.container.files().next().map(|_| *task)
     }
 
     /// Stops a container. The program ends within its grace period.
@@ -155,34 +192,92 @@ impl FakeExecutor {
     }
 
     /// Finishes an executor step and returns its result. Returns `None` if the step was dropped
-    /// because the agent's process ended.
-    pub(crate) fn finish_step(&mut self, ctx: &mut SimContext, step: u64) -> Option<(TaskId, TaskInput, StepOutcome)> {
+    /// because the agent's process ended. The result has no input for the agent if the start still
+    /// waits for a health check.
+    pub(crate) fn finish_step(
+        &mut self,
+        ctx: &mut SimContext,
+        step: u64,
+        files: Option<Vec<pb::TaskFile>>,
+    ) -> Option<(TaskId, Option<TaskInput>, StepOutcome)> {
         let (task, step) = self.steps.remove(&step)?;
         let failed = ctx.rng.chance(ctx.faults.step_failures);
         let kind = ctx.rng.pick(&[FaultKind::Task, FaultKind::Node, FaultKind::Temporary]).unwrap_or(FaultKind::Task);
         let fault = failed.then(|| Fault { kind, reason: "injected failure".into() });
-        Some(match step {
-            ExecutorStep::Prepare(order) => {
-                (task, TaskInput::Prepared(self.create_container(ctx, &order, fault)), StepOutcome::Other)
-            }
+        let input = match step {
+            ExecutorStep::Prepare(order) => TaskInput::Prepared(self.create_container(ctx, &order, files, fault)),
             ExecutorStep::Start => {
-                let result = self.start_container(ctx, task, fault);
-                let outcome = if result.is_ok() { StepOutcome::Started } else { StepOutcome::Other };
-                (task, TaskInput::Started(result), outcome)
+                let (input, outcome) = self.finish_start(ctx, task, fault);
+                return Some((task, input, outcome));
             }
-            ExecutorStep::Stop => (task, TaskInput::Stopped(self.stop_container(ctx, task, fault)), StepOutcome::Other),
-            ExecutorStep::Remove => (task, TaskInput::Removed(self.remove_container(task, fault)), StepOutcome::Other),
-        })
+            ExecutorStep::AwaitHealth => self.check_health(ctx, task, failed),
+            ExecutorStep::Stop => TaskInput::Stopped(self.stop_container(ctx, task, fault)),
+            ExecutorStep::Remove => TaskInput::Removed(self.remove_container(task, fault)),
+        };
+        Some((task, Some(input), StepOutcome::Other))
     }
 
-    fn create_container(&mut self, ctx: &SimContext, order: &TaskOrder, fault: Option<Fault>) -> Result<(), Fault> {
+    /// Starts the program, unless an earlier agent has started it and died before its health check.
+    fn finish_start(
+        &mut self,
+        ctx: &mut SimContext,
+        task: TaskId,
+        fault: Option<Fault>,
+    ) -> (Option<TaskInput>, StepOutcome) {
+        let checked = self.containers.get(&task).filter(|container| container.has_health_check);
+        let (has_check, is_started) = (checked.is_some(), checked.is_some_and(|it| it.phase != Phase::Created));
+        if !is_started {
+            let result = self.start_container(ctx, task, fault);
+            if result.is_err() {
+                return (Some(TaskInput::Started(result)), StepOutcome::Other);
+            }
+            if !has_check {
+                self.healthy.insert(task);
+                return (Some(TaskInput::Started(result)), StepOutcome::Started);
+            }
+        }
+        let delay = if self.cancelled.contains(&task) { MS } else { ctx.rng.delay(SECOND, 8 * SECOND) };
+        self.schedule_step(ctx, task, ExecutorStep::AwaitHealth, delay);
+        (None, if is_started { StepOutcome::Other } else { StepOutcome::Started })
+    }
+
+    /// Ends the wait for the first health check. The executor stops an unhealthy program.
+    fn check_health(&mut self, ctx: &mut SimContext, task: TaskId, has_failed: bool) -> TaskInput {
+        if self.cancelled.contains(&task) {
+            return TaskInput::Started(Err(Fault { kind: FaultKind::Task, reason: "cancelled".into() }));
+        }
+        if let Some(container) = self.containers.get_mut(&task).filter(|it| it.phase == Phase::Running) {
+            let is_unhealthy = has_failed || (container.image == CRASHING && !ctx.faults.is_off && ctx.rng.chance(500));
+            ctx.scenarios.count(if is_unhealthy { "health checks failed" } else { "health checks passed" });
+            if !is_unhealthy {
+                self.healthy.insert(task);
+                return TaskInput::Started(Ok(start_info(task)));
+            }
+            container.phase = Phase::Ended(Exited { code: 137, oom: false, error: Some("unhealthy".into()) });
+        }
+        TaskInput::EndedAtStart(self.exit_of(task))
+    }
+
+    fn create_container(
+        &mut self,
+        ctx: &SimContext,
+        order: &TaskOrder,
+        files: Option<Vec<pb::TaskFile>>,
+        fault: Option<Fault>,
+    ) -> Result<(), Fault> {
         let image = order.template.spec.container.image.clone();
         if image == MISSING && !ctx.faults.is_off {
             return Err(Fault { kind: FaultKind::Task, reason: "no such image".into() });
         }
         fault.map_or(Ok(()), Err)?;
         let single = single_writer(order);
-        self.containers.insert(order.task, FakeContainer { phase: Phase::Created, image, single, kill_at: None });
+        let spec = &order.template.spec.container;
+        if files.is_none() && spec.files().next().is_some() {
+            return Err(Fault { kind: FaultKind::Temporary, reason: "no manager has sent the files".into() });
+        }
+        let (files, has_health_check) = (files.unwrap_or_default(), spec.health.test != HealthTest::Inherit);
+        let container = FakeContainer { phase: Phase::Created, image, has_health_check, files, single, kill_at: None };
+        self.containers.insert(order.task, container);
         Ok(())
     }
 
@@ -269,11 +364,12 @@ impl FakeExecutor {
         let mut started = Vec::new();
         for step in steps {
             if ctx.rng.chance(500) {
-                let outcome = self.finish_step(ctx, step);
+                let outcome = self.finish_step(ctx, step, None);
                 started.extend(outcome.filter(|(.., outcome)| *outcome == StepOutcome::Started).map(|(task, ..)| task));
             }
         }
         self.steps.clear();
+        self.cancelled.clear();
         started
     }
 
@@ -282,6 +378,7 @@ impl FakeExecutor {
     pub(crate) fn power_cut(&mut self, ctx: &mut SimContext) {
         self.awaited.clear();
         self.steps.clear();
+        self.cancelled.clear();
         let is_kept = ctx.rng.chance(500);
         let lost = Exited { code: 255, oom: false, error: Some("the machine was restarted".into()) };
         self.containers.retain(|_, container| {
@@ -297,7 +394,8 @@ impl FakeExecutor {
         let found = |(id, container): (&TaskId, &FakeContainer)| {
             let found = match &container.phase {
                 Phase::Created => Recovered::Created,
-                Phase::Running => Recovered::Running(start_info(*id)),
+                Phase::Running if self.healthy.contains(id) => Recovered::Running(start_info(*id)),
+                Phase::Running => Recovered::Starting(start_info(*id)),
                 Phase::Ended(exit) => Recovered::Exited(exit.clone()),
             };
             (*id, found)

@@ -10,7 +10,9 @@
 //! [`simulation`] creates a cluster and runs it, and [`events`] handles its events. [`raft_group`]
 //! connects the Raft members. [`membership`] promotes, demotes and replaces managers. [`upgrade`]
 //! installs newer and older versions on managers. [`fault`] injects faults. [`user`] creates
-//! requests to the control API. [`check`] contains the invariants.
+//! requests to the control API, and [`workload`] adds the [`jobs`], [`stacks`] and [`secrets`] of a
+//! run. [`check`] contains the invariants, and [`scenarios`] counts the situations that they need.
+//! INVARIANTS.md lists which invariant checks which promise.
 //!
 //! CONTRIBUTING.md explains how to run many seeds, replay one, and add a fault or an invariant.
 
@@ -32,10 +34,14 @@ mod raft_thread;
 mod requests;
 mod rng;
 mod run;
+mod scenarios;
+mod secrets;
 mod simulation;
+mod stacks;
 mod time;
 mod upgrade;
 mod user;
+mod workload;
 
 use skep_proto::model::ClusterId;
 
@@ -52,7 +58,8 @@ fn manager_index(raft_id: u64) -> Option<usize> {
     usize::try_from(raft_id).ok()?.checked_sub(1)
 }
 
-/// Number of seeds in a normal test run. A debug build needs about half a minute for them.
+/// Number of seeds in a normal test run. A debug build needs about three minutes of processor
+/// time for them.
 const SEEDS_DEFAULT: u64 = 300;
 
 fn number_from_env(name: &str) -> Option<u64> {

@@ -109,7 +109,7 @@ impl Net {
         self.conns.iter().filter(|(_, conn)| matches(conn)).map(|(id, _)| *id).collect()
     }
 
-    fn cut_until(&self, id: ConnId, side: Side) -> Micros {
+    pub(crate) fn cut_until(&self, id: ConnId, side: Side) -> Micros {
         let link = self.conns.get(&id).map(|conn| (conn.agent, conn.manager));
         link.and_then(|link| self.agent_cuts.get(&link)).map_or(0, |until| until[side_index(side)])
     }

@@ -27,6 +27,7 @@ pub(crate) enum ProposalOwner {
     Scheduler,
     Allocator,
     Autoscaler,
+    Stacks,
     /// The dispatcher's loop that commits task reports and node states.
     BatchWriter,
     /// A change that the user has requested, with the number of the API call.
@@ -66,6 +67,7 @@ pub(crate) enum LeaderLoop {
     Scheduler,
     Allocator,
     Autoscaler,
+    Stacks,
     NodeMonitor,
     /// The dispatcher's loop that commits task reports and node states.
     BatchWriter,
@@ -91,6 +93,9 @@ pub(crate) enum SimEvent {
     ExitReported(usize, u32, TaskId),
     /// The program of a task exits by itself. Fields: agent, task.
     ProgramExit(usize, TaskId),
+    /// An agent asks for the new versions of the secrets and configs of a task. Fields: agent,
+    /// task.
+    FollowFiles(usize, TaskId),
     /// The next packet of a connection arrives at the given side.
     PacketArrived(ConnId, Side),
     /// One side of a connection notices that the connection is broken.

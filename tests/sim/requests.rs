@@ -4,17 +4,23 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skep_manager::api::changes::plan_version;
 use skep_manager::api::single_writer::check_removal;
 use skep_manager::api::{rollout, validate};
 use skep_manager::group::Group;
 use skep_manager::store::{Change, State};
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
-    Availability, Constraint, Meta, Mode, Moment, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeState,
-    NodeStatus, Object, ObjectId, ObjectKind, ObjectSpec, PortConfig, Protocol, PublishMode, ServiceId, ServiceSpec,
+    Availability, Cluster, ClusterEpoch, ClusterSpec, Constraint, FeatureLevel, Meta, MinAvailable, Mode, Moment, Node,
+    NodeDescription, NodeId, NodeRole, NodeSpec, NodeState, NodeStatus, Object, ObjectContent, ObjectId, ObjectKind,
+    ObjectSpec, PortConfig, Protocol, PublishMode, Service, ServiceId, ServiceName, ServiceSpec, TaskSpec,
     UpdateConfig, UpdateState,
 };
 
+use super::context::SimContext;
+use super::stacks::{self, StackRequest};
 use super::time::Micros;
+use super::{CLUSTER, check, secrets};
 
 /// A request to the control API.
 #[derive(Clone, Debug)]
@@ -24,8 +30,8 @@ pub(crate) enum ApiRequest {
     Edit(ServiceId, SpecEdit),
     /// A request about the update of a service.
     Steer(ServiceId, Steering),
-    /// A rollback or the autoscaler has changed the spec of the service. This variant is not a real
-    /// request.
+    /// A rollback, the autoscaler or a new version of a secret has changed the spec of the service.
+    /// This variant is not a real request.
     SpecChanged(ServiceId, Box<ServiceSpec>),
     Remove(ServiceId),
     Availability(NodeId, Availability),
@@ -36,6 +42,9 @@ pub(crate) enum ApiRequest {
     CreateObject(ObjectId, Box<ObjectSpec>),
     LabelObject(ObjectId, String),
     RemoveObject(ObjectId),
+    /// Adds the version with this number to a config or secret.
+    AddVersion(ObjectId, u32),
+    Stack(StackRequest),
     Read,
 }
 
@@ -103,8 +112,7 @@ pub(crate) struct ApiCall {
 
 /// Returns all specs in the stored state. Services that are being removed are omitted.
 pub(crate) fn specs_of(state: &State) -> ClusterSpecs {
-    let services = state.services().filter(|service| !service.removing);
-    let services = services.map(|it| (StoredId::Service(it.id), StoredSpec::Service(Box::new(it.spec.clone()))));
+    let services = services(state).map(|it| (StoredId::Service(it.id), StoredSpec::Service(Box::new(it.spec.clone()))));
     let nodes = state.nodes().map(|it| (StoredId::Node(it.id), StoredSpec::Node(it.spec.clone())));
     let objects = objects(state).map(|it| (StoredId::Object(it.id), StoredSpec::Object(Box::new(it.spec.clone()))));
     services.chain(nodes).chain(objects).collect()
@@ -112,7 +120,8 @@ pub(crate) fn specs_of(state: &State) -> ClusterSpecs {
 
 /// Returns the versions of all services, nodes, configs and secrets in the stored state.
 pub(crate) fn versions(state: &State) -> impl Iterator<Item = (StoredId, u64)> {
-    let services = state.services().map(|it| (StoredId::Service(it.id), it.meta.version));
+    let services = state.services().filter(|it| stack_of(&it.spec.labels).is_none());
+    let services = services.map(|it| (StoredId::Service(it.id), it.meta.version));
     let nodes = state.nodes().map(|it| (StoredId::Node(it.id), it.meta.version));
     services.chain(nodes).chain(objects(state).map(|it| (StoredId::Object(it.id), it.meta.version)))
 }
@@ -126,9 +135,18 @@ pub(crate) fn version(state: &State, id: StoredId) -> Option<u64> {
     }
 }
 
-/// Returns all configs and secrets.
+/// Returns the services that the user changes directly. The parts of the stack change only through
+/// deploys, and have their own invariants.
+pub(crate) fn services(state: &State) -> impl Iterator<Item = &Service> {
+    state.services().map(|it| &**it).filter(|it| !it.removing && stack_of(&it.spec.labels).is_none())
+}
+
+/// Returns the configs and secrets that do not belong to the stack.
 pub(crate) fn objects(state: &State) -> impl Iterator<Item = &Arc<Object>> {
-    [ObjectKind::Config, ObjectKind::Secret].into_iter().flat_map(move |kind| state.objects(kind))
+    [ObjectKind::Config, ObjectKind::Secret]
+        .into_iter()
+        .flat_map(move |kind| state.objects(kind))
+        .filter(|it| stack_of(&it.spec.labels).is_none())
 }
 
 fn object(state: &State, id: ObjectId) -> Option<&Arc<Object>> {
@@ -136,7 +154,8 @@ fn object(state: &State, id: ObjectId) -> Option<&Arc<Object>> {
 }
 
 impl ApiRequest {
-    /// Returns the id of the object that the request changes, or `None` for a read.
+    /// Returns the id of the object that the request changes, or `None` for a read and for the
+    /// stack.
     pub(crate) fn target(&self) -> Option<StoredId> {
         match self {
             Self::Create(id, _)
@@ -150,10 +169,10 @@ impl ApiRequest {
             | Self::Role(id, _)
             | Self::AddNode(id)
             | Self::RemoveNode(id) => Some(StoredId::Node(*id)),
-            Self::CreateObject(id, _) | Self::LabelObject(id, _) | Self::RemoveObject(id) => {
+            Self::CreateObject(id, _) | Self::LabelObject(id, _) | Self::AddVersion(id, _) | Self::RemoveObject(id) => {
                 Some(StoredId::Object(*id))
             }
-            Self::Read => None,
+            Self::Read | Self::Stack(_) => None,
         }
     }
 
@@ -197,16 +216,48 @@ impl ApiRequest {
     /// Returns the spec of a config or secret after this request, or `None` if the request does not
     /// change it.
     pub(crate) fn edit_object(&self, spec: &ObjectSpec) -> Option<ObjectSpec> {
-        let Self::LabelObject(_, owner) = self else { return None };
-        Some(ObjectSpec { labels: BTreeMap::from([("owner".to_owned(), owner.clone())]), ..spec.clone() })
+        let mut spec = spec.clone();
+        match (self, &mut spec.content) {
+            (Self::LabelObject(_, owner), _) => spec.labels = BTreeMap::from([("owner".to_owned(), owner.clone())]),
+            (Self::AddVersion(_, version), ObjectContent::Config(file) | ObjectContent::Secret(file)) => {
+                file.data = secrets::content(&spec.name, *version).into();
+            }
+            _ => return None,
+        }
+        Some(spec)
     }
 }
 
-/// Returns the change that the API proposes for a request.
+/// Returns the changes that the API proposes for a request, as one transaction.
 ///
 /// # Errors
 /// Returns the answer to the user if there is nothing to propose.
-pub(crate) fn change(request: &ApiRequest, state: &State, group: &Group, now: Moment) -> Result<Change, ApiAnswer> {
+pub(crate) fn changes(
+    ctx: &mut SimContext,
+    request: &ApiRequest,
+    (state, group): (&State, &Group),
+    now: Moment,
+) -> Result<Vec<Change>, ApiAnswer> {
+    match request {
+        ApiRequest::Stack(request) => stacks::changes(ctx, request, state, now).ok_or(ApiAnswer::Failed),
+        ApiRequest::AddVersion(id, version) => {
+            let object = object(state, *id).ok_or(ApiAnswer::Refused)?;
+            let planned = plan_version(state, object, &secrets::content(&object.spec.name, *version)).ok();
+            // The content names its version, so the request fails if another version came first.
+            let (changes, reply) = planned.filter(|(_, reply)| reply.version == *version).ok_or(ApiAnswer::Failed)?;
+            ctx.scenarios.count("secret versions");
+            ctx.scenarios.count_if(!reply.rolled.is_empty(), "secret versions that roll");
+            ctx.record_verdict(check::invariant_new_version_rolls_the_services_that_ask_for_it(
+                state, object, &changes,
+            ));
+            Ok(changes)
+        }
+        _ => change(request, state, group, now).map(|change| vec![change]),
+    }
+}
+
+/// Returns the change for a request that needs only one change.
+fn change(request: &ApiRequest, state: &State, group: &Group, now: Moment) -> Result<Change, ApiAnswer> {
     let refused = ApiAnswer::Refused;
     match request {
         ApiRequest::Create(id, spec) => {
@@ -242,7 +293,9 @@ pub(crate) fn change(request: &ApiRequest, state: &State, group: &Group, now: Mo
             check_demotion(node, &spec, group)?;
             Ok(Change::SetNodeSpec { node: *id, if_version: node.meta.version, spec })
         }
-        ApiRequest::Read | ApiRequest::SpecChanged(..) => Err(ApiAnswer::Failed),
+        ApiRequest::Read | ApiRequest::SpecChanged(..) | ApiRequest::AddVersion(..) | ApiRequest::Stack(_) => {
+            Err(ApiAnswer::Failed)
+        }
         ApiRequest::AddNode(id) => Ok(Change::PutNode(Box::new(new_node(*id)))),
         ApiRequest::RemoveNode(id) => {
             let node = state.node(*id).ok_or(refused)?;
@@ -285,6 +338,44 @@ fn apply_edit(edit: &SpecEdit, spec: &mut ServiceSpec) {
         SpecEdit::HostPort(0) => spec.ports.clear(),
         SpecEdit::HostPort(number) => spec.ports = vec![port(*number, PublishMode::Host)],
         SpecEdit::MaxPerNode(max) => spec.task.placement.max_replicas_per_node = *max,
+    }
+}
+
+/// Returns a cluster that has just been created.
+pub(crate) fn new_cluster(task_history_limit: i32, feature_level: FeatureLevel) -> Cluster {
+    let [root_certificate, root_key, worker_token, manager_token] = [const { String::new() }; 4];
+    Cluster {
+        id: CLUSTER,
+        meta: Meta::default(),
+        spec: ClusterSpec { task_history_limit, ..ClusterSpec::default() },
+        root_certificate,
+        root_key,
+        worker_token,
+        manager_token,
+        grants: Vec::new(),
+        rotation: None,
+        lock: skep_proto::model::Autolock::default(),
+        epoch: ClusterEpoch::default(),
+        former_managers: Vec::new(),
+        past_roots: Vec::new(),
+        feature_level,
+    }
+}
+
+/// Returns the spec of a replicated service with the default settings.
+pub(crate) fn plain_spec(name: &str, replicas: u32) -> ServiceSpec {
+    ServiceSpec {
+        name: ServiceName::new(name).expect("a valid name"),
+        labels: BTreeMap::new(),
+        task: TaskSpec::default().into(),
+        mode: Mode::Replicated { replicas },
+        job: skep_proto::model::JobSettings::default(),
+        ports: Vec::new(),
+        endpoint_mode: Default::default(),
+        update: UpdateConfig::default(),
+        rollback: UpdateConfig::default(),
+        autoscale: None,
+        min_available: MinAvailable::default(),
     }
 }
 

@@ -8,9 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use skep_manager::feature::NEWEST;
 
+use super::SEEDS_DEFAULT;
 use super::check::{Verdict, Violation};
 use super::context::EventLog;
 use super::rng::SimRng;
+use super::scenarios::REQUIRED;
 use super::simulation::{FAULT_INTERVAL_MAX, FAULT_INTERVAL_MAX_SHORT, Simulation, SimulationConfig};
 use super::time::SECOND;
 use super::upgrade::OLD;
@@ -137,6 +139,8 @@ pub(super) fn run_seeds(first: u64, count: u64) {
             failures.iter().map(|(seed, v)| format!("{seed} {}: {}", v.invariant, v.details)).collect();
         panic!("{}\n{} of {count} seeds:\n{}", describe_failure(*seed, violation), failures.len(), others.join("\n"));
     }
+    let missing: Vec<&str> = REQUIRED.into_iter().filter(|name| counts.get(name).is_none_or(|it| *it == 0)).collect();
+    assert!(count < SEEDS_DEFAULT || missing.is_empty(), "no run has reached these situations: {missing:?}");
 }
 
 /// Runs one seed. If `is_printed` is set, it prints every event.

@@ -6,19 +6,20 @@ use std::collections::BTreeMap;
 use skep_manager::raft::testing::MemoryDisk;
 use skep_manager::store::{Change, Store, Transaction};
 use skep_proto::model::disconnect::CLOCK_ERROR_PERCENT_MAX;
-use skep_proto::model::{Cluster, ClusterEpoch, ClusterSpec, FeatureLevel, ManagerStatus, Meta, NodeId, NodeRole};
+use skep_proto::model::{FeatureLevel, ManagerStatus, NodeId, NodeRole};
 
 use super::agent::{Observation, SimAgent};
-use super::check::{self, InvariantChecker, Verdict, Violation, violated};
+use super::check::{self, InvariantChecker, Verdict, violated};
 use super::context::{EventLog, FaultSettings, SimContext};
 use super::manager::SimManager;
 use super::net::Net;
 use super::queue::{EventQueue, SimEvent};
-use super::requests::{new_node, specs_of};
+use super::raft_id;
+use super::requests::{new_cluster, new_node, specs_of};
 use super::rng::SimRng;
+use super::scenarios::Scenarios;
 use super::time::{MS, Micros, SECOND};
 use super::user::User;
-use super::{CLUSTER, raft_id};
 
 /// Maximum time that the cluster may need to converge after all faults have ended. The time is the
 /// sum of rollouts, restart delays and grace periods, plus a margin. [`ROLLOUT_STEP_MAX`] is added
@@ -63,7 +64,7 @@ pub(crate) struct Simulation {
     pub(crate) checker: InvariantChecker,
     pub(crate) events: u64,
     /// Index of the newest log entry that any manager has applied.
-    newest_applied: u64,
+    pub(super) newest_applied: u64,
     /// The index of the leader in each term. The key is the term.
     pub(super) leaders: BTreeMap<u64, usize>,
     /// The candidate that each member has voted for. The key is the Raft id of the member and the
@@ -75,7 +76,6 @@ pub(crate) struct Simulation {
     pub(super) too_old_managers: u64,
     faults_end_at: Micros,
     fault_interval_max: Micros,
-    violation: Option<Violation>,
     converged_since: Option<Micros>,
     is_over: bool,
 }
@@ -98,6 +98,8 @@ impl Simulation {
             net: Net::default(),
             event_log,
             faults,
+            scenarios: Scenarios::default(),
+            violation: None,
         };
         let mut simulation = Self {
             ctx,
@@ -113,7 +115,6 @@ impl Simulation {
             too_old_managers: 0,
             faults_end_at: config.fault_time,
             fault_interval_max: config.fault_interval_max,
-            violation: None,
             converged_since: None,
             is_over: false,
         };
@@ -131,26 +132,7 @@ impl Simulation {
             self.managers.push(SimManager { version: config.version, ..SimManager::new(index, *node, disk) });
         }
         let task_history_limit = i32::try_from(self.ctx.rng.below(5)).unwrap_or(1);
-        let spec = ClusterSpec { task_history_limit, ..ClusterSpec::default() };
-        let [root_certificate, root_key, worker_token, manager_token] = [const { String::new() }; 4];
-        let (id, meta) = (CLUSTER, Meta::default());
-        let grants = Default::default();
-        let cluster = Cluster {
-            id,
-            meta,
-            spec,
-            root_certificate,
-            root_key,
-            worker_token,
-            manager_token,
-            grants,
-            rotation: None,
-            lock: skep_proto::model::Autolock::default(),
-            epoch: ClusterEpoch::default(),
-            former_managers: Vec::new(),
-            past_roots: Vec::new(),
-            feature_level: config.version,
-        };
+        let cluster = new_cluster(task_history_limit, config.version);
         let mut changes = vec![Change::PutCluster(Box::new(cluster))];
         let networks = crate::user::create_networks().filter(|it| it.missing_level(config.version).is_none()).collect();
         changes.extend(nodes.iter().enumerate().map(|(index, node)| {
@@ -200,7 +182,7 @@ impl Simulation {
             self.ctx.event_log.mix(at);
             self.events += 1;
             self.handle_event(event);
-            if let Some(violation) = self.violation.take() {
+            if let Some(violation) = self.ctx.violation.take() {
                 return Err(violation);
             }
             self.invariant_run_terminates()?;
@@ -220,6 +202,9 @@ impl Simulation {
     pub(crate) fn check_observations(&mut self, agent: usize, observations: Vec<Observation>) {
         let node = self.agents[agent].node;
         for observation in observations {
+            if let Observation::TaskStarted(task) = observation {
+                self.follow_files(agent, task);
+            }
             let verdict = match observation {
                 Observation::TaskStarted(task) => self
                     .checker
@@ -235,9 +220,7 @@ impl Simulation {
     }
 
     pub(crate) fn record_verdict(&mut self, verdict: Verdict) {
-        if let (Err(violation), None) = (verdict, &self.violation) {
-            self.violation = Some(violation);
-        }
+        self.ctx.record_verdict(verdict);
     }
 
     /// Returns the store of a manager that has applied the newest Raft entry, or `None` if no such
@@ -268,6 +251,7 @@ impl Simulation {
             self.checker.invariant_no_acknowledged_write_is_lost(&state, &self.user.history)
         });
         drop(state);
+        self.announce_files(&changes);
         self.user.record_spec_changes(std::mem::take(&mut self.checker.rollouts.spec_changes), self.ctx.now);
         self.record_verdict(verdict);
     }
@@ -334,8 +318,10 @@ impl Simulation {
             self.check_observations(index, observations);
         }
         let verdict = match self.leader() {
-            Some((leader, store)) => check::check_converged(&self.agents, &store)
-                .and_then(|()| self.invariant_raft_group_matches_node_roles(leader)),
+            Some((leader, store)) => {
+                check::check_converged(&self.agents, &store, self.managers[leader].wall(&self.ctx))
+                    .and_then(|()| self.invariant_raft_group_matches_node_roles(leader))
+            }
             None => violated("managers_follow_one_leader", format!("{:?}", self.leadership_states())),
         };
         let now = self.ctx.now;
@@ -391,7 +377,7 @@ impl Simulation {
         let answered = self.user.calls.values().filter(|call| call.ended.is_some()).count();
         let answered = u64::try_from(answered).unwrap_or(0);
         let terms = u64::try_from(self.leaders.len()).unwrap_or(0);
-        BTreeMap::from([
+        let mut counts = BTreeMap::from([
             ("events", self.events),
             ("entries", self.newest_applied),
             ("terms", terms),
@@ -403,6 +389,8 @@ impl Simulation {
             ("autoscaler steps", self.checker.rollouts.scale_steps),
             ("levels raised", u64::from(self.first_raise_at.is_some())),
             ("managers too old", self.too_old_managers),
-        ])
+        ]);
+        counts.extend(self.ctx.scenarios.0.iter().chain(&self.checker.scenarios.0));
+        counts
     }
 }

@@ -8,20 +8,21 @@ use skep_manager::store::{Change, State};
 use skep_proto::model::{
     Autoscale, Availability, FailureAction, FailureRatio, FileContent, MetricTarget, MinAvailable, Mode,
     NetworkAttachment, NetworkContent, NodeId, NodeRole, ObjectContent, ObjectId, ObjectSpec, OnDisconnect,
-    PublishMode, Resources, RestartCondition, RestartPolicy, Service, ServiceId, ServiceName, ServiceSpec, TaskSpec,
-    UpdateConfig, UpdateState,
+    PublishMode, Resources, RestartCondition, RestartPolicy, Service, ServiceId, ServiceSpec, TaskSpec, UpdateConfig,
+    UpdateState,
 };
 
 use super::executor::{CRASHING, ENDING, MISSING, STEADY};
 use super::requests::{self, ApiCall, ApiRequest, ClusterSpecs, SpecEdit, StoredId, port, zone_constraint};
 use super::rng::SimRng;
 use super::time::Micros;
+use super::workload::Workload;
 
 /// Maximum number of services at the same time.
 const SERVICES_MAX: usize = 8;
 
 /// The overlay networks of a cluster that begins at the newest feature level.
-pub(crate) const NETWORKS: [ObjectId; 2] = [ObjectId::new(1), ObjectId::new(2)];
+const NETWORKS: [ObjectId; 2] = [ObjectId::new(1), ObjectId::new(2)];
 /// Maximum number of configs and secrets at the same time.
 const OBJECTS_MAX: usize = 4;
 
@@ -50,8 +51,7 @@ impl WriteHistory {
 #[derive(Debug, Default)]
 pub(crate) struct User {
     count: u64,
-    /// Whether most new services are jobs.
-    has_jobs: bool,
+    workload: Workload,
     /// All API calls, by their number.
     pub(crate) calls: BTreeMap<u64, ApiCall>,
     /// The numbers of the API calls for which a manager has proposed a change.
@@ -64,21 +64,20 @@ pub(crate) struct User {
 }
 
 impl User {
-    /// Creates the user of a run. In a quarter of the runs, the user also creates jobs.
+    /// Creates the user of a run.
     pub(crate) fn new(seed: u64) -> Self {
-        Self { has_jobs: seed.is_multiple_of(4), ..Self::default() }
+        Self { workload: Workload::of_seed(seed), ..Self::default() }
     }
 
     /// Creates a random request that fits the current state.
     pub(crate) fn next_request(&mut self, rng: &mut SimRng, state: &State, now: Micros) -> (u64, ApiRequest) {
         self.count += 1;
-        let mut request = random_request(rng, state, self.count);
-        let may_be_job = self.has_jobs && state.feature_level() >= skep_manager::feature::WORKLOADS;
-        if let ApiRequest::Create(_, spec) = &mut request
-            && may_be_job
-            && rng.chance(800)
-        {
-            super::jobs::make_job(rng, spec);
+        let has_workloads = state.feature_level() >= skep_manager::feature::WORKLOADS;
+        let workload = if has_workloads { self.workload } else { Workload::Plain };
+        let special = workload.request(rng, state, self.count);
+        let mut request = special.unwrap_or_else(|| random_request(rng, state, self.count));
+        if let ApiRequest::Create(_, spec) = &mut request {
+            workload.extend(rng, state, spec);
         }
         self.calls.insert(self.count, ApiCall { request: request.clone(), started_at: now, ended: None });
         match request.target() {
@@ -142,7 +141,7 @@ impl User {
 }
 
 fn random_request(rng: &mut SimRng, state: &State, number: u64) -> ApiRequest {
-    let services: Vec<ServiceId> = state.services().filter(|service| !service.removing).map(|s| s.id).collect();
+    let services: Vec<ServiceId> = requests::services(state).map(|service| service.id).collect();
     let nodes: Vec<NodeId> = state.nodes().map(|node| node.id).collect();
     let (service, node) = (rng.pick(&services), rng.pick(&nodes));
     let has_rollbacks = state.feature_level() >= skep_manager::feature::WORKLOADS;
@@ -166,19 +165,22 @@ fn random_request(rng: &mut SimRng, state: &State, number: u64) -> ApiRequest {
         (84..91, ..) => Some(random_object_request(rng, state, number)),
         _ => None,
     };
-    let create = |rng: &mut SimRng| {
-        let id = ServiceId::new(rng.bits());
-        let mut spec = random_spec(rng, number);
-        if has_rollbacks {
-            add_reactions(rng, &mut spec);
-        }
-        ApiRequest::Create(id, Box::new(with_networks(spec, id, state)))
-    };
+    let create = |rng: &mut SimRng| random_creation(rng, state, number);
     match request {
         Some(request) => request,
         None if services.len() < SERVICES_MAX => create(rng),
         None => service.map_or_else(|| create(rng), ApiRequest::Remove),
     }
+}
+
+/// Returns a request that creates a service.
+pub(crate) fn random_creation(rng: &mut SimRng, state: &State, number: u64) -> ApiRequest {
+    let id = ServiceId::new(rng.bits());
+    let mut spec = random_spec(rng, number);
+    if state.feature_level() >= skep_manager::feature::WORKLOADS {
+        add_reactions(rng, &mut spec);
+    }
+    ApiRequest::Create(id, Box::new(with_networks(spec, id, state)))
 }
 
 fn random_service_request(rng: &mut SimRng, service: ServiceId) -> Option<ApiRequest> {
@@ -213,10 +215,11 @@ fn random_object_request(rng: &mut SimRng, state: &State, number: u64) -> ApiReq
     }
 }
 
-fn random_object(rng: &mut SimRng, number: u64) -> ObjectSpec {
-    let file = FileContent { data: number.to_be_bytes().to_vec().into(), is_template: false };
+pub(crate) fn random_object(rng: &mut SimRng, number: u64) -> ObjectSpec {
+    let name = format!("o{number}");
+    let file = FileContent { data: super::secrets::content(&name, 1).into(), is_template: false };
     let content = if rng.chance(500) { ObjectContent::Config(file) } else { ObjectContent::Secret(file) };
-    ObjectSpec { name: format!("o{number}"), labels: BTreeMap::new(), content }
+    ObjectSpec { name, labels: BTreeMap::new(), content }
 }
 
 /// Connects a service to some of the existing networks. The lowest bits of the service id select
@@ -315,8 +318,7 @@ fn add_reactions(rng: &mut SimRng, spec: &mut ServiceSpec) {
 /// updates.
 fn random_steering(rng: &mut SimRng, state: &State) -> Option<ApiRequest> {
     use requests::Steering::{Abort, Pause, Resume, Rollback};
-    let updated: Vec<&Service> =
-        state.services().filter(|it| it.spec_version > 1 && !it.removing).map(AsRef::as_ref).collect();
+    let updated: Vec<&Service> = requests::services(state).filter(|it| it.spec_version > 1).collect();
     let service = rng.pick(&updated)?;
     let (permille, choices) = match service.update_status.as_ref().filter(|it| it.replaces).map(|it| it.state) {
         Some(UpdateState::Updating) => (200, [Pause, Pause, Abort]),
@@ -365,23 +367,17 @@ fn random_spec(rng: &mut SimRng, number: u64) -> ServiceSpec {
         2 => vec![port(8_080, PublishMode::Host)],
         _ => Vec::new(),
     };
-    let name = ServiceName::new(format!("s{number}")).expect("a letter and digits");
     let tasks = u32::try_from(rng.below(3)).unwrap_or(0);
     let min_available = rng.pick(&[MinAvailable::Tasks(0), MinAvailable::Tasks(tasks), MinAvailable::Percent(50)]);
-    let (labels, min_available) = (BTreeMap::new(), min_available.unwrap_or_default());
+    let min_available = min_available.unwrap_or_default();
     let mut update = random_rollout(rng);
     update.start_first &= !task.is_single_writer();
     ServiceSpec {
-        name,
-        labels,
         task: task.into(),
         mode,
-        job: skep_proto::model::JobSettings::default(),
         ports,
-        endpoint_mode: Default::default(),
         update,
-        rollback: UpdateConfig::default(),
-        autoscale: None,
         min_available,
+        ..requests::plain_spec(&format!("s{number}"), 0)
     }
 }

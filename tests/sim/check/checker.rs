@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_manager::store::{ChangedObjects, State};
 use skep_proto::model::{FeatureLevel, NodeId, ServiceId, TaskId};
 
+use super::super::scenarios::Scenarios;
 use super::super::time::Micros;
-use super::{containers, levels, networks, nodes, tasks, updates};
+use super::{containers, levels, networks, nodes, placement, secrets, stacks, tasks, updates};
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +42,10 @@ pub(crate) struct InvariantChecker {
     pub(super) updates: BTreeMap<ServiceId, updates::StoppedSlots>,
     pub(crate) jobs: super::jobs::JobChecker,
     pub(crate) rollouts: super::rollouts::RolloutChecker,
+    pub(crate) networks: networks::NetworkChecker,
+    pub(super) stacks: stacks::StackChecker,
+    pub(super) volumes: placement::VolumeChecker,
+    pub(crate) scenarios: Scenarios,
     /// The highest feature level that was seen.
     pub(super) feature_level: FeatureLevel,
     /// Index of the Raft entry that raised the cluster to the newest feature level.
@@ -66,6 +71,11 @@ impl InvariantChecker {
         for service in services {
             self.check_service(state, service, &mut nodes, &mut ended)?;
         }
+        if !changes.objects.is_empty() || changes.all {
+            self.networks.invariant_networks_share_no_identifier_or_subnet(state)?;
+            state.services().try_for_each(|service| secrets::invariant_used_file_is_never_removed(state, service))?;
+        }
+        self.stacks.check(state, &mut self.scenarios)?;
         if !changes.traffic.is_empty() || changes.all {
             networks::invariant_address_belongs_to_one_living_task(state)?;
         }

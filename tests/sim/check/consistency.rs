@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_manager::store::State;
+use skep_proto::model::ObjectKind;
 
 use super::super::manager::SimManager;
 use super::super::requests::{self, ApiAnswer, ApiCall, ApiRequest, ClusterSpecs, StoredId, StoredSpec};
@@ -224,7 +225,7 @@ pub(crate) fn invariant_replicas_agree(managers: &[SimManager]) -> Verdict {
         let same = one.tasks().eq(other.tasks())
             && one.services().eq(other.services())
             && one.nodes().eq(other.nodes())
-            && requests::objects(&one).eq(requests::objects(&other))
+            && ObjectKind::ALL.into_iter().all(|kind| one.objects(kind).eq(other.objects(kind)))
             && one.cluster() == other.cluster();
         if one.index() == other.index() && !same {
             return violated("replicas_agree", format!("different states at index {}", one.index()));

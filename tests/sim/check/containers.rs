@@ -1,5 +1,7 @@
 //! Compares the running programs with the state that the managers store.
 
+use std::collections::BTreeSet;
+
 use skep_manager::store::State;
 use skep_proto::model::{NodeId, TaskId, TaskState};
 
@@ -103,4 +105,16 @@ pub(crate) fn invariant_acknowledged_reports_are_stored(
         }
     }
     Ok(())
+}
+
+/// Updates, names and `depends_on` wait until a task is RUNNING. So an agent must not report this
+/// state before the health check has passed, not even after its own restart.
+pub(crate) fn invariant_task_runs_only_after_its_health_check(
+    healthy: &BTreeSet<TaskId>,
+    reported: &[(TaskId, TaskState)],
+) -> Verdict {
+    match reported.iter().find(|(task, state)| *state == TaskState::Running && !healthy.contains(task)) {
+        Some((task, _)) => violated("task_runs_only_after_its_health_check", format!("task {task} is reported")),
+        None => Ok(()),
+    }
 }

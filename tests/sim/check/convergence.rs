@@ -4,13 +4,13 @@
 use skep_manager::store::{State, Store};
 use skep_proto::model::NODE_LEFT;
 use skep_proto::model::{
-    Availability, DesiredState, Mode, Node, NodeState, PublishMode, RestartCondition, Revision, Service, Slot, Task,
-    TaskState, UpdateState,
+    Availability, DesiredState, Mode, Moment, Node, NodeState, PublishMode, RestartCondition, Revision, Service, Slot,
+    Task, TaskState, UpdateState,
 };
 
 use super::super::agent::SimAgent;
 use super::super::executor::Phase;
-use super::{Verdict, levels, violated};
+use super::{Verdict, jobs, levels, networks, placement, secrets, stacks, violated};
 
 /// The final status of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,11 +29,16 @@ enum SlotStatus {
     Unfinished,
 }
 
-/// Checks all invariants that hold only in a converged cluster.
-pub(crate) fn check_converged(agents: &[SimAgent], store: &Store) -> Verdict {
+/// Checks all invariants that hold only in a converged cluster. `now` is the leader's time.
+pub(crate) fn check_converged(agents: &[SimAgent], store: &Store, now: Moment) -> Verdict {
     let state = store.read();
     levels::invariant_feature_level_is_raised_after_the_upgrade(&state)?;
     invariant_services_match_their_specs(&state)?;
+    for status in state.services().filter(|it| !it.removing).filter_map(|it| it.job_status.as_ref()) {
+        jobs::invariant_run_ends_at_its_time_limit(status, now)?;
+    }
+    placement::check_converged(&state, now)?;
+    stacks::invariant_deploy_and_removal_end(&state)?;
     for agent in agents {
         invariant_departed_nodes_run_nothing(agent, &state)?;
     }
@@ -41,7 +46,9 @@ pub(crate) fn check_converged(agents: &[SimAgent], store: &Store) -> Verdict {
         invariant_reachable_nodes_are_ready(agent, &state)?;
         invariant_nodes_run_exactly_their_tasks(agent, &state)?;
         invariant_every_report_is_acknowledged(agent)?;
-        super::networks::invariant_names_answer_only_with_ready_tasks(agent, &state)?;
+        networks::invariant_names_answer_only_with_ready_tasks(agent, &state)?;
+        networks::invariant_node_keeps_only_its_own_networks(agent, &state)?;
+        secrets::invariant_following_task_gets_the_newest_version(agent, &state)?;
     }
     invariant_history_is_limited(&state)
 }
@@ -49,7 +56,7 @@ pub(crate) fn check_converged(agents: &[SimAgent], store: &Store) -> Verdict {
 /// Every service must run as its spec requires, unless this is impossible.
 fn invariant_services_match_their_specs(state: &State) -> Verdict {
     const NAME: &str = "services_match_their_specs";
-    for service in state.services() {
+    for service in state.services().filter(|service| !state.is_held_by_stack(service)) {
         if service.removing && waits_for_lost_nodes(state, service) {
             continue;
         }
@@ -57,7 +64,7 @@ fn invariant_services_match_their_specs(state: &State) -> Verdict {
             return violated(NAME, format!("service {} was removed but still exists", service.id));
         }
         if let Some(status) = &service.job_status {
-            super::jobs::invariant_jobs_make_progress(state, service, status)?;
+            jobs::invariant_jobs_make_progress(state, service, status)?;
             continue;
         }
         let slots: Vec<(Slot, Vec<&Task>)> = state.slots(service.id).collect();
@@ -191,7 +198,7 @@ fn is_kept_by_minimum(state: &State, service: &Service, task: &Task) -> bool {
 }
 
 /// Returns whether the update is paused because a new task did not keep running.
-fn is_paused(service: &Service) -> bool {
+pub(super) fn is_paused(service: &Service) -> bool {
     service.update_status.as_ref().is_some_and(|status| status.state == UpdateState::Paused)
 }
 
@@ -223,27 +230,53 @@ pub(super) fn is_current(state: &State, service: &Service, task: &Task) -> bool 
 
 /// Returns whether any node can run the task. The check does not use the scheduler or its counters.
 pub(super) fn has_room(state: &State, service: &Service, task: &Task) -> bool {
-    let Some(revision) = service.revisions.get(&task.spec_version) else { return true };
-    let mut nodes = state.nodes().filter(|node| task.node.is_none_or(|own| own == node.id));
-    nodes.any(|node| {
-        node.accepts_tasks() && revision.task.placement.allows(node) && fits(state, service, revision, node)
-    })
+    has_room_on(state, service, task, possible_nodes(state, service, task))
 }
 
-fn fits(state: &State, service: &Service, revision: &Revision, node: &Node) -> bool {
-    let (mut memory, mut copies) = (revision.task.reservations.memory_bytes, 0);
-    let mut ports = Vec::new();
-    for task in state.tasks_on(node.id).filter(|task| task.holds_resources()) {
+/// Returns whether one of these nodes can run the task.
+pub(super) fn has_room_on<'a>(
+    state: &State,
+    service: &Service,
+    task: &Task,
+    mut nodes: impl Iterator<Item = &'a Node>,
+) -> bool {
+    let Some(revision) = service.revision_of(task) else { return true };
+    nodes.any(|node| fits(state, (service, revision), node, |_| false))
+}
+
+/// Returns the only node on which a waiting task may run, or else all nodes. A task with volumes
+/// counts as bound to their node, even if its spec allows a move after some time.
+pub(super) fn possible_nodes<'a>(
+    state: &'a State,
+    service: &Service,
+    task: &Task,
+) -> impl Iterator<Item = &'a Node> + use<'a> {
+    let only = task.node.or_else(|| state.volume_binding(service, task).map(|binding| binding.node));
+    state.nodes().map(|node| &**node).filter(move |node| only.is_none_or(|only| only == node.id))
+}
+
+/// Returns whether a task fits on a node, after the tasks that `may_stop` selects have released
+/// their resources.
+pub(super) fn fits(
+    state: &State,
+    (service, revision): (&Service, &Revision),
+    node: &Node,
+    may_stop: impl Fn(&Task) -> bool,
+) -> bool {
+    if !node.accepts_tasks() || !revision.task.placement.allows(node) {
+        return false;
+    }
+    let (mut memory, mut ports) = (revision.task.reservations.memory_bytes, Vec::new());
+    for task in state.tasks_on(node.id).filter(|task| task.holds_resources() && !may_stop(task)) {
         let revision = state.service(task.service).and_then(|service| service.revisions.get(&task.spec_version));
         let Some(revision) = revision else { continue };
         memory += revision.task.reservations.memory_bytes;
-        copies += u32::from(task.service == service.id && task.desired.is_live());
         ports.extend(revision.ports.iter().filter(|port| port.mode == PublishMode::Host).map(|port| port.published));
     }
     let wanted = revision.ports.iter().filter(|port| port.mode == PublishMode::Host);
     memory <= node.description.resources.memory_bytes
-        && revision.task.placement.max_replicas_per_node.is_none_or(|max| copies < max)
         && wanted.map(|port| port.published).all(|port| !ports.contains(&port))
+        && placement::accepts_neighbors(state, (service, revision), &placement::services_on(state, node.id))
 }
 
 fn describe_slot(state: &State, service: &Service, slot: Slot) -> String {

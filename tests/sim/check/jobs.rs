@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_manager::store::State;
 use skep_proto::model::{
-    ConcurrencyPolicy, DesiredState, JobRun, JobStatus, Mode, NodeState, RunCause, RunState, Service, ServiceId, Slot,
-    Task, TaskId, TaskState,
+    ConcurrencyPolicy, DesiredState, JobRun, JobStatus, Mode, Moment, NodeState, RunCause, RunState, Service,
+    ServiceId, Slot, Task, TaskId, TaskState,
 };
 
 use super::convergence::has_room;
@@ -147,6 +147,15 @@ pub(super) fn invariant_jobs_make_progress(state: &State, service: &Service, sta
         return fail("it has no next run".to_owned());
     }
     Ok(())
+}
+
+/// A run must end at its time limit, even if the leader that started the run is gone. `now` is the
+/// time of the current leader.
+pub(super) fn invariant_run_ends_at_its_time_limit(status: &JobStatus, now: Moment) -> Verdict {
+    match status.runs.iter().find(|run| run.is_active() && run.deadline.is_some_and(|deadline| deadline < now)) {
+        Some(run) => violated("run_ends_at_its_time_limit", format!("{run:?} is active at {now:?}")),
+        None => Ok(()),
+    }
 }
 
 fn live_tasks<'a>(state: &'a State, service: &Service, run: &'a JobRun) -> impl Iterator<Item = &'a Task> + use<'a> {

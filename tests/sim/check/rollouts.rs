@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_manager::store::State;
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{FailureAction, Mode, Service, ServiceId, ServiceSpec, Task, UpdateState};
 
 use super::convergence::is_current;
@@ -16,7 +17,8 @@ pub(crate) struct RolloutChecker {
     /// The spec of each service version seen so far. The flag is true if a rollback created the
     /// version.
     specs: BTreeMap<(ServiceId, u64), (ServiceSpec, bool)>,
-    /// The specs that were stored by rollbacks or by the autoscaler since the last check.
+    /// The specs that were stored since the last check by rollbacks, by the autoscaler, or for new
+    /// versions of secrets.
     pub(crate) spec_changes: Vec<(ServiceId, ServiceSpec)>,
     pub(crate) rollbacks: u64,
     pub(crate) scale_steps: u64,
@@ -35,7 +37,10 @@ impl RolloutChecker {
         let is_new_version = before.as_ref().is_none_or(|before| before.spec_version != service.spec_version);
         let is_rollback = is_new_version && service.history.restores.is_some();
         let is_scaled = before.as_ref().is_some_and(|before| !is_new_version && before.spec != service.spec);
-        if is_rollback || is_scaled {
+        let has_new_files = before
+            .as_ref()
+            .is_some_and(|before| before.spec.task.container.files().ne(service.spec.task.container.files()));
+        if (is_rollback || is_scaled || has_new_files) && stack_of(&service.spec.labels).is_none() {
             self.spec_changes.push((service.id, service.spec.clone()));
         }
         self.rollbacks += u64::from(is_rollback);

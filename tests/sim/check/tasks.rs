@@ -26,10 +26,11 @@ pub(crate) struct SeenTask {
 
 impl SeenTask {
     /// Returns whether the managers have asked this running task to stop since the previous check.
+    /// A preemption does not count.
     fn was_stopped(self, now: &Task) -> bool {
         let is_asked = self.desired.is_live() && now.desired == DesiredState::Shutdown;
         let has_failed = !matches!(now.status.state, TaskState::Running | TaskState::Shutdown);
-        is_asked && self.state == TaskState::Running && !has_failed && now.status.error.is_empty()
+        is_asked && !now.is_preempted && self.state == TaskState::Running && !has_failed && now.status.error.is_empty()
     }
 }
 
@@ -85,6 +86,7 @@ impl InvariantChecker {
             stopped.clear();
         }
         if let Some(service) = state.service(service) {
+            self.networks.record_service(service);
             self.invariant_update_respects_its_parallelism(state, service, &stopped)?;
             stopped.retain(|task| self.updates.get(&service.id).is_some_and(|slots| slots.is_down(task.slot)));
             self.rollouts.check(state, service, &stopped)?;
@@ -114,6 +116,13 @@ impl InvariantChecker {
         if before.is_none() && self.may_be_extra(state, task) {
             self.allowed_extras.insert(task.id);
         }
+        let was = before.map_or(TaskState::New, |before| before.state);
+        if was < TaskState::Assigned && task.status.state >= TaskState::Assigned {
+            self.networks.record_task(state, task);
+        }
+        if was < TaskState::Running && task.status.running_since.is_some() {
+            self.volumes.invariant_slot_stays_with_its_volumes(state, task)?;
+        }
         let (now, desired) = (task.status.state, task.desired);
         let version = task.meta.version;
         let version_before =
@@ -124,8 +133,8 @@ impl InvariantChecker {
     }
 
     /// Returns whether the task may run although its slot has another task. This is allowed if the
-    /// update order is `start-first`, or if the other task's node is unavailable. If such an extra
-    /// task is replaced, its successor may run, too.
+    /// update order is `start-first`, if the task moves for rebalancing, or if the other task's
+    /// node is unavailable. If such an extra task is replaced, its successor may run, too.
     fn may_be_extra(&self, state: &State, task: &Task) -> bool {
         let recent = |at: Option<&Micros>| at.is_some_and(|at| self.now - at <= PLAN_AGE_MAX);
         let starts_first = recent(self.start_first_at.get(&task.service));
@@ -134,7 +143,7 @@ impl InvariantChecker {
             recent(self.unavailable_at.get(&node)) || state.node(node).is_none_or(|node| node.must_evict_tasks())
         };
         let follows = task.replaces.is_some_and(|before| self.allowed_extras.contains(&before));
-        follows || starts_first || others.filter_map(|other| other.node).any(is_unavailable)
+        follows || starts_first || task.is_move || others.filter_map(|other| other.node).any(is_unavailable)
     }
 
     /// The scheduler reads a task and then decides where to place it. If the task has changed in

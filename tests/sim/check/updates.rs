@@ -31,7 +31,8 @@ impl InvariantChecker {
         let (Some(slots), Some(service)) = (self.updates.get_mut(&task.service), state.service(task.service)) else {
             return;
         };
-        // A task with an older spec counts only if its slot has moved to the node of a stopped task.
+        // A task with an older spec counts only if its slot has moved to the node of a stopped
+        // task.
         let has_moved = state.slot(task.service, task.slot).all(|other| other.id == task.id || other.node != task.node);
         let took_over = has_moved && slots.down.values().any(|(node, _)| task.node == Some(*node));
         let is_gain = took_over || is_current(state, service, task);

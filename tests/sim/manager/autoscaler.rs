@@ -2,12 +2,14 @@
 //! simulator answers each request directly, and loses some of the answers.
 
 use skep_manager::autoscaler::{Autoscaler, PERIOD, ScalePlan};
-use skep_manager::store::Transaction;
+use skep_manager::store::{Change, Transaction};
+use skep_proto::model::Mode;
 use skep_proto::pb;
 
+use super::super::check;
 use super::super::context::SimContext;
 use super::super::queue::{LeaderLoop, ProposalOwner};
-use super::super::time::{SECOND, micros};
+use super::super::time::{SECOND, micros, monotonic};
 use super::SimManager;
 
 impl SimManager {
@@ -17,8 +19,22 @@ impl SimManager {
         let Some(term) = &mut daemon.term else { return };
         let (answers, mut plan) = (daemon.store.take_usage(), ScalePlan::default());
         let services = Autoscaler::services(&daemon.store.read());
-        for service in services {
-            term.autoscaler.plan_service(&daemon.store.read(), service, &answers, &mut plan);
+        for id in services {
+            let (state, planned) = (daemon.store.read(), plan.changes.len());
+            term.autoscaler.plan_service(&state, id, &answers, &mut plan);
+            let Some(service) = state.service(id) else { continue };
+            let seen = term.replicas_seen.entry(id).or_insert((service.spec.mode, ctx.now));
+            if seen.0 != service.spec.mode {
+                *seen = (service.spec.mode, ctx.now);
+            }
+            if let Some(&Change::ScaleService { replicas, .. }) = plan.changes.get(planned) {
+                let is_down = matches!(seen.0, Mode::Replicated { replicas: had } if replicas < had);
+                ctx.scenarios.count_if(is_down, "autoscaler steps down");
+                let span = monotonic(ctx.now - seen.1);
+                ctx.record_verdict(check::invariant_autoscaler_scales_down_only_after_the_quiet_period(
+                    service, replicas, span,
+                ));
+            }
         }
         term.autoscaler.end_round(answers, &plan);
         daemon.store.request_usage(plan.requests.clone(), plan.loads);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use skep_manager::store::{Change, ProposeError, TaskPlacement, Transaction};
 use skep_manager::{allocator, orchestrator, scheduler};
 
+use super::super::check;
 use super::super::context::SimContext;
 use super::super::queue::{LeaderLoop, ProposalOwner, ProposalResult};
 use super::super::time::{MS, micros, timer_time};
@@ -24,6 +25,7 @@ impl SimManager {
             LeaderLoop::Scheduler => self.run_scheduler(ctx),
             LeaderLoop::Allocator => self.run_allocator(ctx),
             LeaderLoop::Autoscaler => self.run_autoscaler(ctx),
+            LeaderLoop::Stacks => self.run_stacks(ctx),
             LeaderLoop::NodeMonitor => self.run_node_monitor(ctx),
             LeaderLoop::BatchWriter => self.propose_batch(ctx),
             LeaderLoop::Membership => self.run_membership(ctx),
@@ -53,6 +55,10 @@ impl SimManager {
             }
         }
         loop_state.batches = round.into_batches().into();
+        for transaction in loop_state.batches.iter().flat_map(|batch| &batch.transactions) {
+            let verdict = check::check_plan(&state, &transaction.changes, now, &mut ctx.scenarios);
+            ctx.record_verdict(verdict);
+        }
         drop(state);
         self.propose_next_batch(ctx);
     }
@@ -124,6 +130,9 @@ impl SimManager {
         }
         match pass.transaction {
             Some(transaction) => {
+                let verdict =
+                    check::check_schedule(&daemon.store.read(), &transaction.changes, now, &mut ctx.scenarios);
+                ctx.record_verdict(verdict);
                 loop_state.proposed = Some(micros(pass.wait));
                 loop_state.placements = placements(&transaction);
                 self.propose(ctx, ProposalOwner::Scheduler, vec![transaction]);

@@ -12,6 +12,7 @@ use skep_proto::pb;
 use super::super::context::SimContext;
 use super::super::queue::{ConnId, LeaderLoop, ProposalOwner, ProposalResult, Side, SimEvent};
 use super::super::raft_thread::{RaftInput, RaftRound, SimRaftThread};
+use super::super::stacks::STACK;
 use super::super::time::{BootClock, MS, Micros, SECOND, WallClock, monotonic};
 use super::super::{manager_index, raft_id};
 use super::term::{Term, TermId};
@@ -275,6 +276,7 @@ impl SimManager {
             ProposalOwner::Orchestrator => self.handle_orchestrator_result(ctx, result),
             ProposalOwner::Scheduler => self.handle_scheduler_result(ctx, &result),
             ProposalOwner::Allocator => self.handle_allocator_result(ctx, result),
+            ProposalOwner::Stacks => self.handle_stack_result(ctx, result),
             ProposalOwner::BatchWriter => self.handle_batch_result(ctx, &result),
             ProposalOwner::HeartbeatConfirmation => self.handle_confirmation(ctx, &result),
             ProposalOwner::Membership => self.handle_membership_result(ctx, &result),
@@ -305,6 +307,10 @@ impl SimManager {
             }
             if changes.all || changes.cluster {
                 term.schedule_soon(ctx, LeaderLoop::FeatureLevel);
+            }
+            let concerns_stacks = changes.all || !changes.services.is_empty() || !changes.objects.is_empty();
+            if concerns_stacks && daemon.store.read().stack(STACK).is_some() {
+                term.schedule_soon(ctx, LeaderLoop::Stacks);
             }
             term.wake_sessions(ctx, &changes.assignments);
         }

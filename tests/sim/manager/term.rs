@@ -9,12 +9,13 @@ use skep_manager::dispatcher::registry::Registry;
 use skep_manager::dispatcher::settings::SessionSettings;
 use skep_manager::store::{Store, Subscription, TaskPlacement};
 use skep_manager::{allocator, dispatcher, orchestrator, scheduler};
-use skep_proto::model::{Moment, NodeId};
+use skep_proto::model::{Mode, Moment, NodeId, ServiceId};
 
 use super::super::context::SimContext;
 use super::super::queue::{ConnId, LeaderLoop, SimEvent};
 use super::super::time::{MS, Micros, SECOND};
 use super::dispatch::SimSession;
+use super::stacks::StackLoopState;
 
 /// A period in which a manager leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +85,9 @@ pub(crate) struct Term {
     pub(super) scheduler: SchedulerState,
     pub(super) allocator: AllocatorState,
     pub(super) autoscaler: skep_manager::autoscaler::Autoscaler,
+    /// The number of replicas of each autoscaled service, and since when this leader has seen it.
+    pub(super) replicas_seen: BTreeMap<ServiceId, (Mode, Micros)>,
+    pub(super) stacks: StackLoopState,
     pub(super) dispatcher: DispatcherState,
     /// Whether the membership loop is currently changing the Raft group.
     pub(super) has_open_step: bool,
@@ -129,6 +133,8 @@ impl Term {
                 open_heartbeats: Vec::new(),
             },
             autoscaler: Default::default(),
+            replicas_seen: BTreeMap::new(),
+            stacks: StackLoopState::default(),
             has_open_step: false,
             has_open_raise: false,
             due: BTreeMap::new(),
@@ -142,6 +148,7 @@ impl Term {
             LeaderLoop::Scheduler,
             LeaderLoop::Allocator,
             LeaderLoop::Autoscaler,
+            LeaderLoop::Stacks,
             LeaderLoop::NodeMonitor,
             LeaderLoop::Membership,
             LeaderLoop::FeatureLevel,

@@ -1,0 +1,216 @@
+//! Checks where tasks are placed: placement rules, priorities, and the volumes of slots.
+//!
+//! Labels and other tasks can change between a plan and its commit. So most invariants compare a
+//! plan of the scheduler with the state from which the plan was made.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_manager::store::{Change, State};
+use skep_proto::model::{
+    Availability, DesiredState, Mode, Moment, Node, NodeId, Revision, Service, ServiceId, Slot, Task, TaskState,
+};
+
+use super::super::scenarios::Scenarios;
+use super::convergence::{fits, has_room_on, possible_nodes};
+use super::{Verdict, violated};
+
+/// Checks the changes that the scheduler has planned at the time `now`.
+pub(crate) fn check_schedule(state: &State, changes: &[Change], now: Moment, seen: &mut Scenarios) -> Verdict {
+    let (mut placed, mut victims) = (BTreeMap::<NodeId, Vec<ServiceId>>::new(), Vec::new());
+    for change in changes {
+        if let Change::PreemptTask { task, .. } = change {
+            seen.count("preemptions");
+            victims.extend(state.task(*task));
+        }
+        let Change::Assign(placements) = change else { continue };
+        for placement in placements {
+            let (Some(task), Some(node)) = (state.task(placement.task), state.node(placement.node)) else { continue };
+            let Some((service, revision)) = spec_of(state, task) else { continue };
+            let neighbors = placed.entry(node.id).or_insert_with(|| services_on(state, node.id));
+            seen.count_if(!revision.task.placement.affinities.is_empty(), "placements with an anti-affinity");
+            invariant_placement_follows_the_rules(state, (service, revision), node, neighbors)?;
+            neighbors.push(service.id);
+            if let Some(home) = data_node(state, task).filter(|_| revision.task.has_slot_volumes()) {
+                seen.count(if home == node.id { "tasks returned to their volumes" } else { "volume moves" });
+                invariant_task_leaves_its_volumes_only_if_allowed(state, task, (home, node.id), now)?;
+            }
+        }
+    }
+    invariant_preemption_stops_only_what_it_may(state, &victims)
+}
+
+fn spec_of<'a>(state: &'a State, task: &Task) -> Option<(&'a Service, &'a Revision)> {
+    let service = state.service(task.service)?;
+    Some((&**service, &**service.revision_of(task)?))
+}
+
+/// Returns the service of each live task on a node.
+pub(super) fn services_on(state: &State, node: NodeId) -> Vec<ServiceId> {
+    state.tasks_on(node).filter(|task| task.holds_resources() && task.is_live()).map(|task| task.service).collect()
+}
+
+/// Returns whether a task may join the tasks of these services on a node. This depends on the limit
+/// of replicas, and on the anti-affinities of both sides.
+pub(super) fn accepts_neighbors(
+    state: &State,
+    (service, revision): (&Service, &Revision),
+    others: &[ServiceId],
+) -> bool {
+    let placement = &revision.task.placement;
+    let copies = others.iter().filter(|other| **other == service.id).count();
+    let avoids = |other: &Service| {
+        placement.avoided_services().any(|name| name == other.spec.name.as_str())
+            || other.spec.task.placement.avoided_services().any(|name| name == service.spec.name.as_str())
+    };
+    placement.max_replicas_per_node.is_none_or(|max| u32::try_from(copies).is_ok_and(|copies| copies < max))
+        && !others.iter().filter_map(|id| state.service(*id)).any(|other| !other.removing && avoids(other))
+}
+
+/// Users rely on constraints, limits and anti-affinities to keep tasks apart, or near their data.
+fn invariant_placement_follows_the_rules(
+    state: &State,
+    (service, revision): (&Service, &Revision),
+    node: &Node,
+    neighbors: &[ServiceId],
+) -> Verdict {
+    let is_allowed = node.accepts_tasks() && revision.task.placement.allows(node);
+    if is_allowed && accepts_neighbors(state, (service, revision), neighbors) {
+        return Ok(());
+    }
+    let details = format!("a task of {} is placed on {:?} beside {neighbors:?}", service.id, (node.id, &node.spec));
+    violated("placement_follows_the_rules", details)
+}
+
+/// Returns the node on which the earlier tasks of a waiting task's slot have written their data.
+fn data_node(state: &State, task: &Task) -> Option<NodeId> {
+    let slot = || state.slot(task.service, task.slot).filter(|other| other.status.state >= TaskState::Assigned);
+    let last = match task.replaces {
+        Some(id) => slot().find(|other| other.id == id),
+        None => slot().filter(|other| other.desired != DesiredState::Remove).last(),
+    };
+    let node = last?.node?;
+    slot().any(|other| other.node == Some(node) && other.status.running_since.is_some()).then_some(node)
+}
+
+/// On another node, a task starts with empty volumes. This is allowed only if the node with the
+/// data is away, and the task has waited as long as its spec says.
+fn invariant_task_leaves_its_volumes_only_if_allowed(
+    state: &State,
+    task: &Task,
+    (home, chosen): (NodeId, NodeId),
+    now: Moment,
+) -> Verdict {
+    let Some(placement) = spec_of(state, task).map(|(_, revision)| &revision.task.placement) else { return Ok(()) };
+    let is_away = state.node(home).is_none_or(|node| node.must_evict_tasks() || !placement.allows(node));
+    let has_waited = placement.volume_move_after.is_some_and(|after| task.meta.created_at + after <= now);
+    if chosen == home || (is_away && has_waited) {
+        return Ok(());
+    }
+    let details = format!("task {} is placed on {chosen}, but its data is on {home}", task.id);
+    violated("task_leaves_its_volumes_only_if_allowed", details)
+}
+
+fn priority(state: &State, service: ServiceId) -> u32 {
+    state.service(service).map_or(0, |service| service.spec.task.placement.priority)
+}
+
+fn minimum(state: &State, service: ServiceId) -> usize {
+    match state.service(service).map(|service| (service.spec.mode, service.spec.min_available)) {
+        Some((Mode::Replicated { replicas }, least)) => usize::try_from(least.of(replicas)).unwrap_or(usize::MAX),
+        _ => 0,
+    }
+}
+
+/// A task may be preempted only for a waiting task with a higher priority. A preemption must not
+/// stop a task of a global service, or take a service below its minimum of running tasks.
+fn invariant_preemption_stops_only_what_it_may(state: &State, victims: &[&Task]) -> Verdict {
+    for victim in victims {
+        let is_lower =
+            state.unassigned().any(|((other, _), _)| priority(state, other) > priority(state, victim.service));
+        let runs = |task: &&Task| task.is_live() && task.status.state == TaskState::Running;
+        let stays = |task: &&Task| victims.iter().all(|other| other.id != task.id);
+        let left: BTreeSet<Slot> =
+            state.tasks_of(victim.service).filter(runs).filter(stays).map(|it| it.slot).collect();
+        if !is_lower || matches!(victim.slot, Slot::Node(_)) || left.len() < minimum(state, victim.service) {
+            return violated("preemption_stops_only_what_it_may", format!("{victim:?} is stopped; {left:?} remain"));
+        }
+    }
+    Ok(())
+}
+
+/// The node on which each slot with volumes has run.
+#[derive(Debug, Default)]
+pub(super) struct VolumeChecker(BTreeMap<(ServiceId, Slot), NodeId>);
+
+impl VolumeChecker {
+    /// Unless the spec allows a move, all tasks of a slot must run on the node that has its data.
+    /// This also holds after the earlier tasks were deleted, for example by scaling down.
+    pub(super) fn invariant_slot_stays_with_its_volumes(&mut self, state: &State, task: &Task) -> Verdict {
+        let (Some((_, revision)), Some(node)) = (spec_of(state, task), task.node) else { return Ok(()) };
+        if !revision.task.has_slot_volumes() || revision.task.placement.volume_move_after.is_some() {
+            return Ok(());
+        }
+        match *self.0.entry((task.service, task.slot)).or_insert(node) {
+            home if home == node => Ok(()),
+            home => violated("slot_stays_with_its_volumes", format!("task {} runs on {node}, not on {home}", task.id)),
+        }
+    }
+}
+
+/// Checks the placements in a converged cluster. `now` is the time of the leader.
+pub(super) fn check_converged(state: &State, now: Moment) -> Verdict {
+    for task in state.tasks().filter(|task| task.is_live()) {
+        let Some(spec) = spec_of(state, task).filter(|(service, _)| !service.spec.mode.is_job()) else { continue };
+        if task.status.state == TaskState::Pending {
+            invariant_task_waits_for_no_lower_priority(state, spec, task)?;
+            invariant_slot_moves_after_its_waiting_time(state, spec.0, task, now)?;
+        } else {
+            invariant_task_leaves_a_node_that_violates_its_constraints(state, spec, task)?;
+        }
+    }
+    Ok(())
+}
+
+/// A task must not wait if tasks with a lower priority can stop and free enough resources.
+fn invariant_task_waits_for_no_lower_priority(state: &State, spec: (&Service, &Revision), task: &Task) -> Verdict {
+    let own = priority(state, task.service);
+    if own == 0 || task.is_move {
+        return Ok(());
+    }
+    let may_stop = |other: &Task| {
+        matches!(other.slot, Slot::Replica(_))
+            && priority(state, other.service) < own
+            && minimum(state, other.service) == 0
+    };
+    match possible_nodes(state, spec.0, task).find(|node| fits(state, spec, node, may_stop)) {
+        Some(node) => {
+            violated("task_waits_for_no_lower_priority", format!("task {} could run on {}", task.id, node.id))
+        }
+        None => Ok(()),
+    }
+}
+
+/// If the user allows a slot to leave its volumes, the slot must not wait longer than necessary.
+fn invariant_slot_moves_after_its_waiting_time(state: &State, service: &Service, task: &Task, now: Moment) -> Verdict {
+    let is_free = state.volume_binding(service, task).is_some_and(|binding| !binding.holds(now));
+    if is_free && has_room_on(state, service, task, state.nodes().map(|node| &**node)) {
+        return violated("slot_moves_after_its_waiting_time", format!("task {} still waits", task.id));
+    }
+    Ok(())
+}
+
+/// If the labels of an active node change, its tasks must leave it. A single writer is the
+/// exception, because `min_available` can forbid its stop.
+fn invariant_task_leaves_a_node_that_violates_its_constraints(
+    state: &State,
+    (service, revision): (&Service, &Revision),
+    task: &Task,
+) -> Verdict {
+    let node = task.node.and_then(|node| state.node(node));
+    let node = node.filter(|node| node.spec.availability == Availability::Active && !node.must_evict_tasks());
+    let is_allowed = |node: &Node| revision.task.placement.allows(node) || service.spec.task.placement.allows(node);
+    if node.is_none_or(|node| is_allowed(node)) || revision.task.is_single_writer() {
+        return Ok(());
+    }
+    violated("task_leaves_a_node_that_violates_its_constraints", format!("task {} is on {:?}", task.id, task.node))
+}

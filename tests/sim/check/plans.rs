@@ -1,0 +1,249 @@
+//! Checks the plans of the orchestrator and of the autoscaler.
+//!
+//! These invariants are about times and orders. They compare each plan with the state and the clock
+//! from which the plan was made. A check of the committed state would not know the clock of the
+//! leader, or which reports were committed between the plan and its commit.
+
+use std::time::Duration;
+
+use skep_manager::feature::WORKLOADS;
+use skep_manager::store::{Change, State};
+use skep_proto::model::rollout::BACKOFF_RESET_AFTER;
+use skep_proto::model::{
+    DesiredState, Mode, Moment, Node, RestartCondition, Service, Slot, SlotFailures, Task, TaskState, UpdateState,
+};
+
+use super::super::scenarios::Scenarios;
+use super::convergence::{is_current, is_paused};
+use super::{Verdict, violated};
+
+/// One transaction of the orchestrator, with the inputs of its plan.
+struct PlannedStep<'a> {
+    state: &'a State,
+    service: &'a Service,
+    changes: &'a [Change],
+    now: Moment,
+}
+
+/// Checks one transaction that the orchestrator has planned at the time `now`.
+pub(crate) fn check_plan(state: &State, changes: &[Change], now: Moment, seen: &mut Scenarios) -> Verdict {
+    let service = changes.iter().find_map(|change| match change {
+        Change::CreateTask(task) => state.service(task.service),
+        Change::SetUpdateStatus { service, .. } => state.service(*service),
+        _ => None,
+    });
+    let Some(service) = service.filter(|service| !service.spec.mode.is_job()) else { return Ok(()) };
+    let step = PlannedStep { state, service, changes, now };
+    for new in step.new_tasks() {
+        let Some(old) = new.replaces.and_then(|old| state.task(old)) else { continue };
+        if step.is_restart(old, new) {
+            seen.count("restarts");
+            step.invariant_restart_follows_the_policy(old, new)?;
+            step.invariant_restart_waits_for_its_backoff(old, new)?;
+        } else if !old.status.state.has_ended_by_itself() {
+            seen.count_if(step.healthy_node(old).is_none(), "moves without an attempt");
+            invariant_move_uses_no_restart_attempt(old, new)?;
+        }
+    }
+    let updated = step.updated_slots();
+    if !updated.is_empty() {
+        seen.count("update steps");
+        seen.count_if(service.rollout().start_first, "start-first steps");
+        step.invariant_update_waits_for_monitor_time_and_delay(&updated)?;
+        step.invariant_start_first_keeps_the_old_task(&updated)?;
+    }
+    if step.completes_update() {
+        seen.count("updates completed");
+        step.invariant_update_completes_only_when_its_tasks_are_proven()?;
+    }
+    if step.new_tasks().any(|task| task.is_move) {
+        seen.count("rebalancing moves");
+        step.invariant_rebalancing_starts_first_and_keeps_its_rate()?;
+    }
+    Ok(())
+}
+
+impl<'a> PlannedStep<'a> {
+    fn new_tasks(&self) -> impl Iterator<Item = &'a Task> + use<'a> {
+        self.changes
+            .iter()
+            .filter_map(|change| if let Change::CreateTask(task) = change { Some(&**task) } else { None })
+    }
+
+    fn stops(&self, old: &Task) -> bool {
+        self.changes.iter().any(|change| match change {
+            Change::SetDesired { task, desired, .. } => *task == old.id && !desired.is_live(),
+            _ => false,
+        })
+    }
+
+    /// Returns the node of a task, unless the task must leave this node.
+    fn healthy_node(&self, task: &Task) -> Option<&'a Node> {
+        self.state.node(task.node?).filter(|node| !node.must_evict_tasks()).map(|node| &**node)
+    }
+
+    fn running_tasks(&self, slot: Slot) -> impl Iterator<Item = &'a Task> + use<'a> {
+        self.state.slot(self.service.id, slot).filter(|task| task.is_live() && task.status.state == TaskState::Running)
+    }
+
+    /// Returns whether the new task repeats a program that has ended. In a paused update, a new
+    /// task can instead return its slot to an earlier spec.
+    fn is_restart(&self, old: &Task, new: &Task) -> bool {
+        let has_exited = matches!(old.status.state, TaskState::Complete | TaskState::Failed);
+        has_exited && old.spec_version == new.spec_version && self.stops(old) && !is_paused(self.service)
+    }
+
+    /// Returns the slots in which the update replaces a running task.
+    fn updated_slots(&self) -> Vec<Slot> {
+        let is_update = matches!(self.changes.first(), Some(Change::SetUpdateStatus { .. }));
+        let runs = |slot: &Slot| self.running_tasks(*slot).any(|task| self.healthy_node(task).is_some());
+        self.new_tasks().filter(|_| is_update).map(|task| task.slot).filter(runs).collect()
+    }
+
+    fn completes_update(&self) -> bool {
+        let was_complete = self.service.update_status.as_ref().is_some_and(|it| it.state == UpdateState::Completed);
+        let completes = |change: &Change| match change {
+            Change::SetUpdateStatus { status: Some(it), .. } => {
+                it.state == UpdateState::Completed && it.failure.is_none()
+            }
+            _ => false,
+        };
+        !was_complete && self.changes.iter().any(completes)
+    }
+
+    /// Returns whether a task has run for less than `span`. A start in the future comes from a
+    /// leader with a fast clock, and proves nothing.
+    fn is_younger(&self, task: &Task, span: Duration) -> bool {
+        task.status.running_since.is_some_and(|since| since <= self.now && self.now < since + span)
+    }
+
+    /// A program may run again only if the restart condition and the limit of attempts allow it.
+    /// Each restart must be counted, or the limit would never be reached.
+    fn invariant_restart_follows_the_policy(&self, old: &Task, new: &Task) -> Verdict {
+        let Some(policy) = self.service.revision_of(old).map(|revision| revision.task.restart) else { return Ok(()) };
+        let is_wanted = match policy.condition {
+            RestartCondition::None => false,
+            RestartCondition::OnFailure => old.status.state == TaskState::Failed,
+            RestartCondition::Any => true,
+        };
+        let is_counted = policy.max_attempts.filter(|_| policy.window.is_none()).is_none_or(|max| {
+            let attempts = old.restarts.len() + 1;
+            new.restarts.len() == attempts && u32::try_from(attempts).is_ok_and(|attempts| attempts <= max)
+        });
+        if is_wanted && is_counted {
+            return Ok(());
+        }
+        violated("restart_follows_the_policy", format!("{old:?} is restarted as {new:?} with {policy:?}"))
+    }
+
+    /// A program that fails again and again must not load its node. So each early failure makes the
+    /// delay longer. A success resets the delay.
+    fn invariant_restart_waits_for_its_backoff(&self, old: &Task, new: &Task) -> Verdict {
+        let Some(policy) = self.service.revision_of(old).map(|revision| revision.task.restart) else { return Ok(()) };
+        let failures = match old.status.state {
+            TaskState::Failed if self.state.feature_level() < WORKLOADS => 0,
+            TaskState::Failed if old.status.run_time() < BACKOFF_RESET_AFTER => old.failures.in_a_row + 1,
+            TaskState::Failed => 1,
+            _ => 0,
+        };
+        let waits =
+            new.desired == DesiredState::Ready && new.start_after == Some(self.now + policy.delay_after(failures));
+        if waits && new.failures.in_a_row == failures {
+            return Ok(());
+        }
+        violated("restart_waits_for_its_backoff", format!("{new:?} follows {failures} failures at {:?}", self.now))
+    }
+
+    /// A slot counts towards the parallelism until its new task has run for the monitor time and
+    /// the delay. Otherwise a program that crashes after a second would replace all old tasks.
+    fn invariant_update_waits_for_monitor_time_and_delay(&self, updated: &[Slot]) -> Verdict {
+        let (service, config) = (self.service, self.service.rollout());
+        let status = service.update_status.as_ref().filter(|it| it.replaces && it.state == UpdateState::Updating);
+        let is_watched = |task: &&Task| {
+            let is_delayed = status.is_some_and(|status| task.meta.created_at >= status.started_at);
+            let span = if is_delayed { config.monitor.max(config.delay) } else { config.monitor };
+            let suits = |node: &Node| node.accepts_tasks() && service.current().task.placement.allows(node);
+            // A slot that has failed before does not hold up the update.
+            let has_failed = task.failures.in_update != SlotFailures::default().in_update;
+            let runs = (task.desired, task.status.state) == (DesiredState::Running, TaskState::Running);
+            let is_new = runs && self.is_younger(task, span) && is_current(self.state, service, task);
+            is_new && !has_failed && self.healthy_node(task).is_some_and(suits)
+        };
+        let watched =
+            self.state.slots(service.id).filter_map(|(_, tasks)| tasks.last().copied()).filter(is_watched).count();
+        if config.parallelism == 0 || u32::try_from(watched + updated.len()).is_ok_and(|it| it <= config.parallelism) {
+            return Ok(());
+        }
+        let details = format!("{updated:?} of {} are updated beside {watched} new tasks, with {config:?}", service.id);
+        violated("update_waits_for_monitor_time_and_delay", details)
+    }
+
+    /// With `start-first`, the old task must still run when its successor is created. Otherwise the
+    /// slot would have no task for a while.
+    fn invariant_start_first_keeps_the_old_task(&self, updated: &[Slot]) -> Verdict {
+        let serving = |slot: &Slot| self.running_tasks(*slot).find(|task| self.healthy_node(task).is_some());
+        let must_stay = |old: &&Task| self.service.rollout().start_first && !self.service.is_single_writer(old);
+        match updated.iter().filter_map(serving).filter(must_stay).find(|old| self.stops(old)) {
+            Some(old) => violated("start_first_keeps_the_old_task", format!("task {} is stopped", old.id)),
+            None => Ok(()),
+        }
+    }
+
+    /// Commands return 0 when an update is completed. So each slot must then run the requested
+    /// spec, and its task must have run for the monitor time.
+    fn invariant_update_completes_only_when_its_tasks_are_proven(&self) -> Verdict {
+        let slots = self.state.slots(self.service.id).filter(|(slot, _)| matches!(slot, Slot::Replica(_)));
+        let mut heads = slots.filter_map(|(_, tasks)| tasks.into_iter().rfind(|task| task.desired.is_live()));
+        let is_proven = |task: &Task| {
+            let runs = task.status.state == TaskState::Running && is_current(self.state, self.service, task);
+            runs && !self.is_younger(task, self.service.rollout().monitor)
+        };
+        match heads.find(|task| !is_proven(task)) {
+            Some(task) => {
+                violated("update_completes_only_when_its_tasks_are_proven", format!("{task:?} at {:?}", self.now))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// A move for rebalancing is optional. So it must not stop a task first, and it must respect
+    /// the interval and the parallelism of its service.
+    fn invariant_rebalancing_starts_first_and_keeps_its_rate(&self) -> Verdict {
+        let (spec, moves) = (&self.service.spec, self.new_tasks().count());
+        let last = self.service.placement_status.last_move.as_ref().map(|last| last.at).filter(|at| *at <= self.now);
+        let is_due =
+            spec.task.placement.rebalance_every.is_some_and(|every| last.is_none_or(|at| at + every <= self.now));
+        let is_narrow =
+            spec.update.parallelism == 0 || u32::try_from(moves).is_ok_and(|it| it <= spec.update.parallelism);
+        let mut olds = self.new_tasks().filter_map(|new| self.state.task(new.replaces?));
+        if is_due && is_narrow && !olds.any(|old| self.stops(old)) {
+            return Ok(());
+        }
+        let details = format!("{moves} tasks of {} move at {:?}, after {last:?}", self.service.id, self.now);
+        violated("rebalancing_starts_first_and_keeps_its_rate", details)
+    }
+}
+
+/// A reboot, a lost node or a drain is no failure of the program. If it used an attempt, a healthy
+/// service could reach its restart limit.
+fn invariant_move_uses_no_restart_attempt(old: &Task, new: &Task) -> Verdict {
+    if new.restarts.len() <= old.restarts.len() && new.failures.in_a_row <= old.failures.in_a_row {
+        return Ok(());
+    }
+    violated("move_uses_no_restart_attempt", format!("{old:?} is replaced by {new:?}"))
+}
+
+/// The autoscaler must not remove replicas before it has watched the current number for the quiet
+/// period. Otherwise a short pause of the load, or a new leader, would cause an overload.
+pub(crate) fn invariant_autoscaler_scales_down_only_after_the_quiet_period(
+    service: &Service,
+    replicas: u32,
+    watched_for: Duration,
+) -> Verdict {
+    let is_down = matches!(service.spec.mode, Mode::Replicated { replicas: had } if replicas < had);
+    if is_down && service.spec.autoscale.as_ref().is_none_or(|settings| watched_for < settings.quiet) {
+        let details = format!("{} is scaled to {replicas} after {watched_for:?}", service.id);
+        return violated("autoscaler_scales_down_only_after_the_quiet_period", details);
+    }
+    Ok(())
+}

@@ -1,0 +1,223 @@
+//! Checks deploys, rollbacks and the removal of the stack.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+use skep_manager::store::{Change, ChangedObjects, State, Transaction};
+use skep_proto::model::stack::{StackContent, stack_of};
+use skep_proto::model::{Mode, Moment, ObjectId, ObjectKind, Service, ServiceId, Task, TaskState};
+use skep_proto::pb::{self, DependencyCondition, StackOrigin, StackState};
+
+use super::super::scenarios::Scenarios;
+use super::super::stacks::STACK;
+use super::convergence::{is_current, is_paused};
+use super::{Verdict, violated};
+
+/// The earlier state of the stack.
+#[derive(Debug, Default)]
+pub(super) struct StackChecker {
+    /// The stack's object, and the number of its newest revision.
+    revision: Option<(ObjectId, u64)>,
+    /// The version of the stack's object and the spec versions of its services. The specs are
+    /// compared only if one of these versions has changed.
+    versions: (u64, Vec<(ServiceId, u64)>),
+    is_removing: bool,
+}
+
+fn services(state: &State) -> impl Iterator<Item = &Service> {
+    state.services().map(|service| &**service).filter(|service| stack_of(&service.spec.labels).is_some())
+}
+
+fn live_services(state: &State) -> impl Iterator<Item = &Service> {
+    services(state).filter(|service| !service.removing)
+}
+
+fn specs_in(revision: &pb::StackRevision) -> Vec<pb::ServiceSpec> {
+    pb::StackSnapshot::decode(revision.snapshot.clone()).expect("the managers have encoded it").services
+}
+
+impl StackChecker {
+    /// Checks the stored state after an entry.
+    pub(super) fn check(&mut self, state: &State, seen: &mut Scenarios) -> Verdict {
+        let Some((object, stack)) = state.stack(STACK) else {
+            if !std::mem::take(self).is_removing {
+                return Ok(());
+            }
+            seen.count("stacks removed");
+            return invariant_removed_stack_leaves_nothing(state);
+        };
+        self.is_removing = stack.rollout.removing;
+        invariant_service_gets_no_task_before_its_dependencies(state)?;
+        let versions = (object.meta.version, live_services(state).map(|it| (it.id, it.spec_version)).collect());
+        if versions == self.versions {
+            return Ok(());
+        }
+        self.versions = versions;
+        let newest = stack.revisions.last();
+        let before = std::mem::replace(&mut self.revision, newest.map(|newest| (object.id, newest.number)));
+        if let Some(newest) = newest.filter(|_| before != self.revision) {
+            seen.count(if newest.origin() == StackOrigin::Rollback { "stack rollbacks" } else { "stack deploys" });
+            let has_failed = stack.revisions.iter().nth_back(1).is_some_and(|it| it.state() == StackState::RolledBack);
+            seen.count_if(has_failed, "stack rollbacks after a failure");
+        }
+        invariant_stack_changes_as_a_whole(state, stack)?;
+        invariant_stack_rollback_restores_a_completed_revision(stack)?;
+        invariant_failed_deploy_is_rolled_back(stack)
+    }
+}
+
+/// The plan of a deploy must be accepted as it is. After it, each service of the file has the
+/// settings from the file. The other services are removed exactly if the user has asked for it.
+pub(crate) fn invariant_deploy_applies_its_file(
+    before: &State,
+    request: &pb::DeployStackRequest,
+    changes: &[Change],
+    at: Moment,
+) -> Verdict {
+    let mut after = before.clone();
+    let transaction = Transaction { changes: changes.to_vec(), at };
+    let results = after.apply(before.index() + 1, vec![transaction], &mut ChangedObjects::default());
+    let settings = |spec: &pb::ServiceSpec| {
+        let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
+        let container = container.map(|it| (it.image.clone(), it.env.clone()));
+        (spec.name.clone(), (container, spec.mode, spec.update, spec.ports.clone()))
+    };
+    let stored = |state: &State| -> BTreeMap<_, _> {
+        live_services(state).map(|service| settings(&pb::ServiceSpec::from(&service.spec))).collect()
+    };
+    let mut expected = if request.prune { BTreeMap::new() } else { stored(before) };
+    let requested = request.spec.iter().flat_map(|spec| &spec.services).filter_map(|service| service.spec.as_ref());
+    expected.extend(requested.map(settings));
+    if results.iter().all(Result::is_ok) && stored(&after) == expected {
+        return Ok(());
+    }
+    violated("deploy_applies_its_file", format!("{results:?}: {:?} instead of {expected:?}", stored(&after)))
+}
+
+/// The services must always be those of the newest revision, so that the stack is never a mixture
+/// of two files. The exception is a service that its own failure action has rolled back.
+fn invariant_stack_changes_as_a_whole(state: &State, stack: &StackContent) -> Verdict {
+    let newest = stack.revisions.last().filter(|_| stack.undone_deploy().is_none());
+    let specs = newest.map(specs_in).unwrap_or_default();
+    let matches = |spec: &pb::ServiceSpec| {
+        state.service_by_name(&spec.name).is_some_and(|service| {
+            let has_rolled_back = service.history.restores.is_some() && service.previous_spec.is_none();
+            has_rolled_back || pb::ServiceSpec::from(&service.spec) == *spec
+        })
+    };
+    if specs.len() == live_services(state).count() && specs.iter().all(matches) {
+        return Ok(());
+    }
+    let live: Vec<_> = live_services(state).map(|service| &service.spec).collect();
+    violated("stack_changes_as_a_whole", format!("the services are {live:?} instead of {specs:?}"))
+}
+
+/// A rollback must return to services that have worked.
+pub(super) fn invariant_stack_rollback_restores_a_completed_revision(stack: &StackContent) -> Verdict {
+    let Some(newest) = stack.revisions.last().filter(|it| it.origin() == StackOrigin::Rollback) else { return Ok(()) };
+    match stack.revisions.iter().find(|revision| revision.number == newest.restores) {
+        Some(target) if target.state() != StackState::Completed || specs_in(target) != specs_in(newest) => {
+            let details =
+                format!("revision {} restores {}, which is {:?}", newest.number, target.number, target.state());
+            violated("stack_rollback_restores_a_completed_revision", details)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// A deploy may stay failed only if no rollback is wanted or possible. In the last case, the
+/// message must say why.
+pub(super) fn invariant_failed_deploy_is_rolled_back(stack: &StackContent) -> Verdict {
+    let failed = stack.revisions.last().filter(|newest| newest.state() == StackState::Failed);
+    let failed = failed.filter(|_| stack.rollout.rolls_back && stack.rollback_target().is_some());
+    match failed.filter(|failed| !failed.message().contains("the rollback has failed")) {
+        Some(failed) => violated("failed_deploy_is_rolled_back", format!("{}: {}", failed.number, failed.message())),
+        None => Ok(()),
+    }
+}
+
+/// `depends_on` promises that a new service starts after the services that it needs.
+fn invariant_service_gets_no_task_before_its_dependencies(state: &State) -> Verdict {
+    match services(state).find(|it| state.is_held_by_stack(it) && state.tasks_of(it.id).next().is_some()) {
+        Some(service) => violated("service_gets_no_task_before_its_dependencies", service.spec.name.to_string()),
+        None => Ok(()),
+    }
+}
+
+/// `stack rm` returns when the stack's object is gone. All names, ports and networks must then be
+/// free.
+fn invariant_removed_stack_leaves_nothing(state: &State) -> Verdict {
+    let objects = ObjectKind::ALL.into_iter().flat_map(|kind| state.objects(kind));
+    let objects =
+        objects.filter(|object| stack_of(&object.spec.labels).is_some()).map(|object| object.spec.name.as_str());
+    let left: Vec<&str> = services(state).map(|service| service.spec.name.as_str()).chain(objects).collect();
+    if left.is_empty() { Ok(()) } else { violated("removed_stack_leaves_nothing", format!("{left:?} remain")) }
+}
+
+/// Checks the changes that the stack loop has planned from this state.
+pub(crate) fn check_stack_step(state: &State, changes: &[Change], seen: &mut Scenarios) -> Verdict {
+    let (Some((_, stack)), [Change::ChangeStack { change, .. }]) = (state.stack(STACK), changes) else { return Ok(()) };
+    if change.outcome.as_ref().is_some_and(|outcome| outcome.state() == StackState::Completed) {
+        seen.count("stack deploys completed");
+        return invariant_deploy_completes_only_when_its_services_run(state, stack);
+    }
+    let Some(rollout) = change.rollout.as_ref().filter(|_| change.added.is_empty()) else { return Ok(()) };
+    for released in stack.rollout.waiting.iter().filter(|waiting| !rollout.waiting.contains(waiting)) {
+        seen.count("dependencies met");
+        invariant_service_is_released_only_when_its_dependencies_run(state, released)?;
+    }
+    Ok(())
+}
+
+/// Returns the number of slots that run the current spec, and the number of replicas.
+fn running_slots(state: &State, service: &Service) -> (usize, usize) {
+    let runs =
+        |task: &&Task| task.is_live() && task.status.state == TaskState::Running && is_current(state, service, task);
+    let replicas = if let Mode::Replicated { replicas } = service.spec.mode { replicas } else { 0 };
+    let running = state.slots(service.id).filter(|(_, tasks)| tasks.iter().any(runs)).count();
+    (running, usize::try_from(replicas).unwrap_or(usize::MAX))
+}
+
+/// `stack deploy` returns 0 when the deploy is completed. So every changed service must then run.
+fn invariant_deploy_completes_only_when_its_services_run(state: &State, stack: &StackContent) -> Verdict {
+    for service in live_services(state).filter(|service| stack.rollout.watched.contains(&service.id.to_bytes())) {
+        let (running, replicas) = running_slots(state, service);
+        if running < replicas {
+            let details = format!("{} runs {running} of {replicas} tasks", service.spec.name);
+            return violated("deploy_completes_only_when_its_services_run", details);
+        }
+    }
+    Ok(())
+}
+
+/// The condition `service_started` needs one running task, and `service_healthy` needs all tasks.
+fn invariant_service_is_released_only_when_its_dependencies_run(
+    state: &State,
+    waiting: &pb::WaitingService,
+) -> Verdict {
+    for dependency in &waiting.dependencies {
+        let Some(other) = state.service_by_name(&dependency.service) else { continue };
+        let (running, replicas) = running_slots(state, other);
+        if running < if dependency.condition() == DependencyCondition::Started { 1 } else { replicas } {
+            let details = format!("{running} tasks run for {dependency:?}");
+            return violated("service_is_released_only_when_its_dependencies_run", details);
+        }
+    }
+    Ok(())
+}
+
+/// A deploy or a removal must end although its leader has changed. It may wait only for an
+/// operator: if a task finds no node, if an update is paused, or if the last tasks are on lost
+/// nodes.
+pub(super) fn invariant_deploy_and_removal_end(state: &State) -> Verdict {
+    let Some((_, stack)) = state.stack(STACK) else { return Ok(()) };
+    let is_blocked = |service: &Service| {
+        is_paused(service) || state.tasks_of(service.id).any(|task| task.status.state == TaskState::Pending)
+    };
+    let is_deploying = stack.state() == Some(StackState::Deploying) && !live_services(state).any(is_blocked);
+    if is_deploying || (stack.rollout.removing && services(state).next().is_none()) {
+        let statuses: Vec<_> = services(state).map(|it| (it.spec.name.as_str(), &it.update_status)).collect();
+        return violated("deploy_and_removal_end", format!("{:?}: {statuses:?}", stack.rollout));
+    }
+    Ok(())
+}

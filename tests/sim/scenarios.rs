@@ -1,0 +1,55 @@
+//! Counts the situations that a run has reached. An invariant proves nothing if its situation never
+//! occurs, so a run with many seeds fails if one of [`REQUIRED`] is missing.
+
+use std::collections::BTreeMap;
+
+/// The situations that must occur in the default seeds.
+pub(crate) const REQUIRED: [&str; 31] = [
+    "autoscaler steps",
+    "autoscaler steps down",
+    "complete runs",
+    "dependencies met",
+    "files delivered",
+    "files refused",
+    "files replaced in a running task",
+    "health checks failed",
+    "health checks passed",
+    "levels raised",
+    "moves without an attempt",
+    "network changes sent",
+    "placements with an anti-affinity",
+    "preemptions",
+    "rebalancing moves",
+    "restarts",
+    "rollbacks",
+    "scheduled runs",
+    "secret versions",
+    "secret versions that roll",
+    "stack deploys",
+    "stack deploys completed",
+    "stack deploys that prune",
+    "stack rollbacks",
+    "stack rollbacks after a failure",
+    "stacks removed",
+    "start-first steps",
+    "tasks returned to their volumes",
+    "update steps",
+    "updates completed",
+    "volume moves",
+];
+
+/// How often each situation has occurred.
+#[derive(Debug, Default)]
+pub(crate) struct Scenarios(pub(crate) BTreeMap<&'static str, u64>);
+
+impl Scenarios {
+    pub(crate) fn count(&mut self, name: &'static str) {
+        *self.0.entry(name).or_default() += 1;
+    }
+
+    pub(crate) fn count_if(&mut self, is_reached: bool, name: &'static str) {
+        if is_reached {
+            self.count(name);
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! The features on which the user of a run concentrates. A run is too short for all features, and
+//! most errors need several requests for the same feature.
+
+use std::time::Duration;
+
+use skep_manager::store::State;
+use skep_proto::model::{Affinity, HealthTest, Mode, Mount, ServiceSpec};
+
+use super::requests::{self, ApiRequest};
+use super::rng::SimRng;
+use super::{jobs, secrets, stacks};
+
+/// The features that a run uses in addition to plain services.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Workload {
+    #[default]
+    Plain,
+    /// Jobs and schedules.
+    Jobs,
+    /// A stack with a network, a secret, dependencies and health checks.
+    Stacks,
+    /// Services with secrets, configs and health checks.
+    Secrets,
+    /// Priorities, anti-affinities, rebalancing, and a volume for each slot.
+    Placement,
+}
+
+impl Workload {
+    pub(crate) fn of_seed(seed: u64) -> Self {
+        match seed % 8 {
+            0 | 4 => Self::Jobs,
+            1 | 5 => Self::Stacks,
+            2 => Self::Secrets,
+            3 | 7 => Self::Placement,
+            _ => Self::Plain,
+        }
+    }
+
+    /// Sometimes returns a request that only this workload has.
+    pub(crate) fn request(self, rng: &mut SimRng, state: &State, number: u64) -> Option<ApiRequest> {
+        match self {
+            Self::Stacks => stacks::random_request(rng, state).map(ApiRequest::Stack),
+            Self::Secrets => secrets::random_request(rng, state, number),
+            Self::Placement => random_placement_request(rng, state, number),
+            Self::Plain | Self::Jobs => None,
+        }
+    }
+
+    /// Adds the features of this workload to the spec of a new service.
+    pub(crate) fn extend(self, rng: &mut SimRng, state: &State, spec: &mut ServiceSpec) {
+        match self {
+            Self::Jobs if rng.chance(800) => jobs::make_job(rng, spec),
+            Self::Secrets => {
+                secrets::add_reference(rng, state, spec);
+                add_health_check(rng, spec);
+            }
+            Self::Placement => add_placement_rules(rng, state, spec),
+            Self::Plain | Self::Jobs | Self::Stacks => {}
+        }
+    }
+}
+
+/// Gives half of all specs a health check.
+pub(crate) fn add_health_check(rng: &mut SimRng, spec: &mut ServiceSpec) {
+    if rng.chance(500) {
+        spec.task.container.health.test = HealthTest::Shell("check".to_owned());
+    }
+}
+
+/// Creates the first services early, because these features need several services.
+fn random_placement_request(rng: &mut SimRng, state: &State, number: u64) -> Option<ApiRequest> {
+    (requests::services(state).count() < 3 && rng.chance(500)).then(|| super::user::random_creation(rng, state, number))
+}
+
+fn add_placement_rules(rng: &mut SimRng, state: &State, spec: &mut ServiceSpec) {
+    let others: Vec<&str> = requests::services(state).map(|other| other.spec.name.as_str()).collect();
+    if let Some(other) = rng.pick(&others).filter(|_| rng.chance(250)) {
+        spec.task.placement.affinities = vec![Affinity { service: other.to_owned(), is_anti: true, is_soft: false }];
+    }
+    // Only one such task fits on a node, so the services compete for the nodes.
+    if rng.chance(500) {
+        spec.task.reservations.memory_bytes = 5 << 30;
+        spec.task.placement.priority = rng.pick(&[0, 1, 2]).unwrap_or(0);
+    }
+    if spec.mode == Mode::Global {
+        return;
+    }
+    if rng.chance(500) {
+        let (source, target) = ("data-{{.Task.Slot}}".to_owned(), "/data".to_owned());
+        spec.task.container.mounts = vec![Mount { source, target, ..Mount::default() }];
+        spec.task.placement.volume_move_after = rng.chance(500).then(|| Duration::from_secs(rng.below(3)));
+    } else if !spec.task.is_single_writer() {
+        spec.task.placement.rebalance_every = Some(Duration::from_secs(rng.between(1, 3)));
+    }
+}
