@@ -1,9 +1,9 @@
 //! Overlay networks, and the way in which services and tasks are connected to them.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use sha2::{Digest, Sha256};
 
 use super::id::{NodeId, ObjectId};
@@ -25,6 +25,11 @@ const BUILT_IN_NAMES: [&str; 5] = ["host", "none", "bridge", "default", INGRESS_
 /// Addresses with a special meaning for the kernel.
 const SPECIAL_RANGES: [&str; 7] =
     ["0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/8", "fe80::/10", "ff00::/8"];
+/// The subnets of the bridges that every node has: the gateway network and the default network.
+pub const NODE_SUBNETS: [IpNet; 2] = [
+    IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(172, 29, 0, 0), 16)),
+    IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(172, 30, 0, 0), 16)),
+];
 
 /// A network across all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -128,6 +133,9 @@ fn check_subnet(subnet: &Subnet) -> Result<(), NetworkProblem> {
     if !is_usable_range(cidr) {
         return Err(NetworkProblem::Special { cidr });
     }
+    if let Some(own) = NODE_SUBNETS.into_iter().find(|own| overlap(*own, cidr)) {
+        return Err(NetworkProblem::NodeSubnet { cidr, own });
+    }
     if let Some(range) = subnet.range.filter(|range| !cidr.contains(range)) {
         return outside("IP range", range.to_string());
     }
@@ -172,6 +180,14 @@ pub enum NetworkProblem {
     Special {
         /// The given subnet.
         cidr: IpNet,
+    },
+    /// The subnet overlaps one of [`NODE_SUBNETS`].
+    #[error("subnet {cidr} overlaps {own}, which every node uses for a bridge of its own; use another subnet")]
+    NodeSubnet {
+        /// The given subnet.
+        cidr: IpNet,
+        /// The subnet of the bridge.
+        own: IpNet,
     },
     /// An address or range is not in its subnet.
     #[error("the {what} {text} is not in subnet {cidr}")]
@@ -302,6 +318,8 @@ mod tests {
             (problem(&["10.1.0.5/24"], |_| {}), "use 10.1.0.0/24"),
             (problem(&["127.0.0.0/24"], |_| {}), "loopback"),
             (problem(&["0.0.0.0/0"], |_| {}), "loopback"),
+            (problem(&["172.29.7.0/24"], |_| {}), "overlaps 172.29.0.0/16, which every node uses"),
+            (problem(&["172.30.0.0/15"], |_| {}), "overlaps 172.30.0.0/16, which every node uses"),
             (problem(&["10.1.0.0/32"], |_| {}), "no address for tasks"),
             (problem(&["10.1.0.0/24", "10.2.0.0/24"], |_| {}), "at most one"),
             (problem(&["fd00::/64"], |_| {}), "add --ipv6"),

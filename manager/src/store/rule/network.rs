@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use skep_proto::model::network::{INGRESS_NAME, INGRESS_VNI, overlays};
+use skep_proto::model::network::{INGRESS_NAME, INGRESS_VNI, NODE_SUBNETS, overlays};
 use skep_proto::model::subnet::{free_ipv6, overlap};
 use skep_proto::model::{
     Cluster, EndpointMode, FeatureLevel, NetworkAddress, NetworkContent, Node, NodeId, Object, ObjectContent, ObjectId,
@@ -101,7 +101,7 @@ impl ApplyContext<'_> {
             network.vni = INGRESS_VNI;
             return Ok(self.check_new_ingress(network)?);
         }
-        let taken: Vec<IpNet> = taken.into_iter().map(|(range, _)| range).collect();
+        let taken: Vec<IpNet> = taken.into_iter().map(|(range, _)| range).chain(NODE_SUBNETS).collect();
         add_subnets(network, cluster, &taken).ok_or_else(|| NetworkRefusal::NoSubnet { name: spec.name.clone() })?;
         network.vni = self.free_vni();
         Ok(())
