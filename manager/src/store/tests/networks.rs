@@ -48,6 +48,18 @@ fn new_subnet_contains_only_unused_addresses() {
 }
 
 #[test]
+fn chosen_subnet_avoids_the_bridges_of_the_nodes() {
+    let mut world = World::with_networks(1);
+    let mut cluster = Cluster::clone(world.state.cluster().unwrap());
+    cluster.spec.overlay.pools[0] = "172.28.0.0/14".parse().ok();
+    cluster.spec.overlay.subnet_bits = 16;
+    world.apply(vec![Change::PutCluster(Box::new(cluster))]);
+    let ids = ["a", "b"].map(|name| world.network(name, &[]));
+    let subnets = ids.map(|id| world.state.network(id).unwrap().1.subnets[0].cidr.to_string());
+    assert_eq!(subnets, ["172.28.0.0/16", "172.31.0.0/16"]);
+}
+
+#[test]
 fn network_can_be_removed_immediately_after_its_services() {
     let mut world = World::with_networks(1);
     let network = world.network("back", &[]);
